@@ -55,18 +55,18 @@ class Methods(Registry[type["Exchange"]]):
         Raises:
             UserError: the name is unknown, or the class is not an `Exchange`.
         """
-        found = super().get(name)
-        if not (isinstance(found, type) and issubclass(found, Exchange)):
+        method = super().get(name)
+        if not (isinstance(method, type) and issubclass(method, Exchange)):
             raise UserError(f"got exchange method {name}, expected a subclass of gosgd.Exchange")
-        return found
+        return method
 
-    def listed(self, suits: Callable[[MethodTraits], object]) -> str:
-        """Name the registered methods whose kind suits, as in `a, b or c`, for a message."""
-        *others, last = (name for name in self.names() if suits(self._default_kind(name)))
+    def listed(self, predicate: Callable[[MethodTraits], object]) -> str:
+        """Format the names of the methods whose traits satisfy a predicate as `a, b or c`, for error messages."""
+        *others, last = (name for name in self.names() if predicate(self._default_kind(name)))
         return f"{', '.join(others)} or {last}" if others else last
 
     def _default_kind(self, name: str) -> MethodTraits:
-        """Return the kind that a method has with its default options. Others may select another class."""
+        """Return a method's traits under its default options. Other options may select a different subclass."""
         method = self.get(name)
         return method.variant(method.Options.model_construct()).kind
 
@@ -90,12 +90,12 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     Attributes:
         job: the job and this worker's rank.
         flat: the weights of this worker.
-        steps: number of local steps behind this worker's weights. A worker that joins late inherits a peer's count.
-        initial: this worker's initial mass (push-sum weight), in integer shares.
-        transport: memory that this worker shares with the others.
-        status: state and counters of this worker, which the others read.
-        view: progress and members of the job.
-        publishing: published weights and their consensus.
+        steps: number of local steps taken. A worker that joins late inherits a peer's count.
+        initial: this worker's initial mass (push-sum weight), in integer mass units.
+        transport: the memory and connections through which this worker reaches its peers.
+        status: this worker's state and counters, which its peers can read.
+        view: read access to the job's progress and to the status of all workers.
+        publishing: publishes weight snapshots and computes the consensus model from them.
         tracer: records the changes of the weights for `gosgd replay`.
         coordination: the interface through which a trainer resumes, evaluates and stops this worker.
         listener: receives the events of the exchange for `gosgd run`.
@@ -104,7 +104,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     Options: ClassVar[type[MethodConfig]]
     kind: ClassVar[MethodTraits] = MethodTraits()
     """How the workers start, resume, evaluate, stop and are restarted."""
-    # These flags follow from `kind`. A subclass that sets them instead gets the kind that they describe.
+    # These flags are derived from `kind`. If a subclass sets the flags instead, `kind` is derived from them.
     collective: ClassVar[bool] = False
     rejoins: ClassVar[bool] = False
     has_server: ClassVar[bool] = False
@@ -113,12 +113,12 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     shards: ClassVar[bool] = False
     averages_published: ClassVar[bool] = True
     resumes_own_weights: ClassVar[bool] = True
-    """Whether workers that resume keep the weights of their own checkpoints, instead of all taking the newest."""
+    """Whether each worker resumes from its own checkpoint's weights. If False, all workers use the newest weights."""
     holds_consensus = False
     """Whether this worker's model is the consensus model. After `close` this is true on exactly one worker, or
     on one worker of every host if hosts can join the job (`--listen`)."""
 
-    # ---- Every method implements these two.
+    # ---- Abstract methods
 
     @abstractmethod
     def step(self) -> None:
@@ -128,7 +128,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def _leave(self, timeout_s: float) -> bool:
         """Run the method's final exchange, and return whether this worker now holds the consensus model."""
 
-    # ---- A method may also override these.
+    # ---- Optional overrides
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Join the job. The first forward pass in training mode calls this if the training loop does not.
@@ -182,30 +182,30 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return model
 
     def central(self) -> Tensor | None:
-        """Return the current central variable w~ [D], or None if the method has none."""
+        """Return the current central weights, shape [D], or None if the method has no central variable."""
         return None
 
     def answer(self) -> None:
         """Process messages without a local step, in a long pause such as an evaluation. This changes the weights."""
 
     def _stay(self, timeout_s: float) -> None:
-        """Keep exchanging while others train."""
+        """Hook that keeps exchanging after this worker's last step, until the other workers have finished."""
 
     def _replace_weights(self) -> RecoveryResult:
-        """Replace weights that have diverged by those of the job. Methods whose workers rejoin implement this."""
+        """Replace diverged weights with a peer's or the server's. Only methods that support rejoining override this."""
         return RecoveryResult.IMPOSSIBLE
 
     def _open_transport(self) -> Transport:
-        """Open this worker's shared memory and thereby occupy its rank."""
+        """Open this worker's shared memory, which also claims its rank."""
         return SharedMemory(self.job.directory, self.job.rank, self._vector_spec())
 
-    # ---- A method calls these.
+    # ---- Helpers for subclasses
 
     def count_step(self) -> None:
-        """Count a local step, so that the other workers see it.
+        """Increment the local step count and make it visible to the other workers.
 
         Raises:
-            UserError: the exchange is closed, or the weights are no longer those in its vector.
+            UserError: the exchange is closed, or the model's tensors are no longer views of the flat vector.
             DivergedError: see `check_weights`.
         """
         if self._closed:
@@ -225,12 +225,12 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._consensus.publish_if_due()
 
     def _record_move(self, do: str, **fields: Any) -> None:
-        """Record a move of the stacked state that has changed this worker's weights."""
+        """Write the flat vector back to the model after a mixing operation, and record the operation in the trace."""
         self.flat.write_back()
         self.tracer.move(do, **fields)
 
     def _record_center(self, center: Tensor) -> None:
-        """Record the central variable with which a resumed job begins."""
+        """Record the initial central weights of a resumed job in the trace."""
         self.tracer.center(center, self.steps)
 
     def _check_state(self, state: dict[str, Any], key: str) -> None:
@@ -247,7 +247,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         fingerprint = self.flat.fingerprint ^ self.options.chosen_blocks()
         return VectorSpec(self.flat.dimension, self.flat.vector.dtype, slots, fingerprint, wire_dtype, blocks)
 
-    # ---- The rest is the facade for training loops and launchers. First, construction.
+    # ---- Construction
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -287,7 +287,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.initial = self._initial_mass()
         self.status.set_initial_mass(self.initial)
         self.steps = 0
-        self._process_steps = 0  # local steps of this process
+        self._process_steps = 0  # local steps since this process started
         self._loaded_job_step = 0
         self._left = False
         self._closed = False
@@ -296,13 +296,13 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._start_hook = self._start_at_first_forward_pass()
         self._hooks: list[RemovableHandle] = [self._start_hook]
 
-    def make_listener(exchange, model: nn.Module) -> Listener:  # noqa: N805 (the name of the parameter is released)
+    def make_listener(exchange, model: nn.Module) -> Listener:  # noqa: N805 (the parameter name is public API)
         """Return the `listener` of a new exchange and its model."""
         return listener_of(exchange, model)
 
     @classmethod
     def variant(cls, options: MethodConfig) -> type[Exchange]:
-        """Return the class for these options. A method may have several."""
+        """Return the class that implements the method for these options, such as synchronous or asynchronous EASGD."""
         return cls
 
     @classmethod
@@ -315,7 +315,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return self.kind.of_worker(self)
 
     def _find_job(self, given: Job | None, shard: Shard | None) -> Job:
-        """Return the job of this worker, after checking that it suits a sharded model."""
+        """Return the job, by default from the environment. Reject a sharded model if it is not supported."""
         if shard is not None and not self.kind.shards:
             raise UserError(
                 f"got the method {self.Options.model_fields['method'].default}, which does not support a model sharded"
@@ -331,22 +331,22 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return job
 
     def _initial_mass(self) -> int:
-        """Return a founder's part of the mass. Workers that join later begin without any."""
-        # The processes of a sharded worker decide together, because not all of them may have joined before.
+        """Split the total mass evenly among the initial workers. Workers that join later start with zero mass."""
+        # The ranks of a sharded worker may have different restart counts, so they must agree on the result.
         restarted = (self.job.shard or Shard()).any(self.me.generation > 0)
-        founders = self.job.directory.founders
-        if restarted or self.me.rank >= founders:
+        initial_world_size = self.job.directory.founders
+        if restarted or self.me.rank >= initial_world_size:
             return 0
-        return share_out(founders)[self.me.rank]
+        return share_out(initial_world_size)[self.me.rank]
 
     def _start_at_first_forward_pass(self) -> RemovableHandle:
-        """Call `start` before the first local step if the training loop does not. A compiled model starts after it."""
+        """Register a hook that calls `start` before the first step (after the first step for a compiled model)."""
         return before_training_pass(self._model, lambda: self.status.started or self.start())
 
-    # ---- Before the start
+    # ---- Setup before `start`
 
     def defer_start(self) -> None:
-        """Keep forward passes from calling `start`."""
+        """Disable the automatic call to `start` in the first forward pass."""
         self._start_hook.remove()
 
     def overlap(self, optimizer: Optimizer) -> None:
@@ -358,9 +358,9 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.watch(optimizer)
 
     def watch(self, optimizer: Optimizer) -> None:
-        """Exchange the copies of the weights in an optimizer's state, and its tensors outside the model, or warn.
+        """Track an optimizer's weight copies and non-model tensors, to exchange them or warn if that is impossible.
 
-        `overlap` includes this. Call it for a wrapper with a state of its own, such as Lookahead.
+        `overlap` calls this method. Call it directly for a stateful optimizer wrapper such as Lookahead.
         """
         if not any(optimizer is known for known in self._runtime.added.tensors.optimizers):
             self._runtime.added.tensors.optimizers.append(optimizer)
@@ -417,12 +417,12 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def _resume(self, steps: int) -> None:
         self.flat.synchronize()
         self.continue_at(self.listener.begins_at(steps))
-        # A worker that joins may have read a checkpoint of this very job, whose steps are counted already.
+        # Only initial workers report checkpointed steps. A late joiner's checkpoint may hold steps already counted.
         if self.me.generation == 0 and self.me.rank < self.job.directory.founders:
             self.status.set_earlier_steps(self._steps_in_checkpoint())
 
     def _steps_in_checkpoint(self) -> int:
-        """Return the steps of all workers that the weights contained when this process loaded them."""
+        """Return the step count of the loaded checkpoint, summed over all workers."""
         return (self._loaded_job_step or self.steps) * self.job.workers
 
     # ---- During training
@@ -434,7 +434,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     @property
     def mass(self) -> int:
-        """This worker's push-sum weight in the consensus model, in integer shares; 0 for methods without one."""
+        """This worker's push-sum weight in integer mass units, or 0 if the method does not use push-sum."""
         return 0
 
     @property
@@ -449,13 +449,13 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     @property
     def memory_in_use(self) -> str:
-        """Description of the memory that stores messages, final after `start`. It is empty without messages."""
+        """Description of where message buffers are allocated. Final after `start`; empty if the method has none."""
         return self.transport.describe_slots(self.flat.vector.device)
 
     def total_steps(self, earlier: bool = False) -> int:
         """Return the local steps of all workers together, including failed ones.
 
-        Steps on other hosts count as of their last message.
+        The counts of remote workers are only as recent as their last message.
 
         Args:
             earlier: whether to include the steps taken before a resume, and to exclude those that were lost because all
@@ -485,26 +485,26 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
                 " all workers"
             )
         self.listener.plans(total_steps)
-        done = min(1.0, self.total_steps(earlier=True) / total_steps)
+        fraction = min(1.0, self.total_steps(earlier=True) / total_steps)
         shard = self.job.shard
         if shard is None or shard.count == 1:
-            return done
-        # Each rank of a sharded worker reads other counters, and all of them must end together.
-        agreed = torch.tensor(done, device=self.flat.vector.device)
-        dist.broadcast(agreed, group=shard.group, group_src=0)
-        return float(agreed)
+            return fraction
+        # The ranks of a sharded worker read different counters, but must all stop at the same step.
+        shared_fraction = torch.tensor(fraction, device=self.flat.vector.device)
+        dist.broadcast(shared_fraction, group=shard.group, group_src=0)
+        return float(shared_fraction)
 
     def check_weights(self) -> bool:
         """Make sure that the weights have not diverged, for example before they are saved. This waits for the device.
 
-        A worker whose weights are not finite, or have exploded, takes those of a peer or of the server, and resets the
-        state of its optimizers. `step` does the same without this call, but may notice it some steps later.
+        If the weights are non-finite or have exploded, the worker restores them from a peer or the parameter server and
+        resets its optimizer state. `step` also recovers automatically, but may detect divergence a few steps later.
 
         Returns:
-            Whether the weights are good. If not, the worker still waits for those of a peer; do not save them.
+            Whether the weights are healthy. If False, the worker is still waiting for a peer's weights; do not save.
 
         Raises:
-            DivergedError: no good weights exist, or this worker has diverged too often. It has left the job.
+            DivergedError: no healthy weights exist, or this worker has diverged too often. The worker has left the job.
         """
         return self._consensus.in_model or self._runtime.guard.check(self.steps)
 
@@ -512,7 +512,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return self.status.started and not (self._left or self._closed)
 
     def receive(self) -> None:
-        """Merge the messages that have arrived, and send none unless the method must."""
+        """Merge the messages that have arrived. Nothing is sent unless the method's protocol requires it."""
         self.answer()
 
     def copy_weights(self) -> list[Tensor]:
@@ -521,7 +521,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return [self.flat.vector.clone()]
 
     def load_weights(self, vectors: Sequence[Tensor]) -> None:
-        """Give the model the weights from `copy_weights` of any worker. This also works after `close`."""
+        """Load the result of any worker's `copy_weights` into the model. This also works after `close`."""
         (vector,) = vectors
         self.flat.load(vector)
 
@@ -540,9 +540,9 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
                     validate(model)
 
         The consensus is the central variable if the method has one. Otherwise it is the mass-weighted mean of this
-        worker's weights and the newest ones that the others have published. The call does not wait for other workers.
-        Weights from before the last fifth of the job's steps so far are left out, with a warning. In the block this
-        worker exchanges nothing.
+        worker's weights and its peers' latest published weights. The call does not wait for other workers. Weights
+        published before the most recent 20% of the job's steps are skipped with a warning. This worker does not
+        exchange weights inside the `with` block.
 
         Yields:
             The ranks of the workers whose published weights were averaged; none for a central variable.
@@ -554,7 +554,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
             yield ranks
 
     def consensus(self) -> Consensus | None:
-        """Return w~ and the consensus error, or None if there are no published weights that can be read."""
+        """Return the consensus model and the consensus error, or None if no published weights are readable."""
         return self.publishing.consensus(self.published, self.central())
 
     def publish(self) -> None:
@@ -563,16 +563,16 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self._consensus.publish()
 
     def publish_regularly(self, on: bool = True) -> None:
-        """Choose whether this worker publishes its weights from time to time, for `consensus_weights` of the others.
+        """Enable or disable periodic publishing of the weights, which other workers read in `consensus_weights`.
 
-        By default it does under `gosgd run`, with up to 32 MiB of weights on a CPU, and after a worker of its host has
-        used `consensus_weights`; but no longer once the script calls `publish` itself.
+        It is on by default in three cases: under `gosgd run`, for CPU models of up to 32 MiB, and once a worker on this
+        host has used `consensus_weights`. The default changes to off when the script calls `publish` itself.
         """
         self._consensus.schedule.choose(on)
 
     @property
     def publisher(self) -> Publisher:
-        """Access to the published weights of single workers. The first use allocates shared memory."""
+        """Access to each worker's published weights. The first use allocates shared memory."""
         return self.publishing.allocate()
 
     def allocate_publication(self) -> None:
@@ -584,7 +584,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return self.publishing.published(block)
 
     def all_published(self, job_step: int) -> bool:
-        """Return whether all workers that train and are reachable have published since this global step."""
+        """Return whether every reachable, still training worker has published its weights since this global step."""
         return self._consensus.all_published(job_step)
 
     def gather_at_step(self, value: Any) -> list[Any] | None:
@@ -592,11 +592,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return None
 
     def error_before_exchange(self) -> float | None:
-        """Return the consensus error that the next synchronous exchange would hide, or None if there is none."""
+        """Measure the consensus error before a synchronous exchange reduces it. Return None if not applicable."""
         return None
 
     def broadcast_weights(self, source: int, weights: Tensor | None) -> contextlib.AbstractContextManager[None]:
-        """Load the consensus `weights` of rank `source` into all models within a block, unless they are all equal."""
+        """Context manager that temporarily loads rank `source`'s `weights` on all workers, if their models differ."""
         return contextlib.nullcontext()
 
     def evaluate_and_leave(
@@ -628,7 +628,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
                 a worker that has not started leaves without waiting, and its mass is lost.
 
         Returns:
-            True on the one worker whose model is now the consensus model w~ of the job.
+            True on the one worker whose model is now the job's consensus model.
         """
         if self._closed:
             return False
@@ -636,7 +636,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return self.holds_consensus
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Do the first half of `close`. After it, the last worker can still read what the others have published."""
+        """Run the final exchange (the first phase of `close`). Published weights stay readable until `release`."""
         if self._left or self._closed:
             return self.holds_consensus
         self._consensus.refuse_in_block("close()")
@@ -658,11 +658,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         return self.holds_consensus
 
     def _gets_weights_while_it_stays(self) -> bool:
-        """Return whether this worker waits for the weights of a peer, and must take part in the end all the same."""
+        """Return whether this worker must take part in the shutdown although it is still waiting for weights."""
         return False
 
     def release(self, last: bool) -> None:
-        """Do the second half of `close`: release the shared memory. Without a launcher, the last worker removes it."""
+        """Release the shared memory (the second phase of `close`). Without a launcher, the last worker deletes it."""
         if self._closed:
             return
         if self._left:
@@ -686,7 +686,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         self.status.set_finish(StopReason.WITHDRAWN)
         self.status.become_gone()
         try:
-            self.transport.appear()  # the others may still wait for this worker to start
+            self.transport.appear()  # peers may still be waiting for this worker to start
         finally:
-            alone = self.job.workers == 1 and all(member == self.me for member in self.view.members())
-            self.release(last=alone)
+            is_only_worker = self.job.workers == 1 and all(worker_id == self.me for worker_id in self.view.members())
+            self.release(last=is_only_worker)

@@ -28,21 +28,21 @@ class Collective(Exchange):
 
     kind = LockstepTraits(shards=True)
     _group_users: ClassVar[WeakSet[Collective]] = WeakSet()
-    """Exchanges of this process in a default process group that the first of them created; the last one leaves it."""
+    """Exchanges in this process that share a default process group created by gosgd. The last to leave destroys it."""
     _joined_group = False
     _keeps_group = False
     _collective_moves = 0
     _mean: Consensus | None = None
     group: dist.ProcessGroup | None = None
-    """The workers; None for the default group. Of sharded replicas, the ranks with the same shard as this one."""
+    """Process group of the workers (None: the default group). With sharding, the ranks that hold the same shard."""
     side_groups: Mapping[str, dist.ProcessGroup] = {}
-    """The result of `create_side_groups`."""
+    """Additional process groups from `create_side_groups`, keyed by purpose."""
 
     @classmethod
     def create_side_groups(cls, options: MethodConfig, shard: Shard, workers: int) -> dict[str, dist.ProcessGroup]:
-        """Create additional process groups with the ranks of `group`, by purpose.
+        """Create additional process groups with the same ranks as `group`, keyed by purpose.
 
-        torch needs every process of the job for that, also those of a replicated worker that have no exchange.
+        Every process in the job must call this, including the DDP ranks of a worker that have no `Exchange` instance.
         """
         return {}
 
@@ -63,8 +63,8 @@ class Collective(Exchange):
         if self.job.shard is not None:
             self.group = self.job.shard.group_with_replicas(self.job.workers)
         self._joined_group = True
-        own = torch.tensor([self.flat.dimension, self.flat.fingerprint], device=self.flat.vector.device)
-        largest = torch.cat([own, -own])
+        signature = torch.tensor([self.flat.dimension, self.flat.fingerprint], device=self.flat.vector.device)
+        largest = torch.cat([signature, -signature])
         dist.all_reduce(largest, dist.ReduceOp.MAX, self.group)
         if not torch.equal(largest[:2], -largest[2:]):
             self._drop_group()
@@ -98,7 +98,7 @@ class Collective(Exchange):
             self._mean = Consensus(mean, error, [self.steps] * self.job.workers)
 
     def measure_consensus_error(self) -> float:
-        """Return the consensus error of the present weights, at the cost of one average. All workers must call this."""
+        """Return the current consensus error. This all-reduces the weights, so every worker must call it."""
         if self.job.workers == 1:
             return 0.0
         self.flat.check()
@@ -108,21 +108,21 @@ class Collective(Exchange):
         return self._error_from(self._all_reduce(piece).div_(self.job.workers) for piece in copies)
 
     def _error_from(self, means: Iterable[Tensor]) -> float:
-        """Return the sum of the workers' squared distances from their mean, which is given in `pieces`."""
+        """Sum the workers' squared distances from the mean weights. `means` is that mean, chunked by `pieces`."""
         weights = self.flat.vector[: self.flat.parameter_size]
         error = torch.zeros((), dtype=torch.float64, device=weights.device)
-        for own, mean in zip(pieces(weights), means, strict=True):
-            error += (own.double() - mean).square().sum()
+        for chunk, mean in zip(pieces(weights), means, strict=True):
+            error += (chunk.double() - mean).square().sum()
         return float(self._all_reduce(error))
 
     def _all_reduce(self, tensor: Tensor, group: dist.ProcessGroup | None = None) -> Tensor:
-        """Replace a tensor by its sum over the workers, and return it. `group` may be one of the `side_groups`."""
+        """Sum a tensor over all workers in place, and return it. `group` may be one of the `side_groups`."""
         all_reduce = central_all_reduce if self.job.is_large_simulation else dist.all_reduce
         all_reduce(tensor, group=group or self.group)
         return tensor
 
     def consensus(self) -> Consensus | None:
-        """Return w~ and the consensus error. In a job on several hosts they are those of the last `publish`."""
+        """Return the consensus model and error. A multi-host job returns the result of the last `publish`."""
         if self.job.hosts is None:
             return super().consensus()
         consensus = self._mean
@@ -132,7 +132,7 @@ class Collective(Exchange):
 
     def published(self, block: int = 0) -> list[Published]:
         """Return a block of the weights that all workers have published at this step."""
-        return [one for one in super().published(block) if one.step == self.steps]
+        return [snapshot for snapshot in super().published(block) if snapshot.step == self.steps]
 
     def evaluates(self) -> bool:
         """Return whether this worker evaluates the consensus model."""
@@ -144,7 +144,7 @@ class Collective(Exchange):
 
     def broadcast(self, numbers: Sequence[int]) -> list[int]:
         """Broadcast integers from rank 0. All workers must pass the same number of integers."""
-        return self.sum(numbers if self.job.rank == 0 else [0] * len(numbers))  # a broadcast would not make rank 0 wait
+        return self.sum(numbers if self.job.rank == 0 else [0] * len(numbers))  # unlike a broadcast, also blocks rank 0
 
     def sum(self, numbers: Sequence[int]) -> list[int]:
         """Return the sum of each integer over all workers."""
@@ -160,12 +160,12 @@ class Collective(Exchange):
             return [value]
         text = json.dumps(value).encode() + b","
         lengths = self.sum([len(text) if rank == self.job.rank else 0 for rank in range(self.job.workers)])
-        joined = torch.zeros(sum(lengths), dtype=torch.uint8, device=self.flat.vector.device)
-        joined.narrow(0, sum(lengths[: self.job.rank]), len(text)).copy_(
+        gathered = torch.zeros(sum(lengths), dtype=torch.uint8, device=self.flat.vector.device)
+        gathered.narrow(0, sum(lengths[: self.job.rank]), len(text)).copy_(
             torch.frombuffer(bytearray(text), dtype=torch.uint8)
         )
-        self._all_reduce(joined)
-        return list(json.loads(b"[" + joined[:-1].cpu().numpy().tobytes() + b"]"))
+        self._all_reduce(gathered)
+        return list(json.loads(b"[" + gathered[:-1].cpu().numpy().tobytes() + b"]"))
 
     def gather_at_step(self, value: Any) -> list[Any]:
         return self.gather(value)
@@ -191,14 +191,14 @@ class Collective(Exchange):
         return last
 
     def average(self) -> None:
-        """Compute W <- (1/M) 1 1^T W in one operation on the flat vector."""
+        """Average the weights of all workers, W <- (1/M) 1 1^T W, with one all-reduce of the flat vector."""
         if self.job.workers > 1:
             self._all_reduce(self.flat.vector).div_(self.job.workers)
             self.job.clock.all_reduce(self.flat.vector.nbytes)
         self._record_collective_move("average")
 
     def _record_collective_move(self, do: str, **fields: Any) -> None:
-        """Record a collective move with its sequence number."""
+        """Record a collective mixing operation in the trace, with its sequence number."""
         self._collective_moves += 1
         self._record_move(do, turn=self._collective_moves, **fields)
 
@@ -208,14 +208,14 @@ class Collective(Exchange):
 
     @contextlib.contextmanager
     def keeping_group(self) -> Iterator[None]:
-        """Keep the process group after a `leave` in this block, so that all workers can evaluate the final model."""
+        """Keep the process group alive until the `with` block ends, so all workers can evaluate after `leave`."""
         self._keeps_group = True
         yield
         self._keeps_group = False
         self._leave_group()
 
     def _leave_group(self) -> bool:
-        """Leave the process group together with the other workers. Return True on rank 0, whose model is w~."""
+        """Leave the process group collectively. Return True on rank 0, which holds the consensus model."""
         if self.job.workers > 1:
             dist.barrier(self.group)
         # gloo's threads could otherwise release tensors after the interpreter has ended, which aborts the process.
@@ -227,7 +227,7 @@ class Collective(Exchange):
         return self.job.rank == 0
 
     def _is_last_user(self) -> bool:
-        """Leave the users of the process group; returns whether none is left in a group that must be destroyed."""
+        """Unregister from the shared process group, and return whether the caller must now destroy the group."""
         if self not in self._group_users:
             return False
         self._group_users.discard(self)
@@ -239,9 +239,6 @@ class Collective(Exchange):
         super().abandon()
 
     def _drop_group(self) -> None:
-        """Leave the process group without the other workers.
-
-        Only NCCL needs this. The group must be aborted, because to destroy it takes all workers; gloo would wait here.
-        """
+        """Abort an NCCL process group, because a clean shutdown needs all workers. Aborting gloo would block."""
         if self._is_last_user() and dist.get_backend() == "nccl":
             dist.distributed_c10d._abort_process_group()

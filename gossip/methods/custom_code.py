@@ -1,4 +1,4 @@
-"""Finds the code of a method that the theory of its matrices does not describe."""
+"""Detects user code in an exchange method whose effect the mixing-matrix analysis cannot predict."""
 
 from __future__ import annotations
 
@@ -9,29 +9,31 @@ from gosgd.gossip.methods.method_config import MethodConfig
 
 
 def custom_class(method: type[Exchange]) -> type | None:
-    """Return the user's most derived class that has code of its own. One that only replaces `Options` has none."""
-    for owner in method.__mro__:
-        if owner in Exchange.__mro__ or owner.__module__.startswith("gosgd.gossip.methods."):
+    """Return the most derived user-defined class that defines any method. Overriding only `Options` does not count."""
+    for cls in method.__mro__:
+        if cls in Exchange.__mro__ or cls.__module__.startswith("gosgd.gossip.methods."):
             continue
-        for name, member in vars(owner).items():
-            if name != "Options" and _is_code(name, member):
-                return owner
+        for name, attribute in vars(cls).items():
+            if name != "Options" and _is_code(name, attribute):
+                return cls
     return None
 
 
-def _is_code(name: str, member: object) -> bool:
-    return not name.startswith("__annotate") and (callable(member) or isinstance(member, property | classmethod))
+def _is_code(name: str, attribute: object) -> bool:
+    return not name.startswith("__annotate") and (callable(attribute) or isinstance(attribute, property | classmethod))
 
 
 def code_without_theory(method: type[Exchange], options: MethodConfig) -> str:
-    """Name the update rule, or the subclass that has only inherited its schedule. Return "" if there is neither."""
+    """Describe the update rule or subclass that the method's schedule does not account for, or return ""."""
     if isinstance(options, MatrixConfig | GoSGDConfig) and (rule := options.update_rule()) is not None:
         return f"the rule {type(rule).__name__}"
     custom = custom_class(method)
     if custom is None:
         return ""
-    declared = type(options).exchanges
+    schedule_fn = type(options).exchanges
     bases = method.__mro__[method.__mro__.index(custom) + 1 :]
-    inherited = [base.Options.exchanges for base in bases if hasattr(base, "Options")]
-    has_own_schedule = declared not in inherited and not declared.__module__.startswith("gosgd.gossip.")
-    return "" if has_own_schedule else f"the class {custom.__name__}"
+    inherited_schedule_fns = [base.Options.exchanges for base in bases if hasattr(base, "Options")]
+    has_custom_schedule = schedule_fn not in inherited_schedule_fns and not schedule_fn.__module__.startswith(
+        "gosgd.gossip."
+    )
+    return "" if has_custom_schedule else f"the class {custom.__name__}"

@@ -34,7 +34,7 @@ class DownpourConfig(ServerBasedConfig):
     )
 
     def exchanges(self, workers: int) -> Schedule:
-        """Each worker fetches w~ before its first step and pushes the sum of its updates."""
+        """Return the fetch and push schedule. The first fetch precedes the first step."""
         return [
             ServerMixing(
                 "a fetch of worker 1 (a push adds its updates to w~)",
@@ -49,7 +49,7 @@ class DownpourConfig(ServerBasedConfig):
         ]
 
     def copies(self, dimension: int) -> float:
-        """The weights of the last push, and a buffer of the server."""
+        """Count one copy for the weights at the last push, and one for the parameter server's buffer."""
         return 2.0
 
     @classmethod
@@ -70,7 +70,7 @@ class Downpour(ServerBased):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        # The accumulated updates are the weights minus this origin; this needs no work at each step.
+        # The accumulated update is computed as `weights - origin`, which avoids any per-step work.
         self._origin = self.flat.vector.clone()
         self._unpushed = False
         self._pushes = self._fetches = 0
@@ -78,60 +78,58 @@ class Downpour(ServerBased):
     def _enter(self, steps: int, fresh: bool) -> None:
         super()._enter(steps, fresh or steps % self.options.n_fetch == 0)
         self._origin.copy_(self.flat.vector)
-        # If w~ has changed since the checkpoint, it may already contain these updates: they are dropped.
+        # Drop the saved updates if the central weights have changed since the checkpoint and may include them.
         if "updates" in self._loaded and self._loaded["version"] == self.client.version:
             self._origin.sub_(self._loaded["updates"].to(self._origin.device))
             self._unpushed = True
 
     def step(self) -> None:
-        """Count the step; push and fetch if they are due."""
         self.count_step()
         self._unpushed = True
-        pushes = self.steps % self.options.n_push == 0
-        fetches = self.steps % self.options.n_fetch == 0
-        # A fetch would hide diverged weights in the accumulated updates.
-        if (pushes or fetches) and not self._may_send():
+        push_due = self.steps % self.options.n_push == 0
+        fetch_due = self.steps % self.options.n_fetch == 0
+        # Check for divergence before a fetch too, because a fetch would leave it hidden in the accumulated update.
+        if (push_due or fetch_due) and not self._may_send():
             return
-        if pushes:
+        if push_due:
             self._push()
-        if fetches:
+        if fetch_due:
             self._fetch()
 
     def _push(self) -> None:
-        w, parameters, share = self.flat.vector, self.flat.parameter_size, 1.0 / self.job.workers
-        pushed = self._origin.neg_().add_(w)
-        pushed[parameters:].copy_(w[parameters:])
-        at = self.client.flush(pushed, share)
-        if at is None:  # interrupted while the server was down: the updates are kept
+        w, parameter_numel, buffer_weight = self.flat.vector, self.flat.parameter_size, 1.0 / self.job.workers
+        update = self._origin.neg_().add_(w)
+        update[parameter_numel:].copy_(w[parameter_numel:])
+        version = self.client.flush(update, buffer_weight)
+        if version is None:  # interrupted while the server was down: the updates are kept
             self._origin.neg_().add_(w)
             return
         self._origin.copy_(w)
         self._unpushed = False
         self._pushes += 1
-        self._record_move("flush", at=at, parameters=parameters, share=share)
+        self._record_move("flush", at=version, parameters=parameter_numel, share=buffer_weight)
 
     def _fetch(self) -> None:
-        at = self.client.fetch()
-        if at is None:
+        version = self.client.fetch()
+        if version is None:
             return
         w = self.flat.vector
         self._origin.sub_(w)
         w.copy_(self.client.buffer)
         self._origin.add_(w)
         self._fetches += 1
-        self._record_move("fetch", at=at)
+        self._record_move("fetch", at=version)
 
     def _finish(self) -> None:
         if self._unpushed:
             self._push()
 
     def stats(self) -> dict[str, float | None]:
-        """Pushes and fetches of this worker with their bytes, and the values of `ServerBased`."""
-        sent = (self._pushes + self._fetches) * self.flat.vector.nbytes
-        return {"pushes": self._pushes, "fetches": self._fetches, "sent_bytes": sent} | super().stats()
+        sent_bytes = (self._pushes + self._fetches) * self.flat.vector.nbytes
+        return {"pushes": self._pushes, "fetches": self._fetches, "sent_bytes": sent_bytes} | super().stats()
 
     def state_dict(self) -> dict[str, Any]:
-        """w~, and the updates that this worker has not pushed yet."""
+        """Return the central weights and the updates that this worker has not pushed yet."""
         state = super().state_dict()
         if not ("center" in state and self._joined and self._unpushed):
             return state

@@ -1,7 +1,7 @@
 """EASGD: an elastic force pulls workers and a central variable w~ together (Zhang et al. 2015; thesis 2.3.3.2).
 
-An elastic move is w_m <- w_m - alpha (w_m - w~) and w~ <- w~ + alpha sum_m (w_m - w~), both from the old values. All
-workers make it together (sync), or each worker at its own pace (async).
+The elastic update is w_m <- w_m - alpha (w_m - w~) and w~ <- w~ + alpha sum_m (w_m - w~), both computed from the old
+values. Workers apply it at the same step (sync) or independently (async).
 """
 
 from __future__ import annotations
@@ -56,37 +56,38 @@ class EASGDConfig(ServerBasedConfig):
         return self
 
     def check(self, workers: int) -> None:
-        """Check that the moves do not diverge."""
+        """Reject a moving rate for which the elastic updates diverge."""
         self.rate(workers)
 
     def rate(self, workers: int) -> float:
-        """alpha for M workers.
+        """Return the moving rate alpha for this number of workers.
 
         Raises:
-            UserError: the moves would diverge. Their matrix has the eigenvalue 1 - (n + 1) alpha, where n is the number
-                of workers that move together: M (sync) or 1 (async).
+            UserError: the elastic updates would diverge. Their mixing matrix has the eigenvalue 1 - (n + 1) alpha,
+                where n is the number of workers per update: all of them (sync) or 1 (async).
         """
         alpha = self.alpha if self.alpha is not None else (0.9 if self.beta is None else self.beta) / workers
-        together = workers if self.mode == "sync" else 1
-        if (together + 1) * alpha >= 2:
+        group_size = workers if self.mode == "sync" else 1
+        if (group_size + 1) * alpha >= 2:
             raise UserError(
-                f"got alpha={alpha:g} for {together} workers, expected 0 < alpha < {2 / (together + 1):g}: the"
-                f" eigenvalue 1 - (workers + 1) x alpha is {1 - (together + 1) * alpha:g} and training would diverge;"
+                f"got alpha={alpha:g} for {group_size} workers, expected 0 < alpha < {2 / (group_size + 1):g}: the"
+                f" eigenvalue 1 - (workers + 1) x alpha is {1 - (group_size + 1) * alpha:g} and training would diverge;"
                 " lower alpha"
             )
         return alpha
 
     def exchanges(self, workers: int) -> Schedule:
-        """Elastic moves of all workers together, or of each worker with w~."""
-        alpha, rate, before = self.rate(workers), Fraction(1, self.tau), self.order == "before_gradient"
+        alpha, rate, before_gradient = self.rate(workers), Fraction(1, self.tau), self.order == "before_gradient"
         if self.mode == "sync":
-            move = Elastic(all_workers(workers), CENTER, alpha, replicated=True)
-            return [SyncMixing(f"elastic averaging of all workers, alpha = {alpha:g}", move, rate, before)]
+            mixing_op = Elastic(all_workers(workers), CENTER, alpha, replicated=True)
+            return [
+                SyncMixing(f"elastic averaging of all workers, alpha = {alpha:g}", mixing_op, rate, before_gradient)
+            ]
         event = f"elastic averaging of worker 1, alpha = {alpha:g}"
-        return [ServerMixing(event, lambda worker: Elastic([worker], CENTER, alpha), rate, before)]
+        return [ServerMixing(event, lambda worker: Elastic([worker], CENTER, alpha), rate, before_gradient)]
 
     def copies(self, dimension: int) -> float:
-        """The central variable and the sum of the forces, or a buffer of the server; earlier weights if needed."""
+        """Count the central weights and all-reduce buffer (sync) or server buffer (async), and any pre-step copy."""
         return (2 if self.mode == "sync" else 1) + (self.order == "before_gradient")
 
     variants: ClassVar[dict[str, Any]] = {"": {"mode": "sync"}, "async": {"mode": "async"}}
@@ -105,19 +106,19 @@ class EASGD(Exchange):
     _moves = 0
 
     def __new__(cls, *arguments: Any, **options: Any) -> EASGD:
-        """Create an instance of the subclass for `mode`."""
         return object.__new__(_MODES.get(options.get("mode", "sync"), EASGDSync) if cls is EASGD else cls)
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.alpha = self.options.rate(self.job.workers)
-        # The elastic force uses the weights before the last local step or after it; the trace marks the former moves.
-        vector, before = self.flat.vector, self.options.order == "before_gradient"
-        self._force_weights, self._order = (torch.empty_like(vector), {"order": "before"}) if before else (vector, {})
+        # With `before_gradient`, the force uses a copy of the pre-step weights, and `_order` flags this in the trace.
+        vector, before_gradient = self.flat.vector, self.options.order == "before_gradient"
+        self._force_weights, self._order = (
+            (torch.empty_like(vector), {"order": "before"}) if before_gradient else (vector, {})
+        )
 
     @classmethod
     def variant(cls, options: Any) -> type[Exchange]:
-        """The subclass for `mode`."""
         return _MODES[options.mode]
 
     def _weights_ready(self) -> None:
@@ -125,7 +126,6 @@ class EASGD(Exchange):
         self._copy_weights()
 
     def step(self) -> None:
-        """Count the step; make an elastic move if it is due."""
         self.count_step()
         if self.steps % self.options.tau == 0:
             self._elastic()
@@ -133,25 +133,24 @@ class EASGD(Exchange):
         self._copy_weights()
 
     def _copy_weights(self) -> None:
-        """Copy the weights if the next elastic move will need those before the local step."""
+        """Save the pre-step weights if the next step ends with an elastic update that needs them."""
         if self._order and (self.steps + 1) % self.options.tau == 0:
             self._force_weights.copy_(self.flat.vector)
 
     @abstractmethod
     def _elastic(self) -> None:
-        """One elastic move of this worker's weights and w~."""
+        """Apply one elastic update to the local and central weights."""
 
     def _bytes_of_move(self) -> int:
-        """Return the bytes of the weights that go to the server, and of its answer."""
+        """Return the traffic per elastic update: one vector to the server and one back."""
         return 2 * self.flat.vector.nbytes
 
     def stats(self) -> dict[str, float | None]:
-        """Moves of this worker with their bytes, and in mode `async` the values of `ServerBased`."""
         return {"moves": self._moves, "sent_bytes": self._moves * self._bytes_of_move()} | super().stats()
 
 
 class EASGDSync(EASGD, Collective):
-    """All workers move together: an all_reduce computes sum_m w_m, and every worker updates its own replica of w~."""
+    """Synchronous EASGD: workers all-reduce their weights, and each updates its replica of the central weights."""
 
     kind = LockstepTraits(shards=True, averages_published=False)
 
@@ -169,7 +168,7 @@ class EASGDSync(EASGD, Collective):
             )
 
     def _weights_ready(self) -> None:
-        """w~ starts as the mean of the weights, or with its value in a checkpoint."""
+        """Initialize the central weights to the workers' mean, unless they were loaded from a checkpoint."""
         super()._weights_ready()
         if self.steps == 0 or not self._restored:
             self._sum_workers(self.flat.vector)
@@ -177,7 +176,6 @@ class EASGDSync(EASGD, Collective):
         self._record_center(self._center)
 
     def central(self) -> Tensor:
-        """w~ [D], equal on all workers."""
         return self._center
 
     def _bytes_of_move(self) -> int:
@@ -201,9 +199,9 @@ class EASGDSync(EASGD, Collective):
 
     def _leave(self, timeout_s: float) -> bool:
         self.flat.vector.copy_(self._center)
-        inference = np.zeros((self.job.workers + 1, self.job.workers + 1))
-        inference[:, 0] = 1.0
-        self._record_collective_move("mix", matrix=inference.tolist())
+        final_matrix = np.zeros((self.job.workers + 1, self.job.workers + 1))
+        final_matrix[:, 0] = 1.0
+        self._record_collective_move("mix", matrix=final_matrix.tolist())
         return self._leave_group()
 
     def state_dict(self) -> dict[str, Any]:
@@ -216,23 +214,23 @@ class EASGDSync(EASGD, Collective):
 
 
 class EASGDAsync(EASGD, ServerBased):
-    """Each worker moves with w~ alone, at its own pace; no worker waits for another."""
+    """Asynchronous EASGD: each worker exchanges with the parameter server independently."""
 
     options: EASGDConfig
 
     def _enter(self, steps: int, fresh: bool) -> None:
         super()._enter(steps, fresh)
-        if self._order:  # in a recovery, the earlier copy may have diverged too
+        if self._order:  # after a divergence, the saved pre-step weights may be invalid too
             self._force_weights.copy_(self.flat.vector)
 
     def _elastic(self) -> None:
         if not self._may_send():
             return
-        at = self.client.elastic(self._force_weights, self.alpha)
-        if at is None:  # interrupted while the server was down: neither w_m nor w~ has changed
+        version = self.client.elastic(self._force_weights, self.alpha)
+        if version is None:  # interrupted while the server was down, so no weights have changed
             return
         self.flat.vector.sub_(self.client.buffer.to(self.flat.vector.device), alpha=self.alpha)
-        self._record_move("elastic", alpha=self.alpha, at=at, **self._order)
+        self._record_move("elastic", alpha=self.alpha, at=version, **self._order)
 
 
 _MODES: dict[str, type[EASGD]] = {"sync": EASGDSync, "async": EASGDAsync}

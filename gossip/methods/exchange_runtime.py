@@ -28,15 +28,15 @@ _log = logging.getLogger("gosgd")
 
 
 def reserve_shared_memory(job: Job, kind: MethodTraits, options: MethodConfig, flat: FlatParameters) -> None:
-    """Find shared memory for the workers of this host. Without a launcher they may never publish their weights."""
+    """Ensure enough shared memory for this host's workers. Without a launcher, they may not need all of it."""
     if kind.steps_together:
         return
     in_gpu_memory = options.message_memory() == "device" and flat.vector.device.type != "cpu"
     slots = 0 if in_gpu_memory else options.message_slots(flat.dimension)
     processes = len(job.local_ranks) * (job.shard or Shard()).count
     blocks = options.blocks_of(flat.dimension)
-    needed = shared_memory(processes, job.directory.capacity, flat.vector.nbytes, slots, kind.servers, blocks)
-    if warning := make_room(needed, job.directory, required=job.supervised):
+    required_memory = shared_memory(processes, job.directory.capacity, flat.vector.nbytes, slots, kind.servers, blocks)
+    if warning := make_room(required_memory, job.directory, required=job.supervised):
         _log.warning("%s", warning.replace("\n", "; "))
 
 
@@ -108,4 +108,4 @@ class ExchangeRuntime:
         if last and not job.supervised:
             job.directory.remove()
         elif job.hosts is not None or (all_joined and not job.supervised):
-            job.directory.release()  # the last worker may be on another host, or dead
+            job.directory.release()  # the last worker cannot clean up if it is remote or has failed

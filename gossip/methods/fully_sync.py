@@ -38,7 +38,6 @@ class FullySyncConfig(MethodConfig):
     averages_gradients: ClassVar[bool] = True
 
     def exchanges(self, workers: int) -> Schedule:
-        """All workers and w~ take the mean of the workers after every step."""
         return [SyncMixing("every step", Average(all_workers(workers), CENTER), always=True)]
 
 
@@ -63,14 +62,14 @@ class FullySync(Collective):
         return wrapped
 
     def expect_averaged_gradients(self) -> None:
-        """Join the process group, over which the caller wraps the model in DDP."""
+        """Join the process group, and record that the caller will wrap the model in DDP."""
         self._wrapped = True
         self.join_group()
 
     def _weights_ready(self) -> None:
-        """From now on FSDP2 averages the gradients of a sharded model over all replicas."""
+        """Configure FSDP2 to average the gradients of a sharded model over all replicas."""
         super()._weights_ready()
-        self._runtime.added.harmless = {CHANGED, KEPT}  # all workers compute them from the same weights
+        self._runtime.added.harmless = {CHANGED, KEPT}  # such tensors are identical on all workers
         if self.job.shard is not None:
             self._wrapped = True
             for module in (self._model, *self._other_modules):
@@ -91,7 +90,7 @@ class FullySync(Collective):
         buffers = self.flat.vector[self.flat.parameter_size :]
         if self.job.clock.simulated:
             modules = nn.ModuleList([self._model, *self._other_modules])
-            self.job.clock.all_reduce_gradients(reversed([one for one in modules.parameters() if one in self.flat]))
+            self.job.clock.all_reduce_gradients(reversed([p for p in modules.parameters() if p in self.flat]))
             self.job.clock.all_reduce(buffers.nbytes)
         if self.job.workers > 1 and len(buffers):
             self._all_reduce(buffers).div_(self.job.workers)

@@ -22,7 +22,7 @@ class Variant(NamedTuple):
     options: Mapping[str, Any]
 
     def at(self, rate: float, **options: Any) -> MethodConfig:
-        """Options with `rate` exchanges of a worker per step, if the method has an adjustable rate.
+        """Return options with `rate` exchanges per worker and step, if the method's rate is adjustable.
 
         Raises:
             ZeroDivisionError: the rate is 0 and the method has a period.
@@ -32,44 +32,49 @@ class Variant(NamedTuple):
 
 def variants() -> dict[str, Variant]:
     """Variants of the registered methods by name, such as `easgd_async`; omits methods with required options."""
-    found: dict[str, Variant] = {}
+    by_name: dict[str, Variant] = {}
     for name in METHODS.names():
         config: type[MethodConfig] = METHODS.config(name)
         if not any(field.is_required() for field in config.model_fields.values()):
-            found |= {f"{name}_{suffix}".strip("_"): Variant(name, config, o) for suffix, o in config.variants.items()}
-    return found
+            by_name |= {
+                f"{name}_{suffix}".strip("_"): Variant(name, config, o) for suffix, o in config.variants.items()
+            }
+    return by_name
 
 
 def alternatives(config: MethodConfig, workers: int) -> Iterator[tuple[str, MethodConfig]]:
-    """Half and twice the rate, and the other variants with about the same number of messages.
+    """Yield configs to compare with: half and twice the rate, and other variants with a similar message count.
 
     Yields:
-        A description as in YAML, and the options.
+        A YAML-style description and the config.
     """
     if workers == 1:
         return
-    sent = messages(config.exchanges(workers), workers)
+    message_rate = messages(config.exchanges(workers), workers)
     rate = config.exchange_rate(workers)
-    for other in sorted({rate / 2, min(config.highest_rate(workers), 2 * rate)} - {rate}):
-        if changed := config.at_rate(other):
-            found = config.model_copy(update=changed)
-            yield named(found, changed), found
+    for new_rate in sorted({rate / 2, min(config.highest_rate(workers), 2 * rate)} - {rate}):
+        if overrides := config.at_rate(new_rate):
+            candidate = config.model_copy(update=overrides)
+            yield named(candidate, overrides), candidate
     for variant in variants().values():
-        own = isinstance(config, variant.config)
-        if own and all(getattr(config, key) == value for key, value in variant.options.items()):
+        is_same_method = isinstance(config, variant.config)
+        if is_same_method and all(getattr(config, key) == value for key, value in variant.options.items()):
             continue
-        most, highest = messages(variant.at(1.0).exchanges(workers), workers), variant.at(1.0).highest_rate(workers)
-        rated = variant.config.at_rate(1.0)
-        if most and (sent or own or not rated):
-            found = variant.at(float(f"{min(highest, sent / most):.3g}"))
-            yield named(found, {**rated, **variant.options}), found
+        max_messages, max_rate = (
+            messages(variant.at(1.0).exchanges(workers), workers),
+            variant.at(1.0).highest_rate(workers),
+        )
+        rate_options = variant.config.at_rate(1.0)
+        if max_messages and (message_rate or is_same_method or not rate_options):
+            candidate = variant.at(float(f"{min(max_rate, message_rate / max_messages):.3g}"))
+            yield named(candidate, {**rate_options, **variant.options}), candidate
 
 
 def named(config: MethodConfig, shown: Iterable[str] = ()) -> str:
-    """A method as in YAML, with the options that differ from the defaults and those in `shown`."""
-    words = [f"method: {getattr(config, 'method', type(config).__name__)}"]
+    """Format a method config in YAML style, listing non-default options and the options in `shown`."""
+    parts = [f"method: {getattr(config, 'method', type(config).__name__)}"]
     defaults = {key: field.default for key, field in type(config).model_fields.items()}
     for key, value in config:
         if key not in ("method", "trace") and value is not None and (value != defaults.get(key) or key in shown):
-            words.append(f"{key}: {value:g}" if isinstance(value, float) else f"{key}: {value}")
-    return ", ".join(words)
+            parts.append(f"{key}: {value:g}" if isinstance(value, float) else f"{key}: {value}")
+    return ", ".join(parts)

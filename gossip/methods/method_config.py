@@ -32,17 +32,17 @@ class MethodConfig(Config):
     variants: ClassVar[Mapping[str, Mapping[str, Any]]] = {"": {}}
     """Options of the variants that `gosgd consensus` and `gosgd explain` compare, by the suffix of their names."""
     earlier_values: ClassVar[Mapping[str, Any]] = {}
-    """For options that earlier releases did not have, the value with which a resumed run behaves as it did."""
+    """Backward-compatible values for options that are missing from a run saved by an earlier release."""
     live_difference: ClassVar[str] = ""
     """How live workers differ from simulated ones, for the output of `gosgd consensus --real`."""
     averages_gradients: ClassVar[bool] = False
-    """Whether the workers average their gradients before the optimizer's step, which a replay cannot repeat."""
+    """Whether workers average gradients before the optimizer step, which `gosgd replay` cannot reproduce."""
     records_traces: ClassVar[bool] = True
     """Whether `trace` may be set."""
     publishes: ClassVar[bool] = True
     """Whether workers publish their weights in shared memory for an evaluation."""
     evaluates_other_hosts: ClassVar[bool] = False
-    """Whether the worker that evaluates copies the weights that the workers of other hosts have published."""
+    """Whether the evaluating worker fetches the published weights of workers on other hosts."""
 
     @model_validator(mode="after")
     def _check_local(self) -> Self:
@@ -58,12 +58,12 @@ class MethodConfig(Config):
         return [] if self._is_custom_option("local") else list(self.local or ())
 
     def _is_custom_option(self, name: str) -> bool:
-        """Return whether the user's code has its own option of a name that gosgd took in a later release."""
-        declaring = next(owner for owner in type(self).__mro__ if name in inspect.get_annotations(owner))
-        return not declaring.__module__.startswith("gosgd.")
+        """Return whether a user-defined subclass declares this option, shadowing a built-in option of the same name."""
+        declaring_class = next(owner for owner in type(self).__mro__ if name in inspect.get_annotations(owner))
+        return not declaring_class.__module__.startswith("gosgd.")
 
     def exchanges(self, workers: int) -> Schedule:
-        """Return the schedule of moves for M workers. Matrices, costs and simulations are derived from it.
+        """Return the schedule of mixing operations. Mixing matrices, costs and simulations are derived from it.
 
         Raises:
             UserError: the method does not define a schedule.
@@ -74,16 +74,16 @@ class MethodConfig(Config):
         )
 
     def simulation(self, settings: ConsensusSimConfig) -> Simulation:
-        """Return the simulation of the method. Methods whose moves depend on a state, such as masses, override this."""
+        """Return the consensus simulation. Override this if mixing depends on state, such as push-sum weights."""
         return Simulation(self.exchanges(settings.workers), settings)
 
     @classmethod
     def at_rate(cls, rate: float) -> dict[str, Any]:
-        """Return the options for `rate` exchanges of a worker per step, or none if the rate cannot be chosen."""
+        """Return the options that give `rate` exchanges per worker and step, or {} if the rate is not adjustable."""
         return {}
 
     def exchange_rate(self, workers: int) -> float:
-        """Return the exchanges of a worker per step, which `at_rate` changes."""
+        """Return the number of exchanges per worker and step. This is the inverse of `at_rate`."""
         return min((sum(rate for rate, _ in rule.moves()) for rule in self.exchanges(workers)), default=0.0)
 
     def exchange_delay(self) -> int:
@@ -91,16 +91,16 @@ class MethodConfig(Config):
         return 0
 
     def with_seed(self, seed: int) -> Self:
-        """Return options whose schedule makes the random choices of a job with this seed."""
+        """Return options whose schedule is seeded like that of a job with this seed."""
         return self
 
     @classmethod
     def automatic(cls) -> dict[str, Any]:
-        """Return the options with which the method chooses its rate during the training, or none if it cannot."""
+        """Return the options that enable automatic tuning of the exchange rate, or {} if it is not supported."""
         return {}
 
     def assumption(self) -> str:
-        """Return what `exchanges` and `simulation` assume because it is only decided during the training."""
+        """Describe the values that `exchanges` and `simulation` assume for options that are tuned during training."""
         return ""
 
     def decisions(self) -> dict[str, Any]:
@@ -108,7 +108,7 @@ class MethodConfig(Config):
         return {}
 
     def resumed(self, decisions: Mapping[str, Any]) -> Self:
-        """Return the options for a job that continues from a checkpoint of this method with these `decisions`."""
+        """Return the options for a resumed job, given the `decisions` stored in its checkpoint."""
         return self
 
     def highest_rate(self, workers: int) -> float:
@@ -116,7 +116,7 @@ class MethodConfig(Config):
         return 1 / max(1, self.exchange_delay())
 
     def blocks_of(self, dimension: int) -> int:
-        """Return the number of blocks that weights of D elements are exchanged in."""
+        """Return the number of blocks into which a flat vector of `dimension` elements is split for exchange."""
         return default_blocks(dimension)
 
     def chosen_blocks(self) -> int:
@@ -128,23 +128,23 @@ class MethodConfig(Config):
         return "host"
 
     def message_slots(self, dimension: int) -> int:
-        """Return the number of unread messages for which a worker has memory from the start."""
+        """Return the number of message buffers that a worker preallocates."""
         return 0
 
     def receive_buffers(self, dimension: int, workers: int) -> int:
-        """Return the number of messages from other hosts for which a worker has memory."""
+        """Return the number of buffers that a worker allocates for messages from other hosts."""
         return 0
 
     def copies(self, dimension: int) -> float:
-        """Return the number of copies of the weights, D elements each, that a worker keeps for the exchange."""
+        """Return a worker's memory overhead for the exchange, in multiples of the model size."""
         return extra_copies(dimension) if self.exchange_delay() else 0.0
 
     def copies_on_device(self, dimension: int) -> float:
-        """Return how many of these must be on the device of the weights. Slots may be in the memory of the host."""
+        """Return the part of `copies` that must be on the model's device. Message buffers may be in host memory."""
         return 0.0 if self.message_slots(dimension) else self.copies(dimension)
 
     def message_bytes(self, dimension: int, dtype: torch.dtype) -> int:
-        """Return the bytes of a message with weights of D elements."""
+        """Return the size in bytes of a message that carries `dimension` weights."""
         return dimension * dtype.itemsize
 
     def check_simulated_time(self) -> None:

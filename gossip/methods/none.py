@@ -50,14 +50,14 @@ class NoExchange(Exchange):
         self.publish()
         self.status.become_gone()
         if self.view.awaited_founders():
-            return False  # a worker that is still starting will be the last
-        others = [member for member in self.view.members() if member != self.me]
-        if not all(self.view.status(member).gone or self.view.dead(member) for member in others):
+            return False  # a worker that is still starting up will compute the final model
+        peers = [worker_id for worker_id in self.view.members() if worker_id != self.me]
+        if not all(self.view.status(worker_id).gone or self.view.dead(worker_id) for worker_id in peers):
             return False
         if not self.job.directory.claim("last"):  # two workers may each see that the other has finished
             return False
         published = self.published()
         for block in range(self.transport.spec.blocks):
             self.flat.vector[self.transport.spec.part(block)] = consensus_of(self.published(block))
-        self._record_move("blend", terms={row(one.member): 1 / len(published) for one in published})
+        self._record_move("blend", terms={row(snapshot.member): 1 / len(published) for snapshot in published})
         return True

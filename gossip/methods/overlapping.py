@@ -21,7 +21,7 @@ _STATE_KEYS = ("overlap_owner", "overlap_transfer", "overlap_result", "overlap_b
 
 
 def check_overlap(options: MethodConfig, rate: Fraction | float) -> None:
-    """Raise a `UserError` if the overlap does not suit a rate of exchanges per step, or the other options."""
+    """Reject `overlap_steps` if it exceeds the exchange period (1 / `rate`) or is combined with tracing."""
     steps = options.exchange_delay()
     if steps * rate > 1:
         raise UserError(
@@ -40,10 +40,10 @@ def _no_trace() -> UserError:
 
 
 class Overlapping(Collective):
-    """Starts, applies, checkpoints and ends the transfers of `DelayedMixing`. A subclass says what they compute."""
+    """Manages the background transfers of `DelayedMixing`. Subclasses supply the mixing operation."""
 
     _mixing: DelayedMixing | None = None
-    """None if exchanges are blocking, and before the start."""
+    """None before `start`, and if exchanges are blocking."""
     _saved_transfer: dict[str, Any] | None = None
 
     @cached_property
@@ -52,11 +52,10 @@ class Overlapping(Collective):
 
     @classmethod
     def create_side_groups(cls, options: MethodConfig, shard: Shard, workers: int) -> dict[str, dist.ProcessGroup]:
-        """A group runs its collectives in order, so transfers get their own, where no evaluation or script waits."""
+        """Give background transfers a separate process group, so that other collectives do not queue behind them."""
         return {"overlap": shard.group_with_replicas(workers)} if options.exchange_delay() else {}
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        """Record this worker's exchanges for `gosgd replay`, unless they are overlapped."""
         if self._overlap_steps:
             raise _no_trace()
         super().record(folder, updates, job_step)
@@ -64,15 +63,15 @@ class Overlapping(Collective):
     def _weights_ready(self) -> None:
         super()._weights_ready()
         if (group := self.side_groups.get("overlap")) is not None and self._mixing is None:
-            # NCCL connects in a group's first operation, in which all ranks must take part.
+            # NCCL connects lazily in a group's first operation, so warm up with a collective that all ranks join.
             dist.all_reduce(self.flat.vector.new_zeros(1), group=group)
             self._mixing = DelayedMixing(self.flat, in_thread=sends_from_host(group, self.flat.vector.device))
         self._restore_transfer()
 
-    # ---- steps
+    # ---- Training steps
 
     def _start_transfer(self, report: Callable[[], None], **fields: Any) -> None:
-        """Apply the transfer in flight, and start one with these fields. `report` tells the clock about its traffic."""
+        """Apply the in-flight transfer and start the next. `report` charges its traffic to the simulated clock."""
         transfer = PendingTransfer(self.steps + self._overlap_steps, **fields)
         self._advance(transfer)
         transfer.simulated_ends = self.job.clock.in_background(report)
@@ -85,24 +84,24 @@ class Overlapping(Collective):
         if self._in_flight is not None and (self.steps >= self._in_flight.due or not only_if_due):
             self._advance(None)
 
-    def _advance(self, following: PendingTransfer | None) -> None:
+    def _advance(self, next_transfer: PendingTransfer | None) -> None:
         assert self._mixing is not None
         current = self._in_flight
-        self._mixing.advance(following)
+        self._mixing.advance(next_transfer)
         if current is not None:
             self.job.clock.wait_for_background(current.simulated_ends)
             self.flat.write_back()
             self._transfer_applied(current)
 
     def _transfer_applied(self, transfer: PendingTransfer) -> None:
-        """Hook called when the weights contain the result of a transfer."""
+        """Hook called after a transfer's result has been applied to the weights."""
 
     def average(self) -> None:
-        """Apply the transfer in flight, which would otherwise separate the workers again, and average."""
+        """Apply the in-flight transfer before averaging; applying it afterwards would make the models differ again."""
         self._apply_transfer()
         super().average()
 
-    # ---- checkpoints
+    # ---- Checkpointing
 
     def state_dict(self) -> dict[str, Any]:
         """Return the result of the transfer in flight. This waits for it, but does not apply it."""
@@ -126,16 +125,16 @@ class Overlapping(Collective):
         return [self.job.rank, self.job.workers, self.steps]
 
     def _restore_transfer(self) -> None:
-        """Restore the transfer on all workers or on none, because only all corrections together preserve the mean."""
+        """Restore the in-flight transfer on all workers or on none; a partial restore would shift the mean weights."""
         saved, self._saved_transfer = self._saved_transfer, None
         if self._mixing is None:
             is_lost = bool(saved)
         else:
             may_have_transfer = self.steps > 0 if saved is None else bool(saved)
             is_usable = saved is not None and saved.get("overlap_owner") == self._owner
-            needed, usable = self.sum([may_have_transfer, is_usable])
-            self._mixing.load_state_dict(saved if saved and usable == self.job.workers else {})
-            is_lost = needed > 0 and usable < self.job.workers
+            num_needed, num_usable = self.sum([may_have_transfer, is_usable])
+            self._mixing.load_state_dict(saved if saved and num_usable == self.job.workers else {})
+            is_lost = num_needed > 0 and num_usable < self.job.workers
         if is_lost and self.job.rank == 0:
             self._show(
                 f"warning: the job resumes at step {self.steps} without any overlapped exchange that was in flight; to"
@@ -143,17 +142,16 @@ class Overlapping(Collective):
                 " overlap_steps"
             )
 
-    # ---- end
+    # ---- Shutdown
 
     def _leave_group(self) -> bool:
         self._close_mixing()
         return super()._leave_group()
 
     def abandon(self) -> None:
-        """Leave immediately, also with a transfer in flight."""
-        mixing, group = self._mixing, self.side_groups.get("overlap")  # keeps the memory until the device is idle
+        mixing, group = self._mixing, self.side_groups.get("overlap")  # keep the buffers alive until the device is idle
         self._close_mixing()
-        self._drop_group()  # aborts all groups at once, unless they belong to the script
+        self._drop_group()  # aborts all process groups, unless the user's script created them
         if mixing is not None and dist.is_initialized() and not sends_from_host(group, self.flat.vector.device):
             dist.distributed_c10d._abort_process_group(group)  # an NCCL kernel would wait for a failed peer
         super().abandon()

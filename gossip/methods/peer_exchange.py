@@ -1,4 +1,4 @@
-"""Start and end of workers that exchange with each other directly, and wait for nobody while they train."""
+"""Startup and shutdown for asynchronous peer-to-peer exchange methods."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from gosgd.utils.usable_processors import overload
 
 _STAY_PERIOD_S = 0.002
 _WAIT_TO_BEGIN_S = 5.0
-"""If no worker has weights, a joining worker waits this long for the worker that should begin."""
+"""If no worker has weights, a joining worker waits this long for the designated worker to restart training."""
 
 
 def pause_after(waited_s: float) -> float:
-    """Return the time until the next look for weights. On a slow link they take minutes, and need no busy processor."""
+    """Back off while polling for the initial weights, which can take minutes to arrive over a slow link."""
     return min(0.05, 0.001 + waited_s / 50)
 
 
 class PeerExchange(Exchange):
-    """What `GoSGD` and `AsyncDiLoCo` have in common. Their options include `start_timeout_s`.
+    """Base class of `GoSGD` and `AsyncDiLoCo`. A subclass's options must include `start_timeout_s`.
 
     Attributes:
-        queue: the other workers, and the messages between them and this one.
+        queue: this worker's peers and its message channels to them.
     """
 
     kind = GossipTraits(shards=True)
@@ -42,47 +42,49 @@ class PeerExchange(Exchange):
         """Discover and remove peers, and read their messages. A joining worker becomes active when it has weights."""
 
     def _begin_with_own_weights(self) -> None:
-        """Take note that the job begins with this worker's weights, which it has not received from a peer."""
+        """Hook called when this worker starts from its local weights instead of receiving them from a peer."""
 
     def _joined(self) -> None:
-        """Take note that the first weights have arrived from a peer."""
+        """Hook called when the initial weights have arrived from a peer."""
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
         """Join the job.
 
-        The first workers of a job agree on initial weights and wait until all of them are ready. A later worker waits
+        The initial workers agree on the starting weights and wait until all of them are ready. A late joiner waits
         for its first message, which sets its weights and its step count.
 
         Args:
-            steps: local steps that the weights already contain, after a resume.
-            interrupted: ends the wait when it returns True. A later worker has no weights then: it publishes nothing,
-                and `close` lets it leave at once.
+            steps: number of local steps already taken, when resuming.
+            interrupted: ends the wait when it returns True. An interrupted late joiner has no weights, so it publishes
+                nothing and `close` returns immediately.
         """
         self._resume(steps)
         self._interrupted = interrupted
-        if self.status.state == State.ACTIVE:  # the first forward pass has started it
+        if self.status.state == State.ACTIVE:  # already started by the first forward pass
             return False
         deadline = time.monotonic() + self.options.start_timeout_s * overload(len(self.job.local_ranks))
         poll_s = polling_period(self.job)
-        founder = self.initial > 0 and not self.view.has_begun()
-        if founder:
+        is_initial_worker = self.initial > 0 and not self.view.has_begun()
+        if is_initial_worker:
             self.transport.appear()
-            keep = steps > 0 and self.resumes_own_weights
-            agree_on_weights(self.transport, self.queue.joining, self.flat.vector, keep, deadline, interrupted, poll_s)
-            if not self.transport.slots():  # all first workers decide together whether slots are in GPU memory
+            keep_local_weights = steps > 0 and self.resumes_own_weights
+            agree_on_weights(
+                self.transport, self.queue.joining, self.flat.vector, keep_local_weights, deadline, interrupted, poll_s
+            )
+            if not self.transport.slots():  # the initial workers must agree on whether to buffer in GPU memory
                 wait_for_founders(self.transport, self.queue.joining, deadline, interrupted, poll_s, ready=False)
         self.transport.reserve()
         self._weights_ready()
-        if founder:
+        if is_initial_worker:
             self._begin_with_own_weights()
             self.status.become_active()
         else:
             self.status.become_joining()
             self.transport.appear()
         wait_for_founders(self.transport, self.queue.joining, deadline, interrupted, poll_s)
-        received = not founder and self._join(interrupted)
+        received = not is_initial_worker and self._join(interrupted)
         if self.status.state == State.JOINING:
-            return False  # it was interrupted, and has no weights
+            return False  # interrupted before any weights arrived
         self.status.set_job_phase(JobPhase.BEGUN)
         self._maintain()
         if received:
@@ -91,32 +93,32 @@ class PeerExchange(Exchange):
         return received
 
     def _join(self, interrupted: Callable[[], bool]) -> bool:
-        """Wait for the first message, or begin if no worker has weights. Return whether a message arrived."""
+        """Wait for a peer's weights, or restart training if no worker has any. Return whether weights were received."""
         start_time = time.monotonic()
-        warned = start_time
-        others_had_weights = start_time
+        last_warning_time = start_time
+        weights_last_seen = start_time
         while not interrupted():
             self._maintain()
             if self.status.state == State.ACTIVE:
                 return True
             now = time.monotonic()
             if not first_weights.weights_are_lost(self.queue):
-                others_had_weights = now
+                weights_last_seen = now
             elif self.view.phase() == JobPhase.OVER:
                 raise first_weights.JobOverError(
                     f"worker {self.me.rank} started after all others had left: the job is already over"
                 )
-            elif now - others_had_weights > _WAIT_TO_BEGIN_S or self._is_first_to_begin():
+            elif now - weights_last_seen > _WAIT_TO_BEGIN_S or self._is_first_to_begin():
                 if self.queue.joining.may_begin_with_own_weights() or self.publishing.newest_weights() is not None:
                     self._continue_from_published()
                     break
-                if now - others_had_weights > 2 * _WAIT_TO_BEGIN_S:
+                if now - weights_last_seen > 2 * _WAIT_TO_BEGIN_S:
                     raise UserError(
                         "cannot join the job: there is no reachable worker to copy the weights from; if all hosts have"
                         " failed, resume the job from the run directory of any one host"
                     )
-            if now - warned > 10:
-                warned = now
+            if now - last_warning_time > 10:
+                last_warning_time = now
                 log.warning(
                     "worker %d: has waited %.0f s for a peer to send the model weights", self.me.rank, now - start_time
                 )
@@ -124,30 +126,30 @@ class PeerExchange(Exchange):
         return False
 
     def _is_first_to_begin(self) -> bool:
-        """Return whether this worker is the one that begins if no worker has weights."""
-        # Founders on other hosts appear only after a while, and one of them may come first.
+        """Return whether this worker is designated to restart training when no worker has weights."""
+        # Initial workers on other hosts are discovered with a delay, and one of them may have priority.
         all_known = all(self.view.has_joined(rank) for rank in range(self.job.directory.founders))
         return all_known and first_weights.must_begin(self.queue)
 
     def _continue_from_published(self) -> None:
-        """Begin with the newest weights that any worker has published, or with this worker's own if there are none."""
-        # A restarted worker has read a checkpoint if it knew of no worker that had begun.
-        contained = self._steps_in_checkpoint()
-        self.status.set_earlier_steps(contained)
+        """Restart from the newest published weights, or from the local weights if nothing was published."""
+        # A restarted worker has loaded a checkpoint if it saw no worker that had started training.
+        retained_steps = self._steps_in_checkpoint()
+        self.status.set_earlier_steps(retained_steps)
         newest = self.publishing.newest_weights()
         if newest is not None:
             self.flat.vector.copy_(newest.vector)
             self.steps = newest.step
-            contained = self.view.status(newest.member).published_at * self.job.workers
+            retained_steps = self.view.status(newest.member).published_at * self.job.workers
             self._weights_ready()
-        lost = max(0, self.total_steps(earlier=True) - contained)  # steps of other hosts may be unknown here
+        lost = max(0, self.total_steps(earlier=True) - retained_steps)  # remote step counts may be missing
         self.status.set_lost_steps(lost + self.view.lost_steps())
         self._begin_with_own_weights()
         self.status.begin_again()
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Leave the job. A worker that has no weights, or has not started and must not stay, leaves at once."""
-        if stay:  # otherwise the grace period sets the limit
+        """Leave the job. Skip the final exchange if this worker has no weights, or is unstarted and `stay` is False."""
+        if stay:  # otherwise the shutdown grace period is a hard limit
             timeout_s *= overload(len(self.job.local_ranks))
         gets_weights = self._runtime.guard.recovery.pending or (stay and self._gets_weights_while_it_stays())
         if not self.status.started and not stay and self.transport.capacity > 1:
@@ -158,28 +160,28 @@ class PeerExchange(Exchange):
         return False
 
     def _stay(self, timeout_s: float) -> None:
-        """Answer messages until all workers have made their local steps, or no worker has made one for `timeout_s`.
+        """Process messages until all workers have finished, or until none has taken a step for `timeout_s`.
 
-        If finished workers left immediately, the slowest one would train alone, and w~ would not be an average.
+        If finished workers left immediately, the slowest would train alone and the final model would not be an average.
         """
-        progress = -1
+        last_peer_steps = -1
         deadline = 0.0
         while not self._interrupted():
             self.answer()
-            training = [
+            training_peers = [
                 peer for peer in self.queue.expected() if not peer.status.finished and peer.state() < State.LEAVING
             ]
-            if not training:
+            if not training_peers:
                 break
-            done = sum(peer.status.process_steps for peer in training)
-            if done != progress:
-                progress = done
+            peer_steps = sum(peer.status.process_steps for peer in training_peers)
+            if peer_steps != last_peer_steps:
+                last_peer_steps = peer_steps
                 deadline = time.monotonic() + timeout_s
             elif time.monotonic() > deadline:
                 log.warning(
                     "worker %d: exiting without waiting for %d workers that have stopped making progress",
                     self.me.rank,
-                    len(training),
+                    len(training_peers),
                 )
                 break
             self.job.clock.idle(_STAY_PERIOD_S)
@@ -187,9 +189,8 @@ class PeerExchange(Exchange):
             self.publish()
 
     def _answer_while(self, condition: Callable[[], bool], timeout_s: float) -> None:
-        """Merge messages while a condition holds, for `timeout_s` at most."""
         deadline = time.monotonic() + timeout_s
         while condition() and time.monotonic() < deadline:
             self._maintain()
-            self.queue.remove_dead()  # `_maintain` does so only from time to time, by the wall clock
+            self.queue.remove_dead()  # `_maintain` only checks for failed peers at wall-clock intervals
             self.job.clock.idle(0.001)

@@ -19,9 +19,9 @@ from gosgd.gossip.methods.overlapping import Overlapping, check_overlap
 from gosgd.gossip.weights.weight_means import all_reduce_bytes
 
 
-@lru_cache  # every step asks whether it is due
+@lru_cache  # called at every step
 def _synchronisation(tau: int | None, rho: float | None, workers: int, delay: int) -> SyncMixing:
-    # rho as the decimal number that the user wrote: 0.29 * 100 is less than 29 in floating point.
+    # Parse rho as an exact decimal, because 0.29 * 100 is less than 29 in floating point.
     rate = Fraction(str(rho)) if tau is None else Fraction(1, tau)
     return SyncMixing("a synchronisation", Average(all_workers(workers)), rate, delay=delay)
 
@@ -48,7 +48,6 @@ class PerSynConfig(MethodConfig):
         return 0.1 if rho == "auto" else rho
 
     def exchanges(self, workers: int) -> Schedule:
-        """All workers take their mean at a synchronisation."""
         return [_synchronisation(self.tau, self.rho, workers, self.exchange_delay())]
 
     def exchange_delay(self) -> int:
@@ -59,7 +58,7 @@ class PerSynConfig(MethodConfig):
             check_overlap(self, self.exchanges(workers)[0].rate)
 
     def synchronises(self, step: int) -> bool:
-        """Whether there is a synchronisation after a step, counted from 0."""
+        """Return whether the workers average their weights after this zero-based step."""
         return self.exchanges(1)[0].due(step)
 
     @classmethod
@@ -76,7 +75,6 @@ class PerSyn(Overlapping):
     synchronisations = 0
 
     def step(self) -> None:
-        """Count the step, and average if a synchronisation is due."""
         self.count_step()
         if not self.options.synchronises(self.steps - 1):
             self._apply_transfer(only_if_due=True)
@@ -91,6 +89,5 @@ class PerSyn(Overlapping):
         self.synchronisations += 1
 
     def stats(self) -> dict[str, float | None]:
-        """Return the number of synchronisations, and the bytes that this worker has sent in them."""
-        sent = all_reduce_bytes(self.synchronisations * self.flat.vector.nbytes, self.job.workers)
-        return {"synchronisations": self.synchronisations, "sent_bytes": sent}
+        sent_bytes = all_reduce_bytes(self.synchronisations * self.flat.vector.nbytes, self.job.workers)
+        return {"synchronisations": self.synchronisations, "sent_bytes": sent_bytes}

@@ -1,4 +1,4 @@
-"""The exchange that a training loop gets for a worker of several processes with DDP; see replication.py."""
+"""The `Exchange` interface for a multi-process worker that uses DDP internally; see replication.py."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from gosgd.gossip.runtime.lifecycle.hooks import after_each_step, before_trainin
 from gosgd.utils.errors import UserError
 
 _ROUNDING = 1e-4
-"""Relative difference between the norms of equal gradients on unequal GPUs."""
+"""Relative tolerance for comparing gradient norms, which different GPU models may round differently."""
 
 
 class ReplicatedExchange(Replication):
     """Exchange of a worker whose processes average their gradients with DDP; `attach` and `build` return it.
 
-    Its methods are those of `Exchange`. All processes of the worker must call them together, and get the same results.
+    The methods mirror `Exchange`. All processes of the worker must call them together, and get the same results.
 
     Attributes:
-        steps, job_step: those of the `Exchange`, as of the last start or step.
-        holds_consensus: after `close`, whether the model is the consensus; it is in all processes of one worker.
+        steps, job_step: the local and global step counts, as of the last `start` or `step`.
+        holds_consensus: after `close`, True in all processes of the worker that holds the consensus model.
     """
 
     exchanges_further_tensors = False
@@ -39,7 +39,7 @@ class ReplicatedExchange(Replication):
         self._started = False
         self._has_stepped = False
         self._closed = False
-        # It precedes the hook of the first process's exchange, which would start without the other processes.
+        # This hook runs before the inner exchange's hook, which would start the first process on its own.
         self._start_hook = before_training_pass(self._modules[0], self.start)
         self._hooks.append(self._start_hook)
 
@@ -53,7 +53,7 @@ class ReplicatedExchange(Replication):
         self._hooks += after_each_step(optimizer, self.step)
 
     def defer_start(self) -> None:
-        """Keep forward passes from calling `start`."""
+        """Disable the automatic call to `start` in the first forward pass."""
         self._start_hook.remove()
         if self.exchange is not None:
             self.exchange.defer_start()
@@ -88,12 +88,12 @@ class ReplicatedExchange(Replication):
         self.steps, self.job_step = self.on_first(step)
 
     def _check_gradients(self) -> None:
-        """Refuse a loop without DDP, in which the samples of all processes but the first would have no effect."""
+        """Reject a training loop without DDP, in which only the first process's samples would affect the model."""
         parameters = (parameter for module in self._modules for parameter in module.parameters())
-        gradients = [one.grad for one in parameters if one.grad is not None and not one.grad.is_sparse]
-        own = float(get_total_norm(gradients))
-        first = self.share(own)
-        if any(self.shard.sum(abs(own - first) > _ROUNDING * first)):
+        gradients = [p.grad for p in parameters if p.grad is not None and not p.grad.is_sparse]
+        local_norm = float(get_total_norm(gradients))
+        first_process_norm = self.share(local_norm)
+        if any(self.shard.sum(abs(local_norm - first_process_norm) > _ROUNDING * first_process_norm)):
             raise UserError(
                 "got different gradients in the processes of a worker, expected DistributedDataParallel to average them"
                 " over process_group; use `model = exchange.wrap(model)` and run the forward pass on the wrapped model"
@@ -124,7 +124,7 @@ class ReplicatedExchange(Replication):
         return self.on_first(lambda exchange: exchange.stats())
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state for a checkpoint in the first process, and an empty one in the others."""
+        """Return the checkpoint state in the first process, and an empty dict in the other processes."""
         return {} if self.exchange is None else self.exchange.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -133,7 +133,7 @@ class ReplicatedExchange(Replication):
 
     @contextlib.contextmanager
     def consensus_weights(self) -> Iterator[list[int]]:
-        """Give the models the consensus weights inside a `with` block; see `Exchange.consensus_weights`."""
+        """Context manager that loads the consensus weights in all processes; see `Exchange.consensus_weights`."""
         if not self._started:
             self.start()
         with contextlib.ExitStack() as stack:

@@ -1,7 +1,7 @@
 """A worker of several processes that hold equal copies of the model and average their gradients with DDP.
 
-Only the first process takes part in the job, with an ordinary exchange of any method. It broadcasts what that exchange
-changes. So other workers see one member that sends one copy of the weights, whatever the size of its group.
+Only the worker's first process joins the job, with an ordinary `Exchange`, and broadcasts the resulting weight changes
+to the other processes. Peers therefore see one worker that sends one copy of the weights, whatever its process count.
 """
 
 from __future__ import annotations
@@ -41,28 +41,27 @@ _SHARED_ERRORS = (UserError, DivergedError, JobOverError, TimeoutError)
 
 
 def supports_replication(method: type[Exchange]) -> bool:
-    """Return whether a method works for such workers. A collective one must be able to use a part of all ranks."""
+    """Return whether a method supports multi-process workers. A collective method must be able to run on a subgroup."""
     return method.kind.supports_replication()
 
 
 class Replication:
-    """Keeps the weights and the optimizers of a worker's processes equal to those of its first process.
+    """Keeps the weights and optimizers of all processes of a worker in sync with its first process.
 
     All processes must make the same calls in the same order.
 
     Args:
-        group: the processes of the worker. For a collective method the default group must be that of the whole job.
-        job: of the worker. Only the first process needs it; by default it comes from the environment.
+        group: the worker's process group. With a collective method, the default group must span the whole job.
+        job: only used by the first process; by default it is read from the environment.
         seed, options: see `Exchange`.
 
     Attributes:
-        exchange: that of the worker in its first process, and None in the others.
-        flat: the weights of this process.
-        shard: the place of this process in the worker.
-        rank, workers: of this worker in the job, and the number of workers.
+        exchange: the worker's `Exchange` in the first process, and None in the other processes.
+        shard: this process's index within the worker.
+        rank, workers: the worker's rank in the job, and the number of workers.
 
     Raises:
-        UserError: the method, an option, the model or the group is not suitable.
+        UserError: the method, an option, the model or the process group is not supported.
     """
 
     def __init__(
@@ -127,7 +126,7 @@ class Replication:
         self._rule_hooks_updates, self._rule_changes_gradient = self._broadcast(
             (False, False) if runner is None else (runner.hooks_updates, runner.overrides("gradient"))
         )
-        if self.exchange is None:  # a loop that calls `step` itself may never name its optimizer
+        if self.exchange is None:  # a custom loop that calls `step` directly may never register its optimizer
             self._scaling.search(parameter for module in self._modules for parameter in module.parameters())
 
     def _check_ranks(self) -> None:
@@ -144,14 +143,14 @@ class Replication:
             )
 
     def _build(self, method: type[Exchange], job: Job | None, seed: int, options: dict[str, Any]) -> tuple[int, ...]:
-        """Build the exchange, for which the worker is this one process."""
+        """Build the exchange as if this process were the whole worker."""
         job = dataclasses.replace(job or Job.from_environment(self.shard), shard=None)
         self.exchange = method(self._modules, job=job, seed=seed, **options)
         self.exchange.exchange_only_vector()
         return job.rank, job.workers, self.exchange.flat.fingerprint
 
     def wrap(self, model: nn.Module, find_unused_parameters: bool = False) -> nn.Module:
-        """Return the model in DDP: over the processes of this worker, or with `fully_sync` over those of the job."""
+        """Wrap the model in DDP over this worker's processes, or over all processes of the job with `fully_sync`."""
         if not isinstance(self.options, FullySyncConfig):
             return data_parallel(model, self._modules[1:], self._group, find_unused_parameters)
         if isinstance(self.exchange, FullySync):
@@ -161,14 +160,14 @@ class Replication:
         return data_parallel(model, self._modules[1:], group, unused)
 
     def overlap(self, optimizer: Optimizer) -> None:
-        """Let the exchange follow an optimizer; see `Exchange.overlap`. It may then merge just before an update."""
+        """Register an optimizer, so that messages can be merged just before its step. See `Exchange.overlap`."""
         if optimizer in self._optimizers:
             return
         self._optimizers.append(optimizer)
         if self.exchange is None:
             self._scaling.end_search()
             self._scaling.attach(optimizer)
-            if self._rule_hooks_updates:  # like the first process, enter the step after an fp16 overflow too
+            if self._rule_hooks_updates:  # all processes must reach the broadcast, even after an fp16 overflow
                 self._update_hooks.append(UpdateHook(optimizer, self._share_rule_gradient))
         else:
             self.exchange.overlap(optimizer)
@@ -190,15 +189,15 @@ class Replication:
         flat.check()
         buffers = slice(flat.parameter_size, flat.dimension)
         if flat.dimension > flat.parameter_size:
-            # In the dtype of the weights, the sum would round or overflow, and so change buffers that are constant.
+            # Sum in float64: rounding or overflow in the weights' dtype would alter constant buffers.
             total = flat.vector[buffers].to(torch.float64)
             flat.vector[buffers].copy_(average_in_group(total, self._group, self.shard.count))
             flat.write_back(buffers)
 
     def share(self, value: Result | None = None) -> Result:
-        """Return the first process's `value`, and give all processes what its exchange has changed since the last call.
+        """Broadcast `value`, and any weight changes since the last call, from the first process.
 
-        The value must suit `broadcast_plain`. The processes wait for each other, but not for their devices.
+        `broadcast_plain` must support the value. The call synchronizes the processes, but not their devices.
         """
         exchange, flat = self.exchange, self.flat
         message = None
@@ -213,7 +212,7 @@ class Replication:
             dist.broadcast(flat.vector[start:stop], group=self._group, group_src=0)
             if exchange is None:
                 flat.write_back(slice(start, stop))
-        flat.take_changes()  # a broadcast may count as a change of its source
+        flat.take_changes()  # discard changes recorded by the broadcast itself
         if exchange is None and recoveries > self._recoveries:
             for optimizer in self._optimizers:
                 reset_state(optimizer)
@@ -221,28 +220,28 @@ class Replication:
         return cast(Result, value)
 
     def share_tensors(self, tensors: Sequence[Tensor] = ()) -> list[Tensor]:
-        """Return the dense tensors of the first process. They are sent one by one, each from its own device."""
-        first = self.shard.index == 0
-        layouts = [(tuple(one.shape), one.stride(), str(one.dtype).partition(".")[2], one.is_cpu) for one in tensors]
+        """Broadcast dense tensors from the first process, one at a time and without moving them between devices."""
+        is_first = self.shard.index == 0
+        layouts = [(tuple(t.shape), t.stride(), str(t.dtype).partition(".")[2], t.is_cpu) for t in tensors]
         shared = []
         for index, (shape, stride, dtype, on_cpu) in enumerate(self._broadcast(layouts)):
             device = "cpu" if on_cpu else self.flat.vector.device
-            if first:
+            if is_first:
                 tensor = tensors[index]
             else:
                 tensor = torch.empty_strided(shape, stride, dtype=getattr(torch, dtype), device=device)
             contiguous = tensor.contiguous()
             group = self._cpu_group if on_cpu else self._group
             dist.broadcast(contiguous.view(-1).view(torch.uint8), group=group, group_src=0)
-            if not first and contiguous is not tensor:
+            if not is_first and contiguous is not tensor:
                 tensor.copy_(contiguous)
             shared.append(tensor)
         return shared
 
     def on_first(self, call: Callable[[Exchange], Result]) -> Result:
-        """Make a call with the exchange in the first process, and `share` its result.
+        """Run `call(exchange)` in the first process and broadcast the result with `share`.
 
-        All processes raise its `UserError`, `DivergedError`, `JobOverError` or `TimeoutError`.
+        A `UserError`, `DivergedError`, `JobOverError` or `TimeoutError` is re-raised in all processes.
         """
         return self._result_of_first(lambda: call(cast(Exchange, self.exchange)), self.share)
 
@@ -250,12 +249,14 @@ class Replication:
         try:
             result = call() if self.shard.index == 0 else None
         except _SHARED_ERRORS as error:
-            kind = next(kind for kind, known in enumerate(_SHARED_ERRORS) if isinstance(error, known))
-            send((str(error), kind))
+            error_index = next(
+                error_index for error_index, error_type in enumerate(_SHARED_ERRORS) if isinstance(error, error_type)
+            )
+            send((str(error), error_index))
             raise
-        result, raised = send((result, None))
-        if raised is not None:
-            raise _SHARED_ERRORS[raised](result)
+        result, raised_index = send((result, None))
+        if raised_index is not None:
+            raise _SHARED_ERRORS[raised_index](result)
         return cast(Result, result)
 
     def _broadcast(self, value: Any) -> Any:
@@ -277,7 +278,7 @@ class Replication:
 
 
 def _with_cpu_backend(group: dist.ProcessGroup) -> dist.ProcessGroup:
-    """Return a group of the same processes for tensors on the CPU. To read those of NCCL would wait for the GPU."""
+    """Return a CPU-capable group with the same ranks, because reading an NCCL result would synchronize the GPU."""
     if torch.device("cpu") in group._device_types:
         return group
     ranks = dist.get_process_group_ranks(group)

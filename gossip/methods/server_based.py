@@ -1,4 +1,4 @@
-"""Base class of the methods with a server for the central variable w~."""
+"""Base class of the methods that keep central weights on a parameter server."""
 
 from __future__ import annotations
 
@@ -56,12 +56,12 @@ class ServerBasedConfig(MethodConfig):
 class ServerBased(Exchange):
     """Base class of methods in which workers exchange asynchronously with a parameter server.
 
-    A restarted worker continues with w~, the step count of its predecessor and an empty optimizer state. In a job on
-    several hosts, the server runs on the host of worker 0, and a worker of that host evaluates.
+    A restarted worker continues with the central weights, its previous step count and an empty optimizer state. In a
+    multi-host job, the server runs on worker 0's host, and a worker on that host evaluates.
 
     Attributes:
-        client: access to w~, from `start` on.
-        folder: where the server writes snapshots of w~; see `store_center_in`.
+        client: the parameter server client, available after `start`.
+        folder: directory for the server's checkpoints; see `store_center_in`.
     """
 
     kind: ClassVar[ParameterServerTraits] = ParameterServerTraits(averages_published=False)
@@ -80,12 +80,12 @@ class ServerBased(Exchange):
     @classmethod
     def supervision(cls, name: str, options: Any) -> MethodTraits:
         """Return how a launcher starts and restarts the workers and the server."""
-        kind = cls.kind.named(name)
-        kind.restarts_server = options.server_loss == "restart"
-        return kind
+        traits = cls.kind.named(name)
+        traits.restarts_server = options.server_loss == "restart"
+        return traits
 
     def _open_transport(self) -> Transport:
-        """Open this worker's shared memory; in a job on several hosts, its generation comes from the common store."""
+        """Open this worker's shared memory. In a multi-host job, the restart count comes from the shared store."""
         hosts = self.job.hosts
         rank = self.job.rank
         if hosts is None:
@@ -93,59 +93,59 @@ class ServerBased(Exchange):
         return SharedMemory(self.job.directory, rank, self._vector_spec(), hosts.next_generation(rank))
 
     def store_center_in(self, folder: Path) -> bool:
-        """Name the folder for the server's snapshots of w~. Call it before `start`."""
+        """Set the directory for the server's checkpoints of the central weights. Call this before `start`."""
         self.folder = folder
         return True
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
-        """Start the server if this worker is responsible for it, wait for the other workers, and copy w~.
+        """Start the server if this worker is responsible for it, wait for all workers, and fetch the central weights.
 
-        A worker that resumes from a checkpoint keeps its weights and offers the w~ of the checkpoint. w~ starts with
-        the newest offered value.
+        A resuming worker keeps its local weights and offers its checkpoint's central weights to the server, which
+        starts from the newest offer.
         """
         check_socket_path(self.job.directory.path.parent)
         self.flat.synchronize()
         address = RemoteAddress(self._remote) if self._remote else LocalAddress(self.transport, self._start_server())
-        patient = self.options.server_loss == "restart"
+        wait_for_restart = self.options.server_loss == "restart"
         snapshot_s = self.options.snapshot_s
         self._interrupted = interrupted
-        self.client = CentralClient(self.transport, self.flat.parameter_size, address, patient, snapshot_s)
-        offered = self._loaded.get("center", self.flat.vector)
-        self._joined = self.client.join(offered, self._loaded.get("version", 0), lambda: self._interrupted())
+        self.client = CentralClient(self.transport, self.flat.parameter_size, address, wait_for_restart, snapshot_s)
+        initial_center = self._loaded.get("center", self.flat.vector)
+        self._joined = self.client.join(initial_center, self._loaded.get("version", 0), lambda: self._interrupted())
         restarted = self.me.generation > 0
         if restarted:
-            before = [self.view.status(member).step for member in self.me.predecessors()]
-            steps = max(self.client.before[0], *before)
+            previous_steps = [self.view.status(worker_id).step for worker_id in self.me.predecessors()]
+            steps = max(self.client.before[0], *previous_steps)
         if self._joined:
             self._loaded_job_step = self._loaded_job_step or self.client.job_step
             self._enter(steps, steps == 0 or restarted)
-            self._loaded = {}  # frees up to two vectors, which are on the device of the weights
+            self._loaded = {}  # frees up to two model-sized vectors of device memory
         super().start(steps, interrupted)
         if self._joined:
             self._record_center(self.client.buffer)
         return restarted and self._joined
 
     def _enter(self, steps: int, fresh: bool) -> None:
-        """Copy w~ from the client's buffer if this worker is `fresh`, which means without trained weights."""
+        """Load the central weights from the client's buffer if this worker has no trained weights (`fresh`)."""
         if fresh:
             self.flat.vector.copy_(self.client.buffer)
 
     def _replace_weights(self) -> RecoveryResult:
-        """Continue with w~, like a restarted worker."""
-        at = self.client.fetch() if self._joined else None
-        if at is None:  # interrupted while the server was down
+        """Recover from divergence by fetching the central weights, as a restarted worker does."""
+        version = self.client.fetch() if self._joined else None
+        if version is None:  # interrupted while the server was down
             return RecoveryResult.PENDING
         self._enter(self.steps, fresh=True)
-        self._record_move("fetch", at=at)
+        self._record_move("fetch", at=version)
         return RecoveryResult.DONE if self.flat.nonfinite() is None else RecoveryResult.IMPOSSIBLE
 
     def _may_send(self) -> bool:
-        """Check the weights before a request, which waits for the device anyway. After a recovery it is omitted."""
+        """Return False if the weights had diverged. The check is cheap: a request synchronizes the device anyway."""
         recoveries = self._runtime.guard.recovery.count
         return self.check_weights() and self._runtime.guard.recovery.count == recoveries
 
     def _start_server(self) -> Callable[[], bool]:
-        """Start the server if this worker is responsible for it. The result tells whether it may still run."""
+        """Start the server if this worker is responsible for it, and return a liveness check for the server."""
         job = self.job
         if job.supervised:
             parent = os.getppid()
@@ -164,15 +164,15 @@ class ServerBased(Exchange):
         if job.rank == 0:
             restarts = RESTARTS if self.options.server_loss == "restart" else 0
             return ServerProcess(job.directory, job.server, self.folder, restarts, job.hosts).alive
-        return lambda: not any(member.rank == 0 and self.view.dead(member) for member in self.view.members())
+        return lambda: not any(worker_id.rank == 0 and self.view.dead(worker_id) for worker_id in self.view.members())
 
     def central(self) -> Tensor | None:
-        """Return the current w~ [D], or None if it is unknown."""
-        found = self.client.peek() if self._joined else None
-        return None if found is None else found.clone()
+        """Return a copy of the central weights, shape [D], or None if they are unavailable."""
+        center = self.client.peek() if self._joined else None
+        return None if center is None else center.clone()
 
     def stats(self) -> dict[str, float | None]:
-        """Return the requests since the start, their mean duration, and the number of moves of w~."""
+        """Return the request count, the mean request latency and the number of updates to the central weights."""
         if not self._joined:
             return {}
         count = self.client.requests
@@ -184,7 +184,7 @@ class ServerBased(Exchange):
         }
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the progress of the job, and w~ with its version, unless an interrupted worker cannot reach it."""
+        """Return the global step and, if the server is reachable, the central weights and their version."""
         if not self._joined:
             return self._loaded
         center = self.central()
@@ -199,7 +199,7 @@ class ServerBased(Exchange):
         self._loaded_job_step = state.get("job_step", 0)
 
     def publish(self) -> None:
-        """Publish the weights for evaluation, also on the server's host, without waiting for an answer."""
+        """Publish the weights for evaluation. A remote worker also sends them to the server's host asynchronously."""
         super().publish()
         if self._remote and self._joined and not self._runtime.guard.recovery.pending:
             self.client.publish(self.flat.vector, self.steps, self.job_step)
@@ -215,18 +215,18 @@ class ServerBased(Exchange):
         return self.client.total_steps(earlier) if self._remote and self._joined else super().total_steps(earlier)
 
     def _finish(self) -> None:
-        """Send updates that w~ does not contain yet, before this worker leaves."""
+        """Hook that sends any pending updates to the server before this worker leaves."""
 
     def _leave(self, timeout_s: float) -> bool:
-        """Leave the job; the last worker copies w~ into its model."""
+        """Leave the job. The last worker to leave loads the central weights into its model."""
         if not self._joined:
             return False
         self._finish()
         if self.job.hosts is not None and self.job.rank == 0:
             self._wait_for_others(timeout_s)
-        if self.client.leave() and (at := self.client.fetch()) is not None:
+        if self.client.leave() and (version := self.client.fetch()) is not None:
             self.flat.vector.copy_(self.client.buffer)
-            self._record_move("fetch", at=at)
+            self._record_move("fetch", at=version)
             return True
         self._disconnect()
         return False
@@ -240,7 +240,7 @@ class ServerBased(Exchange):
             time.sleep(_POLL_S)
 
     def release(self, last: bool) -> None:
-        """Disconnect from w~ too. Until then, the last worker can be restarted if it is killed."""
+        """Disconnect from the server and release shared memory. Until then, a killed last worker can be restarted."""
         self._disconnect()
         super().release(last)
 

@@ -1,4 +1,4 @@
-"""GoSGD: workers push their weights with a part of their mass, normally half, to peers (thesis alg. 3 and 4).
+"""GoSGD: workers push their weights and part of their mass (push-sum weight) to peers (thesis alg. 3 and 4).
 
 Each of the M workers has weights w and a mass lambda, and never waits for another one:
 

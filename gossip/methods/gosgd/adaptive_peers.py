@@ -1,4 +1,4 @@
-"""Rule of adaptive peers: the message that lowers the consensus error most (thesis chapter 6).
+"""Adaptive peer selection: send the message that reduces the consensus error most (thesis chapter 6).
 
 The thesis asks for K(t) = argmin ||K P - (1/M) 1 1^T|| with one message per step, where P is the product of all
 matrices so far. Workers can evaluate its diagonal part. With updates of variance 1 per coordinate and independent
@@ -19,15 +19,15 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 _MEMORY = 0.95
-"""Weight of earlier messages in the running average of the gain."""
+"""Decay of the exponential moving average of the gain."""
 _SPREAD = 0.5
-"""A message costs 1 - _SPREAD to 1 + _SPREAD credits: with equal intervals, groups of workers would never mix."""
+"""Random jitter on a message's cost of one credit. With fixed intervals, some groups of workers would never mix."""
 _PATIENCE = 3.0
-"""Credits above which a message is sent even if it gains little."""
+"""Credit level above which a message is sent even if its gain is small."""
 
 
 class PeerState(NamedTuple):
-    """Figures that a worker publishes: the shares it holds, and e."""
+    """A peer's published push-sum weight and its estimated squared distance from the mean weights."""
 
     mass: int
     drift: float
@@ -36,13 +36,9 @@ class PeerState(NamedTuple):
 class AdaptiveRule:
     """Decides when a worker sends, and which receiver gains most.
 
-    Args:
-        rho: messages per local step, on average.
-        generator: source of randomness.
-
     Attributes:
-        drift: e of this worker.
-        rho: may be changed at any time.
+        rho: average messages per local step; may be changed at any time.
+        drift: this worker's estimated squared distance from the mean weights (e in the module docstring).
     """
 
     def __init__(self, rho: float, generator: random.Random) -> None:
@@ -58,23 +54,23 @@ class AdaptiveRule:
         self._credit = min(self._credit + self.rho, _PATIENCE + 1.0)
         return self._credit >= 1.0
 
-    def merged(self, weight: float, theirs: float) -> None:
-        """Update the drift after a merge with `weight`; `theirs` is e of the sender."""
-        self.drift = (1.0 - weight) ** 2 * self.drift + weight**2 * theirs
+    def merged(self, weight: float, sender_drift: float) -> None:
+        """Update the drift after a merge with `weight`, given the sender's drift."""
+        self.drift = (1.0 - weight) ** 2 * self.drift + weight**2 * sender_drift
 
-    def gains(self, shares: int, others: Sequence[PeerState]) -> list[float]:
-        """Gain g of a message with these shares, for each possible receiver."""
-        found = []
+    def gains(self, mass_units: int, others: Sequence[PeerState]) -> list[float]:
+        """Return each candidate receiver's expected error reduction from a message with this much mass."""
+        gains = []
         for mass, drift in others:
-            a = shares / (mass + shares)
-            found.append(a * (2.0 * drift - a * (drift + self.drift)))
-        return found
+            a = mass_units / (mass + mass_units)
+            gains.append(a * (2.0 * drift - a * (drift + self.drift)))
+        return gains
 
     def worth(self, gain: float) -> bool:
-        """Whether to send for this gain now instead of waiting for a larger one."""
+        """Return whether this gain justifies sending now instead of waiting for a larger gain."""
         return gain > self._usual or self._credit > _PATIENCE
 
     def sent(self, gain: float) -> None:
-        """Pay for a message that was sent."""
+        """Deduct a sent message's cost from the credit, and update the average gain."""
         self._credit -= self._generator.uniform(1.0 - _SPREAD, 1.0 + _SPREAD)
         self._usual = _MEMORY * self._usual + (1.0 - _MEMORY) * max(gain, 0.0)

@@ -1,8 +1,8 @@
-"""Exchange of added tensors, for which the vector of a running job has no room.
+"""Exchanges tensors that are created or unfrozen after the flat vector was allocated.
 
-The first worker that finds such tensors announces them as a *group*, in a numbered file of the job directory. Each
-group is a gossip job of its own, in which that worker has all mass. Every other worker joins it without waiting, even
-if its script has not unfrozen or created the tensors yet, because it may be the one that ends with the consensus.
+The first worker to detect such tensors announces them as a *group*, in a numbered file in the shared-memory directory.
+Each group is a separate gossip job in which that worker starts with all the mass. All other workers join without
+blocking, even before their scripts have the tensors, because any worker may end up holding the consensus model.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from gosgd.utils.atomic_files import write_text_in_job
 _log = logging.getLogger("gosgd")
 _NAMED = 6
 _FIRST_DIRECTORY = 1000
-"""Groups use the directories of shards with numbers that no sharded model reaches."""
+"""Tensor groups reuse the per-shard directory layout, with indices too high to collide with real shards."""
 
 
 class GroupExchange(Protocol):
@@ -42,11 +42,11 @@ class GroupExchange(Protocol):
 
 E = TypeVar("E", bound=GroupExchange)
 OpenGroup = Callable[[nn.Module, Job, bool], E]
-"""Opens the exchange of a module in a job. The flag is true for the worker that has announced the group."""
+"""Factory for a tensor group's exchange. The bool is True on the worker that announced the group."""
 
 
 class TensorGroup(Generic[E]):
-    """Added tensors that are exchanged together. The tensors of the script share the memory of its placeholders.
+    """Added tensors that are exchanged together. The script's tensors share storage with the group's placeholders.
 
     Args:
         layout: name, shape and dtype of each tensor.
@@ -56,7 +56,7 @@ class TensorGroup(Generic[E]):
     exchange: E
 
     def __init__(
-        self, layout: Sequence[tuple[str, list[int], str]], present: dict[str, AddedTensor], device: torch.device
+        self, layout: Sequence[tuple[str, list[int], str]], local_tensors: dict[str, AddedTensor], device: torch.device
     ) -> None:
         self.module = nn.Module()
         self.placeholders: dict[str, Tensor] = {}
@@ -65,7 +65,7 @@ class TensorGroup(Generic[E]):
             values = torch.zeros(shape, dtype=getattr(torch, dtype), device=device)
             self.placeholders[name] = nn.Parameter(values, requires_grad=False)
             self.module._parameters[name] = self.placeholders[name]  # type: ignore[assignment]
-        self._present = present
+        self._present = local_tensors
 
     def open(self, open_group: OpenGroup[E], job: Job, announced: bool) -> None:
         """Open the exchange with this worker's values, and start it."""
@@ -78,19 +78,19 @@ class TensorGroup(Generic[E]):
         """Return the names of the tensors that this worker's script does not have."""
         return [name for name in self.placeholders if name not in self._bound]
 
-    def bind(self, present: dict[str, AddedTensor]) -> None:
-        """Connect tensors that have appeared. They take the values of the group if it has received any."""
+    def bind(self, local_tensors: dict[str, AddedTensor]) -> None:
+        """Bind newly created tensors to their placeholders. They adopt the group's values if any have arrived."""
         for name in self.unbound():
-            tensor = present[name].find() if name in present else None
+            tensor = local_tensors[name].find() if name in local_tensors else None
             placeholder = self.placeholders[name]
             if tensor is not None and _layout(tensor) == _layout(placeholder):
-                self._bound[name] = present[name]
+                self._bound[name] = local_tensors[name]
                 if self.exchange.status.state == State.ACTIVE:
                     tensor.data = placeholder.data
         self.restore_views()
 
     def restore_views(self) -> None:
-        """Take over the values of tensors that have new memory, as after `load_state_dict` of an optimizer."""
+        """Copy and rebind tensors whose storage was replaced, for example by an optimizer's `load_state_dict`."""
         for name, added in self._bound.items():
             tensor = added.find()
             placeholder = self.placeholders[name]
@@ -104,14 +104,7 @@ def _layout(tensor: Tensor) -> tuple[object, ...]:
 
 
 class AddedTensorGroups(AddedTensorSearch, Generic[E]):
-    """The groups of one worker.
-
-    Args:
-        show: prints a line for the user.
-
-    Attributes:
-        groups: in the order of their announcements.
-    """
+    """Announces, joins and steps one worker's tensor groups, which are kept in announcement order."""
 
     exchanges_them = True
 
@@ -133,7 +126,6 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
 
     @property
     def exchanges(self) -> list[E]:
-        """The exchange of each group."""
         return [group.exchange for group in self.groups]
 
     def values_by_name(self) -> dict[str, Tensor]:
@@ -141,7 +133,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         return {name: tensor.data for group in self.groups for name, tensor in group.placeholders.items()}
 
     def after_step(self, process_steps: int) -> None:
-        """Search for added tensors if it is due, and make a step in the exchange of each group."""
+        """Periodically search for added tensors, and step every group's exchange."""
         super().after_step(process_steps)
         for group in self.groups:
             group.restore_views()
@@ -152,26 +144,26 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         if self._announcement().exists():
             self.update(compare_values=False)
 
-    def _handle(self, present: dict[str, AddedTensor]) -> None:
-        """Join the groups of others, and announce the tensors that training changes and no group contains."""
+    def _handle(self, local_tensors: dict[str, AddedTensor]) -> None:
+        """Join the groups that peers have announced, and announce any changing tensors that are not in a group yet."""
         for group in self.groups:
-            group.bind(present)
+            group.bind(local_tensors)
         while True:
             if self._announcement().exists():
-                self._join(present)
+                self._join(local_tensors)
                 continue
-            covered = {name for group in self.groups for name in group.placeholders}
-            missing = [added for name, added in present.items() if added.reason and name not in covered]
-            if not self._announce(missing):
+            grouped_names = {name for group in self.groups for name in group.placeholders}
+            ungrouped = [added for name, added in local_tensors.items() if added.reason and name not in grouped_names]
+            if not self._announce(ungrouped):
                 return
 
     def _announcement(self) -> Path:
         return self._job.directory.path / f"group-{len(self.groups)}.json"
 
-    def _announce(self, missing: list[AddedTensor]) -> bool:
-        """Propose the next group, and return whether there was anything to propose. Another worker may be faster."""
+    def _announce(self, ungrouped: list[AddedTensor]) -> bool:
+        """Propose a new group, and return False if no tensor qualifies. If workers race, the first proposal wins."""
         layout = []
-        for added in missing:
+        for added in ungrouped:
             tensor = added.find()
             if tensor is not None and self._can_average(tensor):
                 layout.append((added.name, list(tensor.shape), str(tensor.dtype).removeprefix("torch.")))
@@ -185,11 +177,11 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
     def _can_average(self, tensor: Tensor) -> bool:
         return tensor.device == self._device and tensor.element_size() > 1
 
-    def _join(self, present: dict[str, AddedTensor]) -> None:
+    def _join(self, local_tensors: dict[str, AddedTensor]) -> None:
         announcement = json.loads(self._announcement().read_text())
         directory = self._job.directory.of_shard(_FIRST_DIRECTORY + len(self.groups))
-        group: TensorGroup[E] = TensorGroup(announcement["layout"], present, self._device)
-        # The exchange of the vector removes the directory.
+        group: TensorGroup[E] = TensorGroup(announcement["layout"], local_tensors, self._device)
+        # `supervised=True` leaves directory cleanup to the main exchange.
         job = replace(self._job, directory=directory, supervised=True)
         announced = WorkerId(*announcement["announcer"]) == self._worker_id
         group.open(self._open_group, job, announced)
@@ -197,10 +189,10 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         first, *others = group.placeholders
         _log.info("worker %d: also exchanges %r and %d more tensors", self._worker_id.rank, first, len(others))
         if announced:
-            self._report([present[name] for name in group.placeholders])
+            self._report([local_tensors[name] for name in group.placeholders])
 
     def _report(self, adopted: list[AddedTensor]) -> None:
-        """Tell the user, because averaging a personal head or an optimizer's anchor changes the algorithm."""
+        """Log the newly exchanged tensors: averaging a per-worker head or optimizer state changes the algorithm."""
         for reason in dict.fromkeys(added.reason for added in adopted):
             names = [repr(added.name) for added in adopted if added.reason == reason]
             more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""

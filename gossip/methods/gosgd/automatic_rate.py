@@ -1,11 +1,10 @@
-"""`rho: auto`: the rate of messages that follows from their measured cost.
+"""`rho: auto`: tunes the push rate from the measured step time and message cost.
 
-With rho messages per step, gossip needs about 1 + k / rho times the steps that it needs with all messages, and each
-step takes T + rho c, where T is the duration of a local step and c the cost of a message. The product of the two is
-smallest at rho = sqrt(k T / c).
+With rho messages per step, gossip needs about 1 + k / rho times as many steps as with full communication. Each step
+takes T + rho c, where T is the local step time and c the message cost. The product is minimal at rho = sqrt(k T / c).
 
-Mass collects at a worker that pushes less often than the others, so all workers need the same rho. Each publishes its T
-and c, and each computes rho from the values of all. No worker waits for this.
+A worker that pushes less often than its peers accumulates push-sum weight, so all workers need the same rho. Each
+worker publishes its T and c, and computes rho from all published values without blocking.
 """
 
 from __future__ import annotations
@@ -26,18 +25,18 @@ AUTO = "auto"
 FIRST_RHO = 1.0
 """The rate until the first steps have been measured."""
 _EXTRA_STEPS = 0.1
-"""k. Small language models give 0.04 with four workers and 0.14 with eight. The minimum is flat: with a k that is four
-times too large or too small, a job takes a few percent longer."""
+"""The constant k in the module docstring, measured on small language models as 0.04 with four workers and 0.14 with
+eight. The optimum is flat: an error of 4x in either direction slows a job by only a few percent."""
 _REMEMBERED_WINDOWS = 5
 _WINDOWS_TO_SETTLE = 2
 _WINDOWS_TO_SETTLE_ON_DEVICE = 2 + _REMEMBERED_WINDOWS
-"""In its first steps the host waits for its GPU to time the messages, so that they are not delayed as usual."""
+"""A GPU needs a longer warm-up, because the first steps synchronize to time messages, which hides the usual delay."""
 _WINDOWS_FOR_THE_LINK = 25
-"""Windows after which the rate counts as settled although no message has arrived from the other hosts."""
+"""Maximum number of measurement windows to wait for a message from another host before reporting the rate."""
 
 
 class Limit(Enum):
-    """What keeps the rate from being higher."""
+    """The bottleneck that limits the push rate."""
 
     PEERS = "the number of peers"
     COST = "the cost of a message"
@@ -46,12 +45,12 @@ class Limit(Enum):
 
 
 class Rate(NamedTuple):
-    """The rate that a worker has chosen, with its reasons.
+    """A worker's chosen push rate and the measurements behind it.
 
     Attributes:
         rho: messages per step.
         between_hosts: the part of `rho` that goes to other hosts, or None in a job on one host.
-        limit: what keeps `rho` from being higher.
+        limit: the bottleneck that limits `rho`.
         step_s: duration of a step, as the harmonic mean over the workers.
         message_s: time that a worker spends on a message, as the mean over the workers.
         transfer_s: time that a message from another host takes, if one has arrived.
@@ -65,7 +64,6 @@ class Rate(NamedTuple):
     transfer_s: float | None
 
     def describe(self) -> str:
-        """Return one line for the user."""
         rate = f"{self.rho:.2g} messages per step"
         if self.between_hosts is not None:
             rate += f" ({self.between_hosts:.2g} to other hosts)"
@@ -86,26 +84,26 @@ def _duration(seconds: float) -> str:
 
 
 def best_rho(step_times: Sequence[float], message_costs: Sequence[float]) -> float:
-    """Return the rate at which workers with these times, in seconds, reach a given loss soonest.
+    """Return the push rate that minimizes the time to a given loss. Both arguments are in seconds, per worker.
 
-    All workers send equally many messages per second, however fast they are. So what counts is the mean number of
-    steps per second, whose inverse is the harmonic mean of the step times.
+    All workers send the same number of messages per second regardless of their speed, so the relevant step time is
+    the harmonic mean.
     """
     return math.sqrt(_EXTRA_STEPS * harmonic_mean(step_times) / fmean(message_costs))
 
 
 class AutomaticRate:
-    """Chooses rho for one worker, again and again during the training.
+    """Periodically retunes one worker's push rate rho during training.
 
     Args:
-        pacer: spaces this worker's messages to other hosts.
-        highest: the highest rate that the choice of peers allows.
-        device: the times of the worker's GPU, if it has one.
+        pacer: rate-limits this worker's messages to other hosts.
+        highest: the maximum rate that the topology allows.
+        device: GPU timer, if the model is on a GPU.
 
     Attributes:
         meter: measures this worker's steps and messages.
         rho: the rate at which the worker tries to send. The pacer may hold back messages to other hosts.
-        rate: what the worker expects to send in effect, and why. It is None before the first measurement.
+        rate: the expected effective rate and its bottleneck; None before the first measurement.
     """
 
     def __init__(
@@ -123,15 +121,15 @@ class AutomaticRate:
 
     @property
     def settled(self) -> bool:
-        """Whether the rate rests on enough measurements to be shown to the user."""
-        needed = _WINDOWS_TO_SETTLE_ON_DEVICE if self._on_device else _WINDOWS_TO_SETTLE
-        if self.rate is None or self._windows < needed:
+        """Whether the rate is based on enough measurements to be logged."""
+        min_windows = _WINDOWS_TO_SETTLE_ON_DEVICE if self._on_device else _WINDOWS_TO_SETTLE
+        if self.rate is None or self._windows < min_windows:
             return False
         link_unknown = self.rate.between_hosts is not None and self.rate.transfer_s is None
         return not link_unknown or self._windows >= _WINDOWS_FOR_THE_LINK
 
     def end_step(self, now: float) -> bool:
-        """Count a step, after its exchange. Return whether the rate has been chosen anew."""
+        """Record a finished step and its exchange. Return whether the rate was recomputed."""
         counters = self._queue.counters
         if not self.meter.end_step(now, counters.sent + counters.received):
             return False
@@ -147,7 +145,7 @@ class AutomaticRate:
         return _Counts(self._queue.status.process_steps, counters.sent, counters.skipped)
 
     def _possible_on_device(self) -> float:
-        """Return the recent rate if a GPU has skipped many pushes because earlier ones were still on their way."""
+        """Return the achieved rate if in-flight GPU copies caused many skipped pushes, and infinity otherwise."""
         first, last = self._counts[0], self._counts[-1]
         sent = last.sent - first.sent
         skipped = last.skipped - first.skipped
@@ -157,29 +155,29 @@ class AutomaticRate:
 
     def _choose(self) -> None:
         peers = self._queue.reachable()
-        training = [peer.status for peer in peers if peer.status.step_s > 0 and not peer.status.finished]
-        statuses = [self._queue.status, *training]
+        peer_statuses = [peer.status for peer in peers if peer.status.step_s > 0 and not peer.status.finished]
+        statuses = [self._queue.status, *peer_statuses]
         step_times = [status.step_s for status in statuses]
         message_costs = [status.message_s for status in statuses]
-        worthwhile = best_rho(step_times, message_costs)
-        # A worker without peers keeps a rate, because one may join at any time.
-        self.rho = min(worthwhile, self._highest, max(1, len(peers)))
-        limit = Limit.COST if self.rho == worthwhile else Limit.PEERS
+        optimal_rho = best_rho(step_times, message_costs)
+        # Keep the rate above zero without peers, because a peer may join at any time.
+        self.rho = min(optimal_rho, self._highest, max(1, len(peers)))
+        limit = Limit.COST if self.rho == optimal_rho else Limit.PEERS
 
         step_s = harmonic_mean(step_times)
         rho = min(self.rho, len(peers))
-        possible = self._possible_on_device()
-        if possible < rho:
-            rho = possible
+        device_limit = self._possible_on_device()
+        if device_limit < rho:
+            rho = device_limit
             limit = Limit.DEVICE
         between_hosts = None
         remote = [peer for peer in peers if self.pacer.is_remote(peer)]
         if remote:
-            wanted = rho * len(remote) / len(peers)
+            remote_demand = rho * len(remote) / len(peers)
             # A pair exchanges at most one message per step.
-            carried = sum(step_s / max(step_s, self.pacer.interval_s(peer)) for peer in remote)
-            between_hosts = min(wanted, carried)
-            if carried < wanted:
+            link_capacity = sum(step_s / max(step_s, self.pacer.interval_s(peer)) for peer in remote)
+            between_hosts = min(remote_demand, link_capacity)
+            if link_capacity < remote_demand:
                 limit = Limit.LINK
-                rho = min(rho, carried + len(peers) - len(remote))
+                rho = min(rho, link_capacity + len(peers) - len(remote))
         self.rate = Rate(rho, between_hosts, limit, step_s, fmean(message_costs), self.pacer.transfer_s())

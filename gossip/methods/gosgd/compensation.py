@@ -1,17 +1,17 @@
-"""Compensation for the mass that misses updates, so that the consensus learns as fast with any timing.
+"""Learning rate compensation, so that the consensus model learns as fast as with DDP regardless of message timing.
 
-An update u of a worker with the mass lambda moves the consensus by lambda u. With DDP it moves the model by u / M. The
-two agree only if a worker holds an equal share of the mass, on average, when it makes an update. But mass in a message
-gets no update, and mass that workers pass on quickly gets several in one step of the job.
+An update u on a worker with mass (push-sum weight) lambda moves the consensus model by lambda u, compared with u / M in
+DDP. The two agree only if workers hold an equal share of the mass, on average, when they take a step. But in-flight mass
+receives no updates, and mass that is forwarded quickly receives several per global step.
 
-So each worker publishes the *weight* of its updates, lambda divided by the equal share. The mean weight of the recent
-updates of all workers is the *progress* per step, which is 1 with DDP. The learning rate is divided by it. If it is
-low, messages also carry less mass, because a much higher learning rate would make local steps unstable.
+Each worker therefore publishes its *update weight*: lambda divided by the equal share. The mean of all workers' recent
+update weights is the *progress* per step, which is 1 with DDP. The learning rate is divided by the progress. When
+progress is low, messages also carry less mass, because a much higher learning rate would destabilize local steps.
 
-The equal share follows from the mass that circulates among the workers that train. Workers cannot add up what they
-hold, because they read each other's words at different times. Each publishes its *claim* instead: what it holds, plus
-what it has sent to the others, minus what it has received from them. A message changes no claim, and the claims add up
-to the mass that is held or in flight, provided that all workers count the same others. A checksum shows that they do.
+The equal share is derived from the total mass of the training workers. Summing their current masses would be racy, so
+each worker publishes a *claim*: its mass, plus the mass it has sent, minus the mass it has received. Messages leave
+claims unchanged, and the claims sum to the held and in-flight mass if all workers agree on the set of training workers.
+A checksum verifies that agreement.
 """
 
 from __future__ import annotations
@@ -26,22 +26,21 @@ from gosgd.gossip.communication.queue.message import Peer
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 _WINDOW_STEPS = 4
-"""Local steps between two estimates of the progress."""
+"""Local steps between updates of the compensation factors."""
 _MEMORY = 0.5
-"""Factor by which the earlier updates count less after each window."""
+"""Exponential decay applied to the update statistics after each window."""
 _TOLERANCE = 0.02
-"""A progress that differs less from 1 is not compensated."""
+"""The learning rate is not scaled while the progress relative to DDP is within this tolerance of 1."""
 _FACTORS = 0.5, 2.5
-"""Range of the factor on the learning rate."""
 _LOW_PROGRESS = 0.8
-"""Below this progress, messages carry less mass."""
+"""When the progress relative to DDP falls below this threshold, messages carry less push-sum weight."""
 _NEWS_FROM_HOSTS_S = 5.0
-"""Time for which the steps of another host may remain unknown, because its link is busy."""
+"""Grace period before a remote worker counts as stalled, because a busy link can delay its status updates."""
 
 
 @dataclass(slots=True)
 class _Reading:
-    """The counters of a worker at the last look, and the step of the job and the time at which they last changed."""
+    """A worker's last observed counters, and the global step and time at which they last changed."""
 
     steps: int
     weight: float
@@ -50,14 +49,14 @@ class _Reading:
 
 
 class Compensation:
-    """Estimates the progress of the job on one worker. It never waits for another one.
+    """Estimates the job's progress per step relative to DDP, without waiting for other workers.
 
     Args:
-        on: whether the factors follow the estimate. Otherwise they stay 1.
+        on: enables compensation. If False, both factors stay 1.
 
     Attributes:
-        lr_factor: factor on the learning rate of the next update.
-        mass_factor: factor on the mass of the next push.
+        lr_factor: learning rate multiplier for the next update.
+        mass_factor: multiplier for the push-sum weight of the next push.
     """
 
     def __init__(self, queue: MessageQueue, on: bool) -> None:
@@ -70,7 +69,7 @@ class Compensation:
         self._updates = 0
         self._readings: dict[WorkerId, _Reading] = {}
         self._counted: list[WorkerId] = []
-        self._checksum = 0  # of `_counted`
+        self._checksum = 0  # CRC of `_counted`
         self._job_step = 0.0
         self._recent_steps = 0.0
         self._recent_weight = 0.0
@@ -81,19 +80,19 @@ class Compensation:
             return
         queue = self._queue
         if self._equal_share:
-            # The mass of a worker that leaves may arrive before the equal share includes it.
+            # Clamp, because a leaving worker's mass may arrive before the equal share is recomputed.
             self._own_weight += min(queue.mass / self._equal_share, len(self._readings))
-        else:  # the workers disagree on who trains, as for a moment after a death
+        else:  # workers disagree on the membership, for example just after a worker failure
             self._own_weight += 1.0
         queue.status.set_update_weight(self._own_weight)
         if self._updates % _WINDOW_STEPS == 0:
-            training = self._read_updates()
-            self._equal_share = self._agree_on_share(training)
+            training_peers = self._read_updates()
+            self._equal_share = self._agree_on_share(training_peers)
             self._choose_factors(self._recent_weight / self._recent_steps if self._recent_steps else 1.0)
         self._updates += 1
 
     def _read_updates(self) -> list[Peer]:
-        """Add the updates that all workers have made since the last call, and return the peers that train."""
+        """Accumulate all workers' updates since the last call, and return the peers that are still training."""
         queue = self._queue
         now = time.monotonic()
         active = int(State.ACTIVE)
@@ -102,9 +101,9 @@ class Compensation:
         self._recent_steps *= _MEMORY
         self._recent_weight *= _MEMORY
         readings = {}
-        for member, status in statuses.items():
+        for worker_id, status in statuses.items():
             steps, weight = status.process_steps, status.update_weight
-            last = readings[member] = self._readings.get(member) or _Reading(steps, weight, self._job_step, now)
+            last = readings[worker_id] = self._readings.get(worker_id) or _Reading(steps, weight, self._job_step, now)
             if steps != last.steps or weight != last.weight:
                 last.changed_at_step, last.changed_at = self._job_step, now
                 self._recent_steps += steps - last.steps
@@ -115,7 +114,7 @@ class Compensation:
         return [peer for peer in peers if not self._has_stopped(peer, now)]
 
     def _has_stopped(self, peer: Peer, now: float) -> bool:
-        """Return whether a peer makes no steps. The others then train without the mass that it and its lanes hold."""
+        """Return whether a peer has stalled. Its mass, including unread messages, is then excluded from the total."""
         transport = self._queue.transport
         reading = self._readings[peer.member]
         if self._job_step - reading.changed_at_step <= self._queue.patience:
@@ -123,25 +122,25 @@ class Compensation:
         return transport.same_host(transport.me, peer.member) or now - reading.changed_at > _NEWS_FROM_HOSTS_S
 
     def _agree_on_share(self, peers: list[Peer]) -> float | None:
-        """Publish this worker's claim. Return the equal share, or None if a peer counts other workers than these."""
+        """Publish this worker's mass claim. Return the mean mass per worker, or None if membership views differ."""
         queue = self._queue
-        members = [queue.transport.me] + [peer.member for peer in peers]
-        if members != self._counted:
-            self._counted, self._checksum = members, zlib.crc32(repr(sorted(members)).encode())
+        worker_ids = [queue.transport.me] + [peer.member for peer in peers]
+        if worker_ids != self._counted:
+            self._counted, self._checksum = worker_ids, zlib.crc32(repr(sorted(worker_ids)).encode())
         checksum = self._checksum
-        own = queue.mass + sum([peer.net_sent for peer in peers])
-        queue.status.set_claim(own, checksum)
-        total = own
+        local_claim = queue.mass + sum([peer.net_sent for peer in peers])
+        queue.status.set_claim(local_claim, checksum)
+        total = local_claim
         for peer in peers:
             claim = peer.status.claim(checksum)
             if claim is None:
                 return None
             total += claim
-        # Mass may flow in a circle, so a single claim has no bounds. Their sum has, and is exact modulo 2^64.
-        return (total & MASK) / len(members)
+        # Mass can flow in cycles, so individual claims may overflow, but their sum is bounded and exact modulo 2^64.
+        return (total & MASK) / len(worker_ids)
 
     def _choose_factors(self, progress: float) -> None:
-        lowest, highest = _FACTORS
-        progress = max(progress, 1 / highest)
-        self.lr_factor = 1.0 if abs(progress - 1) < _TOLERANCE else max(lowest, 1 / progress)
+        min_factor, max_factor = _FACTORS
+        progress = max(progress, 1 / max_factor)
+        self.lr_factor = 1.0 if abs(progress - 1) < _TOLERANCE else max(min_factor, 1 / progress)
         self.mass_factor = min(1.0, progress / _LOW_PROGRESS) ** 3

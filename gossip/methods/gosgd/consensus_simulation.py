@@ -1,4 +1,4 @@
-"""Simulations of GoSGD with mass and with adaptive peers."""
+"""Consensus simulations of GoSGD's push-sum protocol, with fixed topologies or adaptive peer selection."""
 
 from __future__ import annotations
 
@@ -26,12 +26,7 @@ class Message(NamedTuple):
 
 
 class Others(Sequence[int]):
-    """Workers 0 to M - 1 except one, without storing a list.
-
-    Args:
-        workers: M.
-        without: the excluded worker.
-    """
+    """Lazy sequence of all ranks in `range(workers)` except `without`."""
 
     def __init__(self, workers: int, without: int) -> None:
         self._workers, self._without = workers, without
@@ -40,8 +35,10 @@ class Others(Sequence[int]):
         return self._workers - 1
 
     def __getitem__(self, index: Any) -> Any:
-        found = range(len(self))[index]
-        return [self[place] for place in found] if isinstance(found, range) else found + (found >= self._without)
+        selection = range(len(self))[index]
+        return (
+            [self[i] for i in selection] if isinstance(selection, range) else selection + (selection >= self._without)
+        )
 
 
 class GossipSimulation(Simulation):
@@ -50,11 +47,10 @@ class GossipSimulation(Simulation):
     Args:
         rho: pushes per local step, on average.
         choose: function that chooses the receiver.
-        proportional: whether workers push in proportion to their mass, as `ProportionalPushes`, instead of with
-            probability rho.
+        proportional: whether workers push in proportion to their mass (`ProportionalPushes`) instead of at random.
 
     Attributes:
-        shares: [R, M], integer shares of mass.
+        shares: push-sum weights in integer mass units, shape [repeats, workers].
         inbox: messages that are not merged yet, by repeat and receiver, oldest first.
     """
 
@@ -63,10 +59,10 @@ class GossipSimulation(Simulation):
     ) -> None:
         super().__init__([], settings)
         self._rho, self._choose, self._most = rho, choose, most_pushes(rho, choose, settings.workers - 1)
-        every = settings.repeats, settings.workers
-        self._pushes = np.zeros(every, np.int32)
-        self._credit = self._generator.random(every, np.float32) if proportional else None
-        self._counted = np.zeros(every, np.int32)
+        shape = settings.repeats, settings.workers
+        self._pushes = np.zeros(shape, np.int32)
+        self._credit = self._generator.random(shape, np.float32) if proportional else None
+        self._counted = np.zeros(shape, np.int32)
         self._held = np.full((settings.repeats, 1), float(TOTAL))
         self.shares = np.tile(np.array(share_out(settings.workers), np.int64), (settings.repeats, 1))
         self.inbox: list[dict[int, list[Message]]] = [{} for _ in range(settings.repeats)]
@@ -76,7 +72,7 @@ class GossipSimulation(Simulation):
         return super().nbytes + self._pushes.nbytes + self.shares.nbytes + self._counted.nbytes
 
     def before_update(self, turn: Turn) -> None:
-        """Earn pushes, and merge the received messages."""
+        """Accrue push credit, then merge the received messages."""
         self._earn(turn.rows)
         for repeat, inbox in enumerate(self.inbox):
             for worker in turn.active_among(repeat, inbox):
@@ -84,7 +80,7 @@ class GossipSimulation(Simulation):
                     self.merge(repeat, worker, message)
 
     def after_update(self, turn: Turn) -> None:
-        """Push from the workers whose turn it is."""
+        """Send the pushes that are due from the workers that just took a step."""
         if self._credit is None:
             for repeat, worker in turn.selected(min(self._rho, 1.0)):
                 self._push_to_chosen(repeat, worker, int(self._rho + self._generator.random()) if self._rho > 1 else 1)
@@ -96,7 +92,7 @@ class GossipSimulation(Simulation):
                 self._push_to_chosen(repeat, worker, count)
 
     def _earn(self, rows: Any) -> None:
-        """Credit workers for the steps since the last call; called before their mass changes."""
+        """Add push credit for the steps since the last call. Call this before the workers' masses change."""
         if self._credit is not None:
             steps = self.events // self.settings.repeats + self.settings.workers  # the first step counts as a round
             masses = self.shares[rows] / np.broadcast_to(self._held, self.shares.shape)[rows]
@@ -104,7 +100,7 @@ class GossipSimulation(Simulation):
             self._counted[rows] = steps
 
     def _push_to_chosen(self, repeat: int, worker: int, count: int) -> None:
-        """Push to `count` other workers, as `RandomPushes`."""
+        """Push to `count` peers, in the same way as `RandomPushes`."""
         ranks: Sequence[int] = Others(self.settings.workers, worker)
         for parts in range(min(count, len(ranks)) + 1, 1, -1):
             peer = self._choose(ranks, worker, int(self._pushes[repeat, worker]), self.peers)
@@ -115,12 +111,12 @@ class GossipSimulation(Simulation):
                 ranks = [rank for rank in ranks if rank != peer]
 
     def effective_workers(self) -> float:
-        """1 / sum lambda_m^2 with the masses that the workers hold, mean over the repeats."""
+        """Return the effective sample size 1 / sum lambda_m^2 of the push-sum weights, averaged over the repeats."""
         masses = self.shares / self.shares.sum(1, keepdims=True)
         return float((1.0 / (masses**2).sum(1)).mean())
 
     def push(self, repeat: int, sender: int, receiver: int, parts: int = 2) -> None:
-        """Send a snapshot of the weights with one of `parts` equal parts of the mass."""
+        """Send a snapshot of the weights with 1 / `parts` of the sender's mass."""
         kept, sent = split(int(self.shares[repeat, sender]), parts)
         if not sent:
             return
@@ -135,17 +131,16 @@ class GossipSimulation(Simulation):
             self.merge(repeat, receiver, message)
 
     def merge(self, repeat: int, receiver: int, message: Message) -> None:
-        """Merge a message and add its mass."""
         self._earn((repeat, receiver))
-        held = int(self.shares[repeat, receiver])
+        receiver_mass = int(self.shares[repeat, receiver])
         state = {"receiver": self.weights[repeat, receiver], "message": message.vector}
-        Merge("receiver", "message", merge_weight(held, message.shares)).apply(state)
-        self.shares[repeat, receiver] = held + message.shares
+        Merge("receiver", "message", merge_weight(receiver_mass, message.shares)).apply(state)
+        self.shares[repeat, receiver] = receiver_mass + message.shares
         self._held[repeat] += message.shares
 
 
 class AdaptiveGossipSimulation(GossipSimulation):
-    """Each worker chooses times and receivers of its messages by comparing all others, O(M) per step."""
+    """Simulates adaptive peer selection. Each worker scores all its peers, which costs O(M) per step."""
 
     def __init__(self, rho: float, settings: ConsensusSimConfig) -> None:
         super().__init__(rho, settings)
@@ -153,30 +148,29 @@ class AdaptiveGossipSimulation(GossipSimulation):
         self._schedules = [[AdaptiveRule(rho, self.peers) for _ in workers] for _ in range(settings.repeats)]
 
     def after_update(self, turn: Turn) -> None:
-        """Push if a worker has budget for a message and a peer for which it is worthwhile."""
         for repeat, worker in turn.selected(1.0):
             if self._schedules[repeat][worker].step():
                 self._push_to_best_peer(repeat, worker)
 
     def _push_to_best_peer(self, repeat: int, worker: int) -> None:
-        schedules, own = self._schedules[repeat], self._schedules[repeat][worker]
-        shares = split(int(self.shares[repeat, worker]))[1]
-        if not shares:
+        rules, sender_rule = self._schedules[repeat], self._schedules[repeat][worker]
+        mass_units = split(int(self.shares[repeat, worker]))[1]
+        if not mass_units:
             return
-        others = [other for other in range(self.settings.workers) if other != worker]
-        states = [PeerState(int(self.shares[repeat, other]), schedules[other].drift) for other in others]
-        gains = zip(own.gains(shares, states), others, strict=True)
-        for gain, other in sorted(gains, key=itemgetter(0), reverse=True):
-            if not own.worth(gain):
+        peers = [peer for peer in range(self.settings.workers) if peer != worker]
+        states = [PeerState(int(self.shares[repeat, peer]), rules[peer].drift) for peer in peers]
+        gains = zip(sender_rule.gains(mass_units, states), peers, strict=True)
+        for gain, peer in sorted(gains, key=itemgetter(0), reverse=True):
+            if not sender_rule.worth(gain):
                 return
-            if other not in self.inbox[repeat]:
-                own.sent(gain)
-                self.push(repeat, worker, other)
+            if peer not in self.inbox[repeat]:
+                sender_rule.sent(gain)
+                self.push(repeat, worker, peer)
                 return
 
     def merge(self, repeat: int, receiver: int, message: Message) -> None:
-        """Merge a message and update the receiver's estimated deviation."""
-        schedules = self._schedules[repeat]
+        """Merge a message and update the receiver's estimated drift."""
+        rules = self._schedules[repeat]
         weight = merge_weight(int(self.shares[repeat, receiver]), message.shares)
-        schedules[receiver].merged(weight, schedules[message.sender].drift)
+        rules[receiver].merged(weight, rules[message.sender].drift)
         super().merge(repeat, receiver, message)

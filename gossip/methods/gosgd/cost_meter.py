@@ -1,4 +1,4 @@
-"""Measurement of the time that a worker needs for a local step and for a message."""
+"""Measures a worker's time per local step and per message."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from statistics import median
 from gosgd.gossip.communication.queue.device_timer import DeviceTimer
 
 WINDOW_STEPS = 4
-"""Smallest number of steps over which the cost of messages is added up."""
+"""Minimum length, in steps, of the window over which the message cost is averaged."""
 _LONGEST_WINDOW_STEPS = 64
 """A window without messages ends after this many steps, so that the step time is still published."""
 _REMEMBERED_STEPS = 15
@@ -16,13 +16,13 @@ _REMEMBERED_WINDOWS = 5
 
 
 class CostMeter:
-    """Divides the time of the training thread into local steps and messages.
+    """Splits the training thread's time into computation and communication.
 
-    Both results are medians of recent values. So they follow a lasting change within about twenty steps, and ignore a
-    compilation, an evaluation or a checkpoint.
+    Both estimates are running medians, so they track a lasting change within about twenty steps but ignore outliers
+    such as compilation, evaluation or checkpointing.
 
     Args:
-        device: the times of a GPU, if the weights are on one. Host and GPU work side by side, so the slower one counts.
+        device: GPU timer, if the model is on a GPU. Host and GPU run concurrently, so the longer time is used.
     """
 
     def __init__(self, device: DeviceTimer | None = None) -> None:
@@ -37,12 +37,12 @@ class CostMeter:
 
     @property
     def step_s(self) -> float:
-        """Duration of a local step without the exchange. It is known once a window has ended."""
+        """Duration of a local step, excluding communication. Available after the first measurement window."""
         return median(self._step_times)
 
     @property
     def message_s(self) -> float:
-        """Time that it takes to send one message and to merge one."""
+        """Combined time to send one message and merge one message."""
         measured = median(self._message_costs) if self._message_costs else 0.0
         return measured if self._device is None else max(measured, self._device.message_s)
 
@@ -51,10 +51,10 @@ class CostMeter:
         self._exchange_in_step_s += seconds
 
     def end_step(self, now: float, transfers: int) -> bool:
-        """Count a step, after its exchange. Return whether a window has ended, so that the results are new.
+        """Record a finished step and its exchange. Return True at the end of a measurement window.
 
         Args:
-            now: on the clock of `time.perf_counter`.
+            now: a `time.perf_counter` timestamp.
             transfers: number of messages that the worker has sent or merged since its start.
         """
         waited_s, merging_s = (0.0, 0.0) if self._device is None else self._device.end_step()

@@ -1,4 +1,4 @@
-"""The class `GoSGD`, which connects gossip with the optimizers, other hosts and tensors that are added later."""
+"""The `GoSGD` class, which adds optimizer hooks, multi-host transport and late-added tensors to the gossip core."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ from gosgd.gossip.weights.optimizer_hooks import before_step
 
 _NOTICEABLE = 0.1
 _STEPS_TO_WARN = 100
-"""A loop without an optimizer is warned after this many steps whose learning rate was off by `_NOTICEABLE`."""
+"""Warn after this many steps in which the learning rate needed scaling but no optimizer was registered."""
 
 
 @METHODS.register(GoSGDConfig)
 class GoSGD(RuleGossip):
-    """Asynchronous gossip with sum-weight message queues; `step()` never waits for another worker."""
+    """Asynchronous push-sum (sum-weight) gossip. `step()` never waits for another worker."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._scaling = LearningRateScaling(lambda: self.lr_factor)
         self._unscaled_steps = 0
-        # A loop that calls `step` itself may never name its optimizer.
+        # A custom loop that calls `step` directly may never register its optimizer, so detect it automatically.
         modules = [self._model, *self._other_modules]
         self._scaling.search(parameter for module in modules for parameter in module.parameters())
         self.tracer.lr_factor = lambda: self._scaling.applied
@@ -66,45 +66,45 @@ class GoSGD(RuleGossip):
     def _open_transport(self) -> Transport:
         job = self.job
         options = self.options
-        dimension = self.flat.dimension
+        numel = self.flat.dimension
         if job.shard is not None:
             options.check_sharding()
         if job.hosts is None:
             ipc = None if options.memory == "host" else ipc_of(self.flat.vector)
-            return SharedMemory(job.directory, job.rank, self._message_spec(options.message_slots(dimension)), ipc=ipc)
+            return SharedMemory(job.directory, job.rank, self._message_spec(options.message_slots(numel)), ipc=ipc)
         ipc = ipc_of(self.flat.vector) if options.memory == "device" else None
-        spec = self._message_spec(options.slots_between_hosts(dimension))
-        return MultiHost(job.directory, job.rank, spec, job.hosts, ipc, options.receive_buffers(dimension, job.workers))
+        spec = self._message_spec(options.slots_between_hosts(numel))
+        return MultiHost(job.directory, job.rank, spec, job.hosts, ipc, options.receive_buffers(numel, job.workers))
 
     # ---- optimizers
 
     @property
     def lr_factor(self) -> float:
-        """Factor on the learning rate of the next update, which compensates for the timing of messages."""
+        """Learning rate multiplier for the next update, which compensates for message delays."""
         return self._compensation.lr_factor
 
     def overlap(self, optimizer: Optimizer) -> None:
-        """Copy messages during the next gradient computation; then only `optimizer` may change the weights.
+        """Overlap message copies with gradient computation. Afterwards only `optimizer` may change the weights.
 
-        Without this, the next step on a GPU waits for the copy. With a single optimizer, messages that arrive during
-        the computation are also merged before the update, not after it, so that they are a step less old.
+        Without this, the next GPU step waits for the copy. With a single optimizer, messages that arrive during the
+        computation are also merged before the update instead of after it, which reduces their staleness by one step.
         """
         if optimizer not in self._runtime.guard.recovery.optimizers:
             super().overlap(optimizer)
-            self._hooks.append(self._copier.overlap(optimizer))  # first: merges wait for the copies
+            self._hooks.append(self._copier.overlap(optimizer))  # must run first, so that copies finish before merges
             self._hooks.append(before_step(optimizer, self._merge_before_update))
             self._scaling.end_search()
             self._scaling.attach(optimizer)
 
     def _merge_before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._consensus.refuse_in_block("a step")
-        # The step of one of several optimizers may lie between a forward and a backward pass through others' weights.
-        # A replay computes gradients at the weights after the recorded merges.
-        alone = len(self._runtime.guard.recovery.optimizers) == 1 and not self.tracer.on
-        if alone and self.status.state == State.ACTIVE:
+        # Do not merge early with several optimizers: one may step between the forward and backward pass of another's
+        # weights. Do not merge early when tracing either, because a replay computes gradients after the merges.
+        can_merge_early = len(self._runtime.guard.recovery.optimizers) == 1 and not self.tracer.on
+        if can_merge_early and self.status.state == State.ACTIVE:
             self.job.clock.wait_for_turn()
             self.flat.check()
-            if closure_in(args, kwargs) is None:  # otherwise the GPU has no further work yet
+            if closure_in(args, kwargs) is None:  # with a closure, no work is queued yet and the GPU would idle
                 self._copier.backend.wait_for_last_step()
             start_time = time.perf_counter()
             self._pushes.merge_before_update()
@@ -112,12 +112,11 @@ class GoSGD(RuleGossip):
                 self._automatic.meter.add_exchange(time.perf_counter() - start_time)
 
     def step(self) -> None:
-        """Push if it is time for it, then merge the received messages."""
         super().step()
         self._check_scaling()
 
     def _check_scaling(self) -> None:
-        """Warn once if the loop has no optimizer although its learning rate should have been scaled for a while."""
+        """Warn once if the learning rate repeatedly needs scaling but no optimizer is registered."""
         self._scaling.end_search()
         factor = self._compensation.lr_factor
         if abs(factor - 1) > _NOTICEABLE and not self._scaling.optimizers:
@@ -131,7 +130,7 @@ class GoSGD(RuleGossip):
                     1 / factor,
                 )
 
-    # ---- groups of added tensors, each of which has an exchange of its own
+    # ---- added tensor groups, each with a separate exchange
 
     def _open_group(self, module: nn.Module, job: Job, announced: bool) -> GroupGossip:
         options = self.options.model_dump() | {"rho": self._pushes.rho, "local": None}
@@ -147,14 +146,13 @@ class GoSGD(RuleGossip):
         return [group for group in self._groups.exchanges if group.has_had_weights]
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        """Record this worker's moves for `gosgd replay`. A trace has only the vector, so no group is exchanged."""
+        """Start tracing for `gosgd replay`. Traces cover only the flat vector, so tensor groups are disabled."""
         super().record(folder, updates, job_step)
         self.exchange_only_vector()
 
     def check_weights(self) -> bool:
-        """Make sure that no exchanged weights have diverged; see `Exchange.check_weights`."""
-        good = [super().check_weights(), *(group.check_weights() for group in self._groups_with_weights())]
-        return all(good)
+        healthy = [super().check_weights(), *(group.check_weights() for group in self._groups_with_weights())]
+        return all(healthy)
 
     def _answer(self) -> None:
         self._follow_groups()
@@ -163,17 +161,15 @@ class GoSGD(RuleGossip):
         super()._answer()
 
     def stats(self) -> dict[str, float | None]:
-        """Return counts since the start, and the steps between messages and their merges since the last call."""
         recoveries = max(exchange.recoveries for exchange in (self, *self._groups.exchanges))
         stats = super().stats()
-        for of_group in (group.stats() for group in self._groups.exchanges):
+        for group_stats in (group.stats() for group in self._groups.exchanges):
             for name in ("sent_bytes", "merged_bytes"):
-                stats[name] = (stats[name] or 0) + (of_group[name] or 0)
+                stats[name] = (stats[name] or 0) + (group_stats[name] or 0)
         return stats | {"recoveries": recoveries, "lr_factor": self._scaling.applied}
 
     @contextlib.contextmanager
     def consensus_weights(self) -> Iterator[list[int]]:
-        """Give the model the consensus weights inside a `with` block; see `Exchange.consensus_weights`."""
         with super().consensus_weights() as ranks, contextlib.ExitStack() as stack:
             if self._consensus.averaged:
                 for group in self._groups_with_weights():
@@ -181,13 +177,11 @@ class GoSGD(RuleGossip):
             yield ranks
 
     def publish(self) -> None:
-        """Publish a copy of the weights for the worker that evaluates."""
         for group in self._groups.exchanges:
             group.publish()
         super().publish()
 
     def all_published(self, job_step: int) -> bool:
-        """Return whether all workers that train and are reachable have published since this global step."""
         complete = super().all_published(job_step)
         if complete:
             for group in self._groups.exchanges:
@@ -195,22 +189,20 @@ class GoSGD(RuleGossip):
         return complete
 
     def copy_weights(self) -> list[Tensor]:
-        """Return a copy of all exchanged weights as vectors, which have the same layout on all workers."""
         return [*super().copy_weights(), *(group.copy_weights()[0] for group in self._groups.exchanges)]
 
     def load_weights(self, vectors: Sequence[Tensor]) -> None:
-        """Give the model the weights from `copy_weights` of any worker. This also works after `close`."""
         for exchange, vector in zip((self, *self._groups.exchanges), vectors, strict=True):
             exchange.flat.load(vector)
 
-    # ---- end
+    # ---- shutdown
 
     def _leave(self, timeout_s: float) -> bool:
         self._follow_groups()
         if self._final_model is not None and self.status.finish == StopReason.ALL_STEPS_DONE:
             self._final_model.request()
         last = super()._leave(timeout_s)
-        if self._final_model is not None:  # every host of an elastic job ends with the consensus
+        if self._final_model is not None:  # in an elastic job, every host receives the final consensus model
             last = self._final_model.share(last, timeout_s)
         for group in self._groups.exchanges:
             group.leave_after_leader(last, timeout_s)
@@ -218,7 +210,6 @@ class GoSGD(RuleGossip):
         return last
 
     def release(self, last: bool) -> None:
-        """Do the second half of `close`, after which the optimizers are as they were before."""
         self._scaling.close()
         for group in self._groups.exchanges:
             group.release(last=False)
@@ -230,7 +221,6 @@ class GoSGD(RuleGossip):
         super()._close_transport()
 
     def abandon(self) -> None:
-        """Leave immediately after an error, like a killed process: transfer no mass and wait for no worker."""
         for group in self._groups.exchanges:
             group.abandon()
         super().abandon()

@@ -1,4 +1,4 @@
-"""Gossip for a group of added tensors, beside the exchange of the vector; see added_tensor_groups.py."""
+"""A separate gossip exchange for tensors outside the main flat vector; see added_tensor_groups.py."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from gosgd.gossip.methods.gosgd import receiving
 from gosgd.gossip.methods.gosgd.vector_gossip import VectorGossip
 
 _WAIT_FOR_ANNOUNCER_S = 5.0
-"""Time for which no worker may have the weights of a group before this one continues with its own."""
+"""If no peer has a tensor group's weights for this long, a worker continues with its local values."""
 
 
 class GroupGossip(VectorGossip):
-    """Gossip that workers enter at any step, without waiting. Until a worker has received weights, it sends none.
+    """Gossip for a tensor group. Workers join at any step without blocking, and send only after receiving weights.
 
     Args:
-        leader: the exchange of the vector, whose rate this one follows.
-        announced: whether this worker has announced the group. It then has all mass.
+        leader: the main exchange, whose push rate this exchange follows.
+        announced: whether this worker created the group, and therefore starts with all of its mass.
     """
 
     def __init__(self, *arguments: Any, leader: VectorGossip, announced: bool, **options: Any) -> None:
@@ -46,14 +46,14 @@ class GroupGossip(VectorGossip):
 
     @property
     def has_had_weights(self) -> bool:
-        """Whether this worker has received the weights of the group. It may be replacing them after a divergence."""
+        """Whether this worker has ever had the group's weights, even if it is now recovering from a divergence."""
         return self._has_weights or self._runtime.guard.recovery.pending
 
     def _initial_mass(self) -> int:
         return TOTAL if self._announced else 0
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
-        """Appear in the job of the group."""
+        """Join the group's exchange without waiting for other workers."""
         self.flat.synchronize()
         self.transport.reserve()
         self._weights_ready()
@@ -66,7 +66,7 @@ class GroupGossip(VectorGossip):
         return False
 
     def step(self) -> None:
-        """Exchange after a local step, or look for the first weights."""
+        """Exchange after a local step, or poll for the initial weights if they have not arrived."""
         self.steps = self._leader.steps - 1
         if self.has_had_weights:
             self._pushes.rho = self._leader._pushes.rho
@@ -76,7 +76,6 @@ class GroupGossip(VectorGossip):
             self._look_for_weights()
 
     def answer(self) -> None:
-        """Answer messages, or look for the first weights."""
         if self._has_weights:
             super().answer()
         elif not self._runtime.guard.recovery.pending and not self._consensus.in_model:
@@ -92,11 +91,11 @@ class GroupGossip(VectorGossip):
 
     @property
     def job_step(self) -> int:
-        """Position of the whole job, which began before this group."""
+        """The main exchange's global step, which includes the steps taken before this group was created."""
         return self._leader.job_step
 
     def leave_after_leader(self, last: bool, timeout_s: float) -> None:
-        """Leave after the exchange of the vector, so that its last worker gets the consensus of this group too."""
+        """Leave after the main exchange, so that its last worker also ends up with this group's consensus weights."""
         if last:
             self.queue.discover()
             self._answer_while(lambda: bool(self.queue.expected()), timeout_s)

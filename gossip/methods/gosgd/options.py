@@ -23,9 +23,9 @@ from gosgd.utils.errors import UserError
 WIRES = {"float32": None, "float16": torch.float16, "bfloat16": torch.bfloat16, "int8": torch.int8}
 _MOST_RHO = 64.0
 _LARGE = 32_000_000
-"""Elements from which `rho: auto` sends fewer messages rather than use more memory than one copy of the weights."""
+"""Model size, in elements, from which `rho: auto` caps buffer memory at one model copy and skips messages instead."""
 _LARGE_RECEIVE_BUFFERS = 3
-"""Of the eight blocks in that copy, those that hold messages from other hosts."""
+"""Number of a large model's eight block buffers that are reserved for messages from other hosts."""
 
 
 class GoSGDConfig(MethodConfig):
@@ -79,7 +79,7 @@ class GoSGDConfig(MethodConfig):
     compensate: bool = True
     adopt: bool = True
     rule: Any = None
-    not_inherited: ClassVar[tuple[str, ...]] = ("rule",)  # a rule of `matrix` has other hooks
+    not_inherited: ClassVar[tuple[str, ...]] = ("rule",)  # update rules for the `matrix` method use different hooks
 
     @classmethod
     def long_form(cls, key: str, value: Any) -> Any:
@@ -87,11 +87,9 @@ class GoSGDConfig(MethodConfig):
 
     @property
     def has_rule(self) -> bool:
-        """Whether there is an update rule."""
         return self.rule is not None and not self._is_custom_option("rule")
 
     def update_rule(self) -> UpdateRule | None:
-        """Create the update rule, if there is one."""
         return create_rule(self.rule, "gosgd") if self.has_rule else None
 
     def check_sharding(self) -> None:
@@ -104,15 +102,15 @@ class GoSGDConfig(MethodConfig):
 
     @property
     def first_rho(self) -> float:
-        """The rate with which a job begins, and for which its figures are computed."""
+        """The initial push rate, which is also used for cost estimates and simulations."""
         return FIRST_RHO if self.rho == "auto" else self.rho
 
     def saves_memory(self, dimension: int) -> bool:
-        """Return whether messages are skipped instead of adding slots for them, for weights of D elements."""
+        """Return whether a model of this size skips messages instead of allocating more buffers."""
         return self.rho == "auto" and dimension >= _LARGE
 
     def check(self, workers: int) -> None:
-        """Check the function for `peers`, the update rule, and that a trace can be replayed."""
+        """Validate `peers` and the update rule, and reject options that make a trace impossible to replay."""
         if self.update_rule() is not None:
             if self.trace != "off":
                 raise UserError(NO_TRACE_OF_RULES)
@@ -138,21 +136,18 @@ class GoSGDConfig(MethodConfig):
             )
 
     def blocks_of(self, dimension: int) -> int:
-        """Return the number of blocks that weights of D elements are exchanged in."""
         return self.chosen_blocks() or super().blocks_of(dimension)
 
     def chosen_blocks(self) -> int:
-        """Return the option `blocks`, or 1 with an update rule."""
         return 1 if self.has_rule else self.blocks
 
     def message_memory(self) -> str:
-        """Return the option `memory`."""
         return self.memory
 
     def message_slots(self, dimension: int) -> int:
-        """Return `slots`, or more if a worker copies more blocks than that after each step.
+        """Return the number of send buffers: `slots`, or more if a worker sends more blocks than that per step.
 
-        From rho = 1 on it copies all blocks after each step, while some receivers have not read the last copies yet.
+        With rho >= 1, every block is sent at every step, possibly before the last copy was read, so each needs two.
         """
         blocks = self.blocks_of(dimension)
         if self.saves_memory(dimension):
@@ -162,31 +157,30 @@ class GoSGDConfig(MethodConfig):
         return max(self.slots, math.ceil(self.first_rho * blocks))
 
     def slots_between_hosts(self, dimension: int) -> int:
-        """Return the slots of a worker in a job on several hosts, where `receive_buffers` need memory too."""
+        """Return the number of send buffers in a multi-host job, leaving room for the `receive_buffers`."""
         slots = self.message_slots(dimension)
         return max(self.slots, slots - _LARGE_RECEIVE_BUFFERS) if self.saves_memory(dimension) else slots
 
     def receive_buffers(self, dimension: int, workers: int) -> int:
-        """Return the number of messages that other hosts send in one step, and at least `slots`."""
+        """Return the number of receive buffers: normally enough for one step's messages from other hosts."""
         if self.saves_memory(dimension):
             return _LARGE_RECEIVE_BUFFERS
         return max(self.slots, min(math.ceil(self.first_rho), workers - 1) * self.blocks_of(dimension))
 
     def copies(self, dimension: int) -> float:
-        """Return the number of copies of the weights in the slots of a worker."""
         return self.message_slots(dimension) / self.blocks_of(dimension)
 
     def highest_rate(self, workers: int) -> float:
-        """Return the most exchanges of a worker per step, which is one with every other worker."""
+        """Return the maximum push rate, normally one message to every peer per step."""
         return 1.0 if self.peers == ADAPTIVE else min(float(workers - 1), _MOST_RHO)
 
     def message_bytes(self, dimension: int, dtype: torch.dtype, buffers: int = 0) -> int:
-        """Return the bytes of a message with weights of D elements, of which the last `buffers` are buffers."""
+        """Return the message size in bytes. The last `buffers` of the `dimension` elements are module buffers."""
         wire_dtype, blocks = WIRES[self.wire_dtype], self.blocks_of(dimension)
         return VectorSpec(dimension, dtype, wire_dtype=wire_dtype, blocks=blocks, buffers=buffers).message_bytes()
 
     def exchanges(self, workers: int) -> Schedule:
-        """Return a push and its merge at equal masses. The weight is a = 1/3, or less with several messages."""
+        """Model a push between workers of equal mass. The merge weight is 1/3, or less if rho > 1."""
         rate = min(self.first_rho, workers - 1)
         parts = max(1, math.ceil(rate)) + 2
         event = f"a message from worker 1 to worker 2 at equal masses, a = 1/{parts}"
@@ -194,7 +188,7 @@ class GoSGDConfig(MethodConfig):
         return [rule] if workers > 1 else []
 
     def simulation(self, settings: ConsensusSimConfig) -> Simulation:
-        """Return a simulation that includes the masses of workers and messages."""
+        """Return a simulation that tracks the push-sum weights of workers and messages."""
         if self.peers == ADAPTIVE:
             return AdaptiveGossipSimulation(self.first_rho, settings)
         return GossipSimulation(self.first_rho, settings, chooser(self.peers), proportional=self.peers != UNIFORM)

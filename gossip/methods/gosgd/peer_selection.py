@@ -1,8 +1,7 @@
 """Functions that choose the receiver of a gossip message, one per topology.
 
-Their arguments are the ranks that can receive a message now, in ascending order and without the worker's own; the
-worker's rank; the number of its earlier pushes; and its random number generator. They return one of the ranks, or None
-if there are none. `adaptive` peers also choose the time (see adaptive_peers.py).
+Each function takes the sorted ranks of the available peers, the sender's rank, the sender's push count and an RNG. It
+returns one of the ranks, or None if there are none. The `adaptive` topology is separate; see adaptive_peers.py.
 """
 
 from __future__ import annotations
@@ -22,17 +21,17 @@ HIERARCHICAL = "hierarchical"
 
 
 def uniform(ranks: Sequence[int], rank: int, sent: int, generator: random.Random) -> int | None:
-    """A random worker, each with the same probability (thesis alg. 3)."""
+    """Choose a peer uniformly at random (thesis alg. 3)."""
     return ranks[int(generator.random() * len(ranks))] if ranks else None
 
 
 def ring(ranks: Sequence[int], rank: int, sent: int, generator: random.Random) -> int | None:
-    """The next worker in cyclic order."""
+    """Choose the next available rank in the ring."""
     return ranks[bisect(ranks, rank) % len(ranks)] if ranks else None
 
 
 def exponential(ranks: Sequence[int], rank: int, sent: int, generator: random.Random) -> int | None:
-    """The worker at cyclic distance 1, 2, 4, ... in turn: log2(M) messages reach across the whole ring."""
+    """Cycle through the peers at ring distance 1, 2, 4, ..., so that log2(M) messages span the whole ring."""
     if not ranks:
         return None
     distance = 1 << sent % len(ranks).bit_length()
@@ -40,12 +39,7 @@ def exponential(ranks: Sequence[int], rank: int, sent: int, generator: random.Ra
 
 
 class Hierarchical:
-    """A random worker: on another host with probability `leave`, else on this one, where a message is only a copy.
-
-    Args:
-        leave: probability of a message to another host, if there are workers on both.
-        local: whether a rank is on this host.
-    """
+    """Chooses a random peer: on another host with probability `leave`, and otherwise on this host, which is cheaper."""
 
     def __init__(self, leave: float, local: Callable[[int], bool]) -> None:
         self._leave, self._is_local = leave, local
@@ -53,19 +47,15 @@ class Hierarchical:
     def __call__(self, ranks: Sequence[int], rank: int, sent: int, generator: random.Random) -> int | None:
         local = [other for other in ranks if self._is_local(other)]
         remote = [other for other in ranks if other not in local]
-        leaves = bool(remote) and (not local or generator.random() < self._leave)
-        return uniform(remote if leaves else local, rank, sent, generator)
+        use_remote = bool(remote) and (not local or generator.random() < self._leave)
+        return uniform(remote if use_remote else local, rank, sent, generator)
 
 
 CHOOSERS: dict[str, Chooser] = {UNIFORM: uniform, "ring": ring, "exponential": exponential}
 
 
 def check_peers(peers: str | Chooser) -> str | Chooser:
-    """Validate the option `peers`: one of the names, `package.module:function`, or a function.
-
-    Raises:
-        UserError: it is something else.
-    """
+    """Check that the `peers` option is a topology name, a `package.module:function` path or a callable."""
     names = [*CHOOSERS, HIERARCHICAL, ADAPTIVE]
     if not callable(peers) and peers not in names and ":" not in peers:
         raise UserError(
@@ -75,14 +65,14 @@ def check_peers(peers: str | Chooser) -> str | Chooser:
 
 
 def chooser(peers: str | Chooser, leave_host: float = 0.0, local: Callable[[int], bool] = lambda rank: True) -> Chooser:
-    """The function for the option `peers`.
+    """Return the peer selection function for the `peers` option.
 
     Args:
-        leave_host: option of `hierarchical`.
-        local: whether a rank is on this host; in a simulation all are.
+        leave_host: probability that the `hierarchical` topology chooses a peer on another host.
+        local: returns whether a rank is on this host. The default, for simulations, treats all ranks as local.
 
     Raises:
-        UserError: the user's function cannot be imported, or does not take the arguments above.
+        UserError: a custom function cannot be imported or has the wrong signature.
     """
     if isinstance(peers, str) and peers in CHOOSERS:
         return CHOOSERS[peers]
@@ -95,12 +85,12 @@ def chooser(peers: str | Chooser, leave_host: float = 0.0, local: Callable[[int]
 
 def _checked(function: Chooser, name: str) -> Chooser:
     def choose(ranks: Sequence[int], rank: int, sent: int, generator: random.Random) -> int | None:
-        found = function(ranks, rank, sent, generator)
-        if found is not None and found not in ranks:
+        chosen_rank = function(ranks, rank, sent, generator)
+        if chosen_rank is not None and chosen_rank not in ranks:
             raise UserError(
-                f"return value of the peers function {name}: got {found!r}, expected None or one of the given ranks"
+                f"return value of the peers function {name}: got {chosen_rank!r}, expected None or one of the given ranks"
                 f" {[*ranks]}"
             )
-        return found
+        return chosen_rank
 
     return choose

@@ -1,14 +1,15 @@
-"""Message queue protocol: announce, acknowledge and return messages without locks and without waiting.
+"""GoSGD's lock-free, non-blocking message protocol.
 
-The sender copies its weights into a free slot of its own and announces the message with one store to a control word.
-The receiver merges straight from that slot and acknowledges with one store; then the slot is free again. Every word has
-one writer, and a single store transfers mass. So none is lost or counted twice if a process dies between instructions.
+The sender copies its weights into a free slot (message buffer) and announces the message with one atomic store to its
+control block. The receiver merges directly from that slot and acknowledges with one store, which frees the slot. Each
+control word has a single writer and a single store transfers mass (push-sum weight), so a crash between any two
+instructions neither loses nor duplicates mass.
 
-Large models are exchanged in blocks. A message carries one block of the weights, and every block has a mass of its own.
-At most one message per block and ordered pair of workers is unread.
+Large models are exchanged in blocks. A message carries one block of the weights, and each block has its own mass. A
+mailbox holds at most one unread message per sender, receiver and block.
 
-On a GPU the announcement waits until the copy is complete, and the acknowledgement until the merge is (see
-completion_queue.py). `mass` runs ahead of the control words then: it changes as soon as a copy or merge is requested.
+On a GPU, the announcement is deferred until the copy completes, and the acknowledgement until the merge completes (see
+completion_queue.py). `mass` changes as soon as the operation is enqueued, so it can be ahead of the control block.
 """
 
 from __future__ import annotations
@@ -33,16 +34,15 @@ from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 _MAX_STEP = 1 << 48
-_ACTIVE = int(State.ACTIVE)  # a look-up in an Enum takes longer than reading a peer's state
+_ACTIVE = int(State.ACTIVE)  # cached because an Enum lookup is slower than reading a peer's state
 
 
 class _SlotRef(NamedTuple):
-    """Where a new message lies.
+    """The message buffer chosen for an outgoing message.
 
     Attributes:
-        slot: number of the slot.
-        location: the SLOT word of the message.
-        filled: whether an earlier message has copied the present weights into this slot.
+        location: the encoded buffer address that is stored in the message header.
+        filled: whether the buffer already holds the current weights, from a message to another peer.
     """
 
     slot: int
@@ -51,23 +51,21 @@ class _SlotRef(NamedTuple):
 
 
 class MessageQueue(Peers[Peer]):
-    """One worker's end of the queues between it and all others.
+    """One worker's endpoint of the message queues to and from all its peers.
 
     Args:
-        transport: storage of control words and slots.
-        mass: shares that this worker holds, for all blocks together.
-        write: copies this worker's weights into a slot. It gets no slot if one contains the weights already.
+        mass: this worker's push-sum weight in mass units, summed over all blocks.
+        write: copies this worker's weights into a slot. It receives None if an already filled slot is reused.
         merge: merges a slot into this worker's weights.
         patience: a peer that leaves a message unread for more than this many steps is no longer chosen.
-        slot_limit: number of slots above which none is added, except in place of those that stopped peers hold. With
-            0 a slot is added whenever all are occupied.
-        transit_steps: steps for which a message may hold its slot although the peer reads it at once, as on a GPU. No
-            slot is added for such messages.
-        approve: returns whether the weights that were written for a message may be sent. It is called once the copy is
-            complete. A message that it refuses is never announced, and its mass stays.
+        slot_limit: maximum number of slots, not counting slots held by unresponsive peers; 0 means no limit.
+        transit_steps: steps for which a message normally occupies its slot, such as during an asynchronous GPU copy.
+            Messages within this age do not cause more slots to be allocated.
+        approve: called when the copy is complete, to decide whether the weights may be sent. A rejected message is
+            never announced, and the sender keeps its mass.
 
     Attributes:
-        masses: shares that this worker holds, by block.
+        masses: this worker's mass units for each block.
     """
 
     def __init__(
@@ -94,32 +92,32 @@ class MessageQueue(Peers[Peer]):
         self._writer = MailboxWriter(transport.words, self._mailboxes)
         self._fence = load_fence()
         self._completions = CompletionQueue(blocking=transport.clock.simulated)
-        # For each block, the index of the word in which a peer announces a message to this worker.
+        # For each block, the index in a peer's control block at which it announces messages to this worker.
         self._inboxes = [
             (block, control_block.announcement(self._mailboxes.of(transport.me.rank, block))) for block in range(blocks)
         ]
         self._undiscarded = transport.ended_predecessors()
-        # Running totals, by lane.
+        # Running totals per mailbox.
         self._sequence = [0] * self._mailboxes.total
         self._sent = [0] * self._mailboxes.total
         self._received = [0] * self._mailboxes.total
         self._receipts = [0] * self._mailboxes.total
-        each, rest = divmod(self.mass, blocks)
-        self.masses = [each + 1 if block < rest else each for block in range(blocks)]
+        mass_per_block, remainder = divmod(self.mass, blocks)
+        self.masses = [mass_per_block + 1 if block < remainder else mass_per_block for block in range(blocks)]
         self.status.set_held_mass(self.masses[0])
 
-    def _add_mass(self, block: int, shares: int) -> None:
-        self.masses[block] += shares
-        self.mass += shares
+    def _add_mass(self, block: int, mass_units: int) -> None:
+        self.masses[block] += mass_units
+        self.mass += mass_units
         self.status.set_held_mass(self.masses[0])
 
-    def _lanes_of(self, member: WorkerId) -> MailboxReader:
-        return MailboxReader(self.transport.open(member), self._mailboxes)
+    def _lanes_of(self, worker_id: WorkerId) -> MailboxReader:
+        return MailboxReader(self.transport.open(worker_id), self._mailboxes)
 
     # ---- peers
 
     def available(self, step: int) -> list[Peer]:
-        """Return the peers that a message may go to: active, in reach, and reading within `patience` steps."""
+        """Return the active, reachable peers that have not left a message unread for more than `patience` steps."""
         return [
             peer
             for peer in self.reachable()
@@ -128,14 +126,14 @@ class MessageQueue(Peers[Peer]):
         ]
 
     def has_read(self, peer: Peer, block: int = 0) -> bool:
-        """Return whether a peer has read this worker's last message with a block."""
+        """Return whether a peer has read this worker's last message for the given block."""
         self._release(peer)
         return block not in peer.pending
 
     def has_unread(self, peer: Peer, block: int = 0) -> bool:
-        """Return whether any worker's message to a peer seems to be unread. This is a hint that saves messages.
+        """Return whether a peer appears to have an unread message from any worker, to avoid redundant sends.
 
-        A new peer needs one message with each block. For it, a message that has been read counts, too.
+        A newly joining peer needs only one message per block, so a message that it has already read also counts.
         """
         senders = [self.transport.me, *(other.member for other in self.peers if other is not peer)]
         for sender in senders:
@@ -144,9 +142,9 @@ class MessageQueue(Peers[Peer]):
                 continue
             if peer.state() == State.JOINING and not peer.status.process_steps:
                 return True
-            # Acknowledgements between workers of different hosts are unknown here.
-            known = self.transport.same_host(sender, peer.member)
-            if known and not peer.mailboxes.has_acknowledged(sender, block, announcement.sequence):
+            # Acknowledgements between workers on different hosts are not visible to this worker.
+            ack_is_visible = self.transport.same_host(sender, peer.member)
+            if ack_is_visible and not peer.mailboxes.has_acknowledged(sender, block, announcement.sequence):
                 return True
         return block in peer.pending
 
@@ -155,48 +153,48 @@ class MessageQueue(Peers[Peer]):
     def push(
         self, peer: Peer, shares: int, step: int, block: int = 0, copies: Copies | None = None, exact: bool = False
     ) -> bool:
-        """Send one block of the weights with `shares` of its mass.
+        """Send one block of the weights, together with `shares` mass units.
 
         Args:
-            copies: messages since the last change of the weights, whose slots can be used again. This one is added.
-            exact: whether the weights must not be rounded. Those for a joining peer never are.
+            copies: messages sent since the weights last changed, whose slots can be reused. Updated in place.
+            exact: disables quantization. Messages to a joining peer are never quantized.
 
         Returns:
-            False if the message was skipped and the mass kept: there are no shares to send, the peer has not read the
-            last message, no slot that it can read is free, or the weights were not approved.
+            False if the message was skipped and its mass kept: there is no mass to send, the peer has not read the
+            previous message, no slot that the peer can read is free, or `approve` rejected the weights.
         """
         if shares <= 0:
             return False
         for other in self.reachable():
             if other.pending:
                 self._release(other)
-        counted = 1 if block == 0 else 0
+        counter_increment = 1 if block == 0 else 0
         if block in peer.pending:
-            self.counters.skipped_unread += counted
+            self.counters.skipped_unread += counter_increment
             return False
         if copies is None:
             copies = {}
-        place = self._place(peer, step, block, copies, exact)
-        if place is None:
-            self.counters.skipped_no_slot += counted
+        slot_ref = self._place(peer, step, block, copies, exact)
+        if slot_ref is None:
+            self.counters.skipped_no_slot += counter_increment
             return False
         assert shares <= self.masses[block]
         mailbox = self._mailboxes.of(peer.member.rank, block)
         self._sequence[mailbox] += 1
         message_id = MessageId(self.transport.me, peer.member, self._sequence[mailbox], block)
-        slot = None if place.filled else self.transport.slot(self.transport.me, place.location)
+        slot = None if slot_ref.filled else self.transport.slot(self.transport.me, slot_ref.location)
         event = self.write(slot, message_id)
-        message = PendingSend(message_id, place.slot, place.location, shares, step)
+        message = PendingSend(message_id, slot_ref.slot, slot_ref.location, shares, step)
         peer.pending[block] = message
         copies[block] = message
         self._add_mass(block, -shares)
         peer.net_sent += shares
-        self.counters.sent += counted
+        self.counters.sent += counter_increment
         self._completions.add(event, partial(self._announce, peer, message))
         return block in peer.pending
 
     def _place(self, peer: Peer, step: int, block: int, copies: Copies, exact: bool) -> _SlotRef | None:
-        """Find the slot for a message. If all are occupied, the message is skipped, and a slot may be added."""
+        """Find a buffer for a message. If all are occupied, return None and possibly allocate another for later."""
         exact = peer.state() == State.JOINING or exact
         copy = copies.get(block)
         if copy is not None and self._location(copy.slot, exact, peer, block) == copy.location:
@@ -212,17 +210,17 @@ class MessageQueue(Peers[Peer]):
         return None if location is None else _SlotRef(slot, location, filled=False)
 
     def _may_add_slot(self, unread: list[PendingSend], step: int) -> bool:
-        if self.status.state == State.LEAVING:  # a leaving worker makes no steps to wait for
+        if self.status.state == State.LEAVING:  # a leaving worker takes no steps, so its messages never age
             return True
         if self.transit_steps and all(step - message.step <= self.transit_steps for message in unread):
             return False
         if not self.slot_limit:
             return True
-        held_by_stopped = {message.slot for message in unread if step - message.step > self.patience}
-        return self.transport.slots() - len(held_by_stopped) < self.slot_limit
+        stalled_slots = {message.slot for message in unread if step - message.step > self.patience}
+        return self.transport.slots() - len(stalled_slots) < self.slot_limit
 
     def _location(self, slot: int, exact: bool, peer: Peer, block: int) -> int | None:
-        """Return the SLOT word of a message, or None if the peer cannot read this slot yet."""
+        """Return the encoded slot address for the message header, or None if the peer cannot read the slot yet."""
         word = self.transport.slot_word(slot, exact, peer.member)
         return None if word is None else with_block(word, block)
 
@@ -230,7 +228,7 @@ class MessageQueue(Peers[Peer]):
         _, receiver, sequence, block = message.id
         mailbox = self._mailboxes.of(receiver.rank, block)
         if self.approve is not None and not self.approve(message.id):
-            # No control word knows of the message yet, and no later one is in its lane.
+            # Rolling back is safe: the message is not announced yet, and is the newest in its mailbox.
             del peer.pending[block]
             self._sequence[mailbox] -= 1
             self._add_mass(block, message.shares)
@@ -247,7 +245,7 @@ class MessageQueue(Peers[Peer]):
             transport.clock.send(self._lane_name(transport.me, receiver, block), receiver.rank, nbytes)
 
     def _lane_name(self, sender: WorkerId, receiver: WorkerId, block: int) -> str:
-        """Identify a message for the clock. Groups of added tensors have their own directories and the same clock."""
+        """Return a mailbox's key in the simulated clock. The directory name distinguishes added tensor groups."""
         return f"{self.transport.directory.path.name} {sender.rank} {receiver.rank} {block}"
 
     def _release(self, peer: Peer) -> None:
@@ -259,11 +257,7 @@ class MessageQueue(Peers[Peer]):
     # ---- receiving
 
     def poll(self) -> int:
-        """Merge all announced messages, and free the slots of those that peers have acknowledged. This never waits.
-
-        Returns:
-            The number of messages merged.
-        """
+        """Merge all new messages and free acknowledged slots, without blocking. Return the number of merges."""
         self._completions.run_completed()
         merged = 0
         for peer in self.peers:
@@ -289,7 +283,7 @@ class MessageQueue(Peers[Peer]):
         return sum([self._receive(peer, block) for block in range(self.transport.blocks)])
 
     def _receive(self, peer: Peer, block: int) -> int:
-        """Merge the newest message of a peer with a block, if it is new. Return the number of messages merged."""
+        """Merge a peer's message for this block if there is a new one. Return the number of merges (0 or 1)."""
         me = self.transport.me
         _, inbox = self._inboxes[block]
         word = peer.words[inbox]
@@ -307,7 +301,7 @@ class MessageQueue(Peers[Peer]):
             slot = self.transport.slot(peer.member, details.location)
         except SlotLostError as error:
             if not self.transport.dead(peer.member):
-                # The message is received again when its sender is gone.
+                # Mark the message as unseen, so that it is retried after the sender has exited.
                 peer.slot_lost = True
                 peer.seen[block] = 0
                 self._ignore(peer, error)
@@ -327,27 +321,27 @@ class MessageQueue(Peers[Peer]):
         return 1
 
     def _accept(self, message_id: MessageId, details: Details, slot: Slot | None) -> None:
-        """Merge and acknowledge a valid message. If its slot was lost, only its mass is taken."""
+        """Merge and acknowledge a valid message. If its buffer was lost, add only its push-sum weight."""
         block = message_id.block
-        first_weights = slot is not None and self.status.lacks(block)
+        is_bootstrap = slot is not None and self.status.lacks(block)
         event = None
         if slot is not None:
-            weight = 1.0 if first_weights else merge_weight(self.masses[block], details.shares)
+            weight = 1.0 if is_bootstrap else merge_weight(self.masses[block], details.shares)
             event = self.merge(slot, weight, details.step, message_id)
         self._add_mass(block, details.shares)
         if block == 0:
             self.counters.received += 1
         self._completions.add(event, partial(self._acknowledge, message_id, details.shares))
-        if first_weights:
+        if is_bootstrap:
             self.status.receive_block(block)
 
     def _check(self, details: Details) -> None:
-        """Check that the mass and the step of a message are possible."""
-        most = LIMIT - self.mass
-        if not 0 < details.shares <= most:
+        """Reject a message header whose push-sum weight or step is out of range."""
+        max_mass = LIMIT - self.mass
+        if not 0 < details.shares <= max_mass:
             raise UserError(
                 f"got a message with {details.shares:,} shares of push-sum weight while holding {self.mass:,},"
-                f" expected 1 to {most:,}"
+                f" expected 1 to {max_mass:,}"
             )
         if details.step > _MAX_STEP:
             raise UserError(f"got step {details.step:,}, expected at most {_MAX_STEP:,}")
@@ -358,54 +352,51 @@ class MessageQueue(Peers[Peer]):
             "worker %d: left out of the exchange, because its message header is invalid: %s", peer.member.rank, error
         )
 
-    def _acknowledge(self, message_id: MessageId, shares: int) -> None:
+    def _acknowledge(self, message_id: MessageId, mass_units: int) -> None:
         sender, _, sequence, block = message_id
         mailbox = self._mailboxes.of(sender.rank, block)
-        self._received[mailbox] += shares
+        self._received[mailbox] += mass_units
         self._receipts[mailbox] += 1
         self._writer.acknowledge(sender, block, sequence, self._received[mailbox], self._receipts[mailbox])
 
     def finish(self) -> None:
-        """Wait until the GPU has completed all copies and merges, and update the control words."""
+        """Wait for all GPU copies and merges, then write their deferred announcements and acknowledgements."""
         self._completions.finish()
 
     def mint(self) -> None:
-        """Add shares to blocks that have almost none, and record them. Only the ratios of masses matter."""
+        """Top up blocks whose push-sum weight is nearly zero. This is safe because only weight ratios matter."""
         for block, mass in enumerate(self.masses):
             if mass < SCANT:
-                shares = shares_to_mint(peer.status.held_mass for peer in self.peers)
-                self.status.add_minted_mass(shares)
-                self._add_mass(block, shares)
+                mass_units = shares_to_mint(peer.status.held_mass for peer in self.peers)
+                self.status.add_minted_mass(mass_units)
+                self._add_mass(block, mass_units)
 
-    # ---- workers that have ended
+    # ---- peers that have exited or failed
 
     def remove_dead(self) -> list[WorkerId]:
-        """Remove peers that left or are proven dead, after reading their last message and taking back an unread one.
+        """Remove peers that have left or are known to have failed, and return their IDs.
 
-        A returned message is merged like any other, because its mass belongs to the weights in it. If a peer is gone,
-        this waits for the GPU. It never waits for another worker.
-
-        Returns:
-            The members that were removed.
+        Their last messages are merged first. Messages that they never read are merged back into the sender, because
+        the mass belongs to the weights in the message. Removing a peer waits for the GPU, but never for another worker.
         """
-        gone = [peer for peer in self.peers if self._gone(peer)]
-        if gone:
+        exited_peers = [peer for peer in self.peers if self._gone(peer)]
+        if exited_peers:
             self.finish()
-            for peer in gone:
+            for peer in exited_peers:
                 self._remove(peer)
             self.finish()
-        self._undiscarded = [member for member in self._undiscarded if not self._discard(member)]
-        return [peer.member for peer in gone]
+        self._undiscarded = [worker_id for worker_id in self._undiscarded if not self._discard(worker_id)]
+        return [peer.member for peer in exited_peers]
 
     def _remove(self, peer: Peer) -> None:
         if peer.slot_lost:
             peer.valid = True
         self._receive_all(peer)
         # This is read before `_release`, because the last acknowledgement may arrive at any moment.
-        complete = self.transport.acknowledgements_known(peer.member)
+        acks_known = self.transport.acknowledgements_known(peer.member)
         self._release(peer)
         for message in peer.pending.values():
-            if complete:
+            if acks_known:
                 self._take_back(message)
             else:
                 self._give_up(message)
@@ -427,23 +418,23 @@ class MessageQueue(Peers[Peer]):
         self._writer.take_back(receiver, block, sequence)
 
     def _give_up(self, message: PendingSend) -> None:
-        """Count a message as lost. Its receiver may have merged it, and its mass must not count twice."""
+        """Write off a message as lost. The receiver may have merged it, so reclaiming it could duplicate its mass."""
         _, receiver, sequence, block = message.id
         self._writer.give_up(receiver, block, sequence, message.shares)
         if block == 0:
             self.counters.given_up += 1
 
-    def _discard(self, member: WorkerId) -> bool:
-        """Free the slots of an ended worker, unless they hold an unread message to a living one. Return if they are."""
-        mailboxes = self._lanes_of(member)
+    def _discard(self, worker_id: WorkerId) -> bool:
+        """Free an exited worker's buffers unless a live worker still has to read them. Return True if freed."""
+        mailboxes = self._lanes_of(worker_id)
         for rank, block in mailboxes.announced():
             announcement = mailboxes.announcement(rank, block)
             receiver = WorkerId(rank, announcement.generation)
-            if not announcement.outstanding or not self.transport.same_host(member, receiver):
+            if not announcement.outstanding or not self.transport.same_host(worker_id, receiver):
                 continue
             if receiver != self.transport.me and self._ended(receiver):
                 continue
-            if not self._lanes_of(receiver).has_acknowledged(member, block, announcement.sequence):
+            if not self._lanes_of(receiver).has_acknowledged(worker_id, block, announcement.sequence):
                 return False
-        self.transport.discard(member)
+        self.transport.discard(worker_id)
         return True

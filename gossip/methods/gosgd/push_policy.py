@@ -20,16 +20,16 @@ from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 
 def most_pushes(rho: float, choose: Chooser, others: int) -> int:
-    """Return the most pushes after one step. With a second push, `ring` and own choosers would leave their graph."""
+    """Return the maximum pushes per step. A second push would violate a `ring` or custom topology."""
     return others if rho > 1 or choose is exponential else 1
 
 
 class ByteBudget:
-    """Limits the bytes sent per second. It saves up at most one second's bytes, or one message.
+    """Token bucket that limits bandwidth. Its capacity is one second of traffic or one message, whichever is larger.
 
     Args:
         rate: bytes per second; None for no limit.
-        message: bytes of a message.
+        message: message size in bytes.
     """
 
     def __init__(self, rate: float | None, message: int, clock: Clock = WALL_CLOCK) -> None:
@@ -53,7 +53,6 @@ class ByteBudget:
         return self._left // self._message
 
     def spend(self) -> None:
-        """Count a message that was sent."""
         self._left -= self._message
 
 
@@ -61,12 +60,10 @@ class PushPolicy(ABC):
     """Decides after each local step whether to push, and to which peer.
 
     Args:
-        rho: pushes per local step, on average; may be changed at any time. Above 1, several peers get one after a step.
-        generator: source of randomness.
-        budget: limit for the bytes sent.
+        rho: average pushes per local step; may be changed at any time. Above 1, a step pushes to several peers.
 
     Attributes:
-        mass_factor: factor on the mass of every message, at most 1.
+        mass_factor: multiplier, at most 1, for the push-sum weight of every outgoing message.
     """
 
     mass_factor = 1.0
@@ -84,11 +81,11 @@ class PushPolicy(ABC):
         """Decide whether to push after this step, and push."""
 
     def pace_with(self, pacer: LinkPacer | None) -> None:
-        """Send to other hosts only when `pacer` allows it. With None they are treated like peers on this host."""
+        """Rate-limit messages to other hosts with `pacer`. None disables the limit."""
         self._pacer = pacer
 
     def receivers(self, step: int) -> list[Peer]:
-        """Return the peers that a new push may go to."""
+        """Return the peers that can currently receive a push."""
         peers = self._queue.available(step)
         return peers if self._pacer is None else self._pacer.allowed(peers, time.monotonic())
 
@@ -97,15 +94,15 @@ class PushPolicy(ABC):
         self._queue.poll()
 
     def merged(self, weight: float, sender: WorkerId) -> None:  # noqa: B027 (most policies do not depend on it)
-        """Take note that a message was merged with `weight`."""
+        """Hook called after a message was merged with the given interpolation weight."""
 
     def push(self, peer: Peer, step: int, parts: int = 2, copies: Copies | None = None) -> bool:
-        """Send a copy of the weights with one of `parts` equal parts of the mass, unless the budget is used up.
+        """Send the weights with 1 / `parts` of this worker's mass, if the bandwidth limit allows.
 
-        The first block is sent now, the others by `push_next`. For `copies` see `MessageQueue.push`.
+        The first block is sent now, and `push_next` sends the rest. See `MessageQueue.push` for `copies`.
 
         Returns:
-            False if the first block was skipped; then the others are, too.
+            False if the first block, and therefore the whole push, was skipped.
         """
         queue = self._queue
         if self._budget.messages() < 1:
@@ -120,15 +117,15 @@ class PushPolicy(ABC):
         return sent
 
     def _shares(self, block: int, parts: int) -> int:
-        _, shares = split(self._queue.masses[block], parts)
-        return shares if self.mass_factor == 1.0 else int(shares * self.mass_factor)
+        _, mass_units = split(self._queue.masses[block], parts)
+        return mass_units if self.mass_factor == 1.0 else int(mass_units * self.mass_factor)
 
     def _send_later(self, peer: Peer, block: int, parts: int) -> None:
         if block < self._queue.transport.blocks:
             self._unsent.append((peer, block, parts))
 
     def push_next(self, step: int) -> None:
-        """Send the next block to every peer that lacks a part of a push; called after each step."""
+        """Send the next block of every incomplete push. Called after each step."""
         if not self._unsent:
             return
         queue = self._queue
@@ -142,11 +139,7 @@ class PushPolicy(ABC):
 
 
 class RandomPushes(PushPolicy):
-    """Pushes with probability rho after each local step (thesis alg. 3); above 1, rho is the mean number of pushes.
-
-    Args:
-        choose: function that chooses the receiver.
-    """
+    """Pushes with probability rho after each local step (thesis alg. 3); above 1, rho is the mean number of pushes."""
 
     def __init__(
         self, queue: MessageQueue, rho: float, generator: random.Random, budget: ByteBudget, choose: Chooser
@@ -156,7 +149,6 @@ class RandomPushes(PushPolicy):
         self._choices = 0
 
     def after_step(self, step: int) -> None:
-        """Decide whether to push after this step, and push."""
         count = int(self.rho)
         if self._generator.random() < self.rho % 1:
             count += 1
@@ -164,32 +156,32 @@ class RandomPushes(PushPolicy):
             self._push_to_chosen(step, count)
 
     def _push_to_chosen(self, step: int, count: int) -> int:
-        """Push to `count` peers, each with a part of the mass equal to what is kept; returns the number of messages."""
+        """Split the mass evenly among this worker and `count` peers. Return the number of messages sent."""
         peers = {peer.member.rank: peer for peer in self.receivers(step)}
-        if count > 1:  # all parts are sent: with a skipped one the sender would keep more than the others get
+        if count > 1:  # exclude pushes that would be skipped, because they would make the mass split uneven
             counters = self._queue.counters
-            wanted = min(count, len(peers))
+            num_requested = min(count, len(peers))
             peers = {rank: peer for rank, peer in peers.items() if self._queue.has_read(peer)}
-            possible = min(wanted, len(peers))
-            count = int(min(possible, max(1, self._budget.messages())))
-            counters.skipped_unread += wanted - possible
-            counters.skipped_bandwidth += possible - count
+            num_ready = min(num_requested, len(peers))
+            count = int(min(num_ready, max(1, self._budget.messages())))
+            counters.skipped_unread += num_requested - num_ready
+            counters.skipped_bandwidth += num_ready - count
         copies: Copies = {}
         sent = 0
         for parts in range(min(count, len(peers)) + 1, 1, -1):
             rank = self._choose(sorted(peers), self._queue.transport.me.rank, self._choices, self._generator)
-            self._choices += 1  # also if the push is skipped: the next one must not wait for the same peer
+            self._choices += 1  # advance even if the push is skipped, so that a busy peer cannot stall the rotation
             if rank is not None:
                 sent += self.push(peers.pop(rank), step, parts, copies)
         return sent
 
 
 class ProportionalPushes(RandomPushes):
-    """Pushes in proportion to mass, so that no worker keeps more mass than others, whatever its speed.
+    """Pushes at a rate proportional to the worker's mass, so that slow workers do not accumulate mass.
 
-    Each local step in the job earns rho pushes, which the workers share by their mass. With equally fast workers this
-    is q <- q + rho M lambda after each local step, and a push at q >= 1. Skipped pushes are tried again.
-    Only the mass of the first block counts: the others follow a push by some steps, and would delay the next one.
+    Every local step in the job earns rho push credits, which are divided among the workers by mass. With equally fast
+    workers, q <- q + rho M lambda after each local step, and a push happens at q >= 1. Skipped pushes are retried.
+    Only the first block's mass counts, because later blocks lag by a few steps and would delay the next push.
     """
 
     def __init__(
@@ -200,34 +192,32 @@ class ProportionalPushes(RandomPushes):
         self._counted = 0
 
     def merge_before_update(self) -> None:
-        """Merge the messages that have arrived since the last step."""
         self._earn(coming=1)
         super().merge_before_update()
 
     def after_step(self, step: int) -> None:
-        """Decide whether to push after this step, and push."""
         self._earn()
         if self._credit >= 1:
-            most = most_pushes(self.rho, self._choose, len(self._queue.peers))
-            sent = self._push_to_chosen(step, min(int(self._credit), most))
-            # Skipped pushes are not made up for in a burst.
+            max_count = most_pushes(self.rho, self._choose, len(self._queue.peers))
+            sent = self._push_to_chosen(step, min(int(self._credit), max_count))
+            # Cap the credit, so that skipped pushes do not cause a burst later.
             self._credit = min(self._credit - sent, max(1.0, self.rho))
 
     def _earn(self, coming: int = 0) -> None:
-        """Credit this worker for the steps since the last call, and for `coming` own ones; called before merges.
+        """Add push credit for all workers' steps since the last call, plus `coming` local steps not yet counted.
 
-        Merged mass counts for later steps only, because its sender was credited for the earlier ones. Otherwise the
-        workers would send more than rho messages per step.
+        Call this before merging. The sender was already credited for the incoming mass, and counting it twice would
+        exceed rho messages per step.
         """
         queue = self._queue
         peers = queue.reachable_statuses()
         steps, mass = total_steps_and_mass(peers)
-        own = queue.masses[0]
+        local_mass = queue.masses[0]
         steps += queue.status.process_steps + coming
-        mass += own
-        # The sum of steps falls when a peer is removed or out of reach, and jumps when one with steps is added.
-        made = max(0, steps - self._counted) if self._counted else len(peers) + 1
-        self._credit += self.rho * made * own / max(1, mass)
+        mass += local_mass
+        # The step total drops when a peer is removed or unreachable, and jumps when a running peer is discovered.
+        new_steps = max(0, steps - self._counted) if self._counted else len(peers) + 1
+        self._credit += self.rho * new_steps * local_mass / max(1, mass)
         self._counted = steps
 
 
@@ -239,16 +229,15 @@ class AdaptivePushes(PushPolicy):
         self._rule = AdaptiveRule(rho, generator)
 
     def after_step(self, step: int) -> None:
-        """Decide whether to push after this step, and push."""
         queue, rule = self._queue, self._rule
         rule.rho = self.rho
-        affordable = rule.step()
-        _, shares = split(queue.masses[0])
+        has_credit = rule.step()
+        _, mass_units = split(queue.masses[0])
         self._publish()
-        if not affordable or not shares:
+        if not has_credit or not mass_units:
             return
         peers = self.receivers(step)
-        gains = rule.gains(shares, [_state_of(peer.status) for peer in peers])
+        gains = rule.gains(mass_units, [_state_of(peer.status) for peer in peers])
         for gain, peer in sorted(zip(gains, peers, strict=True), key=itemgetter(0), reverse=True):
             if not rule.worth(gain):
                 return
@@ -258,7 +247,7 @@ class AdaptivePushes(PushPolicy):
                 return
 
     def merged(self, weight: float, sender: WorkerId) -> None:
-        """Update this worker's distance from the mean."""
+        """Update and publish this worker's estimated drift from the mean weights."""
         self._rule.merged(weight, self._queue.transport.status_of(sender).drift)
         self._publish()
 

@@ -11,7 +11,7 @@ from gosgd.gossip.communication.queue.message import Peer
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 _PASS_ON_S = 3.0
-_ACTIVE = int(State.ACTIVE)  # compared after every step; a look-up in an Enum takes longer than reading the state
+_ACTIVE = int(State.ACTIVE)  # cached because an Enum lookup is slower than reading the state at every step
 
 
 def poll(queue: MessageQueue, step: int) -> None:
@@ -26,13 +26,13 @@ def poll(queue: MessageQueue, step: int) -> None:
 
 
 def bootstrap(queue: MessageQueue, step: int) -> None:
-    """Send weights to joining workers that have no message yet. They do nothing until all blocks have arrived."""
+    """Send joining workers the weight blocks that no peer has sent them yet. They need all blocks to start."""
     for peer in queue.peers:
         if _wants_weights(queue, peer):
             blocks = range(len(queue.masses))
             for block in [*blocks[peer.next_block :], *blocks[: peer.next_block]]:
-                _, shares = split(queue.masses[block])
-                if not queue.has_unread(peer, block) and queue.push(peer, shares, step, block):
+                _, mass_units = split(queue.masses[block])
+                if not queue.has_unread(peer, block) and queue.push(peer, mass_units, step, block):
                     peer.next_block = block + 1
 
 
@@ -42,9 +42,9 @@ def _wants_weights(queue: MessageQueue, peer: Peer) -> bool:
 
 
 def pass_weights_on(queue: MessageQueue, step: int) -> None:
-    """Send the weights that have just arrived from another host to the joining workers of this one, before a step.
+    """Forward the initial weights received from another host to this host's joining workers, before training.
 
-    Unlike the other functions this one waits, because the slots may hold only a part of the blocks.
+    This blocks for a limited time, because the send buffers may not hold all weight blocks at once.
     """
     transport = queue.transport
     deadline = time.monotonic() + _PASS_ON_S

@@ -1,4 +1,4 @@
-"""Gossip with an update rule: when its hooks run, and where its state comes from."""
+"""Runs the hooks of a custom `UpdateRule` during gossip, and saves and restores the rule's state."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from gosgd.utils.errors import UserError
 
 
 class RuleGossip(VectorGossip):
-    """Adds the option `rule`. The rule only changes the weights, so the mass is accounted for as without it."""
+    """Adds support for the `rule` option. A rule changes only the model weights, never the push-sum weights."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -30,26 +30,25 @@ class RuleGossip(VectorGossip):
         self._recoveries_at_init: int | None = None
 
     def overlap(self, optimizer: Optimizer) -> None:
-        """Also let the rule change the gradients of this optimizer."""
+        """Register an optimizer, and attach the update rule's gradient hook to it."""
         super().overlap(optimizer)
         if self.rule_runner is not None:
             self.rule_runner.attach(optimizer, self._change_gradient)
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        """Record this worker's messages for `gosgd replay`, which is impossible with an update rule."""
         if self.rule_runner is not None:
             raise UserError(NO_TRACE_OF_RULES)
         super().record(folder, updates, job_step)
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
-        """Join the job, and initialize the rule with the first weights; see `PeerExchange.start`."""
+        """Join the job, then initialize the update rule from the initial weights; see `PeerExchange.start`."""
         received = super().start(steps, interrupted)
         if self.rule_runner is not None:
             self._prepare_rule()
         return received
 
     def _prepare_rule(self) -> RuleRunner:
-        """Return the runner, with a state. Like that of the optimizer, it is reset after the weights have diverged."""
+        """Return the initialized rule runner. Like optimizer state, its state is reset after a divergence."""
         runner = self.rule_runner
         assert runner is not None
         if self._recoveries_at_init != self.recoveries:
@@ -72,7 +71,7 @@ class RuleGossip(VectorGossip):
         self._prepare_rule().change_gradient(None)
 
     def count_step(self) -> None:
-        """Count a local step, whose update must have used the rule's gradient; see `Exchange.count_step`."""
+        """Check that the rule's gradient hook ran for this update, then count the step."""
         if self.rule_runner is not None:
             self.rule_runner.end_step(self.steps)
         super().count_step()
@@ -84,26 +83,23 @@ class RuleGossip(VectorGossip):
         return self._prepare_rule().merge(load, message_id.sender.rank, staleness, weight)
 
     def _is_gossip(self, message_id: MessageId) -> bool:
-        """Return False for first weights, for the hand-over of a leaving worker, and for a returned message."""
+        """Return False for special messages: initial weights, a leaving worker's handover, or a reclaimed message."""
         sender = message_id.sender
-        both_stay = self.status.state == State.ACTIVE and self.view.status(sender).state < State.LEAVING
-        return both_stay and sender != self.me
+        neither_is_leaving = self.status.state == State.ACTIVE and self.view.status(sender).state < State.LEAVING
+        return neither_is_leaving and sender != self.me
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the job's progress, the state of the random generator, and that of the update rule."""
         state = super().state_dict()
         if self.rule_runner is not None:
             state["rule"] = self._prepare_rule().state_dict() if self.status.started else self._saved_rule
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of `state_dict`. Call it before `start`."""
         super().load_state_dict(state)
         if self.rule_runner is not None:
             self._saved_rule, self._recoveries_at_init = state.get("rule"), None
 
     def release(self, last: bool) -> None:
-        """Do the second half of `close`, and remove the rule's hooks."""
         if self.rule_runner is not None:
             self.rule_runner.close()
         super().release(last)

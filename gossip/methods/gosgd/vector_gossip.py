@@ -1,4 +1,4 @@
-"""Gossip of one vector of weights: start, pushes, merges, and the hand-over of the mass at the end."""
+"""Gossip for one flat weight vector: startup, pushes, merges and the final handover of the push-sum weight."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from gosgd.gossip.weights.sharded_replicas import Shard
 
 
 class VectorGossip(PeerExchange):
-    """The part of `GoSGD` that its groups of added tensors have too. A subclass opens the transport."""
+    """Gossip logic shared by `GoSGD` and its added tensor groups. Subclasses open the transport."""
 
     Options = GoSGDConfig
     options: GoSGDConfig
@@ -56,8 +56,8 @@ class VectorGossip(PeerExchange):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         spec = self.transport.spec
-        parts = [spec.part(block) for block in range(spec.blocks)]
-        self._copier = WeightCopier(self.flat, self.seed, parts=parts, worker=self.me)
+        block_slices = [spec.part(block) for block in range(spec.blocks)]
+        self._copier = WeightCopier(self.flat, self.seed, parts=block_slices, worker=self.me)
         slot_limit = spec.slots if self.options.saves_memory(self.flat.dimension) else 0
         self.queue = MessageQueue(
             self.transport,
@@ -73,9 +73,9 @@ class VectorGossip(PeerExchange):
         self._generator = random.Random(repr((self.seed, *self.me)))
         self._bytes = spec.message_bytes()
         self._request = weight_request.WeightRequest(self.queue, self.flat)
-        self._parameter_blocks = [self.flat.vector[: self.flat.parameter_size][part] for part in parts]
-        self._newest_magnitudes: dict[int, Magnitude] = {}  # by block
-        self._magnitudes: dict[MessageId, Magnitude] = {}  # of messages that are not announced yet
+        self._parameter_blocks = [self.flat.vector[: self.flat.parameter_size][part] for part in block_slices]
+        self._newest_magnitudes: dict[int, Magnitude] = {}  # keyed by block index
+        self._magnitudes: dict[MessageId, Magnitude] = {}  # for messages that await the divergence check
         self._pushes = self._policy(ByteBudget(self.options.max_bandwidth, self._bytes, self.job.clock))
         self._compensation = Compensation(self.queue, self.options.compensate)
         self._automatic: AutomaticRate | None = None
@@ -92,17 +92,15 @@ class VectorGossip(PeerExchange):
 
     def _on_this_host(self, rank: int) -> bool:
         """Return whether the worker with this rank runs on this host, or on this node of a simulated cluster."""
-        member = WorkerId(rank, self.transport.generations()[rank] - 1)
-        return self.transport.same_host(self.me, member) and self.job.clock.same_node(self.me.rank, rank)
+        worker_id = WorkerId(rank, self.transport.generations()[rank] - 1)
+        return self.transport.same_host(self.me, worker_id) and self.job.clock.same_node(self.me.rank, rank)
 
     @property
     def rho(self) -> float:
-        """Messages per local step, on average. With `rho="auto"` it is the rate that is in effect now.
+        """Average number of messages per local step. With `rho="auto"`, the current effective rate.
 
-        It may be set to a number or to `"auto"` during training.
-
-        The memory for messages is that for the initial rho. On one host it grows if it does not suffice. Between hosts
-        it stays, and with a much larger rho messages are skipped.
+        It may be set to a number or to `"auto"` during training. Message buffers are sized for the initial rho. They
+        grow on demand on a single host, but are fixed in a multi-host job, where a much larger rho skips messages.
         """
         if self._automatic is not None and self._automatic.rate is not None:
             return self._automatic.rate.rho
@@ -116,7 +114,7 @@ class VectorGossip(PeerExchange):
         self._apply_rho()
 
     def _apply_rho(self) -> None:
-        """Let the push policy follow the option `rho`."""
+        """Configure the push policy for a fixed or automatic `rho`."""
         if self.options.rho != AUTO:
             self._automatic = None
             self._copier.timer = None
@@ -126,14 +124,14 @@ class VectorGossip(PeerExchange):
             pacer = LinkPacer(self.queue, self._bytes, (self.job.shard or Shard()).count, self._generator)
             if self._copier.backend.asynchronous:
                 self._copier.timer = DeviceTimer(self._copier.backend, self.transport.blocks)
-            highest = self.options.highest_rate(self.transport.capacity)
-            self._automatic = AutomaticRate(self.queue, pacer, highest, self._copier.timer)
+            max_rate = self.options.highest_rate(self.transport.capacity)
+            self._automatic = AutomaticRate(self.queue, pacer, max_rate, self._copier.timer)
             self._pushes.rho = self._automatic.rho
             self._pushes.pace_with(pacer)
 
     @property
     def mass(self) -> int:
-        """Mass of this worker in shares; the job has `gosgd.gossip.communication.queue.mass.TOTAL`."""
+        """This worker's push-sum weight in mass units, out of `gosgd.gossip.communication.queue.mass.TOTAL`."""
         return self.queue.mass
 
     def _maintain(self) -> None:
@@ -144,7 +142,7 @@ class VectorGossip(PeerExchange):
             receiving.pass_weights_on(self.queue, self.steps)
 
     def step(self) -> None:
-        """Push if it is time for it, then merge the received messages."""
+        """Send any pushes that are due, then merge the received messages."""
         self.count_step()
         if self._runtime.guard.recovery.pending:
             return
@@ -160,19 +158,19 @@ class VectorGossip(PeerExchange):
             self._adapt_rate(self._automatic, start_time)
 
     def _replace_weights(self) -> RecoveryResult:
-        """Wait for the weights of a peer, like a worker that joins."""
-        # The processes of a sharded worker cannot make a step while some of them have bad weights.
-        patience_s = first_weights.PATIENCE_S if self.job.shard is None else math.inf
-        result = self._request.wait(self.steps, patience_s, self._interrupted)
+        """Recover from divergence by requesting a peer's weights, as a joining worker does."""
+        # A sharded worker waits indefinitely, because it cannot take a step while any shard has diverged.
+        timeout_s = first_weights.PATIENCE_S if self.job.shard is None else math.inf
+        result = self._request.wait(self.steps, timeout_s, self._interrupted)
         if result is RecoveryResult.IMPOSSIBLE and self.flat.nonfinite() is None:
             self.status.begin_again()
         self.flat.reshard()
         return result
 
-    def _adapt_rate(self, automatic: AutomaticRate, exchange_began: float) -> None:
-        """Measure this step, and follow the rate if it has been chosen anew. The first worker shows it once."""
+    def _adapt_rate(self, automatic: AutomaticRate, exchange_start_time: float) -> None:
+        """Time this step and apply any new rate. The evaluating worker logs the rate once it has settled."""
         now = time.perf_counter()
-        automatic.meter.add_exchange(now - exchange_began)
+        automatic.meter.add_exchange(now - exchange_start_time)
         if not automatic.end_step(now):
             return
         self._pushes.rho = automatic.rho
@@ -183,7 +181,7 @@ class VectorGossip(PeerExchange):
                 self._show(automatic.rate.describe())
 
     def answer(self) -> None:
-        """Merge messages and pass their mass on, so that a pause neither holds mass nor lets the weights become old."""
+        """Merge messages and forward their mass, so that a paused worker neither accumulates mass nor goes stale."""
         if self._consensus.in_model or self._runtime.guard.recovery.pending:
             return
         if self._runtime.guard.watch.suspects and not self.check_weights():
@@ -192,7 +190,6 @@ class VectorGossip(PeerExchange):
         self._answer()
 
     def receive(self) -> None:
-        """Merge the messages that have arrived, and send none."""
         if not self._consensus.in_model and not self._runtime.guard.recovery.pending:
             self.flat.synchronize()
             receiving.poll(self.queue, self.steps)
@@ -200,20 +197,20 @@ class VectorGossip(PeerExchange):
     def _answer(self) -> None:
         self._pushes.push_next(self.steps)
         receiving.poll(self.queue, self.steps)
-        # After deaths the living hold less than `TOTAL`. A third is added for what is in messages, which nobody holds:
-        # otherwise each message between others would make this worker send one, too.
-        held = [self.queue.masses[0], *(peer.status.held_mass for peer in self.queue.reachable())]
-        whole = min(TOTAL // self.transport.blocks, 4 * sum(held) // 3)
-        average = whole // len(held) + 1  # initial masses are rounded
+        # After worker failures, the survivors hold less than `TOTAL`. Add a third for mass that is in flight;
+        # otherwise every message between two peers would lower the average and trigger a push from this worker.
+        held_masses = [self.queue.masses[0], *(peer.status.held_mass for peer in self.queue.reachable())]
+        total_mass = min(TOTAL // self.transport.blocks, 4 * sum(held_masses) // 3)
+        average = total_mass // len(held_masses) + 1  # + 1 allows for rounding in the initial masses
         peers = [peer for peer in self._pushes.receivers(self.steps) if not peer.status.finished]
         copies: Copies = {}
         for peer in self._generator.sample(peers, len(peers)):
-            if self.queue.masses[0] > average:  # the other blocks follow a push by some steps
+            if self.queue.masses[0] > average:  # check only block 0, because later blocks lag by a few steps
                 self._pushes.push(peer, self.steps, copies=copies)
         self._consensus.publish_if_due()
 
     def _record_message(self, do: str, message_id: MessageId, **fields: float) -> None:
-        """Record a push or a merge. Without a trace, its name is not computed."""
+        """Record a push or a merge if tracing is enabled."""
         if self.tracer.on:
             part = self.transport.spec.part(message_id.block)
             self._record_move(do, message=message(message_id), part=[part.start, part.stop], **fields)
@@ -224,7 +221,7 @@ class VectorGossip(PeerExchange):
         if slot is not None and self._copier.can_measure:
             self._newest_magnitudes[block] = self._copier.write_and_measure(slot, block)
         elif slot is not None:
-            # The measurement comes first, so that a GPU has completed it when it has completed the copy.
+            # Enqueue the measurement before the copy, so that the copy's GPU event covers both.
             self._newest_magnitudes[block] = self._runtime.guard.watch.measure(self._parameter_blocks[block])
             event = self._copier.write(slot, block)
         self._magnitudes[message_id] = self._newest_magnitudes[block]
@@ -233,7 +230,7 @@ class VectorGossip(PeerExchange):
 
     def _approve(self, message_id: MessageId) -> bool:
         magnitude = self._magnitudes.pop(message_id)
-        # The weights were examined before the worker began to leave, and it has to hand over its mass.
+        # A leaving worker must hand over its mass, and its weights were already checked for divergence.
         return self.status.state == State.LEAVING or self._runtime.guard.watch.approves(magnitude)
 
     def _merge(self, slot: Tensor, weight: float, step: int, message_id: MessageId) -> Event | None:
@@ -252,9 +249,9 @@ class VectorGossip(PeerExchange):
         return self._copier.merge(slot, weight, self.steps, message_id.block)
 
     def stats(self) -> dict[str, float | None]:
-        """Return counts since the start, and the steps between messages and their merges since the last call."""
+        """Return cumulative message counts, and the message staleness in steps since the last call."""
         counters = self.queue.counters
-        mean, most = self._copier.staleness()
+        mean_staleness, max_staleness = self._copier.staleness()
         return {
             "mass": self.queue.mass / TOTAL,
             "sent": counters.sent,
@@ -265,10 +262,10 @@ class VectorGossip(PeerExchange):
             "sent_bytes": counters.sent * self._bytes,
             "merged_bytes": counters.received * self._bytes,
             "peers": len(self.queue.peers),
-            "staleness_mean": mean,
-            "staleness_max": most,
+            "staleness_mean": mean_staleness,
+            "staleness_max": max_staleness,
             "message_distance": self._copier.message_distance(),
-            # Only for programs of earlier releases: it lags behind the error, and includes the age of the messages.
+            # Kept for backward compatibility. It lags behind the true error and is biased by message staleness.
             "consensus_estimate": self._copier.consensus_error(len(self.queue.peers) + 1),
             "mass_reissued": self.status.minted_mass / TOTAL,
             **self._rate_stats(),
@@ -282,40 +279,39 @@ class VectorGossip(PeerExchange):
         return {"rho": self.rho, "rho_between_hosts": None if rate is None else rate.between_hosts}
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the progress of the job, and the state of the random generator that chooses times and receivers."""
+        """Return the global step and the state of the RNG that chooses push times and receivers."""
         return {"generator": self._generator.getstate(), **super().state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of `state_dict`. Call it before `start`."""
         self._check_state(state, "generator")
         self._loaded_job_step = state.get("job_step", 0)
         version, internal, gauss = state["generator"]
         self._generator.setstate((version, tuple(internal), gauss))
 
     def _leave(self, timeout_s: float) -> bool:
-        """Leave the queue, and return whether this worker has ended with the whole mass."""
+        """Hand over this worker's mass. Return True if it is the last worker and holds all the mass instead."""
         shard = self.job.shard
         if shard is None:
             return self._leave_queue(timeout_s)
-        # The shards of a replica must all be the last ones of their jobs, or none of them: the first one decides.
+        # All shards of the consensus model must end up on the same replica, so shard 0 decides which replica is last.
         if shard.index == 0:
             is_last = self._leave_queue(timeout_s)
             shard.from_first(is_last, self.flat.vector.device)[1].wait()
             return is_last
-        flag, decision = shard.from_first(False, self.flat.vector.device)
-        self._answer_while(lambda: not decision.is_completed(), math.inf)
-        if bool(flag):
+        is_last_tensor, broadcast_work = shard.from_first(False, self.flat.vector.device)
+        self._answer_while(lambda: not broadcast_work.is_completed(), math.inf)
+        if bool(is_last_tensor):
             self._answer_while(lambda: bool(self.queue.expected()), timeout_s)
         self._leave_queue(timeout_s)
-        return bool(flag)
+        return bool(is_last_tensor)
 
     def _leave_queue(self, timeout_s: float) -> bool:
         deadline = time.monotonic() + timeout_s
-        progress = None
+        last_handover_state = None
         while (is_last := leaving.leave(self.queue, self.steps)) is None:
-            present = self.queue.mass, sum(len(peer.pending) for peer in self.queue.peers)
-            if present != progress and self.status.finish == StopReason.ALL_STEPS_DONE:
-                progress = present  # a slow link may need longer than `timeout_s` for all blocks
+            handover_state = self.queue.mass, sum(len(peer.pending) for peer in self.queue.peers)
+            if handover_state != last_handover_state and self.status.finish == StopReason.ALL_STEPS_DONE:
+                last_handover_state = handover_state  # a slow link may need longer than `timeout_s` for all blocks
                 deadline = time.monotonic() + timeout_s
             if time.monotonic() > deadline:
                 log.warning(

@@ -1,4 +1,4 @@
-"""Replacement of a gossip worker's weights by those of a peer: the worker joins the job again, and keeps its mass."""
+"""Divergence recovery for gossip: the worker rejoins to receive a peer's weights, but keeps its push-sum weight."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _ALL_LOST_S = 1.0
-"""Time for which all peers must be without weights. One of them may just be receiving some."""
+"""Recovery fails only after no peer has had weights for this long, because a transfer may still be in progress."""
 
 
 class WeightRequest:
@@ -28,27 +28,27 @@ class WeightRequest:
     def wait(self, step: int, patience_s: float, interrupted: Callable[[], bool]) -> RecoveryResult:
         """Wait until all blocks of the weights have arrived, or no peer has any. A later call continues the wait."""
         queue = self._queue
-        if not queue.status.process_steps:  # the peers would take it for a new worker, which has had its message
+        if not queue.status.process_steps:  # peers would mistake this worker for an already bootstrapped joiner
             return RecoveryResult.IMPOSSIBLE
         if queue.status.state == State.ACTIVE:
             queue.finish()
             queue.status.join_again()
-        elif self._received is not None:  # the steps since the last call were computed with bad weights
+        elif self._received is not None:  # discard the steps since the last call, which used diverged weights
             self._flat.load(self._received)
             self._received = None
         clock = queue.transport.clock
         start_time = clock.polling_time()
-        others_had_weights = start_time
+        weights_last_seen = start_time
         while True:
             receiving.poll(queue, step)
             if queue.status.state == State.ACTIVE:
                 return RecoveryResult.DONE
             now = clock.polling_time()
             if not first_weights.weights_are_lost(queue):
-                others_had_weights = now
-            elif not queue.peers or now - others_had_weights > _ALL_LOST_S:
+                weights_last_seen = now
+            elif not queue.peers or now - weights_last_seen > _ALL_LOST_S:
                 return RecoveryResult.IMPOSSIBLE
-            if interrupted() or others_had_weights - start_time > patience_s:
+            if interrupted() or weights_last_seen - start_time > patience_s:
                 self._received = self._flat.vector.to("cpu", copy=True)
                 return RecoveryResult.PENDING
             clock.idle(0.001)

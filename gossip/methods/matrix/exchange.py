@@ -1,6 +1,6 @@
-"""Exchange by a schedule of communication matrices (thesis (2.9), (2.10)).
+"""Synchronous exchange that follows a schedule of mixing matrices (thesis (2.9), (2.10)).
 
-W(t+1) = K(t) W(t+1/2) with K(t) [M+1, M+1] row-stochastic; row and column 0 belong to w~, which worker 0 keeps.
+W(t+1) = K(t) W(t+1/2), with row-stochastic K(t) of shape [M+1, M+1]. Index 0 is the central variable, kept by worker 0.
 A column-stochastic matrix runs as push-sum, see gosgd.gossip.schedules.push_sum.
 """
 
@@ -47,8 +47,8 @@ from gosgd.utils.errors import ConfigError, UserError
 class MatrixExchange(Overlapping):
     """Synchronous decentralized SGD (D-PSGD or SGP) with any topology or sequence of mixing matrices.
 
-    Worker j sends its weights to each worker m with K[m, j] != 0. w~ starts at the common initial weights and is stored
-    on worker 0. A new method can derive from this class and only replace the options.
+    Worker j sends its weights to each worker m with K[m, j] != 0. Worker 0 stores the central weights, which start at
+    the common initial weights. A new method can subclass this class and override only `Options`.
     """
 
     Options: ClassVar[type[MethodConfig]] = MatrixConfig
@@ -58,13 +58,15 @@ class MatrixExchange(Overlapping):
         super().__init__(*arguments, **options)
         workers = self.job.workers
         self._rule = as_one_rule(self.options.with_seed(self.seed).exchanges(workers), workers)
-        # A function may have a state, so a worker calls it once for each step and never looks ahead.
+        # A schedule function may be stateful, so a worker calls it once per step and never looks ahead.
         self._is_function = self._rule.period is None
-        known = [] if self._is_function else self._rule.exchanges.moves
+        fixed_ops = [] if self._is_function else self._rule.exchanges.moves
         update_rule = self.options.update_rule() if isinstance(self.options, MatrixConfig) else None
-        any_matrix = self._is_function and update_rule is None
-        self._may_use_center = not self._overlap_steps and (any_matrix or any(move.uses_center for move in known))
-        self._may_push = any_matrix or any(isinstance(move, Push) for move in known)
+        allows_any_matrix = self._is_function and update_rule is None
+        self._may_use_center = not self._overlap_steps and (
+            allows_any_matrix or any(mixing_op.uses_center for mixing_op in fixed_ops)
+        )
+        self._may_push = allows_any_matrix or any(isinstance(mixing_op, Push) for mixing_op in fixed_ops)
 
         self._rows = {self.job.rank + 1: self.flat.vector}
         if self.job.rank == 0 and self._may_use_center:
@@ -74,13 +76,13 @@ class MatrixExchange(Overlapping):
             self.job.rank, self.flat.vector.device, self._count_transfer, self._all_reduce
         )
         self._agreement: Agreement | None = None
-        self._check_agreement: Callable[[], None] = lambda: None  # on the newest matrix
+        self._check_agreement: Callable[[], None] = lambda: None  # checks that all workers use the same matrix
         self._connected_edges: set[tuple[int, ...]] = set()
-        self._first_moves: dict[int, Mix] | None = None  # by step, until they have been checked
+        self._first_moves: dict[int, Mix] | None = None  # the first matrices by step, kept until validated
         self._exchanges = self._sent_bytes = 0
         self._sent: float = 0
 
-        self._round: tuple[int, Mix | None] | None = None  # the last step of the current round, and its move
+        self._round: tuple[int, Mix | None] | None = None  # the current round's last step and mixing operation
         self.rule_runner: RuleRunner | None = None
         self._saved_rule: dict[str, Any] | None = None
         if update_rule is not None:
@@ -93,9 +95,9 @@ class MatrixExchange(Overlapping):
         self._scaling = LearningRateScaling(lambda: self.lr_factor)
         self.tracer.lr_factor = lambda: self._scaling.applied
         if self._may_push:
-            self._scaling.search(one for module in (self._model, *self._other_modules) for one in module.parameters())
+            self._scaling.search(p for module in (self._model, *self._other_modules) for p in module.parameters())
 
-    # ---- start
+    # ---- Startup
 
     @classmethod
     def create_side_groups(cls, options: MethodConfig, shard: Shard, workers: int) -> dict[str, dist.ProcessGroup]:
@@ -104,7 +106,7 @@ class MatrixExchange(Overlapping):
         return groups | {"agreement": shard.group_with_replicas(workers, backend="gloo")}
 
     def overlap(self, optimizer: Optimizer) -> None:
-        """Name an optimizer of the weights. Push-sum divides its learning rate by the mass of this worker."""
+        """Register an optimizer. Push-sum divides its learning rate by this worker's push-sum weight."""
         super().overlap(optimizer)
         if self._may_push:
             self._scaling.end_search()
@@ -113,13 +115,12 @@ class MatrixExchange(Overlapping):
             self.rule_runner.attach(optimizer, self._before_update)
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        """Record this worker's moves for `gosgd replay`, which is impossible with an update rule."""
         if self.rule_runner is not None:
             raise UserError(NO_TRACE_OF_RULES)
         super().record(folder, updates, job_step)
 
     def _weights_ready(self) -> None:
-        """Set w~ and the masses, unless they come from a checkpoint, and compare the schedules of the workers."""
+        """Initialize central and push-sum weights unless restored, and check that all workers use the same schedule."""
         super()._weights_ready()
         self._neighbours.group = self.side_groups.get("overlap", self.group)
         if 0 in self._rows:
@@ -127,14 +128,16 @@ class MatrixExchange(Overlapping):
                 self._rows[0].copy_(self.flat.vector)
             self._record_center(self._rows[0])
         if self._may_push and not self._has_loaded_masses:
-            moves = map(self._rule.at, range(self.steps))
-            applied = (move for step, move in enumerate(moves) if step + self._overlap_steps < self.steps)
-            for move in filter(None, applied):
-                self._masses.advance(move)
+            mixing_ops = map(self._rule.at, range(self.steps))
+            applied = (
+                mixing_op for step, mixing_op in enumerate(mixing_ops) if step + self._overlap_steps < self.steps
+            )
+            for mixing_op in filter(None, applied):
+                self._masses.advance(mixing_op)
         self._publish_with_mass()
         if self.job.workers > 1:
             self._compare_schedules()
-            if self.job.rank == 0 and not self.job.supervised:  # a launcher has looked at the schedule
+            if self.job.rank == 0 and not self.job.supervised:  # otherwise the launcher has validated the schedule
                 self._check_schedule()
         if self.job.rank == 0 and isinstance(self.options, MatrixConfig):
             for warning in self.options.option_warnings():
@@ -150,8 +153,8 @@ class MatrixExchange(Overlapping):
             if saved is not None:
                 self._show("warning: the rule's loaded state is not used at step 0; resume with exchange.start(steps)")
             return
-        known = [] if self._is_function else self._rule.exchanges.moves
-        (missing,) = self.sum([not runner.can_restore(saved, known[0] if known else None)])
+        fixed_ops = [] if self._is_function else self._rule.exchanges.moves
+        (missing,) = self.sum([not runner.can_restore(saved, fixed_ops[0] if fixed_ops else None)])
         if saved is not None and not missing:
             runner.restore(saved)
         elif self.job.rank == 0:
@@ -169,13 +172,13 @@ class MatrixExchange(Overlapping):
         )
         self._agreement.wait()
         if self.job.clock.simulated and not self._is_function and self.rule_runner is None:
-            # Nothing is left to compare, and the polling thread of a gloo group is costly with hundreds of workers.
+            # A fixed schedule needs no more checks, and gloo's polling thread is costly with hundreds of workers.
             dist.destroy_process_group(self._agreement.group)
             self.side_groups = {name: group for name, group in self.side_groups.items() if name != "agreement"}
             self._agreement = None
 
     def _check_schedule(self) -> None:
-        """Warn about the matrices now if they are known, and otherwise when the first ones have been applied."""
+        """Warn about a poor schedule. For a schedule function, defer the check until its first matrices are known."""
         if not self._is_function:
             for warning in self.options.warnings(self.job.workers):
                 log.warning("%s", warning)
@@ -188,10 +191,10 @@ class MatrixExchange(Overlapping):
                 log.warning("schedule: %s", problem)
         self._first_moves = None
 
-    # ---- steps
+    # ---- Training steps
 
     def _before_update(self) -> None:
-        """Let the update rule change the gradient, with the matrix of the exchange that ends this round."""
+        """Run the update rule's gradient hook, passing the mixing matrix that ends the current round."""
         assert self.rule_runner is not None
         if self.steps == 0 and not self.status.started:
             self.start()
@@ -201,77 +204,76 @@ class MatrixExchange(Overlapping):
             self.rule_runner.change_gradient(self._move_of_round(last_step))
 
     def _move_of_round(self, last_step: int) -> Mix | None:
-        """Return the move after a step. The schedule is asked once for each round."""
+        """Return the mixing operation after `last_step`, cached so that the schedule is queried once per round."""
         if self._round is None or self._round[0] != last_step:
             try:
-                move = self._move_after(last_step)
-                if move is not None and self.rule_runner is not None:
-                    self.rule_runner.check_matrix(move)
-                if move is not None and self._overlap_steps:
-                    check_overlapped_matrix(move)
-            except UserError as error:  # a restart would meet the same matrices
+                mixing_op = self._move_after(last_step)
+                if mixing_op is not None and self.rule_runner is not None:
+                    self.rule_runner.check_matrix(mixing_op)
+                if mixing_op is not None and self._overlap_steps:
+                    check_overlapped_matrix(mixing_op)
+            except UserError as error:  # restarting cannot fix an invalid matrix
                 raise ConfigError(str(error)) from error
-            self._round = last_step, move
+            self._round = last_step, mixing_op
         return self._round[1]
 
     def step(self) -> None:
-        """Count the step and exchange if the schedule has a matrix for it."""
         self.count_step()
         self._check_lr_factor()
         if self.rule_runner is not None:
             self.rule_runner.end_step(self.steps - 1)
-        move = self._move_of_round(self.steps - 1) if self._rule.due(self.steps - 1) else None
-        if move is None:
+        mixing_op = self._move_of_round(self.steps - 1) if self._rule.due(self.steps - 1) else None
+        if mixing_op is None:
             self._apply_transfer(only_if_due=True)
             return
         if self._mixing is None:
-            self._exchange(self._masses.advance(move))
+            self._exchange(self._masses.advance(mixing_op))
         else:
-            self._exchange_in_background(move)
+            self._exchange_in_background(mixing_op)
         self._exchanges += 1
         self._publish_with_mass()
         if self._first_moves is not None:
-            self._first_moves[self.steps - 1] = move
+            self._first_moves[self.steps - 1] = mixing_op
             if len(self._first_moves) == CHECKED_MOVES:
                 self._check_first_moves()
 
     def _move_after(self, step: int) -> Mix | None:
-        """Return the move of a step, and compare it with that of the other workers."""
-        move = self._rule.at(step)
-        assert move is None or isinstance(move, Mix)
+        """Return a step's mixing operation, and check that the other workers computed the same matrix."""
+        mixing_op = self._rule.at(step)
+        assert mixing_op is None or isinstance(mixing_op, Mix)
         if self._agreement is not None and self._is_function:
-            complaint = f"step {step}: got different matrices on the workers, expected the same; {SEED_ADVICE}"
-            self._check_agreement = self._agreement.announce([move] if move else [], complaint)
-            if move is not None and move.vectors and (self._mixing is None or self._connects_nccl(move)):
+            error_message = f"step {step}: got different matrices on the workers, expected the same; {SEED_ADVICE}"
+            self._check_agreement = self._agreement.announce([mixing_op] if mixing_op else [], error_message)
+            if mixing_op is not None and mixing_op.vectors and (self._mixing is None or self._connects_nccl(mixing_op)):
                 self._agreement.wait()
-        return move
+        return mixing_op
 
-    def _connects_nccl(self, move: Mix) -> bool:
-        """Return whether NCCL meets a new edge. It then blocks the host, forever if the peer has another matrix."""
-        if move.all_reduce_shares is not None or sends_from_host(self.group, self.flat.vector.device):
+    def _connects_nccl(self, mixing_op: Mix) -> bool:
+        """Return whether NCCL must connect a new edge, which blocks forever if the peer uses a different matrix."""
+        if mixing_op.all_reduce_shares is not None or sends_from_host(self.group, self.flat.vector.device):
             return False
-        new_edges = set(zip(*move.messages, strict=True)) - self._connected_edges
+        new_edges = set(zip(*mixing_op.messages, strict=True)) - self._connected_edges
         self._connected_edges |= new_edges
         return bool(new_edges)
 
-    def _exchange(self, move: Mix) -> None:
+    def _exchange(self, mixing_op: Mix) -> None:
         if self.rule_runner is None:
-            self._neighbours.mix(move, self._rows)
+            self._neighbours.mix(mixing_op, self._rows)
         else:
-            self.rule_runner.exchange(move)
-        self._central |= bool(move.matrix[0, 1:].any())
-        self._record_collective_move("mix", matrix=move.matrix.tolist() if self.tracer.on else None)
+            self.rule_runner.exchange(mixing_op)
+        self._central |= bool(mixing_op.matrix[0, 1:].any())
+        self._record_collective_move("mix", matrix=mixing_op.matrix.tolist() if self.tracer.on else None)
 
-    def _exchange_in_background(self, move: Mix) -> None:
+    def _exchange_in_background(self, mixing_op: Mix) -> None:
         masses = Masses(self.job.workers)
         masses.values = self._masses.values if self._in_flight is None else np.array(self._in_flight.masses)
-        own_mass = masses.values[self.job.rank]
-        move = masses.advance(move)
+        local_mass = masses.values[self.job.rank]
+        mixing_op = masses.advance(mixing_op)
         self._start_transfer(
-            report=partial(self._count_transfer, MixingTraffic.of(move, self.flat.vector)),
-            mix=partial(self._neighbours.mix_bucket, move),
+            report=partial(self._count_transfer, MixingTraffic.of(mixing_op, self.flat.vector)),
+            mix=partial(self._neighbours.mix_bucket, mixing_op),
             check=self._check_agreement,
-            mass_ratio=float(own_mass / masses.values[self.job.rank]),
+            mass_ratio=float(local_mass / masses.values[self.job.rank]),
             masses=masses.values.tolist(),
         )
 
@@ -281,7 +283,7 @@ class MatrixExchange(Overlapping):
             self._publish_with_mass()
 
     def _count_transfer(self, transfer: MixingTraffic) -> None:
-        """Account for one multiplication by a matrix. All traffic of the training steps passes through here."""
+        """Add one mixing operation's traffic to the metrics and the clock. All training traffic is counted here."""
         messages = transfer.messages_of(self.job.rank)
         self._sent += messages
         self._sent_bytes += round(messages * transfer.nbytes)
@@ -313,22 +315,21 @@ class MatrixExchange(Overlapping):
             )
 
     def _publish_with_mass(self) -> None:
-        """Let the published weights of this worker count with its present mass."""
-        shares = int(TOTAL * self._own_mass / self.job.workers)
-        self._consensus.masses = [shares] * self.transport.blocks
+        """Weight this worker's published snapshots by its current push-sum weight."""
+        mass_units = int(TOTAL * self._own_mass / self.job.workers)
+        self._consensus.masses = [mass_units] * self.transport.blocks
 
     def _mean_by_mass(self, weights: Tensor) -> Tensor:
         return self._all_reduce(weights.mul_(self._own_mass)).div_(self.job.workers)
 
     def publish(self) -> None:
-        """Publish a snapshot of the weights; in a job on several hosts, compute the consensus instead."""
         super().publish()
         if self.job.hosts is not None and not self._masses.are_equal:
             mean = self._mean_by_mass(self.flat.vector.clone())
             self._mean = self._mean and self._mean._replace(vector=mean)
 
     def average(self) -> None:
-        """Give all workers their mean by mass."""
+        """Replace every worker's model with the mean of all models, weighted by push-sum weight."""
         self._apply_transfer()
         if self._masses.are_equal:
             super().average()
@@ -338,7 +339,7 @@ class MatrixExchange(Overlapping):
         matrix[1:, 1:] = self._masses.values / self.job.workers
         self._record_collective_move("mix", matrix=matrix.tolist())
 
-    # ---- end
+    # ---- Shutdown
 
     def _leave(self, timeout_s: float) -> bool:
         if self.rule_runner is not None:
@@ -352,42 +353,46 @@ class MatrixExchange(Overlapping):
             self.rule_runner.wait_for_end()
         self._check_first_moves()
         if self._central:
-            inference = np.eye(self.job.workers + 1)
-            inference[1] = inference[0]  # worker 0's model takes w~
-            self._exchange(Mix(range(len(inference)), inference))
+            final_matrix = np.eye(self.job.workers + 1)
+            final_matrix[1] = final_matrix[0]  # copy the central weights into worker 0's model
+            self._exchange(Mix(range(len(final_matrix)), final_matrix))
         else:
             self.average()
-        # gloo's threads end only with the last reference to their group.
+        # gloo's threads exit only when the last reference to their process group is dropped.
         self._agreement = self._neighbours.group = None
         return self._leave_group()
 
     def release(self, last: bool) -> None:
-        """Do the second half of `close`, after which the optimizers are as they were before."""
+        """Remove the optimizer hooks and release the shared memory."""
         self._scaling.close()
         if self.rule_runner is not None:
             self.rule_runner.close()
         super().release(last)
 
-    # ---- state
+    # ---- Metrics and checkpointing
 
     def central(self) -> Tensor | None:
-        """w~ [D] on worker 0, if the schedule has changed it."""
+        """Return the central weights on worker 0 if the schedule has updated them, and None otherwise."""
         return self._rows.get(0) if self._central else None
 
     def stats(self) -> dict[str, float | None]:
-        """Numbers of exchanges and of sent vectors and bytes; for push-sum also this worker's share of the mass."""
         mass = {} if self._masses.are_equal else {"mass": self._own_mass / self.job.workers}
         return {"exchanges": self._exchanges, "sent": self._sent, "sent_bytes": self._sent_bytes, **mass}
 
     def state_dict(self) -> dict[str, Any]:
-        """w~ on worker 0, whether the schedule has changed it, all masses, and the state of the rule or overlap."""
-        kept: dict[str, Any] = {"center": self._rows[0].clone()} if 0 in self._rows else {}
+        """Return the push-sum weights, any update rule or overlap state, and the central weights (worker 0 only)."""
+        optional_state: dict[str, Any] = {"center": self._rows[0].clone()} if 0 in self._rows else {}
         if self.rule_runner is not None:
-            kept["rule"] = self.rule_runner.state_dict() if self.status.started else self._saved_rule
-        return {"central": self._central, "masses": self._masses.values.tolist(), **kept, **super().state_dict()}
+            optional_state["rule"] = self.rule_runner.state_dict() if self.status.started else self._saved_rule
+        return {
+            "central": self._central,
+            "masses": self._masses.values.tolist(),
+            **optional_state,
+            **super().state_dict(),
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore a state; if it comes from another worker than 0, w~ starts with worker 0's weights."""
+        """Restore a `state_dict`. If worker 0 did not save it, the central weights restart from worker 0's model."""
         self._check_state(state, "central")
         self._load_transfer(state)
         if self.rule_runner is not None:
@@ -396,7 +401,7 @@ class MatrixExchange(Overlapping):
                 self._restore_rule(self.rule_runner)
         self._central = state["central"] and self._may_use_center
         self._has_loaded_masses = True
-        # Another number of workers begins with equal masses, and so does a checkpoint from before push-sum existed.
+        # Keep uniform push-sum weights if the world size has changed or the checkpoint has none.
         if self._may_push and len(state.get("masses", ())) == self.job.workers:
             self._masses.values = np.array(state["masses"], np.float64)
         if 0 not in self._rows:

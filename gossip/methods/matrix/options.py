@@ -34,13 +34,12 @@ from gosgd.gossip.schedules.sources import FixedMatrices, MatrixFunction
 from gosgd.utils.errors import UserError, describe
 
 CHECKED_MOVES = 200
-"""A schedule counts as sound if its first so many moves are."""
+"""Number of mixing operations at the start of a schedule that are checked for convergence problems."""
 _FIRST_EXCHANGES = 8
 SEED_ADVICE = "draw random matrices from np.random.default_rng([seed, step]), with the same seed on all workers"
 _ARGUMENTS_OF_BUILD = ("seed", "job", "model", "process_group")
 _LATER_OPTIONS = {"rule": None, "local": None, "overlap_steps": 0}
-"""Keys that earlier releases passed to the schedule function, with their defaults. A function that takes them still
-gets them."""
+"""Options (with defaults) that go to the schedule function instead if it accepts them, for backward compatibility."""
 
 
 def check_overlapped_matrix(move: Mix) -> None:
@@ -66,14 +65,14 @@ class MatrixConfig(MethodConfig):
     """
 
     model_config = ConfigDict(extra="allow")
-    # In 0.5.0, `exchange.method=matrix` dropped the `tau` of the method in the file. `overlap_steps` depends on
-    # it, and a rule of GoSGD has other hooks.
+    # These options are not carried over when `exchange.method=matrix` overrides another method: `tau` for compatibility
+    # with 0.5.0, `overlap_steps` because it depends on `tau`, and `rule` because GoSGD rules use different hooks.
     not_inherited: ClassVar[tuple[str, ...]] = ("tau", "overlap_steps", "rule")
     method: Literal["matrix"] = "matrix"
     schedule: Any
     tau: int | float = Field(default=1, ge=1)
     rule: Any = None
-    # A schedule function may take any value, so `local_patterns` and `exchange_delay` validate these.
+    # These may be schedule function arguments of any type, so `local_patterns` and `exchange_delay` validate them.
     local: Annotated[list[str] | None, SkipValidation, PlainSerializer(lambda value: value)] = None
     overlap_steps: Annotated[int, SkipValidation, PlainSerializer(lambda value: value)] = 0
     _seed: int = PrivateAttr(0)
@@ -91,14 +90,14 @@ class MatrixConfig(MethodConfig):
     def _check_further_keys(self) -> Self:
         for key in _ARGUMENTS_OF_BUILD:
             if key in (self.model_extra or {}):
-                fix = "; a parameter `seed` without a default gets the seed of the job" if key == "seed" else ""
+                hint = "; a parameter `seed` without a default gets the seed of the job" if key == "seed" else ""
                 raise UserError(
                     f"got the key {key!r}, which gosgd uses itself, expected another name for this option of the"
-                    f" schedule function{fix}"
+                    f" schedule function{hint}"
                 )
         return self
 
-    # A function must get `rule: null` only if the user wrote it, so copies of the options leave unset keys out.
+    # Omit unset keys from copies, so that a schedule function receives `rule=None` only if the user set it.
     def __iter__(self) -> Generator[tuple[str, Any], None, None]:
         return ((key, value) for key, value in super().__iter__() if not self._is_unset(key))
 
@@ -131,11 +130,10 @@ class MatrixConfig(MethodConfig):
         return self.overlap_steps
 
     def update_rule(self) -> UpdateRule | None:
-        """Create the update rule, if there is one."""
         if self.rule is None or self._goes_to_function("rule") or self._is_custom_option("rule"):
             return None
         rule = create_rule(self.rule)
-        if not hasattr(rule, "tau"):  # papers also use this letter for other things, as in FedAdam
+        if not hasattr(rule, "tau"):  # a rule may define its own `tau` with another meaning, as FedAdam does
             rule.tau = self.tau
         return rule
 
@@ -144,7 +142,7 @@ class MatrixConfig(MethodConfig):
         return {"tau": 1 / rate}
 
     def exchange_rate(self, workers: int) -> float:
-        """Return 1 / tau. A function may leave out some of these exchanges."""
+        """Return 1 / tau. This is an upper bound, because a schedule function may skip exchanges."""
         return 1 / self.tau
 
     def with_seed(self, seed: int) -> Self:
@@ -158,7 +156,7 @@ class MatrixConfig(MethodConfig):
         return isinstance(self.schedule, str) and self.schedule in GRAPHS
 
     def check(self, workers: int) -> None:
-        """Load the schedule and the rule. Workers do this too, so it calls no function, which may have a state."""
+        """Validate the schedule and the rule without calling the schedule function, which may be stateful."""
         rule = self.update_rule()
         for key in self.model_extra or ():
             if rule and sources.takes_option(type(rule), key) and not sources.takes_option(self.schedule, key):
@@ -183,7 +181,7 @@ class MatrixConfig(MethodConfig):
             )
 
     def option_warnings(self) -> list[str]:
-        """Name the options of gosgd that have no effect because the schedule function gets them."""
+        """Return warnings for gosgd options that have no effect because they are passed to the schedule function."""
         return [
             f"`{key}` is passed to the function {sources.name_of(self.schedule)}, and gosgd does not apply it; for"
             f" exchange.{key}, the function must have neither a parameter `{key}` nor **kwargs"
@@ -192,7 +190,7 @@ class MatrixConfig(MethodConfig):
         ]
 
     def matrix(self, step: int, workers: int) -> Matrix | None:
-        """The matrix [M + 1, M + 1] after a step, or None if there is no exchange.
+        """Return the mixing matrix applied after a step, shape [M + 1, M + 1], or None if there is no exchange.
 
         Raises:
             UserError: the user's matrix is invalid.
@@ -204,56 +202,56 @@ class MatrixConfig(MethodConfig):
         return [self._rule(self._source(workers))]
 
     def warnings(self, workers: int) -> list[str]:
-        """Look ahead in the schedule, and name what keeps the workers from converging to their mean.
+        """Scan the schedule for problems that would prevent the workers from converging to their mean.
 
-        This calls a schedule function, so it is not for a process that will train.
+        This calls the possibly stateful schedule function, so do not use it in a process that will train.
 
         Raises:
             UserError: the first matrix is invalid.
         """
-        source, found = self._source(workers), []
+        source, problems = self._source(workers), []
         self._check_first_matrices(source)
         if self.is_built_in or workers == 1:
             return []
-        if isinstance(source, FixedMatrices) and any(move.uses_center for move in source.moves):
-            found.append(
+        if isinstance(source, FixedMatrices) and any(mixing_op.uses_center for mixing_op in source.moves):
+            problems.append(
                 f"the matrix has {workers + 1} rows for {workers} workers, so the first is the central variable"
             )
         if isinstance(source, MatrixFunction) and "tau" in source.parameters and self.tau != 1:
-            found.append(
+            problems.append(
                 f"the topology function is called every {self.tau:g} steps; exchange.tau is not passed to it, so its"
                 " own `tau` keeps its default"
             )
         try:
             rule = self._rule(source)
             if not _is_repeatable(source):
-                found.append(
+                problems.append(
                     f"two calls for one step return different matrices, so workers may disagree; {SEED_ADVICE}"
                 )
-            elif mixing.problems(rule.search(CHECKED_MOVES)):  # a rare exchange may yet connect the graph
-                found += mixing.problems(rule.search(MOST_MOVES))
-        except UserError as error:  # the job may end before that step
+            elif mixing.problems(rule.search(CHECKED_MOVES)):  # an infrequent exchange may still connect the graph
+                problems += mixing.problems(rule.search(MOST_MOVES))
+        except UserError as error:  # only warn, because the job may end before the invalid matrix
             return [str(error)]
-        return [f"{sources.name_of(self.schedule)}: {text}" for text in found]
+        return [f"{sources.name_of(self.schedule)}: {text}" for text in problems]
 
     def _check_first_matrices(self, source: FixedMatrices | MatrixFunction) -> None:
-        """Reject before the start what the workers would reject in their first exchanges."""
-        moves, rule = [source(0)], self.update_rule()
+        """Validate the first matrices before launch, instead of failing in the workers' first exchanges."""
+        mixing_ops, rule = [source(0)], self.update_rule()
         if rule is not None or self.exchange_delay():
             with contextlib.suppress(UserError):  # the job may end before an invalid matrix
-                moves.extend(map(source, range(1, _FIRST_EXCHANGES)))
-        self._check_matrices([move for move in moves if move is not None], rule)
+                mixing_ops.extend(map(source, range(1, _FIRST_EXCHANGES)))
+        self._check_matrices([mixing_op for mixing_op in mixing_ops if mixing_op is not None], rule)
 
-    def _check_matrices(self, moves: Sequence[Mix], rule: UpdateRule | None) -> None:
-        for move in moves:
+    def _check_matrices(self, mixing_ops: Sequence[Mix], rule: UpdateRule | None) -> None:
+        for mixing_op in mixing_ops:
             if rule is not None:
-                check_matrix(rule, move, moves[0])
+                check_matrix(rule, mixing_op, mixing_ops[0])
             elif self.exchange_delay():
-                check_overlapped_matrix(move)
+                check_overlapped_matrix(mixing_op)
 
     def _source(self, workers: int) -> FixedMatrices | MatrixFunction:
-        later = {key: getattr(self, key) for key in _LATER_OPTIONS if self._goes_to_function(key)}
-        return sources.load(self.schedule, (self.model_extra or {}) | later, workers, self._seed)
+        forwarded_options = {key: getattr(self, key) for key in _LATER_OPTIONS if self._goes_to_function(key)}
+        return sources.load(self.schedule, (self.model_extra or {}) | forwarded_options, workers, self._seed)
 
     def _rule(self, source: FixedMatrices | MatrixFunction) -> SyncMixing:
         tau = Fraction(self.tau).limit_denominator(1000)
@@ -264,9 +262,11 @@ class MatrixConfig(MethodConfig):
 
 
 def _is_repeatable(source: FixedMatrices | MatrixFunction) -> bool:
-    """Return whether the first moves depend on nothing but their step."""
+    """Return whether repeated calls for the same step return the same matrix, judging by the first few steps."""
     pairs = ((source(index), source(index)) for index in range(CHECKED_MOVES))
     try:
-        return all(one and other and one.key == other.key for one, other in itertools.islice(filter(any, pairs), 20))
+        return all(
+            first and second and first.key == second.key for first, second in itertools.islice(filter(any, pairs), 20)
+        )
     except ScheduleEndedError:
         return True
