@@ -4,6 +4,7 @@ Property tests use the same examples in every run and have no time limit of thei
 """
 
 import compileall
+import functools
 import gc
 import importlib
 import os
@@ -37,22 +38,22 @@ for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIG
         signal.signal(number, handler)
 
 HERE = Path(__file__).parent
-sys.path[:0] = [str(HERE.parent), str(HERE), str(HERE / "gossip")]
+sys.path[:0] = [str(HERE.parent), str(HERE)]
 MODULES = ("benchmarks", "configs", "docs", "gosgd", "gossip", "launch", "regularizers", "tests", "trainers")
 LONGEST_FIRST = (
-    "tests",
     "benchmarks",
-    "scripts",
+    "extras",
+    "system",
     "launch",
-    "diagnosis",
     "releases",
+    "gossip/simulation",
     "trainers",
-    "contracts",
-    "gossip",
+    "gossip/methods",
     "regularizers",
+    "gossip",
     "configs",
 )
-"""The folders of the tests, by the duration of their longest files."""
+"""The folders of the tests, by the duration of their longest files. The first match counts; other files come before."""
 
 
 def pytest_configure(config):
@@ -121,8 +122,12 @@ def pytest_pycollect_makeitem(name):
 def pytest_collection_modifyitems(config, items):
     """Keep the tests for this kind of device, and begin with the longest files, so that all processes end together."""
     config.hook.pytest_deselected(items=[item for item in items if not _fits_devices(item)])
-    places = {folder: place for place, folder in enumerate(LONGEST_FIRST)}
-    items[:] = sorted(filter(_fits_devices, items), key=lambda item: places.get(item.path.parent.name, 0))
+    items[:] = sorted(filter(_fits_devices, items), key=lambda item: _position(item.path.parent))
+
+
+@functools.cache
+def _position(folder):
+    return next((index for index, name in enumerate(LONGEST_FIRST) if folder.is_relative_to(HERE / name)), -1)
 
 
 def _fits_devices(item):

@@ -111,5 +111,5 @@ def test_a_module_that_has_been_deleted_is_not_installed_again(tmp_path) -> None
     (methods / "deleted.py").touch()
     done = subprocess.run([sys.executable, "setup.py", "build_py"], cwd=tmp_path, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert (methods / "gosgd.py").is_file()
+    assert (methods / "gosgd/exchange.py").is_file()
     assert not (methods / "deleted.py").exists()

@@ -46,21 +46,21 @@ REPEATED = [DOCS / "guide/reports.md"]
 NOT_HERE = {
     r"make ": "builds an environment of its own; CI runs make test with the slow tests",
     r"pip install": "builds an environment of its own; make does it",
-    r"kill \$\(cat ": "tests/launch/test_join.py takes a worker out of a running job",
+    r"kill \$\(cat ": "tests/launch/jobs/test_join.py takes a worker out of a running job",
     r"sbatch |kubectl |openssl .*kubectl": "needs a cluster",
-    r"nohup ": "outlives its command: tests/launch/test_signals.py",
-    r"gosgd (serve|(train|run) .*--listen|run --join \S+:)": "needs hosts: tests/launch/test_hosts_that_join.py",
-    r"gosgd train .*--join": "needs a job that is running: tests/launch/test_join.py",
-    r"gosgd (train|preview) finetune": "downloads a model: tests/trainers/test_pretrained.py",
-    r"gosgd (sample|merge)": "needs a language model: tests/trainers/test_final_language_model.py",
-    r"gosgd chaos": "takes two runs: tests/launch/test_chaos.py",
-    r"gosgd doctor": "tests/launch/test_doctor.py",
-    r"torchrun .* -m gosgd train": "tests/launch/test_train.py",
-    r"gosgd run .* examples/train_": "tests/trainers/test_integrations.py runs them under torchrun",
-    r"(torchrun|gosgd run) .* train.py": "a script of the reader: tests/launch/test_run.py",
+    r"nohup ": "outlives its command: tests/launch/supervisor/test_signals.py",
+    r"gosgd (serve|(train|run) .*--listen|run --join \S+:)": "needs hosts: test_hosts_that_join.py",
+    r"gosgd train .*--join": "needs a job that is running: tests/launch/jobs/test_join.py",
+    r"gosgd (train|preview) finetune": "downloads a model: tests/trainers/models/test_pretrained.py",
+    r"gosgd (sample|merge)": "needs a language model: tests/trainers/evaluation/test_final_language_model.py",
+    r"gosgd chaos": "takes two runs: tests/launch/tools/test_chaos.py",
+    r"gosgd doctor": "tests/launch/tools/test_doctor.py",
+    r"torchrun .* -m gosgd train": "tests/launch/cli/test_train.py",
+    r"gosgd run .* examples/train_": "tests/extras/integrations/test_integrations.py runs them under torchrun",
+    r"(torchrun|gosgd run) .* train.py": "a script of the reader: tests/extras/run/launcher/test_run.py",
     r"(OUT=\S+ )?(ba)?sh benchmarks/|python -m benchmarks": "minutes to hours; tests/benchmarks run them scaled down",
-    r"gosgd launch slurm (train\.py|-m) ": "needs the reader's script; see tests/launch/test_launch_scripts.py",
-    r"gosgd status [\d.]+:": "needs a running job; see tests/launch/test_status_command.py",
+    r"gosgd launch slurm (train\.py|-m) ": "needs the reader's script; see tests/launch/cluster/test_launch_scripts.py",
+    r"gosgd status [\d.]+:": "needs a running job; see tests/launch/tools/test_status_command.py",
 }
 """Commands that are not run by this module, with the reason."""
 
@@ -328,7 +328,7 @@ def test_the_reference_describes_every_exported_name():
 
 
 def test_the_messages_on_the_page_about_troubleshooting_are_in_the_source():
-    folders = ("configs", "gosgd/utils", "gossip", "launch", "trainers")
+    folders = ("configs", "gosgd/extras", "gosgd/utils", "gossip", "launch", "trainers")
     sources = [path for name in folders for path in (ROOT / name).rglob("*.py")]
     nodes = (node for path in sources for node in ast.walk(ast.parse(path.read_text())))
     texts = "\n".join(node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))

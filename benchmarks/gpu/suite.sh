@@ -108,18 +108,18 @@ PYTHON_END
     transport)
         # Transport contract over CUDA IPC, including kills; mappings after the death of their owner.
         LIMIT=120
-        tests mapping tests/gossip/test_gpu_memory.py tests/gpu/test_cuda_driver.py
+        tests mapping tests/gossip/communication/test_gpu_memory.py tests/gpu/test_cuda_driver.py
         LIMIT=420
-        tests transport tests/contracts/test_transports.py
+        tests transport tests/gossip/communication/test_transports.py
         ;;
     hosts)
         # Separate job directories emulate hosts; members read GPU memory registered with NIXL.
         LIMIT=300
-        tests hosts tests/contracts/test_hosts.py
+        tests hosts tests/system/test_transports_between_hosts.py
         ;;
     methods)
         LIMIT=540
-        tests methods tests/contracts/test_on_devices.py tests/gossip/test_base_weights.py tests/trainers/test_data_build.py \
+        tests methods tests/gossip/methods/test_on_devices.py tests/gossip/methods/async_diloco/test_base_weights.py tests/trainers/data/test_data_build.py \
             tests/gpu/test_local_step_on_gpu.py
         ;;
     progress)

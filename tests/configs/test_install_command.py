@@ -40,7 +40,7 @@ def test_the_command_installs_from_where_gosgd_came(tmp_path, monkeypatch, origi
 
 def test_no_message_or_page_installs_gosgd_by_its_name_alone():
     folders = ("benchmarks", "configs", "docs", "examples", "gossip", "launch", "regularizers", "trainers")
-    folders += ("gosgd/utils",)
+    folders += ("gosgd/extras", "gosgd/utils")
     files = [*ROOT.glob("*.md"), *(path for folder in folders for path in (ROOT / folder).rglob("*"))]
     by_name = re.compile(r"pip install (-\S+ )*['\"]?gosgd(?!\S* @ )")
     texts = [path for path in files if path.suffix in (".py", ".md", ".sh", ".yaml", ".html")]

@@ -4,8 +4,8 @@ import contextlib
 from functools import partial
 
 import pytest
-from launching import PARTS
 from support.commands import main
+from support.launching import PARTS
 from torch.distributed import HashStore
 
 from gosgd.gossip.communication.membership import control_block

@@ -15,7 +15,7 @@ OPTIONS = {
 EVERY = pytest.mark.parametrize("method", OPTIONS)
 
 CENTRAL = [method for method in OPTIONS if method.startswith(("easgd", "downpour"))]
-"""Methods with a central variable, which is their final model; see test_central.py."""
+"""Methods with a central variable, which is their final model; see test_server_based.py."""
 
 
 def name_of(row: str) -> str:

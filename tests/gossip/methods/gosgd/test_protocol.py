@@ -1,0 +1,380 @@
+"""The queue protocol under every interleaving of two and three members, with a crash at every point."""
+
+import pytest
+from explorer_operations import appear, meet, poll, push, push_one_copy, remove_dead
+from support.explorer import Explorer
+from support.model_transport import Player, Scenario
+
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import State, WorkerId
+from gosgd.gossip.communication.queue import first_weights
+from gosgd.gossip.communication.queue.mass import MINT, TOTAL
+from gosgd.gossip.methods.gosgd import leaving, receiving
+from gosgd.gossip.methods.gosgd.protocol import MessageQueue
+
+A, B, C, A1, B1, C1 = (WorkerId(rank, generation) for generation in (0, 1) for rank in range(3))
+
+
+def say(outcome: str):
+    return lambda player: outcome
+
+
+def feed(player: Player):
+    """Push to joining members, unless one seems to have a message."""
+    receiving.bootstrap(player.queue, player.messages + 1)
+
+
+def attempt(player: Player):
+    outcome = leaving.leave(player.queue, player.messages + 1)
+    return None if outcome is None else "last" if outcome else "gone"
+
+
+def leave(attempts: int):
+    return [*[attempt] * attempts, say("gave up")]
+
+
+def join(polls: int):
+    """Appear with nothing and wait for the first message."""
+    return [appear, meet, *[poll] * polls, lambda player: "fed" if player.fed else "hungry"]
+
+
+def mint(player: Player):
+    player.queue.mint()
+
+
+def begin(player: Player):
+    """Continue the job if no peer has weights."""
+    queue = player.queue
+    joining = player.transport.words[control_block.STATE] == State.JOINING
+    if joining and first_weights.weights_are_lost(queue) and first_weights.must_begin(queue):
+        player.transport.words[control_block.STATE] = State.ACTIVE
+        player.queue.mint()
+        return "began"
+    return None
+
+
+def held_is_what_the_words_say(ends, ledger):
+    for member, end in ends.items():
+        assert end.held == ledger.held.get(member, 0)
+    outcomes = tuple(sorted(end.outcome for end in ends.values() if isinstance(end.outcome, str)))
+    assert outcomes.count("last") <= 1
+    return outcomes
+
+
+def explore(programs, founders, check_end=held_is_what_the_words_say, **options):
+    return Explorer(Scenario(programs, founders, **options), check_end).run()
+
+
+def test_mass_is_conserved_when_two_members_push_to_each_other():
+    mine = [meet, push(1), poll, push(1), poll]
+    theirs = [meet, push(0), poll, push(0), poll]
+    assert explore({A: mine, B: theirs}, 2, crashes=1).states > 1000
+
+
+def test_unread_mail_returns_when_the_receiver_dies_and_mail_of_a_dead_sender_is_read():
+    mine = [meet, push(1), remove_dead, push(1), remove_dead]
+    theirs = [meet, poll, push(0), remove_dead, poll]
+    assert explore({A: mine, B: theirs}, 2, crashes=2).ends > 10
+
+
+def test_one_slot_is_never_reused_before_it_was_read():
+    mine = [meet, push(1), push(1), poll, push(1)]
+    assert explore({A: mine, B: [meet, poll, poll, poll]}, 2, slots=1).ends > 10
+
+
+@pytest.mark.slow
+def test_mass_is_accounted_for_when_one_of_three_members_in_a_ring_dies():
+    programs = {A: [meet, push(1), poll, remove_dead], B: [meet, push(2), poll], C: [meet, push(0), poll]}
+    assert explore(programs, 3, crashes=1).states > 10_000
+
+
+@pytest.mark.slow
+def test_mass_is_accounted_for_when_the_receiver_of_two_senders_dies():
+    programs = {A: [meet, push(1), remove_dead], B: [meet, poll, poll], C: [meet, push(1), remove_dead]}
+    assert explore(programs, 3, crashes=1).ends > 10
+
+
+@pytest.mark.slow
+def test_the_pool_grows_at_any_moment_while_one_slot_is_pinned_and_comes_back():
+    """B reads late or dies while A's only slot is in use; A continues with a new slot, or skips the message."""
+    mine = [meet, push(1), push(2), push(2), remove_dead, push(2)]
+    programs = {A: mine, B: [meet, poll], C: [meet, poll, poll]}
+    assert explore(programs, 3, crashes=1, slots=1, mortal=frozenset({B, C})).states > 1000
+
+
+@pytest.mark.slow
+def test_two_receivers_of_one_copy_read_it_or_die_at_any_moment():
+    programs = {A: [meet, push_one_copy, push_one_copy, remove_dead], B: [meet, poll], C: [meet, poll]}
+    assert explore(programs, 3, crashes=1).states > 1000
+
+
+@pytest.mark.slow
+def test_two_receivers_read_both_blocks_from_one_copy_of_each():
+    programs = {A: [meet, push_one_copy], B: [meet, poll], C: [meet, poll]}
+    assert explore(programs, 3, crashes=0, blocks=2, slots=3).states > 1000
+
+
+def test_mass_is_accounted_for_when_members_are_unreachable_for_a_while():
+    programs = {A: [meet, push(1), remove_dead, poll, push(1)], B: [meet, poll, push(0), remove_dead]}
+    assert explore(programs, 2, crashes=1, cut=True).ends > 10
+
+
+@pytest.mark.slow
+def test_a_restarted_member_does_not_touch_its_predecessors_mail_and_is_fed():
+    mine = [meet, push(1), meet, push(1), poll, meet, push(1)]
+    programs = {A: mine, B: [meet, push(0), poll], B1: join(3)}
+    report = explore(programs, 2, crashes=1, mortal=frozenset({B}), born_later=frozenset({B1}))
+    assert ("fed",) in report.outcomes
+
+
+def test_a_restarted_member_dies_again_while_it_is_fed():
+    mine = [meet, push(1), meet, push(1), remove_dead]
+    programs = {A: mine, B: [meet], B1: join(2)}
+    options = {"crashes": 2, "mortal": frozenset({B, B1}), "born_later": frozenset({B1})}
+    assert explore(programs, 2, **options).ends > 10
+
+
+@pytest.mark.slow
+def test_mail_returns_from_whole_lives_that_went_by_unnoticed():
+    """A is stopped while B and its successor run and die, with or without reading A's message or sending one."""
+    mine = [meet, push(1), meet, push(1), meet, push(1)]
+    programs = {A: mine, B: [meet, poll], B1: [*join(1)[:-1], push(0)], WorkerId(1, 2): join(1)}
+    options = {"mortal": frozenset({B, B1}), "born_later": frozenset({B1, WorkerId(1, 2)})}
+    report = explore(programs, 2, crashes=2, **options)
+    assert ("fed",) in report.outcomes
+
+
+@pytest.mark.slow
+def test_mass_is_accounted_for_when_a_joiner_or_one_of_its_two_senders_dies():
+    feeder = [meet, feed, remove_dead]
+    report = explore({A: feeder, B: feeder, C: join(2)}, 2, crashes=1, born_later=frozenset({C}))
+    assert {("fed",), ("hungry",), ()} <= report.outcomes
+
+
+@pytest.mark.slow
+def test_a_joiner_that_is_killed_while_two_feed_it_and_the_next_one_is_fed():
+    feeder = [meet, feed, meet, feed]
+    programs = {A: feeder, B: [meet, feed, remove_dead], C: join(1), C1: join(1)}
+    report = explore(programs, 2, crashes=1, mortal=frozenset({C}), born_later=frozenset({C, C1}))
+    assert ("fed",) in report.outcomes
+
+
+def test_a_joiner_passes_on_what_it_was_fed_and_anybody_dies():
+    programs = {A: [meet, feed, poll, remove_dead], B1: [*join(1)[:-1], push(0), remove_dead], B: []}
+    options = {"dead": frozenset({B}), "born_later": frozenset({B1})}
+    assert explore(programs, 2, crashes=2, mortal=frozenset({A, B1}), **options).ends > 10
+
+
+def refuse(message_id):
+    return False
+
+
+def spoil(player: Player):
+    player.queue.approve = refuse
+
+
+def heal(player: Player):
+    player.queue.approve = None
+
+
+def join_again(player: Player):
+    player.queue.finish()
+    player.queue.status.join_again()
+
+
+def finish(player: Player):
+    player.queue.finish()
+
+
+@pytest.mark.parametrize("late", [False, True])
+def test_a_message_that_is_not_approved_leaves_no_trace_in_its_lane(late):
+    mine = [meet, spoil, push(1), poll, finish, heal, push(1), finish]
+    theirs = [meet, push(0), poll, finish]
+    assert explore({A: mine, B: theirs}, 2, crashes=1, late=late).ends > 10
+
+
+def test_a_member_that_joins_again_keeps_its_mass_and_is_fed_although_it_has_read_earlier_messages():
+    def state(player: Player):
+        return "active" if player.queue.status.state == State.ACTIVE else "joining"
+
+    def feed_unless_unread(player: Player):
+        (peer,) = player.queue.peers
+        owed = peer.state() == State.JOINING and player.queue.has_read(peer)
+        sent = player.queue.counters.sent
+        feed(player)
+        assert player.queue.counters.sent > sent or not owed or peer.state() == State.ACTIVE
+
+    programs = {A: [meet, push(1), feed_unless_unread, poll], B: [meet, poll, push(0), join_again, poll, state]}
+    assert {("active",), ("joining",)} <= explore(programs, 2, crashes=1, process_steps=1).outcomes
+
+
+@pytest.mark.slow
+def test_when_everybody_leaves_exactly_one_member_ends_with_everything():
+    def end(ends, ledger):
+        results = tuple(one.outcome for one in ends.values())
+        if "gave up" not in results:
+            assert sorted(results) == ["gone", "last"]
+            assert [one.held for one in ends.values() if one.outcome == "last"] == [TOTAL]
+        return results
+
+    programs = {A: [meet, *leave(4)], B: [meet, push(0), *leave(4)]}
+    assert {("last", "gone"), ("gone", "last")} <= explore(programs, 2, end, crashes=0).outcomes
+
+
+@pytest.mark.slow
+def test_both_blocks_of_the_weights_end_with_the_same_member():
+    """With one slot, a member needs two attempts to hand them over; meanwhile the other begins to leave."""
+
+    def end(ends, ledger):
+        assert [one.held for one in ends.values() if one.outcome == "last"] in ([], [TOTAL])
+        return held_is_what_the_words_say(ends, ledger)
+
+    report = explore({A: [meet, *leave(3)], B: [meet, *leave(3)]}, 2, end, crashes=0, blocks=2, slots=1)
+    assert ("gone", "last") in report.outcomes
+
+
+def test_a_joiner_is_active_once_it_has_both_blocks():
+    def state(player: Player):
+        active = player.transport.words[control_block.STATE] == State.ACTIVE
+        assert active == all(player.queue.masses)
+        return "active" if active else "joining"
+
+    programs = {A: [meet, feed, remove_dead, feed], B: [], B1: [*join(2)[:-1], state]}
+    options = {"dead": frozenset({B}), "born_later": frozenset({B1}), "mortal": frozenset({B1})}
+    outcomes = explore(programs, 2, crashes=2, blocks=2, slots=1, **options).outcomes
+    assert {("active",), ("joining",), ()} <= outcomes
+
+
+@pytest.mark.slow
+def test_two_leave_at_once_and_one_of_them_dies():
+    report = explore({A: [meet, push(1), *leave(4)], B: leave(4)}, 2, crashes=1)
+    assert {("last",), ("gone",), ("gone", "last")} <= report.outcomes
+
+
+def test_the_heir_dies_while_another_leaves():
+    programs = {A: [meet, poll], B: [meet, *leave(3)], C: [meet, poll]}
+    report = explore(programs, 3, crashes=1, mortal=frozenset({A}))
+    assert ("gone",) in report.outcomes
+
+
+@pytest.mark.slow
+def test_two_leave_a_third_and_one_of_them_dies_on_the_way():
+    programs = {A: leave(2), B: leave(2), C: [meet, poll]}
+    report = explore(programs, 3, crashes=1, mortal=frozenset({B}))
+    assert ("gone", "gone") in report.outcomes
+
+
+def test_the_mass_of_a_leaver_goes_to_a_joiner_that_dies():
+    programs = {A: [meet, *leave(3)], B: [], B1: join(1)}
+    options = {"dead": frozenset({B}), "mortal": frozenset({B1}), "born_later": frozenset({B1})}
+    report = explore(programs, 2, crashes=1, **options)
+    assert {("fed", "gone"), ("last",), ("gone",)} <= report.outcomes
+
+
+def test_a_worker_that_holds_almost_nothing_mints_and_the_ledger_says_so():
+    """A sends its whole mass, mints and bootstraps B's successor; any of them may die meanwhile."""
+
+    def end(ends, ledger):
+        assert ledger.minted in (0, MINT)
+        return held_is_what_the_words_say(ends, ledger)
+
+    mine = [meet, push(1, whole=True), mint, meet, feed, poll]
+    programs = {A: mine, B: [meet, poll], B1: join(2)}
+    report = explore(programs, 2, end, crashes=2, born_later=frozenset({B1}))
+    assert ("fed",) in report.outcomes
+
+
+@pytest.mark.parametrize("crashes", [0, 1])
+def test_a_job_without_weights_begins_again(crashes):
+    """A held the whole mass and died; its successor and B join. At least one begins unless it dies; both may."""
+
+    def end(ends, ledger):
+        outcomes = held_is_what_the_words_say(ends, ledger)
+        assert ledger.minted >= MINT * outcomes.count("began")
+        assert crashes or "began" in outcomes
+        return outcomes
+
+    joiner = [appear, *[meet, poll, begin] * 2, lambda player: "fed" if player.fed else None]
+    options = {"crashes": crashes, "dead": frozenset({A}), "born_later": frozenset({A1, B})}
+    report = explore({A: [], A1: [*joiner[:-1], feed], B: joiner}, 1, end, **options)
+    assert ("began",) in report.outcomes
+
+
+class AnnouncesTooEarly(MessageQueue):
+    """Broken on purpose: the announcement overtakes the payload."""
+
+    def push(self, peer, shares, step, block=0):
+        late, write = [], self.write
+        self.write = lambda *message: late.append(message)
+        pushed = super().push(peer, shares, step, block)
+        self.write = write
+        for message in late:
+            write(*message)
+        return pushed
+
+
+class ConfirmsTooEarly(MessageQueue):
+    """Broken on purpose: the slot is released before it was read."""
+
+    def _receive(self, peer, block):
+        late, merge = [], self.merge
+        self.merge = lambda *message: late.append(message)
+        received = super()._receive(peer, block)
+        self.merge = merge
+        for message in late:
+            merge(*message)
+        return received
+
+
+class AddsInPlace(MessageQueue):
+    """Broken on purpose: the running total that an acknowledgement already selects is overwritten."""
+
+    def _acknowledge(self, message_id, shares):
+        self._receipts[message_id.sender.rank] += 1
+        super()._acknowledge(message_id, shares)
+
+
+class TakesBackTooSoon(MessageQueue):
+    """Broken on purpose: a silent member counts as dead."""
+
+    def _gone(self, peer):
+        return bool(peer.pending) or super()._gone(peer)
+
+
+class FreesTooSoon(MessageQueue):
+    """Broken on purpose: slots of dead members are freed with unread messages in them."""
+
+    def _discard(self, member):
+        self.transport.discard(member)
+        return True
+
+
+@pytest.mark.parametrize(
+    ("broken", "complaint"),
+    [
+        (AnnouncesTooEarly, "torn"),
+        (ConfirmsTooEarly, "torn"),
+        (AddsInPlace, "balance"),
+        (TakesBackTooSoon, "twice"),
+        (FreesTooSoon, "freed"),
+    ],
+)
+def test_the_explorer_finds_planted_faults(monkeypatch, broken, complaint):
+    monkeypatch.setattr("support.model_transport.MessageQueue", broken)
+    programs = {
+        A: [meet, push(1), poll, push(1), remove_dead, push(1)],
+        B: [meet, poll, poll, poll],
+        C: [meet, remove_dead],
+    }
+    with pytest.raises(AssertionError, match=complaint):
+        explore(programs, 3, slots=1, mortal=frozenset({A}))
+
+
+def test_nothing_is_sent_without_shares():
+    """Halving leaves the odd share with the sender, so a member with one share sends no message."""
+
+    def mine(player: Player):
+        return player.queue.push(player.queue.peers[0], 0, 1)
+
+    report = explore({A: [meet, mine], B: [meet]}, 2, lambda ends, ledger: ends[A].outcome, crashes=0)
+    assert report.outcomes == {False}

@@ -1,0 +1,269 @@
+"""`gosgd.attach` around an ordinary training loop: alone, under torchrun, and with an exception in one worker."""
+
+import re
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import torch
+from support.commands import ROOT, Command, environment
+from support.interpreters import python, torchrun
+from support.ports import free_port
+from support.workers import make_model
+from torch import nn
+
+import gosgd
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, remove_stale, root
+from gosgd.gossip.runtime.job import Job
+
+SCRIPT = """
+import os, sys, time
+import torch
+from torch import nn
+import gosgd
+
+failing, at = map(int, sys.argv[1:])
+model = nn.Linear(4, 2)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+with gosgd.attach(model, optimizer, rho=0.5) as exchange:
+    for step in range(200):
+        if (exchange.job.rank, step) == (failing, at):
+            raise ZeroDivisionError("of the user's own")
+        optimizer.zero_grad()
+        model(torch.randn(8, 4)).square().mean().backward()
+        optimizer.step()
+        time.sleep(0.002)
+print("consensus on", exchange.job.rank, exchange.steps) if exchange.holds_consensus else None
+"""
+
+
+@pytest.fixture
+def script(tmp_path, monkeypatch) -> Path:
+    for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB", "MASTER_ADDR", "MASTER_PORT"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    path = tmp_path / "loop.py"
+    path.write_text(SCRIPT)
+    return path
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("at", [0, 60])
+def test_a_worker_with_an_exception_leaves_at_once_and_the_other_goes_on(script, at):
+    with free_port() as port, ExitStack() as stack:
+        where = environment() | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+        started = [Command(Path.cwd(), [str(script), "1", str(at)], where | {"RANK": rank}, python) for rank in "01"]
+        workers = [stack.enter_context(worker) for worker in started]
+        told = [worker.communicate() for worker in workers]
+    assert [worker.returncode for worker in workers] == [0, 1], told
+    assert "ZeroDivisionError: of the user's own" in told[1][1]
+    assert told[0][0] == "consensus on 0 200\n"
+    assert not list(root().glob("*gosgd-*"))
+
+
+@pytest.mark.slow
+def test_under_torchrun_one_worker_ends_with_the_consensus_and_an_exception_ends_the_job(script):
+    options = ["--standalone", "--nproc-per-node=2", str(script)]
+    with (
+        Command(Path.cwd(), [*options, "9", "0"], environment(), torchrun) as good,
+        Command(Path.cwd(), [*options, "1", "60"], environment(), torchrun) as bad,
+    ):
+        out, error = good.communicate()
+        assert good.returncode == 0, error
+        assert out.count("consensus on") == 1
+        _, error = bad.communicate()
+        assert bad.returncode == 1
+    assert "ZeroDivisionError: of the user's own" in error
+    remove_stale()  # torchrun may have killed the other worker
+
+
+@pytest.fixture
+def alone(monkeypatch):
+    for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB", "MASTER_ADDR", "MASTER_PORT"):
+        monkeypatch.delenv(name, raising=False)
+
+
+def step(model: nn.Module, optimizer: torch.optim.Optimizer, scaler: torch.amp.GradScaler | None = None) -> None:
+    optimizer.zero_grad()
+    loss = model(torch.randn(8, 6)).square().sum()
+    if scaler is None:
+        loss.backward()
+        optimizer.step()
+    else:
+        scaler.scale(loss).backward()
+        scaler.step(optimizer)
+        scaler.update()
+
+
+@pytest.mark.parametrize("method", ["gosgd", "async_diloco", "persyn", "downpour"])
+def test_one_worker_exchanges_after_every_step_inside_the_block_only(alone, method):
+    model = make_model("mlp")
+    optimizer = torch.optim.Adam(model.parameters())
+    options = {"tau": 2} if method == "persyn" else {}
+    with gosgd.attach(model, optimizer, method=method, **options) as exchange:
+        assert not exchange.holds_consensus
+        for _ in range(5):
+            step(model, optimizer)
+    assert exchange.holds_consensus
+    step(model, optimizer)
+    assert exchange.steps == 5
+    assert not list(root().glob("*gosgd-*"))
+
+
+def test_a_script_without_a_block_closes_the_exchange_itself(alone):
+    model = make_model("mlp")
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    exchange = gosgd.attach(model, optimizer)
+    step(model, optimizer)
+    assert exchange.steps == 1 and exchange.close() and exchange.holds_consensus
+    assert not list(root().glob("*gosgd-*"))
+
+
+def test_steps_with_scaled_gradients_count_too(alone):
+    model = make_model("mlp")
+    optimizer, scaler = torch.optim.SGD(model.parameters(), 0.01), torch.amp.GradScaler("cpu", init_scale=4.0)
+    with gosgd.attach(model, optimizer) as exchange:
+        for _ in range(3):
+            step(model, optimizer, scaler)
+    assert exchange.steps == 3
+
+
+def test_of_several_optimizers_the_last_one_is_followed(alone):
+    models = [make_model("mlp"), make_model("batch_norm")]
+    optimizers = [torch.optim.SGD(model.parameters(), 0.01) for model in models]
+    with gosgd.attach(models, optimizers) as exchange:
+        for _ in range(3):
+            for model, optimizer in zip(models, optimizers, strict=True):
+                step(model, optimizer)
+    assert exchange.steps == 3
+
+
+@pytest.mark.parametrize("method", ["gosgd", "async_diloco", "persyn", "downpour", "easgd"])
+@pytest.mark.parametrize("steps", [0, 2])
+def test_an_exception_goes_through_and_leaves_nothing(alone, method, steps):
+    model = make_model("mlp")
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    options = {"persyn": {"tau": 2}, "easgd": {"mode": "async"}}.get(method, {})
+    began = time.monotonic()
+    with pytest.raises(ZeroDivisionError), gosgd.attach(model, optimizer, method=method, **options) as exchange:
+        for _ in range(steps):
+            step(model, optimizer)
+        raise ZeroDivisionError
+    assert time.monotonic() - began < 20
+    assert not exchange.holds_consensus
+    step(model, optimizer)
+    assert exchange.steps == steps
+    assert not list(root().glob("*gosgd-*"))
+
+
+def test_something_else_than_an_optimizer_is_refused(alone):
+    with (
+        pytest.raises(ValueError, match="got float as optimizer, expected a torch"),
+        gosgd.attach(nn.Linear(1, 1), 0.1),
+    ):
+        pass
+
+
+def test_an_optimizer_of_other_parameters_and_a_wrapped_model_are_refused():
+    model, other = nn.Linear(4, 2), nn.Linear(4, 2)
+    with pytest.raises(ValueError, match="optimizer does not update this model's parameters"):
+        gosgd.attach(model, torch.optim.SGD(other.parameters(), 0.1))
+    wrapped = nn.DataParallel(model)
+    with pytest.raises(ValueError, match="got a model wrapped in DataParallel, expected the model itself"):
+        gosgd.attach(wrapped, torch.optim.SGD(model.parameters(), 0.1))
+    assert not list(root().glob("gosgd-*"))
+
+
+@pytest.mark.slow
+def test_a_model_that_is_compiled_after_it_was_attached_is_exchanged(alone):
+    model = make_model("mlp")
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    with gosgd.attach(model, optimizer) as exchange:
+        compiled = torch.compile(model, backend="eager", fullgraph=True)
+        for _ in range(3):
+            step(compiled, optimizer)
+    assert exchange.steps == 3 and exchange.holds_consensus
+
+
+TWO_EXCHANGES = """
+import torch
+from torch import nn
+import gosgd
+
+models = nn.Linear(4, 2), nn.Linear(3, 1)
+optimizers = [torch.optim.SGD(model.parameters(), 0.1) for model in models]
+first, second = (gosgd.attach(*pair, method="persyn", tau=1) for pair in zip(models, optimizers))
+for exchange in (first, second):
+    exchange.start()
+first.close()
+with torch.no_grad():
+    models[1].weight.fill_(second.job.rank)
+second.step()
+print(float(models[1].weight[0, 0]))
+second.close()
+print("group left", not torch.distributed.is_initialized())
+"""
+
+
+def test_the_first_of_two_exchanges_to_end_leaves_the_process_group_to_the_other(script):
+    script.write_text(TWO_EXCHANGES)
+    options = ["--standalone", "--nproc-per-node=2", str(script)]
+    with Command(Path.cwd(), options, environment(), torchrun) as job:
+        out, error = job.communicate()
+    assert job.returncode == 0, error
+    printed = re.findall(r"\d\.\d+|group left \w+", out)  # gloo prints there too in torch 2.10
+    assert sorted(printed) == ["0.5", "0.5", "group left True", "group left True"]
+
+
+def test_an_optimizer_that_accelerate_has_prepared_is_followed(alone):
+    accelerate = pytest.importorskip("accelerate")
+    model = make_model("mlp")
+    prepared = accelerate.Accelerator(cpu=True).prepare_optimizer(torch.optim.SGD(model.parameters(), 0.01))
+    with gosgd.attach(model, prepared) as exchange:
+        for _ in range(3):
+            step(model, prepared)
+    assert exchange.steps == 3
+
+
+def test_what_is_not_exchanged_is_reported(alone, caplog):
+    model, head = make_model("mlp"), nn.Linear(3, 3)
+    model[0].requires_grad_(False)
+    optimizer = torch.optim.SGD([*model.parameters(), *head.parameters()], 0.01)
+    with gosgd.attach(model, optimizer, method="persyn", tau=2):
+        assert "2 optimizer parameters are outside the exchanged modules" in caplog.text
+        model[0].requires_grad_(True)
+        step(model, optimizer)
+    assert "parameter '0.weight' is trained but not exchanged" in caplog.text
+
+
+SILENT = """
+import logging
+import torch
+from torch import nn
+import gosgd
+
+logging.basicConfig()
+model = nn.Linear(4, 2)
+with gosgd.attach(model, torch.optim.SGD(model.parameters(), 0.1)):
+    other = torch.optim.SGD(model.parameters(), 0.1)
+    model(torch.randn(8, 4)).square().sum().backward()
+    other.step()
+"""
+
+
+def test_workers_whose_optimizer_makes_no_step_are_told_that_nothing_was_exchanged(script):
+    script.write_text(SILENT)
+    with Command(Path.cwd(), ["--standalone", "--nproc-per-node=2", str(script)], environment(), torchrun) as job:
+        _, error = job.communicate()
+    assert error.count("has taken no step, so it has exchanged nothing") == 2, error
+
+
+def test_a_run_that_was_complete_before_its_resume_has_nothing_left_to_exchange(caplog):
+    directory = ShmDirectory.create(2, 2)
+    directory.give_up(1)
+    exchange = gosgd.build("gosgd", make_model("mlp"), job=Job(0, 2, 0, directory, supervised=False))
+    exchange.start(20)
+    assert exchange.close()
+    assert "has taken no step" not in caplog.text

@@ -1,0 +1,105 @@
+"""All commands: closed streams, full disks, locales, invalid paths and Ctrl-C."""
+
+import os
+import resource
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from support.commands import main
+from support.launching import CONFIG, environment
+from support.small_disk import disk
+
+GOSGD = [sys.executable, "-m", "gosgd"]
+BUFFERED = {name: value for name, value in environment().items() if name != "PYTHONUNBUFFERED"}
+ASCII = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+
+
+def run(*arguments: str, stdout=subprocess.PIPE, **options) -> subprocess.CompletedProcess[str]:
+    """Run `gosgd` in a new interpreter with buffered output."""
+    command, given = [*GOSGD, *arguments], {"env": BUFFERED} | options
+    return subprocess.run(command, text=True, stdout=stdout, stderr=subprocess.PIPE, check=False, **given)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("unbuffered", ["", "1"])  # without a buffer `print` fails, as with a long output
+def test_a_closed_output_pipe_is_no_failure_but_a_full_disk_is(unbuffered):
+    given = {"env": BUFFERED | {"PYTHONUNBUFFERED": unbuffered}}
+    ours, theirs = os.pipe()
+    os.close(ours)
+    done = run("recipes", "list", stdout=theirs, **given)
+    os.close(theirs)
+    assert (done.returncode, done.stderr) == (0, "")
+    with Path("/dev/full").open("w") as full:
+        done = run("recipes", "list", stdout=full, **given)
+    assert (done.returncode, done.stderr) == (1, "gosgd: standard output: No space left on device\n")
+
+
+@pytest.mark.parametrize(
+    "command", [["recipes", "copy", "digits"], ["consensus", "--methods=fully_sync", "--steps", "10", "--json"]]
+)
+def test_a_full_disk_is_named_and_keeps_no_part_of_a_file(capsys, command):
+    with disk(4) as folder:
+        (folder / "other").write_bytes(bytes(4096))
+        assert main([*command, f"{folder}/new"]) == 1
+        assert [path.name for path in folder.iterdir()] == ["other"]
+    out, err = capsys.readouterr()
+    assert err == f"gosgd: {folder}/new: No space left on device\n"
+    assert out.startswith("consensus error") == (command[0] == "consensus")
+
+
+@pytest.mark.slow
+def test_a_job_trains_with_closed_streams_few_file_descriptors_and_an_ascii_locale(job):
+    """Closed standard streams, a low limit of open files, ignored SIGCHLD and an ASCII locale."""
+
+    def bare() -> None:
+        signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (24, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+        for number in range(3):
+            os.close(number)
+
+    (job / "größer").mkdir()
+    (job / "größer" / "job.yaml").write_text(f"# größer\n{CONFIG}", encoding="utf-8")
+    command = [*GOSGD, "train", "größer/job.yaml", "train.steps=20", "run.dir=größer/run", "--workers", "4"]
+    with subprocess.Popen(command, env=BUFFERED | ASCII, preexec_fn=bare) as process:
+        try:
+            assert process.wait() == 0
+        finally:
+            process.kill()
+    assert (job / "größer" / "run" / "final" / "summary.json").exists()
+    assert (job / "größer" / "run" / "config.yaml").read_text(encoding="utf-8").startswith("# größer")
+
+
+def test_a_path_whose_bytes_are_no_text_is_printed(job):
+    strict = BUFFERED | {"PYTHONIOENCODING": "utf-8:strict"}  # as in most locales
+    done = run("recipes", "copy", "digits", os.fsdecode(b"na\xefve.yaml"), env=strict)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "na\\udcefve.yaml\n", "")
+
+
+@pytest.mark.parametrize("arguments", [["recipes", "copy", "digits"], ["replay"], ["train", "small.yaml", "--resume"]])
+def test_a_path_that_is_too_long_ends_with_code_2(job, capsys, arguments):
+    assert main([*arguments, "x" * 300]) == 2
+    err = capsys.readouterr().err
+    assert err.startswith("gosgd: got x")
+    assert err.endswith("which cannot be used (File name too long); expected another path\n")
+
+
+def test_ctrl_c_ends_the_command_while_modules_are_imported():
+    """Slow modules are imported after the handler for Ctrl-C is installed."""
+    program = """
+import signal, sys
+from gosgd.launch.cli.main import main
+
+class Struck:
+    def find_spec(self, name, *rest):
+        if name == "pydantic":
+            signal.raise_signal(signal.SIGINT)
+
+sys.meta_path.insert(0, Struck())
+sys.exit(main(["recipes", "list"]))
+"""
+    command = [sys.executable, "-c", program]
+    done = subprocess.run(command, env=BUFFERED, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (130, "", "gosgd: interrupted\n")

@@ -1,0 +1,134 @@
+"""`gosgd train --hosts`: the printed torchrun commands, and `--run`."""
+
+import re
+import shlex
+import socket
+from datetime import timedelta
+
+import pytest
+from support.commands import Command
+from support.interpreters import python
+from support.launching import environment
+from support.ports import free_port
+from torch.distributed.elastic.rendezvous import RendezvousParameters
+from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import create_backend
+from torch.distributed.run import config_from_args, get_args_parser
+
+from gosgd.launch.cli.main import main
+from gosgd.launch.cluster.host_list import parse, this_host
+
+
+def lines(capsys, *arguments):
+    """Return the printed commands by host."""
+    assert main(["train", *arguments]) == 0
+    return dict(re.findall(r"^# (\S+)\n(torchrun .*)$", capsys.readouterr().out, re.MULTILINE))
+
+
+def parse_torchrun(line):
+    """Parse a command with torchrun's own parser."""
+    program, *arguments = shlex.split(line)
+    assert program == "torchrun"
+    return get_args_parser().parse_args(arguments)
+
+
+def test_each_host_has_its_line_with_its_own_rank_and_the_first_hosts_address(job, capsys):
+    found = lines(capsys, "small.yaml", "train.steps=5", "--hosts", "a,b.lab,10.0.0.3:31000", "--workers", "4")
+    assert [*found] == ["a", "b.lab", "10.0.0.3"]
+    for rank, line in enumerate(found.values()):
+        given = parse_torchrun(line)
+        assert (given.nnodes, given.nproc_per_node, given.node_rank) == ("3", "4", rank)
+        assert (given.rdzv_backend, given.master_addr, given.master_port) == ("static", "a", 31000)
+        assert (given.module, given.training_script) == (True, "gosgd")
+        assert given.training_script_args == ["train", "small.yaml", "train.steps=5"]
+
+
+def test_workers_of_a_collective_method_meet_by_the_rendezvous_that_restarts_them_all(job, capsys):
+    found = lines(
+        capsys, "small.yaml", "exchange={method: persyn, tau: 5}", "--hosts", "[fe80::1],b", "--resume", "auto"
+    )
+    for rank, (host, line) in enumerate(found.items()):
+        given = parse_torchrun(line)
+        assert (given.rdzv_backend, given.rdzv_endpoint, given.rdzv_id) == ("c10d", "[fe80::1]:29500", "small")
+        assert given.local_addr == host, "the host's own name may resolve to the loopback interface"
+        assert given.rdzv_conf == f"join_timeout=600,read_timeout=600,is_host={int(rank == 0)}"
+        assert given.nproc_per_node == "2"
+        assert given.training_script_args[-2:] == ["--resume", "auto"]
+
+
+def test_the_c10d_rendezvous_connects_to_the_first_host_with_the_documented_time_limit(job, capsys):
+    """torch's own code reads the options and creates the store, whose time limit is that of the connection."""
+    with free_port() as port:
+        (line,) = lines(capsys, "small.yaml", "exchange={method: fully_sync}", "--hosts", f"127.0.0.1:{port}").values()
+        config, _, _ = config_from_args(parse_torchrun(line))
+        options = RendezvousParameters("c10d", config.rdzv_endpoint, config.run_id, 1, 1, **config.rdzv_configs)
+        _, store = create_backend(options)
+        assert store.timeout == timedelta(seconds=600)
+
+
+def test_the_line_of_this_host_is_run_in_place_of_the_command(job):
+    interpreter = job / "interpreter"
+    shown = '"$OMP_NUM_THREADS" "$PYTHONSAFEPATH" "$GOSGD_OWN_PYTHONPATH"'
+    interpreter.write_text(f'#!/bin/sh\necho $$ {shown} "$@"\nexit 3\n')
+    interpreter.chmod(0o755)
+    program = (
+        "import sys; from gosgd.launch.cli.main import main; sys.executable = sys.argv[1]; sys.exit(main(sys.argv[2:]))"
+    )
+    options = ["train.threads=3", "--workers", "2", "--hosts", "198.51.100.1,127.0.0.1:31000", "--run"]
+    command = ["-c", program, str(interpreter), "train", "small.yaml", *options]
+    variables = {name: value for name, value in environment().items() if name != "OMP_NUM_THREADS"}
+    with Command(job, command, variables, python) as process:
+        said, _ = process.communicate()
+    assert process.returncode == 3
+    line = "-m torch.distributed.run --nnodes=2 --nproc-per-node=2 --max-restarts=3 --rdzv-id=small"
+    line += " --rdzv-conf=timeout=600 --node-rank=1"
+    where = "--master-addr=198.51.100.1 --master-port=31000 -m gosgd train small.yaml train.threads=3"
+    own_path = environment()["PYTHONPATH"]  # restored for the programs that a worker starts
+    assert said == f"{process.pid} 3 1 {own_path} {line} {where}\n"
+
+
+def test_a_host_knows_itself_by_name_and_by_address():
+    assert this_host(["no-such-host.invalid", socket.gethostname()]) == 1
+    assert this_host(["127.0.0.1", "198.51.100.1"]) == 0
+    with pytest.raises(ValueError, match=r"matches none of --hosts 198\.51\.100\.1, expected exactly one"):
+        this_host(["198.51.100.1"])
+    with pytest.raises(ValueError, match=r"matches 127\.0\.0\.1 and localhost of"):
+        this_host(["127.0.0.1", "localhost"])
+
+
+def test_a_port_that_is_taken_is_refused_on_the_first_host(job, capsys):
+    with socket.create_server(("", 0)) as taken:
+        port = taken.getsockname()[1]
+        hosts = f"127.0.0.1,198.51.100.1:{port}"
+        assert main(["train", "small.yaml", "--hosts", hosts, "--run"]) == 2
+    said = f"gosgd: --hosts: got port {port}, on which this host cannot listen (Address already in use); choose"
+    assert capsys.readouterr().err.startswith(said)
+
+
+def test_hosts_are_read_with_and_without_a_port():
+    assert parse("a") == (["a"], 29500)
+    assert parse("a:1, b:1") == (["a", "b"], 1)
+    assert parse("[::1]:7,b") == (["::1", "b"], 7)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (["--hosts", "a,,b"], "--hosts: got '', expected host, host:port or"),
+        (["--hosts", "a b"], "--hosts: got 'a b', expected host"),
+        (["--hosts", "a,b,a"], "--hosts: got a twice, expected each host once"),
+        (["--hosts", "a:1,b:2"], "--hosts: got ports 1, 2, expected a single port"),
+        (["--hosts", "a:70000"], "--hosts: got port 70000, expected 1 to 65535"),
+        (["--hosts", "a,b", "--workers", "0"], "got 0 workers on a node, expected 1 or more"),
+        (["--hosts", "a,b", "--workers", "600"], "got 1200 workers, expected 1 to 1024"),
+        (["--hosts", "a,b", "exchange.roh=1"], r"exchange\.roh: got an unknown key"),
+        (["--hosts", "a,b", "--dry-run"], "--hosts cannot be combined with --join, --detach, --dry-run"),
+        (["--hosts", "198.51.100.1,198.51.100.2", "--run"], "matches none of --hosts"),
+        (["--run"], "got --run without --hosts"),
+    ],
+)
+def test_invalid_options_are_refused_in_one_line(job, capsys, arguments, said):
+    assert main(["train", "small.yaml", *arguments]) == 2
+    captured = capsys.readouterr()
+    assert re.search(said, captured.err), captured.err
+    assert captured.err.count("\n") == 1
+    assert captured.out == ""

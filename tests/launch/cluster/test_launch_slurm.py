@@ -1,0 +1,420 @@
+"""`gosgd launch slurm`: the script runs with substitutes for SLURM's commands that start real processes."""
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from support.commands import ROOT
+from support.launching import environment, job_directories, processes, steps_made, until
+
+from gosgd import configs
+from gosgd.launch.cli.main import main
+from gosgd.launch.cluster.slurm import seconds
+from gosgd.launch.cluster.yaml_job import check_job
+from gosgd.launch.jobs.load_config import read
+from gosgd.trainers.config import RunConfig
+from gosgd.trainers.run_files.run_directory import RunDirectory
+
+SBATCH = """\
+#!/bin/bash
+echo "Submitted batch job 7"
+echo "$@" > submitted
+"""
+SCONTROL = """\
+#!/bin/bash
+case $1 in
+    show) [[ $2 = job ]] && cat preempted 2> /dev/null || tr , '\\n' <<< "$3" ;;
+    requeue) echo "$2" >> requeued ;;
+esac
+"""
+# Like srun: the command once a node, each with its log; a signal to it goes to those processes and to no other.
+SRUN = """\
+#!/bin/bash
+while [[ $1 == --* ]]; do
+    [[ $1 == --output=* ]] && log=${1#--output=}
+    shift
+done
+nodes=0
+for _ in ${SLURM_JOB_NODELIST//,/ }; do
+    node_log=${log//%j/$SLURM_JOB_ID}
+    SLURM_NODEID=$nodes "$@" >> "${node_log//%n/$nodes}" 2>&1 &
+    tasks+=($!)
+    nodes=$((nodes + 1))
+done
+trap 'kill -USR2 "${tasks[@]}"' USR2
+code=0
+for task in "${tasks[@]}"; do
+    while wait "$task"; ended=$?; kill -0 "$task" 2> /dev/null; do :; done
+    [[ $ended -gt $code ]] && code=$ended
+done
+exit "$code"
+"""
+# For `python -m torch.distributed.run`: its workers are forks, which have imported everything.
+PYTHON = f"""\
+#!{sys.executable}
+import sys
+sys.path[:0] = {[str(ROOT), str(ROOT / "tests")]}
+import torch._dynamo
+import gosgd.launch.workers.yaml_worker
+from support.interpreters import torchrun
+sys.exit(torchrun(sys.argv[3:]))
+"""
+SLEEP = """\
+#!/bin/bash
+command -p sleep 1  # in place of 5 s between two signals, which outlive the job
+"""
+# For the failure of the batch host. The task of the second node is in a process group of its own, and survives srun.
+SRUN_OF_SECOND_NODE = """\
+#!/bin/bash
+while [[ $1 == --* ]]; do shift; done
+SLURM_NODEID=1 setsid "$@" &
+wait
+"""
+# Lists the nodes of the job if it is in the requested state, and fails like squeue without a controller if it has none.
+SQUEUE = """\
+#!/bin/bash
+echo >> asked
+read -r state nodes < state || exit 1
+if [[ $* != *--states=* || $* == *--states=$state* ]]; then echo "$nodes"; fi
+"""
+TORCHRUN_WITH_ONE_WORKER = f"""\
+#!{sys.executable}
+import os, pathlib, signal
+if os.fork():
+    os.wait()
+else:
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR2])
+    signal.signal(signal.SIGUSR2, signal.SIG_DFL)
+    pathlib.Path("training").touch()
+    signal.sigwait([signal.SIGUSR2])
+    pathlib.Path("saved").touch()
+"""
+
+
+@pytest.fixture
+def slurm(job, monkeypatch):
+    """Working directory with a small job, and the substitutes for SLURM's commands in PATH."""
+    folder = job / "bin"
+    folder.mkdir()
+    commands = {"sbatch": SBATCH, "scontrol": SCONTROL, "srun": SRUN, "python": PYTHON, "sleep": SLEEP}
+    for name, text in commands.items():
+        (folder / name).write_text(text)
+        (folder / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{folder}{os.pathsep}{os.environ['PATH']}")
+    return job
+
+
+def directives(script: Path) -> list[str]:
+    """Options of sbatch in a script."""
+    return re.findall(r"^#SBATCH (.*)$", script.read_text(), re.MULTILINE)
+
+
+@pytest.mark.slow
+def test_a_job_saves_before_its_time_is_up_is_queued_again_and_goes_on_to_the_end(slurm, capsys):
+    def batch_job() -> subprocess.Popen[str]:
+        started = {"SLURM_JOB_ID": "4711", "SLURM_JOB_NODELIST": "localhost"}
+        return subprocess.Popen(
+            ["bash", "runs/own/slurm.sh"], env=environment() | started, stdout=subprocess.PIPE, text=True
+        )
+
+    (slurm / "slowly").touch()
+    given = ["own.yaml", "train.steps=400", "run.checkpoint_every=0", "--nodes", "1", "--workers-per-node", "2"]
+    assert main(["launch", "slurm", *given, "--setup", "true"]) == 0  # with it the script runs `python`, not this one
+    assert capsys.readouterr().out == "runs/own/slurm.sh\n"
+    checkpoints = slurm / "runs" / "own" / "checkpoints"
+    with batch_job() as first:
+        try:
+            until(lambda: steps_made(0) > 10 and steps_made(1) > 10)
+            first.send_signal(signal.SIGUSR2)
+            out, _ = first.communicate()
+        finally:
+            first.kill()
+    log = (slurm / "runs" / "own" / "logs" / "slurm-4711-node-0.log").read_text()
+    assert (first.returncode, out) == (0, "job 4711: time is up; back to the queue\n"), log
+    assert (slurm / "requeued").read_text() == "4711\n"
+    assert all(len([*(checkpoints / f"worker-{rank}").iterdir()]) == 1 for rank in range(2))
+    assert job_directories() == []
+    until(lambda: not processes(slurm))
+
+    (slurm / "slowly").unlink()
+    with batch_job() as second:
+        try:
+            out, _ = second.communicate()
+        finally:
+            second.kill()
+    log = (slurm / "runs" / "own" / "logs" / "slurm-4711-node-0.log").read_text()
+    assert (second.returncode, out) == (0, "job 4711: the run is finished\n"), log
+    assert len(re.findall(r"worker \d: resumes from step \d+", log)) == 2
+    assert "consensus model on test data" in log
+    assert (slurm / "requeued").read_text() == "4711\n"
+    assert job_directories() == []
+
+    capsys.readouterr()
+    again = ["launch", "slurm", "own.yaml", "--nodes", "1", "--workers-per-node", "2"]
+    assert main([*again, "train.steps=400"]) == 2
+    assert "got runs/own, whose run is finished; expected a new directory, or more" in capsys.readouterr().err
+    assert main([*again, "train.steps=500"]) == 0
+    assert capsys.readouterr().err == "gosgd: the job will resume the existing run in runs/own\n"
+    longer = RunDirectory("runs/own")
+    longer.prepare(read("runs/own/launch.yaml", []), 2)
+    longer.release()  # the longer job has started, and was lost before its end
+    assert main([*again, "train.steps=500"]) == 0
+
+
+@pytest.mark.parametrize("preempted", [False, True])
+def test_a_job_that_fails_by_itself_is_not_queued_again_but_a_preempted_one_is(slurm, preempted):
+    (slurm / "preempted").write_text(
+        "PreemptEligibleTime=None PreemptTime=" + ("2026-12-01T10:00:00" if preempted else "None")
+    )
+    assert main(["launch", "slurm", "small.yaml", "--nodes", "1", "--workers-per-node", "2", "--setup", "true"]) == 0
+    (slurm / "bin" / "python").write_text("#!/bin/bash\nexit 3\n")
+    (slurm / "bin" / "python").chmod(0o755)
+    done = subprocess.run(
+        ["bash", "runs/small/slurm.sh"],
+        env=environment() | {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "localhost"},
+        check=False,
+    )
+    assert done.returncode == 3
+    assert (slurm / "requeued").exists() == preempted
+
+
+@pytest.mark.parametrize("finished", [False, True])
+def test_the_other_nodes_save_and_release_the_job_if_the_batch_host_fails(slurm, finished):
+    """With --no-kill SLURM only removes a failed node from the running job, also the one with the batch script.
+
+    See `_foreach_kill_running_job_by_node` and `excise_node_from_job` in src/slurmctld/job_mgr.c of SLURM 26. The list
+    of nodes also shrinks while a cancelled job is COMPLETING: see %N in the manual of squeue.
+    """
+    commands = {
+        "srun": SRUN_OF_SECOND_NODE,
+        "squeue": SQUEUE,
+        "scancel": '#!/bin/bash\necho "$1" >> cancelled\n',
+        "python": TORCHRUN_WITH_ONE_WORKER,
+        "sleep": "#!/bin/bash\ncommand -p sleep 0.05\n",
+    }
+    for name, text in commands.items():
+        (slurm / "bin" / name).write_text(text)
+        (slurm / "bin" / name).chmod(0o755)
+
+    def set_state(state):
+        (slurm / "next").write_text(state)
+        (slurm / "next").replace(slurm / "state")
+        (slurm / "asked").write_text("")
+
+    assert main(["launch", "slurm", "small.yaml", "--nodes", "2", "--workers-per-node", "1", "--setup", "true"]) == 0
+    set_state("RUNNING node1,node10\n")
+    variables = environment() | {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "node1,node10", "SLURMD_NODENAME": "node1"}
+    try:
+        with subprocess.Popen(["bash", "runs/small/slurm.sh"], env=variables, start_new_session=True) as batch:
+            try:
+                until((slurm / "training").exists)
+            finally:
+                os.killpg(batch.pid, signal.SIGKILL)
+        for no_failure in ("RUNNING node1,node10\n", "COMPLETING node10\n", ""):
+            set_state(no_failure)
+            until(lambda: len((slurm / "asked").read_text()) >= 3 or (slurm / "saved").exists())
+            assert not (slurm / "saved").exists(), no_failure
+        if finished:
+            (slurm / "runs/small/final").mkdir()
+            (slurm / "runs/small/final/summary.json").write_text('{"interrupted": false}')
+        set_state("RUNNING node10\n")
+        until(lambda: not processes(slurm))
+    finally:
+        for pid in processes(slurm):
+            os.kill(pid, signal.SIGKILL)
+    assert (slurm / "saved").exists()
+    actions = {name: (slurm / name).read_text() for name in ("requeued", "cancelled") if (slurm / name).exists()}
+    assert actions == {"cancelled" if finished else "requeued": "7\n"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("method", "expected"),
+    [
+        ("{method: gosgd}", ["--node-rank=$SLURM_NODEID", "--no-kill", "install '.[cluster]'", "UCX_NET_DEVICES"]),
+        (
+            "{method: balanced_sync}",
+            ["--node-rank=$SLURM_NODEID", "--no-kill", "UCX_NET_DEVICES", "NCCL_SOCKET_IFNAME"],
+        ),
+        ("{method: persyn, tau: 5}", ["--rdzv-backend=c10d", "--kill-on-bad-exit=1", "NCCL_SOCKET_IFNAME"]),
+    ],
+)
+def test_the_script_is_shell_that_bash_can_read_and_asks_for_what_was_asked_for(slurm, method, expected):
+    (slurm / "environment.sh").write_text("module load python\n")
+    options = ["--time", "1-12", "--partition", "gpu", "--account", "lab", "--mem", "64G", "--port", "31000"]
+    options += ["--signal-before", "5m", "--setup", "environment.sh", "--setup", "conda activate 'my env'"]
+    where = f"run.dir={slurm}/my run"
+    arguments = ["small.yaml", f"exchange={method}", where, "--nodes", "4", "--gpus-per-node", "8", *options]
+    assert main(["launch", "slurm", *arguments]) == 0
+    script = slurm / "my run" / "slurm.sh"
+    assert subprocess.run(["bash", "-n", script], check=False).returncode == 0
+    beside = Path(sys.executable).with_name("shellcheck")
+    if shellcheck := shutil.which("shellcheck") or shutil.which(beside):
+        assert subprocess.run([shellcheck, "--severity=warning", script], check=False).returncode == 0
+    found = directives(script)
+    assert {"--nodes=4", "--ntasks-per-node=1", "--gpus-per-node=8", "--cpus-per-task=32", "--time=1-12"} < {*found}
+    assert {"--signal=B:USR2@300", "--requeue", "--mem=64G", "--partition=gpu", "--account=lab"} < {*found}
+    assert f"--output='{slurm}/my run/logs/slurm-%j.log'" in found
+    text = script.read_text()
+    assert all(
+        part in text for part in [*expected, f"source {slurm}/environment.sh\nconda activate 'my env'\n", "port=31000"]
+    )
+    loaded = configs.load(slurm / "my run" / "launch.yaml", [], RunConfig).config
+    assert (loaded.run.workers, loaded.run.dir) == (32, f"{slurm}/my run")
+    assert (slurm / "my run" / "secret").stat().st_mode & 0o777 == 0o600
+    secret = (slurm / "my run" / "secret").read_text()
+    assert re.fullmatch(r"[0-9a-f]{64}\n", secret)
+    assert secret.strip() not in text
+    assert main(["launch", "slurm", *arguments]) == 0  # once more, for the same run
+    assert (slurm / "my run" / "secret").read_text() == secret
+
+
+def test_sharded_workers_get_as_many_gpus_as_they_have_processes(slurm, capsys):
+    job = ["launch", "slurm", "small.yaml", f"run.dir={slurm}/run", "train.shard=4", "--nodes", "2", "--gpus-per-node"]
+    assert main([*job, "8"]) == 0
+    script = slurm / "run" / "slurm.sh"
+    assert "--gpus-per-node=8" in directives(script) and "--nproc-per-node=2" in script.read_text()
+    assert main([*job, "6"]) == 2
+    assert "got 6 GPUs on a node, expected a multiple of train.shard = 4" in capsys.readouterr().err
+
+
+def requested_gib(script):
+    (option,) = (option for option in directives(Path(script)) if option.startswith("--mem="))
+    return int(option.removeprefix("--mem=").removesuffix("G"))
+
+
+@pytest.mark.parametrize(
+    ("settings", "least_gib"),
+    [
+        (["model.hidden=[32768, 32768]", "optimizer={name: adamw, lr: 0.1}"], 4 * 4),  # with gradients and moments
+        (["model.hidden=[1048576]", "data.batch_size=1024"], 2 * 4),  # the hidden layer, before and after ReLU
+    ],
+)
+def test_the_memory_covers_the_state_and_the_activations_of_all_workers(slurm, settings, least_gib):
+    launch = ["launch", "slurm", "small.yaml", "exchange.method=none", "--nodes", "1", "--workers-per-node", "4"]
+    assert main([*launch, "run.dir=small"]) == main([*launch, "run.dir=large", *settings]) == 0
+    assert 4 * least_gib < requested_gib("large/slurm.sh") - requested_gib("small/slurm.sh") < 5 * 4 * least_gib
+
+
+def test_the_memory_of_a_language_model_covers_its_logits(slurm):
+    (slurm / "text.txt").write_text("It was a dark and stormy night. " * 9000)
+    settings = ["data.path=text.txt", "data.context=256", "data.batch_size=512", "model.layers=1"]
+    assert main(["launch", "slurm", "gpt", *settings, "--nodes", "1", "--workers-per-node", "64"]) == 0
+    assert requested_gib("runs/gpt/slurm.sh") << 30 > 64 * 4 * (512 * 256 * 256 * 4)
+
+
+@pytest.mark.parametrize(("setting", "cpus"), [("in_memory: true", 32), ("", 48), ("loader_workers: 8", 80)])
+def test_each_loader_process_gets_a_cpu(job, setting, cpus):
+    assert check_job("small.yaml", [f"data={{name: image_folder, root: photos, {setting}}}"], 1, None, 8).cpus == cpus
+
+
+def test_a_job_whose_data_is_elsewhere_asks_for_a_fixed_memory_and_says_so(slurm, capsys):
+    assert main(["launch", "slurm", "mnist", "data.root=nowhere", "--nodes", "1", "--gpus-per-node", "2"]) == 0
+    assert requested_gib("runs/mnist/slurm.sh") == 32
+    assert re.search(r"32 GiB per node.*unknown.*--mem", capsys.readouterr().err)
+
+
+@pytest.mark.parametrize(
+    ("setting", "every"),
+    [("train.steps=2000", 200), ("train.steps=900000", 1000), ("train.epochs=3", 500), ("run.checkpoint_every=0", 0)],
+)
+def test_a_job_has_periodic_checkpoints_unless_the_user_decides(slurm, setting, every):
+    assert main(["launch", "slurm", "small.yaml", setting, "--nodes", "1", "--gpus-per-node", "2", "--mem", "8G"]) == 0
+    assert configs.load("runs/small/launch.yaml", [], RunConfig).config.run.checkpoint_every == every
+
+
+def test_a_job_is_submitted_only_when_asked_for(slurm, capsys, monkeypatch):
+    arguments = ["launch", "slurm", "small.yaml", "--nodes", "1", "--workers-per-node", "2"]
+    assert main(arguments) == 0
+    assert not (slurm / "submitted").exists()
+    assert main([*arguments, "--submit"]) == 0
+    assert capsys.readouterr().out.endswith("runs/small/slurm.sh\nSubmitted batch job 7\n")
+    assert (slurm / "submitted").read_text() == f"{slurm}/runs/small/slurm.sh\n"
+    (slurm / "bin" / "sbatch").write_text("#!/bin/bash\necho 'invalid partition' >&2\nexit 1\n")
+    assert main([*arguments, "--submit"]) == 1
+    assert capsys.readouterr().err == "gosgd: sbatch ended with 1: invalid partition\n"
+    monkeypatch.setenv("PATH", str(slurm))
+    assert main([*arguments, "run.dir=other", "--submit"]) == 2
+    assert "--submit: sbatch is not in PATH; run this command on a login node" in capsys.readouterr().err
+    assert not (slurm / "other").exists()
+
+
+def test_the_directory_of_another_user_is_refused(job, monkeypatch):
+    """Its owner could replace the script before sbatch reads it."""
+    (job / "theirs").mkdir()
+    owner = os.getuid() or 1000
+    os.chown(job / "theirs", owner, -1)  # that of root is accepted
+    checked = check_job("small.yaml", ["run.dir=theirs"], 1, 2)
+    with monkeypatch.context() as patch, pytest.raises(ValueError, match=f"theirs, which belongs to user {owner}"):
+        patch.setattr(os, "getuid", lambda: owner + 1)
+        patch.setattr(os, "fstat", lambda descriptor: SimpleNamespace(st_uid=owner + 1))
+        checked.prepare_directory()
+    assert not [*(job / "theirs").iterdir()]
+
+
+def test_a_job_that_waits_in_the_queue_keeps_its_configuration(slurm, capsys):
+    arguments = ["launch", "slurm", "small.yaml", "--nodes", "1", "--workers-per-node", "2"]
+    assert main(arguments) == 0
+    waiting = (slurm / "runs" / "small" / "launch.yaml").read_text()
+    assert main([*arguments, "--mem", "8G"]) == 0
+    assert main([*arguments, "exchange.rho=0.1"]) == 2
+    assert "launch.yaml belongs to another job that has not started" in capsys.readouterr().err
+    assert (slurm / "runs" / "small" / "launch.yaml").read_text() == waiting
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        (["--nodes", "0"], "got 0 nodes, expected 1 or more"),
+        (["--nodes", "600"], "got 1200 workers, expected 1 to 1024"),
+        (["exchange.roh=0.1"], r"exchange\.roh: got an unknown key"),
+        (["exchange={method: easgd, beta: 3}"], r"override 'exchange=\{.*\}': exchange: "),
+        (["--time", "soon"], "--time: got 'soon', expected minutes"),
+        (["--tme", "10"], r"gosgd launch slurm: got --tme 10, which is unknown; did you mean '--time'\?"),
+        (["--time", "2"], r"--time: got 2, expected more than --signal-before \(120 s\)"),
+        (["--signal-before", "10"], r"--signal-before: got 10, expected at least run\.grace_s = 30"),
+        (["--signal-before", "soon"], r"--signal-before: got 'soon', expected a time such as 30s, 10m or 1\.5h"),
+        (["--partition", "a b"], "--partition: got 'a b', expected one word"),
+        (["--mem", ""], "--mem: got '', expected one word"),
+        (["--port", "80"], "--port: got 80, expected 1024 to 65535"),
+        (["--cpus-per-task", "0"], "--cpus-per-task: got 0, expected 1 or more"),
+        (["--setup", "no/such.sh"], r"--setup: got no/such\.sh, which does not exist"),
+        (["--setup", "activate it's"], "--setup: .* is not a valid shell command: no closing quotation"),
+        (["run.dir=small.yaml"], r"run\.dir: got small\.yaml, which is a file"),
+        (["--gpus-per-node", "2"], "not allowed with argument --workers-per-node"),
+    ],
+)
+def test_invalid_options_are_refused_in_one_line_and_nothing_is_written(slurm, capsys, options, said):
+    before = sorted(slurm.rglob("*"))
+    nodes = [] if "--nodes" in options else ["--nodes", "1"]
+    try:
+        code = main(["launch", "slurm", "small.yaml", "--workers-per-node", "2", *nodes, *options])
+    except SystemExit as stop:
+        code = stop.code
+    err = capsys.readouterr().err
+    assert code == 2
+    assert re.search(said, err), err
+    assert err.count("\n") == 1
+    assert sorted(slurm.rglob("*")) == before
+
+
+def test_times_are_read_as_sbatch_reads_them():
+    given = {"90": 5400, "90:30": 5430, "1:00:30": 3630, "2-3": 183600, "2-3:04": 183840, "2-3:04:05": 183845}
+    assert {text: seconds(text) for text in given} == given
+    assert seconds("1:2:3:4") is seconds("1h") is None
+
+
+def test_site_options_become_directives(slurm, capsys):
+    launch = ["launch", "slurm", "small.yaml", "--nodes", "1", "--workers-per-node", "1", "--mem", "1G"]
+    for wrong in ("nodes=3", "qos high", "qos=a\nb"):
+        assert main([*launch, "--sbatch", wrong]) == 2
+        assert capsys.readouterr().err.startswith("gosgd: --sbatch: got ")
+    assert not (slurm / "runs").exists()
+    assert main([*launch, "--sbatch", "constraint=a100|h100", "--sbatch=--exclusive", "--setup", "true"]) == 0
+    assert directives(slurm / "runs/small/slurm.sh")[-2:] == ["--constraint='a100|h100'", "--exclusive"]

@@ -1,0 +1,212 @@
+"""Signals of schedulers before preemption: workers save, exit with 0, and the next job resumes."""
+
+import contextlib
+import json
+import os
+import re
+import signal
+from pathlib import Path
+
+import pytest
+from support.commands import under_nohup, with_endless_imports
+from support.launching import (
+    PARTS,
+    block_batches,
+    job_directories,
+    meanwhile,
+    pid_of,
+    processes,
+    signal_is,
+    start_torchrun,
+    started,
+    steps_made,
+    until,
+)
+from support.remote_objects import process_state
+
+from gosgd.launch.jobs.load_config import read
+from gosgd.launch.jobs.yaml_plan import make_plan
+from gosgd.launch.supervisor import fork_server, interruption, supervisor
+
+SLOW = ("train.steps=1500", "exchange={method: persyn, tau: 50}")
+
+
+def saved(job) -> list[int]:
+    """Step of the newest checkpoint of each worker."""
+    folders = [job / "run" / "checkpoints" / f"worker-{rank}" for rank in range(2)]
+    return [int(sorted(folder.iterdir())[-1].stem.removeprefix("step-")) for folder in folders]
+
+
+def test_the_launcher_has_all_save_and_exits_0(job):
+    """Also under nohup, where SIGHUP is ignored."""
+    (job / "slowly").touch()
+    with started(job, "train", "own.yaml", *SLOW, f"run.dir={job}/run", program=under_nohup) as process:
+        until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
+        process.send_signal(signal.SIGHUP)
+        at = steps_made(0)
+        until(lambda: steps_made(0) > at + 5)
+        process.send_signal(signal.SIGUSR2)
+        out, err = process.communicate()
+        assert processes(job) == []
+    assert (process.returncode, out) == (0, "")
+    assert re.search(
+        r"^gosgd: interrupted after step \d+; continue with --resume auto \(run directory ", err, re.MULTILINE
+    )
+    assert job_directories() == []
+    one, other = saved(job)
+    assert one == other > 20
+
+
+@pytest.mark.slow
+def test_all_workers_save_when_every_process_of_a_login_session_gets_two_signals(job):
+    """As from systemd, also before a reboot. Workers need their loader processes and the server to end their step."""
+    (job / "slowly").touch()
+    options = ("exchange={method: downpour}", "train.steps=1500", "data.loader_workers=1", f"run.dir={job}/run")
+    with started(job, "train", "own.yaml", *options) as process:
+        until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
+        session = processes(job)
+        for pid in session:
+            for number in (signal.SIGTERM, signal.SIGHUP):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, number)
+        _, err = process.communicate()
+        until(lambda: not processes(job))
+    assert "gosgd: interrupted after step " in err
+    assert "before it had saved" not in err
+    assert min(saved(job)) > 20
+    assert job_directories() == []
+
+
+def test_a_second_signal_ends_workers_that_save_only_if_it_comes_later(job, monkeypatch, capsys):
+    """Shells and systemd send two signals at once."""
+    polls, poll = [], supervisor.WorkerProcess.poll
+
+    def counted(process):
+        polls.append(process.rank)
+        return poll(process)
+
+    def signal_the_launcher() -> None:
+        until(lambda: steps_made(0) > 5)
+        block_batches(job, workers=1)
+        worker = pid_of(job, 0)
+        for _ in range(2):
+            os.kill(os.getpid(), signal.SIGTERM)
+            enough = len(polls) + 5  # the launcher has handled the signal and still waits for the worker
+            until(lambda enough=enough: len(polls) > enough or process_state(worker) in ("", "Z"))
+            assert process_state(worker) not in ("", "Z")
+        monkeypatch.setattr(interruption, "_PAIR_S", 0.0)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    monkeypatch.setattr(supervisor.WorkerProcess, "poll", counted)
+    monkeypatch.setattr(interruption, "_PAIR_S", 600.0)
+    plan = make_plan(read("own.yaml", ["run.workers=1", "run.grace_s=600", f"run.dir={job}/run"]), "never")
+    (job / "slowly").touch()
+    with fork_server.ForkServer() as server, meanwhile(signal_the_launcher):
+        assert supervisor.Supervisor(plan, server).run() == 128 + signal.SIGTERM
+    assert "worker 0: killed after " in capsys.readouterr().err
+    assert job_directories() == []
+
+
+def test_ctrl_c_before_anything_is_made_leaves_no_run_directory_behind(job):
+    with started(job, "train", "own.yaml", f"run.dir={job}/run", program=with_endless_imports) as process:
+        until(lambda: signal_is(process.pid, "SigCgt", signal.SIGUSR2))
+        process.send_signal(signal.SIGINT)
+        out, err = process.communicate()
+    assert (process.returncode, out, err) == (130, "", "gosgd: interrupted before any worker was started\n")
+    assert not (job / "run").exists()
+
+
+@pytest.mark.slow
+def test_a_signal_to_one_worker_of_a_collective_job_stops_them_all_in_good_order(job):
+    (job / "slowly").touch()
+    with started(job, "train", "own.yaml", *SLOW, f"run.dir={job}/run") as process:
+        until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
+        os.kill(pid_of(job, 1), signal.SIGUSR2)
+        _, err = process.communicate()
+    assert process.returncode == 0, err
+    assert "gosgd: stopped after step " in err
+    assert len({*saved(job)}) == 1
+
+
+@pytest.mark.slow
+def test_nobody_waits_for_a_worker_that_is_taken_out_before_it_began(job, monkeypatch):
+    monkeypatch.setenv(fork_server.METHOD, "spawn")  # forked workers start too quickly for this test
+    given = ["exchange={method: easgd, mode: async}", "train.steps=100", f"run.dir={job}/run"]
+    with started(job, "train", "own.yaml", *given) as process:
+        second = until(lambda: (job / "run" / "workers" / "1" / "pid").exists() and pid_of(job, 1))
+        until(lambda: signal_is(second, "SigBlk", signal.SIGTERM))  # as a worker does while it imports
+        os.kill(second, signal.SIGTERM)
+        _, err = process.communicate()
+    assert process.returncode == 0, err
+    assert "worker 1 left" in err
+    assert json.loads((job / "run" / "final" / "summary.json").read_text())["accuracy"] > 0.8
+    assert job_directories() == []
+
+
+@pytest.mark.slow
+def test_a_worker_that_cannot_write_its_last_checkpoint_is_named(job):
+    (job / "slowly").touch()
+    with started(job, "train", "own.yaml", f"run.dir={job}/run") as process:
+        until(lambda: steps_made(0) > 5 and steps_made(1) > 5)
+        (job / "run" / "checkpoints" / "worker-0").touch()  # no folder can be created there, as on a full disk
+        process.send_signal(signal.SIGTERM)
+        _, err = process.communicate()
+    assert process.returncode == 128 + signal.SIGTERM
+    assert re.findall(r"worker (\d) failed with exit code 74 before it had saved", err) == ["0"]
+
+
+@pytest.mark.slow
+def test_a_worker_that_does_not_leave_in_time_is_killed_and_named(job):
+    (job / "slowly").touch()
+    with started(job, "train", "own.yaml", "run.grace_s=1", f"run.dir={job}/run") as process:
+        until(lambda: steps_made(0) > 5 and steps_made(1) > 5)
+        block_batches(job)
+        process.send_signal(signal.SIGTERM)
+        _, err = process.communicate()
+    assert process.returncode == 128 + signal.SIGTERM
+    assert "worker 0, worker 1: killed after not exiting within run.grace_s = 1 s" in err
+    assert job_directories() == []
+
+
+@pytest.mark.slow
+def test_workers_under_torchrun_are_restarted_alone_and_save_and_exit_0(job):
+    """The workers do not wait for each other. The signal goes to them, because torchrun does not handle SIGUSR2."""
+    (job / "slowly").touch()
+    with start_torchrun(job, "-m", "gosgd", "train", "own.yaml", "train.steps=1500", f"run.dir={job}/run") as process:
+        try:
+            until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
+            os.kill(pid_of(job, 0), signal.SIGKILL)
+            until(lambda: steps_made(0, generation=1) > 20)
+            first = pid_of(job, 0)
+            os.kill(first, signal.SIGUSR2)
+            until(lambda: first not in processes(job))
+            before = steps_made(1)
+            until(lambda: steps_made(1) > before)
+            children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+            os.kill(int(children[-1]), signal.SIGUSR2)  # it passes the signal on to the supervisor
+            out, err = process.communicate()
+        finally:
+            process.kill()
+    assert (process.returncode, out) == (0, ""), err
+    assert all(step > 20 for step in saved(job))
+    assert job_directories() == []
+
+
+STATELESS = """
+
+class Stateless(torch.optim.SGD):
+    def state_dict(self):
+        raise RuntimeError("no state")
+"""
+
+
+@pytest.mark.slow
+def test_a_worker_that_fails_while_it_saves_is_named_and_the_exit_code_is_not_0(job):
+    (job / "parts.py").write_text(PARTS + STATELESS)
+    (job / "slowly").touch()
+    with started(job, "train", "own.yaml", "optimizer={name: 'parts:Stateless', lr: 0.1}") as process:
+        until(lambda: steps_made(0) > 5 and steps_made(1) > 5)
+        process.send_signal(signal.SIGTERM)
+        _, err = process.communicate()
+    assert process.returncode == 128 + signal.SIGTERM
+    assert "gosgd: worker 0 failed with exit code 1 before it had saved a checkpoint, see its log\n" in err

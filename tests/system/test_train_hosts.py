@@ -1,0 +1,421 @@
+"""Jobs under torchrun on several hosts: dead hosts, interrupted links and slow networks."""
+
+import json
+import os
+import re
+import signal
+import socketserver
+import threading
+import time
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from support.cluster_of_hosts import Cluster
+from support.commands import main
+from support.hosts import Union, why_no_network, why_no_nixl
+from support.launching import environment, in_step, kill_all, pid_of, processes, until
+from support.run_files import lines
+from support.train_workers import last_steps
+
+from benchmarks.common.network_namespaces import network, why_none
+from gosgd.gossip.communication.membership import control_block
+from gosgd.gossip.communication.membership.control_block import WorkerId
+from gosgd.gossip.communication.membership.published_weights import newest
+from gosgd.gossip.communication.queue.mass_audit import audit
+
+needs_network = pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
+needs_nixl = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
+needs_namespaces = pytest.mark.skipif(bool(why_none()), reason=why_none())
+CUTS_S = [10.0, *map(float, os.environ.get("GOSGD_CUTS_S", "").split())]
+SERVED_CUT_S = float(os.environ.get("GOSGD_SERVED_CUT_S", "0"))  # long enough for the worker's first message
+BLOCKS = 3  # in which the weights of JOB are exchanged
+JOB = """\
+name: hosts
+seed: 3
+data: {name: 'slowly:digits', batch_size: 2}
+model: {name: mlp, hidden: [16]}
+optimizer: {name: sgd, lr: 0.3}
+exchange: {method: gosgd, rho: 0.5, blocks: 3, trace: events}
+train: {steps: 1000000}
+run: {log_every: 1000, eval_every: 20, tensorboard: false}
+"""
+SLOWLY = '''\
+"""The digits, a batch every 10 ms, so that three workers leave something of two processors to others.
+
+While a file called `held` exists, a worker gets only 30 batches, and then says so in a file.
+"""
+
+import os
+import time
+from pathlib import Path
+
+import torch
+from gosgd.trainers.data.images.digits import _table  # the import of scikit-learn takes a second in every worker
+from torch.utils.data import Dataset
+
+
+class Digits(Dataset):
+    def __init__(self, part):
+        rows = torch.tensor(_table()[part])
+        self.x, self.targets = rows[:, :-1].float() / 16, rows[:, -1].long()
+        self.batches = 0
+
+    def __len__(self):
+        return len(self.targets)
+
+    def __getitems__(self, indices):
+        self.batches += 1
+        while self.batches > 30 and Path("held").exists():
+            Path(f"held-{os.environ['RANK']}").touch()
+            time.sleep(0.05)
+        time.sleep(0.01)
+        return [self[index] for index in indices]
+
+    def __getitem__(self, index):
+        return self.x[index], self.targets[index]
+
+
+def digits():
+    return Digits(slice(0, 1440)), Digits(slice(1440, None))
+'''
+
+
+@pytest.fixture
+def cluster(job):
+    """Creates jobs on several hosts, and checks that they leave nothing."""
+    made = []
+
+    def make(hosts, net=None):
+        made.append(Cluster(job, hosts, net))
+        return made[-1]
+
+    yield make
+    for one in made:
+        one.end()
+
+
+def steps(views, rank, generation=0):
+    """Local steps of a worker since its start; 0 before it."""
+    member = WorkerId(rank, generation)
+    # Before it has appeared, its control words may not exist, and `open` would remember that.
+    return next((int(view.open(member)[control_block.DONE]) for view in views if view.board[rank] > generation), 0)
+
+
+def weights(views, rank):
+    """Newest weights that a worker has published."""
+    member = WorkerId(rank, 0)
+    view = next(view for view in views if view.board[rank])
+    words = view.open(member)
+    ring, last = torch.empty(0), -1
+    while last != words[control_block.PUBLISHED]:  # it was publishing others in the meantime
+        last = words[control_block.PUBLISHED]
+        ring = torch.frombuffer(bytearray(view.file(member, "published").read_bytes()), dtype=torch.float32)
+    blocks = ring.view(BLOCKS + 1, -1)
+    return torch.cat([blocks[newest(last, block, BLOCKS) % len(blocks)] for block in range(BLOCKS)])
+
+
+def published(views):
+    """Whether every worker has published all its weights."""
+    members = ((view, WorkerId(rank, 0)) for rank, view in enumerate(views))
+    return all(
+        view.board[member.rank] and view.open(member)[control_block.PUBLISHED] >= BLOCKS for view, member in members
+    )
+
+
+def distance(views):
+    """Distance between the weights of the first two workers, relative to their norm."""
+    one, other = weights(views, 0), weights(views, 1)
+    return float((one - other).norm() / one.norm())
+
+
+def merged_twice(job):
+    """Messages that were merged more than once."""
+    merges = [event for path in (job / "run" / "trace").glob("*.jsonl") for event in lines(path)]
+    counts = Counter(event["message"] for event in merges if event["do"] == "merge")
+    assert len(counts) > 100
+    return {message: count for message, count in counts.items() if count > 1}
+
+
+@needs_network
+@pytest.mark.parametrize("seconds", CUTS_S)
+@pytest.mark.slow
+def test_three_hosts_go_on_when_one_dies_and_meet_again_when_one_was_cut_off(job, cluster, seconds):
+    (job / "hosts.yaml").write_text(JOB)
+    (job / "slowly.py").write_text(SLOWLY)
+    with network(3) as net:
+        hosts = cluster(3, net)
+        hosts.start_all("hosts.yaml")
+        views = until(hosts.views)
+        until(lambda: published(views) and steps(views, 2) > 200)
+        net.shape(0, delay_ms=50, loss=0.01)
+        together = distance(views)
+        net.cut(1)
+        hosts.kill(2)
+        cut_at = time.monotonic()
+        until(lambda: hosts.errors(1).count("unreachable") >= 2 and "worker 1 is unreachable" in hosts.errors(0))
+        alone = [steps(views, rank) for rank in (0, 1)]
+        time.sleep(max(0.0, cut_at + seconds - time.monotonic()))
+        until(lambda: all(steps(views, rank) > before + 20 for rank, before in enumerate(alone)))  # all workers go on
+        gone_on = [steps(views, rank) - before for rank, before in enumerate(alone)]
+        apart = distance(views)
+        net.mend(1)
+        until(lambda: re.search("is unreachable.*worker 1 is reachable", hosts.errors(0), re.DOTALL))
+        until(lambda: distance(views) < apart / 3)
+        ledger = audit(Union(views), 3, 100_000)
+        assert ledger.balanced
+        assert sorted(ledger.held) == [(0, 0), (1, 0)]
+        assert ledger.lost > 0
+        hosts.start(2, "hosts.yaml")  # it keeps its rank and gets the weights of the others
+        until(lambda: steps(hosts.views(), 2, 1) > 20)
+        # Over the slow link it meets worker 0 later than worker 1, and the end of the job needs all connections.
+        logs = [job / "run/logs" / name / "stderr.log" for name in ("worker-0/attempt-0", "worker-2/attempt-1")]
+        until(lambda: logs[0].read_text().count("worker 2 is reachable") > 1)
+        until(lambda: all(f"worker {rank} is reachable" in logs[1].read_text() for rank in (0, 1)))
+        views = hosts.views()
+        assert distance(views) < apart
+        ledger = audit(Union(views), 3, 100_000)
+        assert (ledger.balanced, len(ledger.held)) == (True, 3)
+        for process in hosts.running.values():
+            process.send_signal(signal.SIGTERM)
+        hosts.ended()
+        print(f"distance {together:.3f}, after {seconds:.0f} s apart {apart:.3f}, steps alone {gone_on}, {ledger}")
+    assert merged_twice(job) == {}
+    evaluations = lines(job / "run" / "metrics.jsonl")
+    assert max(line["workers"] for line in evaluations) == 3, "workers of other hosts are evaluated, too"
+    summary = json.loads((job / "run" / "final" / "summary.json").read_text())
+    assert (summary["workers"], summary["interrupted"]) == (3, True)
+    assert (job / "run" / "final" / "model.safetensors").exists()
+
+
+@pytest.mark.slow
+@needs_network
+@pytest.mark.parametrize(
+    "exchange", ["{method: fully_sync}", "{method: persyn, tau: 5}", "{method: easgd, beta: 0.8, tau: 5}"]
+)
+def test_the_collective_methods_train_across_hosts(job, cluster, exchange):
+    with network(2) as net:
+        hosts = cluster(2, net)
+        hosts.start_all("small.yaml", f"exchange={exchange}", "train.steps=40")
+        assert hosts.ended() == [0, 0], hosts.errors(1)
+    summary = json.loads((job / "run" / "final" / "summary.json").read_text())
+    assert (summary["workers"], summary["steps_total"], summary["interrupted"]) == (2, 80, False)
+    assert summary["accuracy"] > 0.15
+
+
+@pytest.mark.nightly
+@pytest.mark.slow
+@needs_network
+def test_hosts_that_divide_a_batch_survive_a_kill_and_end_with_the_weights_of_one_process(job, cluster):
+    given = ["own.yaml", "exchange={method: balanced_sync, batch_size: 32}", "train.steps=200"]
+    assert main(["train", *given, "--workers", "1", "run.dir=alone"]) == 0
+    (job / "slowly").touch()
+    with network(2) as net:
+        hosts = cluster(2, net)
+        hosts.start_all(*given)
+        until(lambda: hosts.views() and steps(hosts.views(), 0) > 10)
+        (job / "slowly").rename(job / "very_slowly")  # so the job outlasts the restart on a busy machine
+        os.kill(pid_of(job, 0), signal.SIGKILL)
+        until(lambda: steps(hosts.views(), 0, generation=1))
+        (job / "very_slowly").unlink()
+        assert hosts.ended() == [0, 0], hosts.errors(1)
+    summary = json.loads((job / "run" / "final" / "summary.json").read_text())
+    assert (summary["steps"], summary["steps_total"], summary["interrupted"]) == (200, 400, False)
+    torch.testing.assert_close(*(load_file(job / name / "final/model.safetensors") for name in ("run", "alone")))
+
+
+@pytest.mark.slow
+@needs_network
+def test_async_diloco_trains_across_hosts_and_one_of_them_evaluates_the_base(job, cluster):
+    with network(2) as net:
+        hosts = cluster(2, net)
+        hosts.start_all("small.yaml", "exchange={method: async_diloco, period: 5}", "train.steps=150", in_step(100))
+        assert hosts.ended() == [0, 0], hosts.errors(1)
+    summary = json.loads((job / "run" / "final" / "summary.json").read_text())
+    assert (summary["workers"], summary["interrupted"]) == (2, False)
+    assert summary["steps"] >= 150
+    assert summary["accuracy"] > 0.5
+    steps = [json.loads(line)["step"] for line in (job / "run" / "metrics.jsonl").read_text().splitlines()]
+    assert len(steps) == len(set(steps)) > 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("exchange", ["{method: fully_sync}", "{method: persyn, tau: 50}"])
+def test_a_signal_to_one_host_stops_the_workers_of_all_at_the_same_step(job, cluster, exchange):
+    (job / "hosts.yaml").write_text(JOB)
+    (job / "slowly.py").write_text(SLOWLY)
+    hosts = cluster(2)
+    hosts.start_all("hosts.yaml", f"exchange={exchange}", "run.eval_every=0")
+    views = until(hosts.views)
+    until(lambda: steps(views, 0) > 20)
+    os.kill(pid_of(job, 1), signal.SIGTERM)
+    assert hosts.ended() == [0, 0], hosts.errors(0)
+    one, other = last_steps(job / "run", [0, 1])
+    assert one == other > 20
+
+
+def cut_off(hosts, net, own):
+    """Interrupt the link of a worker for some seconds: it waits and reports it, the others continue."""
+    net.cut(1)
+    before = [own(rank) for rank in range(3)]
+    (hosts.job / "held").unlink()
+    until(lambda: re.search(r"worker 1: has waited \d+ s for the server to answer a '\w+' request", hosts.errors(1)))
+    time.sleep(SERVED_CUT_S)
+    until(lambda: all(own(rank) > before[rank] + 40 for rank in (0, 2)))
+    assert own(1) <= before[1] + 5, "until its next request"
+    net.mend(1)
+
+
+def kill_the_server(hosts, net, own):
+    """Kill the server: worker 0 starts another one, and all workers reconnect."""
+    (server,) = [
+        pid
+        for pid in processes(hosts.job)
+        if b"-m\0gosgd.launch.workers.server_main" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    ]
+    kill_all([server])
+    (hosts.job / "held").unlink()
+    until(lambda: "the parameter server has failed (exit code -9); restart 1 of 3" in hosts.errors(0))
+    for host in range(3):
+        until(lambda host=host: re.search(rf"worker {host}: reconnected after [\d.]+ s", hosts.errors(host)))
+
+
+@needs_namespaces
+@pytest.mark.parametrize(
+    ("exchange", "befalls", "moves", "steps"),
+    [
+        ("{method: downpour, n_fetch: 5, n_push: 5}", cut_off, ("pushes", "fetches"), 400),
+        pytest.param("{method: easgd, mode: async, tau: 5}", kill_the_server, ("moves",), 300, marks=pytest.mark.slow),
+    ],
+    ids=["downpour", "easgd"],
+)
+@pytest.mark.slow
+@pytest.mark.in_ci("downpour")
+def test_three_hosts_train_with_a_server_on_the_first_and_no_move_is_lost_or_made_twice(
+    job, cluster, exchange, befalls, moves, steps
+):
+    (job / "hosts.yaml").write_text(JOB.replace("lr: 0.3", "lr: 0.05"))
+    (job / "held").touch()  # no worker ends before the fault
+    (job / "slowly.py").write_text(SLOWLY)
+    with network(3) as net:
+        hosts = cluster(3, net)
+        hosts.start_all(
+            "hosts.yaml", f"exchange={exchange}", f"train.steps={steps}", "train.stop=each", "run.eval_every=50"
+        )
+        views = until(hosts.views)
+
+        def own(rank):
+            return int(views[rank].open(WorkerId(rank, 0))[control_block.DONE]) if views[rank].board[rank] else 0
+
+        until(lambda: all((job / f"held-{rank}").exists() for rank in range(3)))
+        befalls(hosts, net, own)
+        assert hosts.ended() == [0, 0, 0], hosts.errors(1)
+        until(lambda: not processes(job))
+        assert [path for room in hosts.rooms for path in room.iterdir()] == []
+    summary = json.loads((job / "run" / "final" / "summary.json").read_text())
+    assert (summary["workers"], summary["steps_total"], summary["interrupted"]) == (3, 3 * steps, False)
+    assert summary["accuracy"] > 0.6
+    if befalls is kill_the_server:  # an isolated worker may not have published its weights
+        assert lines(job / "run" / "metrics.jsonl")[-1]["workers"] == 3, "worker 0 evaluates all workers"
+    figures = [lines(job / "run" / "workers" / str(rank) / "metrics.jsonl")[-1]["exchange"] for rank in range(3)]
+    made = sum(its[name] for its in figures for name in moves)
+    assert made == len(moves) * 3 * steps / 5
+    assert lines(job / "run" / "server" / "metrics.jsonl")[-1]["version"] == made + 1, "and one last fetch"
+
+
+@pytest.mark.slow
+@needs_nixl
+def test_the_loss_of_the_stores_host_stops_new_joins_only_and_the_others_say_so(job, cluster):
+    (job / "hosts.yaml").write_text(JOB)
+    (job / "slowly.py").write_text(SLOWLY)
+    hosts = cluster(2)
+    hosts.start_all("hosts.yaml")
+    views = until(hosts.views)
+    until(lambda: steps(views, 1) > 20)
+    hosts.kill(0)
+    lost = (
+        rf"the rendezvous store at 127\.0\.0\.1:{hosts.port} is lost \(.*\): training continues, and no host can join"
+    )
+    until(lambda: re.search(lost, hosts.errors(1)) and "worker 0 is unreachable" in hosts.errors(1))
+    done = steps(views, 1)
+    until(lambda: steps(views, 1) > done + 20)
+    os.kill(pid_of(job, 1), signal.SIGKILL)
+    until(lambda: "worker 1 was killed by SIGKILL; restart 1 of 3" in hosts.errors(1) and views[1].board[1] == 2)
+
+
+HIDDEN = "import sys; sys.modules['nixl'] = None"
+HASTY = "from gosgd.gossip.communication.membership import signed_records; signed_records._INVALID_S = 0.5"
+
+
+@pytest.mark.slow
+@needs_nixl
+@pytest.mark.parametrize(
+    ("changes", "variables", "said"),
+    [
+        (
+            ["exchange.rho=0.25"],
+            {},
+            [r"exchange\.rho: got 0\.25 on this host and 0\.5 on worker 0's host, expected the same configuration"] * 2,
+        ),
+        (
+            [],
+            {"PYTHONPATH": "{job}/other:{path}"},
+            [r"got gosgd 9\.9\.9 on this host and \S+ on worker 0's host; install the same version"] * 2,
+        ),
+        ([], {"PYTHONPATH": "{job}/without:{path}"}, [r"need nixl, .*; pip install .*\[cluster\]"] * 2),
+        (
+            [],
+            {"GOSGD_SECRET": "not the secret of the other host", "PYTHONPATH": "{job}/hasty:{path}"},
+            [
+                rf"got no record 'gosgd/0/1/{name}' of this job in \d+ s, the records found have a wrong signature"
+                for name in ("host/1", "directory")
+            ],
+        ),
+    ],
+    ids=["configuration", "version", "no nixl", "secret"],
+)
+def test_hosts_that_do_not_fit_together_refuse_to_start(job, cluster, changes, variables, said):
+    (job / "other" / "gosgd-9.9.9.dist-info").mkdir(parents=True)
+    (job / "other" / "gosgd-9.9.9.dist-info" / "METADATA").write_text("Name: gosgd\nVersion: 9.9.9\n")
+    for name, text in (("without", HIDDEN), ("hasty", HASTY)):
+        (job / name).mkdir()
+        (job / name / "sitecustomize.py").write_text(text)
+    path = environment()["PYTHONPATH"]
+    hosts = cluster(2)
+    hosts.start(0, "small.yaml")
+    hosts.start(1, "small.yaml", *changes, **{name: to.format(job=job, path=path) for name, to in variables.items()})
+    assert hosts.ended() == [1, 1], "exit code of torchrun after a failed worker"
+    for host, complaint in enumerate(said):
+        assert re.search(complaint, hosts.errors(host)), hosts.errors(host)
+        assert "exitcode  : 2" in hosts.errors(host)
+        assert "Traceback (most recent call last):\n" not in hosts.errors(host).partition("gosgd: ")[0]
+    assert not [*(job / "runs").glob("*")], "the corrected job can start in the same run directory"
+
+
+class Question(socketserver.BaseRequestHandler):
+    def handle(self):
+        self.request.recv(100)
+        self.request.sendall(b"what?")
+
+
+class Other(socketserver.ThreadingTCPServer):
+    """A process that listens on torchrun's port."""
+
+    allow_reuse_address = True
+
+
+def test_a_first_host_that_is_not_there_or_has_no_free_port_ends_every_host(job, cluster):
+    hosts = cluster(2)
+    hosts.start(1, "small.yaml", timeout_s=1)
+    assert hosts.ended() == [1]
+    assert f"timed out after 1000ms while trying to connect to (127.0.0.1, {hosts.port})" in hosts.errors(1)
+    with Other(("", hosts.port), Question) as other:
+        threading.Thread(target=other.serve_forever, daemon=True).start()
+        for host in range(2):
+            hosts.start(host, "small.yaml", timeout_s=1)
+        assert hosts.ended() == [1, 1]
+        other.shutdown()
+    assert "address already in use" in hosts.errors(0)
+    assert "Error" in hosts.errors(1)
