@@ -155,6 +155,7 @@ MOVED = {
     "trainers.data.images.image_splits:folded": "normalize_name",
     "trainers.data.text.corpus.document_types:Account": "ReadStats",
     "trainers.evaluation.sharded_evaluation:gather_at_step": "gossip.runtime.legacy:gather_at_step",
+    "trainers.job_shards:steps_of_ranks": "trainers.evaluation.step_counts:steps_of_ranks",
     "trainers.run_files.loggers:Line": "MetricsRecord",
 }
 
