@@ -1,1 +1,1 @@
-"""Training: the schema of a run, data, models, the loop, evaluation, checkpoints and metrics."""
+"""The built-in trainer: run configuration, data, models, training loop, evaluation, checkpoints and metrics."""

@@ -97,12 +97,12 @@ class Train(Config):
 
     @property
     def processes(self) -> int:
-        """Number of processes of each worker."""
+        """Number of FSDP2 or DDP processes per worker."""
         return self.shard * self.replicate
 
     @property
     def processes_key(self) -> str:
-        """The key that sets the number of processes, for messages."""
+        """Name of the option that sets the processes per worker, for error messages."""
         return "replicate" if self.replicate > 1 else "shard"
 
     @model_validator(mode="after")
@@ -168,13 +168,12 @@ class RunOptions(Config):
 
     @property
     def capacity(self) -> int:
-        """The effective `max_workers`. Its default is recognized by value, because stored runs list every key."""
+        """Effective `max_workers`. The default is detected by value, because saved configs set every key explicitly."""
         if self.max_workers != _DEFAULT_CAPACITY:
             return self.max_workers
         return max(self.workers, _DEFAULT_CAPACITY)
 
     def check_workers(self) -> None:
-        """Raise a `UserError` if the job cannot have this number of workers."""
         if not 1 <= self.workers <= _LARGEST_CAPACITY:
             raise UserError(f"got {self.workers} workers, expected 1 to {_LARGEST_CAPACITY}")
         if self.workers > self.capacity:
@@ -232,21 +231,21 @@ class RunConfig(Config):
         data, model = self.data, self.model
         if isinstance(data, TextConfig) and isinstance(model, PretrainedConfig) and data.tokenizer is None:
             trusted = data.trust_remote_code or model.trust_remote_code
-            completed = data.model_copy(update={"tokenizer": model.path, "trust_remote_code": trusted})
-            object.__setattr__(self, "data", completed)  # the instance is frozen, but nobody has seen it yet
+            data_config = data.model_copy(update={"tokenizer": model.path, "trust_remote_code": trusted})
+            object.__setattr__(self, "data", data_config)  # mutating the frozen config is safe during validation
         return self
 
     @property
     def has_pretrained_image_model(self) -> bool:
-        """Whether a model of transformers reads a built-in data set of images."""
+        """Whether the run fine-tunes a transformers model on a built-in image dataset."""
         return isinstance(self.model, PretrainedConfig) and isinstance(self.data, ImageConfig)
 
     @model_validator(mode="after")
     def _use_normalization_of_model(self) -> Self:
         if self.has_pretrained_image_model and "normalize" not in self.data.model_fields_set:
-            completed = self.data.model_copy()  # `update` would mark the key as set, which matters for a resumed run
-            object.__setattr__(completed, "normalize", GivenStatistics(model=self.model.path))
-            object.__setattr__(self, "data", completed)
+            data_config = self.data.model_copy()  # `update=` would mark the field as user-set, which affects resuming
+            object.__setattr__(data_config, "normalize", GivenStatistics(model=self.model.path))
+            object.__setattr__(self, "data", data_config)
         return self
 
     @model_validator(mode="after")
@@ -271,12 +270,12 @@ def evaluates_local_models(run: RunConfig) -> bool:
 
 
 def method_options_of_run(run: RunConfig) -> Any:
-    """Return the `Options` of a run's method, with the defaults also of a method that the user has written."""
+    """Return the exchange method's `Options` with defaults filled in, for both built-in and custom methods."""
     return METHODS.get(run.exchange.method).Options.of(**options(run.exchange, "method"))
 
 
 def method_kind_of_run(run: RunConfig) -> MethodTraits:
-    """Return how the processes of a run's method are started and connected."""
+    """Return the exchange method's traits, which determine how its processes are started and connected."""
     method_options = method_options_of_run(run)
     return METHODS.get(run.exchange.method).variant(method_options).supervision(run.exchange.method, method_options)
 

@@ -1,4 +1,4 @@
-"""The data of all workers of a job together: the length of an epoch, the shards, and the held-out sets."""
+"""Job-wide data properties that workers must agree on: epoch length, data shards and held-out sets."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from gosgd.utils.errors import UserError
 
 
 class JobShards:
-    """Compares the data of this worker with that of the others, before the training."""
+    """Gathers and compares the workers' dataset statistics before training starts."""
 
     def __init__(self, run: RunConfig, directory: RunDirectory, exchange: Exchange, data: Data) -> None:
         self._run = run
@@ -36,13 +36,13 @@ class JobShards:
         self._warns = job.rank == 0 and is_first_process
 
     def agree_on_epoch(self, batches: Batches) -> None:
-        """Set `batches.job_epoch` to the mean over the workers, if they may have loaded different data.
+        """Set `batches.job_epoch` to the workers' mean epoch length, if they may have loaded different data.
 
-        Otherwise each would have its own number of steps, and workers that exchange together would wait forever.
+        Otherwise the workers would take different numbers of steps, and synchronous methods would deadlock.
 
         Raises:
-            UserError: the workers have different data, but divide common batches.
-            TimeoutError: a worker without which the job cannot train has not loaded its data.
+            UserError: the workers have different data, but the method splits one global batch among them.
+            TimeoutError: a required worker did not load its data in time.
         """
         if self._run.train.epochs is None or not self._may_differ():
             return
@@ -54,37 +54,39 @@ class JobShards:
             self._warn(f"{problem}; the epoch length is averaged over the other workers")
         batches.job_epoch = fmean(lengths)
         if self._partition is None and min(lengths) < max(lengths):
-            found = f"epochs of {min(lengths):,} to {max(lengths):,} batches"
+            mismatch = f"epochs of {min(lengths):,} to {max(lengths):,} batches"
             if self._kind.divides_batches:
                 raise UserError(
-                    f"got {found} across the workers, expected the same data on every worker, because they split one"
+                    f"got {mismatch} across the workers, expected the same data on every worker, because they split one"
                     " global batch; if each worker loads its own shard, set data.partition.name=own and"
                     " exchange.method=fully_sync"
                 )
             self._warn(
-                f"the workers have {found}, so an epoch of the job is their mean, {batches.job_epoch:,.1f}; if each"
+                f"the workers have {mismatch}, so an epoch of the job is their mean, {batches.job_epoch:,.1f}; if each"
                 " loads its own shard, set data.partition.name=own"
             )
 
     def _may_differ(self) -> bool:
         if self._partition is not None and not isinstance(self._partition, OwnConfig):
             return False
-        if self._job.elastic:  # the launcher of a host that joins compares the lengths
+        if self._job.elastic:  # in elastic jobs, a joining host's launcher checks the epoch length instead
             return False
         return isinstance(self._run.data, CustomData) or (self._job.hosts is not None and not self._kind.rejoins)
 
     def pool_target_scale(self) -> None:
-        """Standardize regression targets with the statistics of all workers' own shards, once for each run."""
+        """Standardize regression targets with statistics pooled over all workers' data shards, once per run."""
         scale = self._data.preprocessing.target_scale
         if scale is None or not scale.of_one_shard:
             return
-        found = [one for one in gather(self._job, "targets", target_moments(self._data)) if one is not None]
-        if missing := self._job.workers - len(found):
+        all_moments = [
+            moments for moments in gather(self._job, "targets", target_moments(self._data)) if moments is not None
+        ]
+        if missing := self._job.workers - len(all_moments):
             self._warn(f"the target statistics lack the shards of {missing} workers, which were not loaded in time")
-        store_pooled_target_scale(self._data, self._directory, pooled_scale(found))
+        store_pooled_target_scale(self._data, self._directory, pooled_scale(all_moments))
 
     def record(self) -> None:
-        """Write the sizes and the classes of all shards into the run directory.
+        """Write the size and class distribution of each data shard to the run directory.
 
         Raises:
             UserError: the workers have counted different numbers of classes in their own shards.
@@ -99,25 +101,25 @@ class JobShards:
             write_shards(self._directory, shards, self._data.class_names)
 
     def held_out_sets(self) -> HeldOutSets:
-        """Return the held-out data of the job, after `record` has compared that of the workers."""
+        """Return the workers' held-out sets. Call `record` first, which gathers their fingerprints."""
         return HeldOutSets(self._run, self._data, self._job.rank, self._fingerprints, self._directory.add_notice)
 
     def _gather_own_shards(self) -> list[ShardContents]:
         data = self._data
-        own: dict[str, Any] = {
+        local_report: dict[str, Any] = {
             "contents": dataclasses.asdict(contents_of(data)),
             "classes": data.classes,
             "test": fingerprint(data),
         }
-        found = gather(self._job, "shard", own)
-        classes = {one["classes"] for one in found if one}
+        reports = gather(self._job, "shard", local_report)
+        classes = {report["classes"] for report in reports if report}
         if len(classes) > 1:
             raise UserError(
                 f"the workers' shards have different numbers of classes ({min(classes)} to {max(classes)}); set"
                 " data.classes"
             )
-        self._fingerprints = [Fingerprint(*one["test"]) if one else None for one in found]
-        return [ShardContents(**one["contents"]) if one else ShardContents(None, None) for one in found]
+        self._fingerprints = [Fingerprint(*report["test"]) if report else None for report in reports]
+        return [ShardContents(**report["contents"]) if report else ShardContents(None, None) for report in reports]
 
     def _warn(self, text: str) -> None:
         if self._warns:

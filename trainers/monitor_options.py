@@ -16,7 +16,7 @@ _MINIMIZED = ("loss", "mae", "rmse", "perplexity", "bits_per_byte", "bits_per_to
 
 
 def usual_mode(metric: str) -> Mode | None:
-    """Return the direction in which a metric of the built-in tasks improves, or None for another metric."""
+    """Return whether a built-in metric is minimized or maximized, or None for a custom metric."""
     if metric.endswith("accuracy"):
         return "max"
     return "min" if metric in _MINIMIZED else None
@@ -45,13 +45,13 @@ class MonitorOptions(Config):
 
     @property
     def direction(self) -> Mode:
-        """`mode`, or its default for the metric."""
+        """The effective mode, "min" or "max", inferred from the metric if `mode` is not set."""
         mode = self.mode or usual_mode(self.metric)
         assert mode is not None
         return mode
 
     def check_metric(self, reported: Collection[str]) -> None:
-        """Raise a `ConfigError` unless the metric is among those that the task reports."""
+        """Raise `ConfigError` if the task does not report the monitored metric."""
         if self.metric not in reported:
             hint = suggestion(self.metric, reported)
             raise ConfigError(f"train.monitor.metric: got {self.metric!r}, expected one of {', '.join(reported)}{hint}")

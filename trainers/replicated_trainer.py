@@ -1,7 +1,7 @@
-"""Training of a worker whose processes hold equal models and average their gradients with DDP (`train.replicate`).
+"""Training for a worker that consists of several DDP processes (`train.replicate`).
 
-The first process is an ordinary worker: it exchanges, evaluates, writes checkpoints and decides when to stop. The
-others follow its commands, and compute the gradients of their parts of each batch.
+The first process, the leader, acts as an ordinary worker: it exchanges weights, evaluates, writes checkpoints and
+decides when to stop. The followers execute its commands, and compute gradients on their slices of each batch.
 """
 
 from __future__ import annotations
@@ -32,16 +32,11 @@ from gosgd.trainers.tasks import Task
 from gosgd.trainers.torch_settings.profiling import Profile
 
 _LOAD, _STEP, _FIGURES, _GATHER, _END = range(5)
-"""The commands of the first process."""
+"""Commands that the leader process broadcasts to its DDP followers."""
 
 
 def replicate(run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:
-    """Connect the processes of a worker, and build its exchange in the first one.
-
-    Args:
-        modules: that are exchanged.
-        job: with the shard of this process.
-    """
+    """Create the worker's DDP process group, and build the exchange for `modules` in the leader process."""
     method_kind_of_run(run).join_group_of_shards(job, device)
     group = group_of_replica(run.train.replicate, GROUP_TIMEOUT)
     method = METHODS.get(run.exchange.method)
@@ -53,7 +48,7 @@ def _is_dense_array(value: Any) -> bool:
 
 
 class ReplicatedTrainer(LocalTrainer):
-    """Local training in one process of such a worker. The first one makes the calls, and the others `follow` them."""
+    """Trainer for one DDP process of a worker. The leader calls the methods, which followers mirror in `follow`."""
 
     def __init__(
         self,
@@ -73,40 +68,42 @@ class ReplicatedTrainer(LocalTrainer):
         replication.overlap(self.optimizer)
 
     def gather_process_states(self) -> list[dict[str, Any]]:
-        """Ask the other processes for their states."""
         self._replication.share((_GATHER, None))
         return super().gather_process_states()
 
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
-        """Restore this process, and keep the states of the others for `begin`."""
+        """Restore this process's state, and keep the followers' states for `begin` to broadcast."""
         super().load_state_dict(state, optimizer, own)
         self._restored_processes = state.get("processes", []) if own else []
 
     def begin(self) -> None:
-        """Give the other processes the state that this one has after a checkpoint and the start of the exchange."""
-        of_trainer = self.state_dict() | {"processes": self._restored_processes}
-        # The tensors of the optimizer are too large to be packed. The inner dictionaries are the optimizer's own.
-        states = {index: dict(state) for index, state in of_trainer["optimizer"].get("state", {}).items()}
-        large = [(index, name) for index, state in states.items() for name in state if _is_dense_array(state[name])]
-        tensors = [states[index].pop(name) for index, name in large]
-        if large:
-            of_trainer["optimizer"] = of_trainer["optimizer"] | {"state": states}
+        """Broadcast the leader's state to the followers, once any checkpoint is loaded and the exchange has started."""
+        trainer_state = self.state_dict() | {"processes": self._restored_processes}
+        # Send large optimizer tensors separately from the pickle. Copy the state dicts, which the optimizer still uses.
+        states = {index: dict(state) for index, state in trainer_state["optimizer"].get("state", {}).items()}
+        large_tensor_keys = [
+            (index, name) for index, state in states.items() for name in state if _is_dense_array(state[name])
+        ]
+        tensors = [states[index].pop(name) for index, name in large_tensor_keys]
+        if large_tensor_keys:
+            trainer_state["optimizer"] = trainer_state["optimizer"] | {"state": states}
         packed = io.BytesIO()
-        torch.save((of_trainer, local_state(self.bare, self._replication.flat), large), packed)
+        torch.save((trainer_state, local_state(self.bare, self._replication.flat), large_tensor_keys), packed)
         self._replication.share((_LOAD, packed.getvalue()))
         self._replication.share_tensors(tensors)
 
     def _load(self, packed: bytes) -> None:
-        of_trainer, of_model, large = torch.load(io.BytesIO(packed), map_location="cpu", weights_only=True)
-        for (index, name), tensor in zip(large, self._replication.share_tensors(), strict=True):
-            of_trainer["optimizer"]["state"][index][name] = tensor
-        self._restore_regularizers(of_trainer["regularizers"])
+        trainer_state, model_state, large_tensor_keys = torch.load(
+            io.BytesIO(packed), map_location="cpu", weights_only=True
+        )
+        for (index, name), tensor in zip(large_tensor_keys, self._replication.share_tensors(), strict=True):
+            trainer_state["optimizer"]["state"][index][name] = tensor
+        self._restore_regularizers(trainer_state["regularizers"])
         with regularizer_setup.keeping_exchanged_tensors(self.run, self.bare, self.regularizers):
-            self.load_state_dict(of_trainer)
-        load_local_state(self.bare, of_model)
+            self.load_state_dict(trainer_state)
+        load_local_state(self.bare, model_state)
 
     def step(self, step: int) -> None:
-        """Update the weights of all processes once."""
         self._replication.share((_STEP, step))
         self._step_together(step)
 
@@ -115,16 +112,16 @@ class ReplicatedTrainer(LocalTrainer):
         self._replication.average_buffers()
 
     def figures(self) -> dict[str, Any]:
-        """Return the figures of all processes together."""
+        """Return the training metrics, reduced over the worker's DDP processes."""
         self._replication.share((_FIGURES, None))
         return super().figures()
 
     def end(self) -> None:
-        """Let the other processes end. The first one needs none of them to leave the job."""
+        """Tell the followers to exit. The leader can leave the job without them."""
         self._replication.share((_END, None))
 
     def follow(self) -> None:
-        """Execute the commands of the first process until it calls `end`."""
+        """Execute the leader process's commands until it calls `end`."""
         while True:
             message: tuple[int, Any] = self._replication.share()
             command, argument = message
@@ -141,19 +138,15 @@ class ReplicatedTrainer(LocalTrainer):
 
 
 def follow_first_process(run: RunConfig, directory: RunDirectory, job: Job) -> None:
-    """Train as a process of a worker other than its first one.
-
-    Args:
-        job: with the shard of this process.
-    """
+    """Entry point of a follower, which is any DDP process of a worker except the first."""
     device = choose_device(run, job)
     data = data_of_worker(run, directory, job, device)
     model = initial_model(run, data, device)
     regularizers = regularizer_setup.build(run, model, data)
     replication = replicate(run, regularizer_setup.exchanged_modules(run, model, regularizers), job, device)
-    shared: tuple[tuple[int, int], float | None] = replication.share()
-    reader, job_epoch = shared
-    batches = worker_batches(run, data, WorkerId(*reader), job.workers, replication.shard.index)
+    leader_message: tuple[tuple[int, int], float | None] = replication.share()
+    sampler_id, job_epoch = leader_message
+    batches = worker_batches(run, data, WorkerId(*sampler_id), job.workers, replication.shard.index)
     if job_epoch is not None:
         batches.job_epoch = job_epoch
     load_pooled_target_scale(data, directory)

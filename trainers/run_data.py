@@ -1,4 +1,4 @@
-"""Reads the data of a run for its task, with the encoding that the run directory stores."""
+"""Loads a run's dataset with the encoding (classes and preprocessing) stored in the run directory."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from gosgd.utils.usable_processors import usable_processors
 
 _FILE = "encoding.json"
 _MANY_CLASSES = 20
-"""From this many values on, a numeric target that is not 0, 1, 2, ... is probably a quantity."""
+"""A numeric target with at least this many distinct values, other than 0, 1, 2, ..., is probably continuous."""
 
 
 def data_of_run(
@@ -38,12 +38,12 @@ def data_of_run(
     device: torch.device | str = "cpu",
     processes: int | None = None,
 ) -> Data:
-    """Load the data of a run. The task decides whether a numeric target holds classes or quantities.
+    """Load a run's dataset. The task decides whether numeric targets are class labels or continuous values.
 
     Args:
-        encoding: of a run that has started; by default it is fitted on the training samples, unless
+        encoding: stored classes and preprocessing to reuse. By default they are fitted on the training samples, unless
             `train.keep_encoding` is set.
-        processes: the training processes that share the CPUs of this host; by default all of the job.
+        processes: number of training processes that share this host's CPUs; by default, all processes in the job.
 
     Raises:
         UserError: the data cannot be read, or does not fit the task or the encoding.
@@ -56,23 +56,27 @@ def data_of_run(
     is_regression = (
         target_type == "numbers" if task is None else isinstance(task, type) and issubclass(task, Regression)
     )
-    is_declared = target_type is not None or is_regression or getattr(task, "has_classes", False)
-    may_be_numbers = isinstance(config, TableConfig) and isinstance(run.task, Custom) and not is_declared
+    has_explicit_target_type = target_type is not None or is_regression or getattr(task, "has_classes", False)
+    may_be_continuous = (
+        isinstance(config, TableConfig) and isinstance(run.task, Custom) and not has_explicit_target_type
+    )
 
     def build(as_numbers: bool) -> Data:
-        own = config.model_copy(update={"target_type": "numbers"}) if as_numbers else config
-        return datasets.build(own, device=device, workers=run.run.workers, encoding=encoding, regression=is_regression)
+        data_config = config.model_copy(update={"target_type": "numbers"}) if as_numbers else config
+        return datasets.build(
+            data_config, device=device, workers=run.run.workers, encoding=encoding, regression=is_regression
+        )
 
     try:
-        data = build(may_be_numbers and encoding is not None and encoding.task == "regression")
+        data = build(may_be_continuous and encoding is not None and encoding.task == "regression")
     except FractionalTargetError:
-        if not may_be_numbers:
+        if not may_be_continuous:
             raise
         data = build(as_numbers=True)
     scale = data.preprocessing.target_scale
     if encoding is None and scale is not None and isinstance(split_options(config).partition, OwnConfig):
         _set_target_scale(data, scale.model_copy(update={"of_one_shard": True}))
-    if not is_declared and not isinstance(config, CustomData):
+    if not has_explicit_target_type and not isinstance(config, CustomData):
         _warn_of_renumbered_targets(run, data)
     if isinstance(config, ImageFolderConfig) and config.loader_workers is None and data.loader_workers:
         processes = processes or run.run.workers * run.train.processes
@@ -82,12 +86,12 @@ def data_of_run(
 
 def _import_task(run: RunConfig) -> object:
     if isinstance(run.task, Custom):
-        seed_all(0)  # the task's module may also split the data when it is imported
+        seed_all(0)  # importing the user's module may split the data randomly
     return None if run.task is None else TASKS.get(run.task.name)
 
 
 def data_of_worker(run: RunConfig, directory: RunDirectory, job: Job, device: torch.device) -> Data:
-    """Map the launcher's data, or load it with the stored encoding, also if the files have changed since."""
+    """Memory-map the dataset that the launcher shares, or else load the data with the run's stored encoding."""
     if job.supervised and (shared := map_shared_dataset()) is not None:
         _import_task(run)
         return shared.to(device)
@@ -96,13 +100,13 @@ def data_of_worker(run: RunConfig, directory: RunDirectory, job: Job, device: to
 
 
 def store_pooled_target_scale(data: Data, directory: RunDirectory, scale: TargetScale) -> None:
-    """Replace the statistics of one shard, also for later processes and jobs."""
+    """Replace per-shard target statistics with pooled statistics, and save them for later processes and jobs."""
     _set_target_scale(data, scale)
     store_encoding(directory, data.encoding().to_json())
 
 
 def load_pooled_target_scale(data: Data, directory: RunDirectory) -> None:
-    """Take the statistics that the first process of this worker has stored since the data was loaded."""
+    """Load the pooled regression target statistics that this worker's leader process saved."""
     if data.preprocessing.target_scale is not None and (encoding := stored_encoding(directory)) is not None:
         _set_target_scale(data, encoding.preprocessing.target_scale)
 
@@ -112,7 +116,7 @@ def _set_target_scale(data: Data, scale: TargetScale | None) -> None:
 
 
 def _warn_of_renumbered_targets(run: RunConfig, data: Data) -> None:
-    """Warn if numbers have become class indices, although nobody has said that they are classes."""
+    """Warn if numeric targets were mapped to class indices although the user did not declare them as classes."""
     table = data.preprocessing.table
     values = [number(name, None if table is None else table.decimal) for name in data.class_names]
     if None in values or values == list(range(len(values))):
@@ -131,11 +135,11 @@ def _warn_of_renumbered_targets(run: RunConfig, data: Data) -> None:
 
 def store_encoding(directory: RunDirectory, encoding: str) -> None:
     """Write the result of `Encoding.to_json` before the workers start."""
-    write_atomically(directory.path / _FILE, lambda draft: draft.write_text(encoding + "\n"))
+    write_atomically(directory.path / _FILE, lambda temp_path: temp_path.write_text(encoding + "\n"))
 
 
 def stored_encoding(directory: RunDirectory) -> Encoding | None:
-    """Read the encoding of a run; None before its first job, and for runs up to gosgd 0.6.
+    """Read a run's encoding, or return None if the run has not started or is from gosgd 0.6 or earlier.
 
     Raises:
         UserError: the file is damaged.

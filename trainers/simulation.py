@@ -1,4 +1,4 @@
-"""Simulated time in a YAML job: which jobs support it, and what a worker records about it."""
+"""Simulated time for `gosgd train`: validates the config, creates the workers' clocks and logs simulated times."""
 
 from __future__ import annotations
 
@@ -27,11 +27,7 @@ _log = logging.getLogger("gosgd")
 
 
 def check_simulation(run: RunConfig) -> None:
-    """Check that the simulated clock covers everything that would take time in a job.
-
-    Raises:
-        UserError: it does not, or the step times are invalid.
-    """
+    """Raise `UserError` if the step times are invalid, or the job uses a feature whose timing cannot be simulated."""
     if run.simulate is None:
         return
     step_times = StepTimes(run.simulate, run.run.workers, run.seed)
@@ -52,9 +48,9 @@ def check_simulation(run: RunConfig) -> None:
 
 
 def _has_custom_code(method: type[Exchange]) -> bool:
-    """Return whether a subclass does more than replace the options of a built-in method."""
+    """Return whether a custom exchange class defines any functions, rather than only overriding options."""
     custom = [base for base in method.__mro__ if base not in Exchange.__mro__ and not _is_built_in(base)]
-    return any(inspect.isfunction(member) for base in custom for member in vars(base).values())
+    return any(inspect.isfunction(attribute) for base in custom for attribute in vars(base).values())
 
 
 def _is_built_in(base: type) -> bool:
@@ -62,7 +58,7 @@ def _is_built_in(base: type) -> bool:
 
 
 def check_one_host(run: RunConfig, cause: str) -> None:
-    """Reject simulated time in a job that has several hosts or launchers because of `cause`."""
+    """Reject simulated time for a multi-host or multi-launcher job. `cause` is the option to name in the error."""
     if run.simulate is not None:
         raise UserError(
             f"{cause} cannot be used with a simulate section, which needs all workers to start together on one host;"
@@ -71,7 +67,6 @@ def check_one_host(run: RunConfig, cause: str) -> None:
 
 
 def clock_of(run: RunConfig, job: Job, device: torch.device, batch_size: int) -> Clock:
-    """Return the clock of a worker."""
     if run.simulate is None:
         return WALL_CLOCK
     micro_batches, processes = run.train.grad_accum_steps, run.train.replicate
@@ -81,10 +76,7 @@ def clock_of(run: RunConfig, job: Job, device: torch.device, batch_size: int) ->
 
 
 class SimulationRecords:
-    """Starts a worker's simulated clock, and adds its readings to the files of the run.
-
-    With the wall clock, it adds nothing.
-    """
+    """Starts a worker's simulated clock and logs simulated times to the run's files. A no-op in wall-clock runs."""
 
     def __init__(self, exchange: Exchange, directory: RunDirectory) -> None:
         clock = exchange.job.clock
@@ -93,13 +85,13 @@ class SimulationRecords:
         self._directory = directory
 
     def start(self, stored_times: Sequence[float]) -> None:
-        """Start the clock, after a resume with the `times` of the checkpoint."""
+        """Start the simulated clock at 0, or at the checkpoint's `stored_times` when resuming."""
         if self._clock is None:
             return
         exchange = self._exchange
         times = list(stored_times) or [0.0]
         if exchange.kind.servers and (step := self._resumed_step()):
-            # The server's snapshot may be newer than all checkpoints, and it has no time of its own.
+            # The server snapshot stores no time and may be newer than all checkpoints, so use the logged times too.
             lines = [line for lines in self._directory.read_worker_metrics().values() for line in lines]
             times += [line["simulated_seconds"] for line in lines if line["job_step"] <= step]
         self._clock.set_model(
@@ -109,40 +101,44 @@ class SimulationRecords:
 
     def _resumed_step(self) -> int:
         view = self._exchange.view
-        return max(view.status(member).earlier_steps for member in view.all_members()) // self._exchange.job.workers
+        return (
+            max(view.status(worker_id).earlier_steps for worker_id in view.all_members()) // self._exchange.job.workers
+        )
 
     def of_worker(self) -> dict[str, float]:
-        """Return the entries for a line of this worker's metrics."""
+        """Return this worker's simulated time as a metrics entry."""
         return {} if self._clock is None else {"simulated_seconds": self._clock.now()}
 
     def of_consensus(self) -> dict[str, float]:
-        """Return the entries for an evaluation of the consensus model."""
+        """Return the latest simulated time across workers, as a metrics entry for the consensus model."""
         return {} if self._clock is None else {"simulated_seconds": max(self._clock.times())}
 
     def write_timeline(self) -> None:
-        """Write what this worker did in the first steps of the run, if this process has taken them."""
+        """Write the timeline of this worker's first steps, unless the worker was restarted or the run was resumed."""
         if self._clock is None or self._exchange.me.generation or self._resumed_step():
             return
         text = to_json(self._clock.timeline) + "\n"
         try:
-            write_atomically(self._directory.timeline(self._exchange.me.rank), lambda draft: draft.write_text(text))
+            write_atomically(
+                self._directory.timeline(self._exchange.me.rank), lambda temp_path: temp_path.write_text(text)
+            )
         except OSError as error:
             _log.warning("the timeline could not be written: %s", error)
 
     def add_to_summary(self, summary: RunSummary) -> None:
-        """Add the simulated time, and the reasons why the same seed may not repeat this result."""
+        """Add the total simulated time, and any events that make the result irreproducible with the same seed."""
         if self._clock is None:
             return
         exchange, view = self._exchange, self._exchange.view
         causes = dict.fromkeys(self._clock.absences, "was unresponsive")
-        for member in view.all_members():
-            status = view.status(member)
-            if member.generation > 0:
-                causes[member.rank] = "was restarted"
+        for worker_id in view.all_members():
+            status = view.status(worker_id)
+            if worker_id.generation > 0:
+                causes[worker_id.rank] = "was restarted"
             elif status.finish == StopReason.WITHDRAWN:
-                causes[member.rank] = "left early"
-            elif not status.gone and view.dead(member):
-                causes[member.rank] = "failed"
+                causes[worker_id.rank] = "left early"
+            elif not status.gone and view.dead(worker_id):
+                causes[worker_id.rank] = "failed"
         deviations = [
             Deviation(step=self._clock.absences.get(rank, exchange.job_step), reason=f"worker {rank} {cause}")
             for rank, cause in sorted(causes.items())

@@ -45,14 +45,14 @@ from gosgd.utils.stop_signals import handle_stop_signals
 _log = logging.getLogger("gosgd")
 _PATIENCE_S = 1.0
 _PATIENCE_STEPS = 4
-"""Time that an interrupted worker waits for others to receive its mass; the longer of the two applies."""
+"""Timeout for an interrupted worker to hand its push-sum mass to peers, in seconds and steps. The longer applies."""
 
 
 def _build_model(run: RunConfig, data: Data, job: Job, device: torch.device) -> tuple[nn.Module, Job]:
     """Build the initial model. For a sharded worker, also return the job with its process group."""
     if run.train.shard == 1:
         return initial_model(run, data, device), job
-    from gosgd.trainers.local_step.model_sharding import sharded_model  # the import of FSDP2 takes a second
+    from gosgd.trainers.local_step.model_sharding import sharded_model  # lazy, because importing FSDP2 takes a second
 
     return sharded_model(run, data, job, device, method_kind_of_run(run))
 
@@ -60,7 +60,7 @@ def _build_model(run: RunConfig, data: Data, job: Job, device: torch.device) -> 
 def _build_exchange(
     run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device
 ) -> tuple[gossip.Exchange, Replication | None]:
-    """Build the exchange. With `train.replicate`, also return what connects it with the other processes."""
+    """Build the exchange and, with `train.replicate`, the `Replication` that links the worker's DDP processes."""
     if run.train.replicate == 1:
         method_options = options(run.exchange, "method")
         return gossip.build(run.exchange.method, modules, job=job, seed=run.seed, **method_options), None
@@ -70,14 +70,14 @@ def _build_exchange(
 
 
 def _incarnation(job_number: int, generation: int) -> int:
-    """Return a number that gives every restarted process of a rank other samples, in all jobs of a run."""
+    """Return a sampler seed component that is unique to each restart of a rank, across all jobs of a run."""
     if generation == 0:
         return 0
     return generation + (max(0, job_number) << 16)
 
 
 class Worker:
-    """One worker of a run.
+    """Runs one worker's training loop, from restoring a checkpoint to leaving the job.
 
     Args:
         job: rank, world size and device of this worker.
@@ -118,13 +118,13 @@ class Worker:
         self._prepare_exchange()
         rank = self.exchange.me.rank
         load_initial_personal_layers(run, model, self.exchange.flat, rank)
-        # If a replica was killed while it started, not all of its processes have joined the job equally often.
+        # Use shard 0's restart count. The shards' counts can differ if the worker was killed during start-up.
         (generation,) = shard.agree(self.exchange.me.generation)
-        reader = WorkerId(rank, _incarnation(directory.job_number(), generation))
+        sampler_id = WorkerId(rank, _incarnation(directory.job_number(), generation))
         data_shards = JobShards(run, directory, self.exchange, self.data)
         data_shards.record()
         data_shards.pool_target_scale()
-        batches = worker_batches(run, self.data, reader, job.workers, shard.index)
+        batches = worker_batches(run, self.data, sampler_id, job.workers, shard.index)
         data_shards.agree_on_epoch(batches)
         profile = Profile(
             None if shard.index else run.train.profile, directory.path / "profile" / f"worker-{rank}.pt.trace.json"
@@ -142,7 +142,7 @@ class Worker:
             self.local = LocalTrainer(run, wrapped, model, batches, device, regularizers, profile, task, shard)
             self.exchange.overlap(self.local.optimizer)
         else:
-            replication.share((tuple(reader), None if run.train.epochs is None else batches.job_epoch))
+            replication.share((tuple(sampler_id), None if run.train.epochs is None else batches.job_epoch))
             self.local = ReplicatedTrainer(replication, run, model, batches, device, regularizers, profile, task)
 
         self._simulation = SimulationRecords(self.exchange, directory)
@@ -162,25 +162,25 @@ class Worker:
         directory = self.directory
         exchange = self.exchange
         if not exchange.store_center_in(directory.snapshots) and self.job.rank == 0:
-            kept = directory.checkpoints / f"server-before-job-{directory.job_number()}"
-            with contextlib.suppress(OSError):  # otherwise a later job would continue from these snapshots
-                directory.snapshots.rename(kept)
+            backup_folder = directory.checkpoints / f"server-before-job-{directory.job_number()}"
+            with contextlib.suppress(OSError):  # move stale server snapshots aside, so no later job resumes them
+                directory.snapshots.rename(backup_folder)
                 _log.warning(
                     "the run resumes with an exchange.method that has no parameter server, so the server state of the"
                     " previous method is kept in %s; to continue from it, rename that folder to `server`",
-                    kept,
+                    backup_folder,
                 )
         exchange.report_to(directory.add_notice)
-        exchange.publish_regularly(False)  # all workers publish for each evaluation
+        exchange.publish_regularly(False)  # workers publish their weights before each evaluation instead
         if exchange.options.trace != "off":
             exchange.record(directory.traces, exchange.options.trace == "updates", lambda: self._position)
 
     def interrupt(self, number: int, frame: FrameType | None) -> None:
         """Handle a stop signal: the worker finishes its current step, saves a checkpoint and leaves the job."""
         self._interrupted = True
-        for process in self._shard.others:
+        for pid in self._shard.others:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(process, number)
+                os.kill(pid, number)
 
     def work(self) -> bool:
         """Train until the last step or a stop signal, then leave the job; the last worker writes the consensus model.
@@ -199,7 +199,7 @@ class Worker:
     def _work(self) -> bool:
         handle_stop_signals(self.interrupt)
         self._start()
-        job_start_time = self.job.started_at()  # earlier than this worker's if it was restarted
+        job_start_time = self.job.started_at()  # the job's start time is unaffected by worker restarts
         complete = False
         failed = False
         try:
@@ -210,7 +210,7 @@ class Worker:
             failed = True
             _log.warning("step %d was interrupted because another worker has stopped: %s", self.exchange.steps, error)
         if not complete:
-            self.job.clock.close()  # the workers save in parallel, within the grace period
+            self.job.clock.close()  # leave simulated time, so workers checkpoint in parallel within the grace period
         self._evaluation.end_training()
         self._save_last_steps(failed)
         if not failed:
@@ -234,7 +234,7 @@ class Worker:
         return not self._shard.any(not self.exchange.check_weights())
 
     def _start(self) -> None:
-        """Restore a checkpoint, join the job, and find this worker's place in the data."""
+        """Restore a checkpoint, join the job, and seek to this worker's position in the data."""
         exchange = self.exchange
         steps = self._checkpoints.restore(self._resume)
         self._evaluation.keep_initial_weights(steps)
@@ -251,11 +251,11 @@ class Worker:
         self._evaluation.evaluate_initial_weights()
         self._stop_if_evaluation_aborted()
         self._job_step = self._read_job_step()
-        # A worker that rejoins a running job has no part in its earlier evaluations.
+        # Rejoining a running job does not count as resuming: the other workers have handled earlier evaluations.
         is_resumed = self._first_step > 0 and (self._resume or not self._worker_hooks.rejoins)
         if is_resumed:
             self._evaluation.resume(self._job_step)
-        # Before the monitor reads the evaluations, because a faster worker may add the missing one meanwhile.
+        # Check this before starting the monitor, because a faster worker may log the missing evaluation in between.
         lacks_evaluation = is_resumed and self._evaluation.is_missing(self._job_step)
         if self._monitor is not None:
             self._monitor.start(self._job_step)
@@ -268,7 +268,7 @@ class Worker:
             self._evaluate_and_log(is_evaluated=True)
 
     def _stop_if_evaluation_aborted(self) -> None:
-        """Take no further step, even if the stop request has yet to arrive, so that the resumed job can evaluate."""
+        """Stop at this step even if the signal has not arrived here yet, so that a resume can redo the evaluation."""
         if self._evaluation.is_aborted_in_lockstep():
             self._interrupted = True
 
@@ -281,11 +281,11 @@ class Worker:
                 return False
             try:
                 self._step()
-            except StoppedError:  # it has waited for other workers, and has the state of its last step
+            except StoppedError:  # stopped while waiting for peers; the state of the last completed step is intact
                 return self.exchange.steps >= self.local.steps
-        # An early stop, or a resume after the last step, has not evaluated the final local model yet.
-        if own_metrics := self._evaluate_final_local_model():
-            self._write_metrics(self.exchange.steps, **own_metrics)
+        # After early stopping, or a resume at the last step, the final local model still needs to be evaluated.
+        if local_metrics := self._evaluate_final_local_model():
+            self._write_metrics(self.exchange.steps, **local_metrics)
         return True
 
     def _evaluate_final_local_model(self) -> dict[str, Any]:
@@ -297,7 +297,7 @@ class Worker:
         files = self._checkpoints.files
         self.local.profile.end()
         self._simulation.write_timeline()
-        if not (failed and self.run.train.processes > 1):  # its processes may be at different operations
+        if not (failed and self.run.train.processes > 1):  # after a failure, reducing the metrics could deadlock
             self._write_metrics(steps)
         files.finish()
         (unsaved,) = self._shard.agree(steps not in (self._first_step, files.saved))
@@ -306,36 +306,37 @@ class Worker:
             self.unsaved = files.saved != steps
 
     def _read_job_step(self) -> int:
-        """Read the position of the job, which determines evaluations and checkpoints.
+        """Return the global step, which schedules evaluations and checkpoints.
 
-        It also determines the learning rate and the end of the training, unless each worker makes its own steps.
+        Also update the step that drives the learning rate and ends training: the local step if `train.stop` is `each`,
+        and the global step otherwise.
         """
-        (job_step,) = self._shard.agree(self.exchange.job_step)
-        self._position = self.exchange.steps if self.run.train.stop == "each" else job_step
-        return job_step
+        (global_step,) = self._shard.agree(self.exchange.job_step)
+        self._position = self.exchange.steps if self.run.train.stop == "each" else global_step
+        return global_step
 
     def _step(self) -> None:
-        """Make a local step and exchange. Then write the metrics, evaluate and save if these are due."""
+        """Take a local step and exchange weights. Then log, evaluate and checkpoint if they are due."""
         exchange = self.exchange
         run = self.run.run
         self.job.clock.begin_step(exchange.steps)
         self.local.step(self._position)
         self.job.clock.wait_for_turn()
         self._evaluation.before_exchange()
-        before = time.perf_counter()
+        exchange_start = time.perf_counter()
         with self.local.profile.range("exchange"):
             exchange.step()
-        self._longest_exchange_s = max(self._longest_exchange_s, time.perf_counter() - before)
+        self._longest_exchange_s = max(self._longest_exchange_s, time.perf_counter() - exchange_start)
         self._last_job_step = self._job_step
         self._job_step = self._read_job_step()
 
         def due(every: int) -> bool:
             return every > 0 and self._job_step // every > self._last_job_step // every
 
-        is_evaluated = due(run.eval_every) and self._job_step < self.local.steps
-        if is_evaluated and self._worker_hooks.steps_together:  # a worker that rejoins has skipped steps
-            is_evaluated = self._job_step % run.eval_every == 0
-        self._evaluate_and_log(is_evaluated)
+        should_evaluate = due(run.eval_every) and self._job_step < self.local.steps
+        if should_evaluate and self._worker_hooks.steps_together:  # ignore evaluation steps skipped by rejoining
+            should_evaluate = self._job_step % run.eval_every == 0
+        self._evaluate_and_log(should_evaluate)
         if due(run.checkpoint_every) and self._has_good_weights():
             self._worker_hooks.checkpoint_is_due(self._job_step)
             self._checkpoints.save(self._last_job_step)
@@ -343,76 +344,76 @@ class Worker:
     def _evaluate_and_log(self, is_evaluated: bool) -> None:
         run = self.run.run
         eval_step = self._job_step - self._job_step % (run.eval_every or 1)
-        own_metrics = {}
+        local_metrics = {}
         if self._position >= self.local.steps:
-            own_metrics = self._evaluate_final_local_model()
+            local_metrics = self._evaluate_final_local_model()
         elif is_evaluated:
-            own_metrics = self._evaluation.of_local_model(eval_step, is_final=False)
-        if own_metrics or self.exchange.steps % run.log_every == 0:
-            self._write_metrics(self.exchange.steps, **own_metrics)
-        if is_evaluated:  # the last worker evaluates the final model
+            local_metrics = self._evaluation.of_local_model(eval_step, is_final=False)
+        if local_metrics or self.exchange.steps % run.log_every == 0:
+            self._write_metrics(self.exchange.steps, **local_metrics)
+        if is_evaluated:  # excludes the final model, which `_leave` evaluates
             self._evaluation.begin(eval_step)
             self._stop_if_evaluation_aborted()
         self._evaluation.poll()
         if self._monitor is not None:
             self._monitor.update(all_workers=is_evaluated)
 
-    def _write_metrics(self, step: int, **own_metrics: float) -> None:
+    def _write_metrics(self, step: int, **local_metrics: float) -> None:
         now = time.monotonic()
-        figures: dict[str, Any] = self.local.figures()
-        # A worker that is too slow for a part of a common batch makes steps without samples.
-        has_new_steps = figures["samples"] or (step != self._logged_step and self._worker_hooks.divides_batches)
-        if not has_new_steps and not own_metrics:
+        metrics: dict[str, Any] = self.local.figures()
+        # With `balanced_sync`, a very slow worker may be assigned no samples but still takes steps.
+        has_new_steps = metrics["samples"] or (step != self._logged_step and self._worker_hooks.divides_batches)
+        if not has_new_steps and not local_metrics:
             return
         self._logged_step = step
-        samples = figures.pop("samples")
-        figures["seconds"] = now - self._last_log_time
-        figures["samples_per_second"] = samples / max(figures["seconds"], 1e-9)
-        figures["job_step"] = self._job_step
-        figures["learning_rate"] = self.local.optimizer.param_groups[0]["lr"]
-        figures["exchange"] = stats = self.exchange.stats() | {"longest_ms": 1e3 * self._longest_exchange_s}
+        samples = metrics.pop("samples")
+        metrics["seconds"] = now - self._last_log_time
+        metrics["samples_per_second"] = samples / max(metrics["seconds"], 1e-9)
+        metrics["job_step"] = self._job_step
+        metrics["learning_rate"] = self.local.optimizer.param_groups[0]["lr"]
+        metrics["exchange"] = stats = self.exchange.stats() | {"longest_ms": 1e3 * self._longest_exchange_s}
         if (sent := stats.get("sent_bytes")) is not None:
-            # The count begins again in every process, but its increases add up over restarts.
+            # Log the increase too, because the counter resets on a restart, whereas increases can be summed.
             sent = stats["sent_bytes"] = round(self._shard.sum(sent)[0])
-            figures["new_sent_bytes"] = sent - self._logged_bytes
+            metrics["new_sent_bytes"] = sent - self._logged_bytes
             self._logged_bytes = sent
-        stats.pop("consensus_estimate", None)  # it can be a thousand times the error that an evaluation measures
-        if "message_distance" in stats:  # each process of this worker has measured its own part of the weights
+        stats.pop("consensus_estimate", None)  # omitted because it can be 1000 times the measured consensus error
+        if "message_distance" in stats:  # sum over shards, because each process measures only its own shard
             distance = stats["message_distance"]
             missing, total = self._shard.sum(distance is None, distance or 0.0)
             stats["message_distance"] = None if missing else total
         self._longest_exchange_s = 0.0
-        if not self._diverged and not math.isfinite(figures.get("loss", 0.0)) and not stats.get("recoveries"):
+        if not self._diverged and not math.isfinite(metrics.get("loss", 0.0)) and not stats.get("recoveries"):
             self._diverged = True
             _log.warning(
                 "the loss is %s at step %d: training has diverged; lower optimizer.lr or set train.clip",
-                figures["loss"],
+                metrics["loss"],
                 step,
             )
         if self._checkpoints.files.failures:
-            figures["checkpoints_failed"] = self._checkpoints.files.failures
-        self._metrics.write(step, figures | own_metrics | self._simulation.of_worker())
+            metrics["checkpoints_failed"] = self._checkpoints.files.failures
+        self._metrics.write(step, metrics | local_metrics | self._simulation.of_worker())
         self._last_log_time = now
 
     def _leave(self, job_start_time: float) -> None:
         """Leave the job; the last worker writes the consensus model."""
         exchange = self.exchange
-        patience = 60.0
+        timeout_s = 60.0
         (interrupted,) = self._shard.agree(self._interrupted)
         if interrupted:
             step_s = (time.monotonic() - self._start_time) / max(1, exchange.steps - self._first_step)
-            patience = min(self.run.run.grace_s / 2, max(_PATIENCE_S, _PATIENCE_STEPS * step_s))
-        personal = self._checkpoints.personal
-        if personal is not None:
-            personal.save_final()
+            timeout_s = min(self.run.run.grace_s / 2, max(_PATIENCE_S, _PATIENCE_STEPS * step_s))
+        personal_layers = self._checkpoints.personal
+        if personal_layers is not None:
+            personal_layers.save_final()
         exchange.publish()
         all_leave = self._position >= self.local.steps or (self._monitor is not None and self._monitor.stops_together)
-        last = exchange.evaluate_and_leave(
-            self._evaluation.evaluate_final_sharded, all_leave, patience, not interrupted
+        is_last_worker = exchange.evaluate_and_leave(
+            self._evaluation.evaluate_final_sharded, all_leave, timeout_s, not interrupted
         )
-        if last:
-            if personal is not None:
-                personal.take_those_of_worker_0()
+        if is_last_worker:
+            if personal_layers is not None:
+                personal_layers.take_those_of_worker_0()
             try:
                 self._evaluation.finish(job_start_time, bool(interrupted))
             except OSError as error:  # a full disk, or held-out data that cannot be read
@@ -421,8 +422,8 @@ class Worker:
                     self._checkpoints.files.saved,
                     error,
                 )
-            except Exception:  # in the user's task or test data, or a lack of memory
+            except Exception:  # an error in the user's task or test data, or out of memory
                 self._worker_hooks.final_model_failed()
                 raise
-        self._shard.agree(0)  # the job is over for all shards, or for none
-        exchange.release(last)
+        self._shard.agree(0)  # barrier, so that no shard releases the job before all have finished
+        exchange.release(is_last_worker)

@@ -25,13 +25,13 @@ _log = logging.getLogger("gosgd")
 Checkpoint = tuple[CheckpointMetadata, dict[str, Any]]
 
 _SAME_TIME_STEPS = 10
-"""Checkpoints within this many steps of the job count as simultaneous, so each worker keeps its own weights."""
+"""A worker resumes from its own weights if they lag the newest checkpoint by at most this many global steps."""
 _CENTER = ("center", "version")
-"""Entries of a method's state that describe the server's central variable, and so belong to no single worker."""
+"""Exchange state keys for the parameter server's central weights, which are not specific to any worker."""
 
 
 def _center_of(state: dict[str, Any]) -> dict[str, Any]:
-    """Return the server's central variable in the state of a checkpoint, or nothing if the method has no server."""
+    """Extract the central weights and their version from a checkpoint, or {} if there is no parameter server."""
     stored = state["exchange"]
     return {name: stored[name] for name in _CENTER} if "version" in stored else {}
 
@@ -72,14 +72,14 @@ class WorkerCheckpoints:
         """Copy the state and write it in the background; with `wait`, return when it is written.
 
         Args:
-            began_at: step of the job when this worker began its last step. The weights may lack what other workers
-                have trained since then.
+            began_at: global step at which this worker began its last local step. The weights may lack other workers'
+                later updates.
         """
         exchange = self._exchange
-        job_step = exchange.job_step
-        local = self._local
-        whole = exchange.flat.whole(exchange.flat.vector)
-        about = CheckpointMetadata(
+        global_step = exchange.job_step
+        trainer = self._local
+        full_vector = exchange.flat.whole(exchange.flat.vector)
+        metadata = CheckpointMetadata(
             step=exchange.steps,
             worker=exchange.me.rank,
             workers=exchange.job.workers,
@@ -88,25 +88,25 @@ class WorkerCheckpoints:
             method=self._run.exchange.method,
             optimizer=self._optimizer,
             fingerprint=exchange.flat.fingerprint,
-            dimension=whole.shape.numel(),
+            dimension=full_vector.shape.numel(),
             packages=packages(),
-            job_step=job_step,
-            weights_step=min(job_step, began_at + 1),
+            job_step=global_step,
+            weights_step=min(global_step, began_at + 1),
         )
         state: dict[str, Any] = {
-            "vector": whole,
-            "model": local_state(local.bare, exchange.flat),
-            "local": local.state_dict(),
+            "vector": full_vector,
+            "model": local_state(trainer.bare, exchange.flat),
+            "local": trainer.state_dict(),
             "exchange": self._map_vectors(exchange.flat.whole, exchange.state_dict(), exchange.flat.dimension),
         }
-        if processes := local.gather_process_states():
-            state["local"]["processes"] = processes
+        if process_states := trainer.gather_process_states():
+            state["local"]["processes"] = process_states
         if times := exchange.job.clock.times():
             state["simulated_times"] = times
-        self.files.save(about, state, wait)
+        self.files.save(metadata, state, wait)
 
     def restore(self, resume: bool) -> int:
-        """Resume from a checkpoint if there is one. All workers call this, because a method may choose for all.
+        """Resume from a checkpoint if one exists. All workers must call this, because selection may be collective.
 
         Args:
             resume: whether to search for a checkpoint.
@@ -118,41 +118,43 @@ class WorkerCheckpoints:
             UserError: the checkpoint belongs to another model, or no checkpoint can be read.
         """
         exchange = self._exchange
-        coordination = exchange.coordination
-        found = coordination.find_checkpoint(self, resume)
-        if found is None:
+        worker_hooks = exchange.coordination
+        checkpoint = worker_hooks.find_checkpoint(self, resume)
+        if checkpoint is None:
             if resume:
                 self._check_that_there_is_none()
-            if self.personal is not None and coordination.rejoins and exchange.me.generation > 0:
-                self.personal.restore(self.files.newest_own())  # a peer or the server has the other weights
+            if self.personal is not None and worker_hooks.rejoins and exchange.me.generation > 0:
+                self.personal.restore(self.files.newest_own())  # shared weights come from a peer or the server
             return 0
-        about, state = found
-        if about.fingerprint != exchange.flat.fingerprint:
+        metadata, state = checkpoint
+        if metadata.fingerprint != exchange.flat.fingerprint:
             raise UserError(
                 f"{self._directory.checkpoints}: got checkpoints of another model, expected ones that match this run's"
                 " model, regularizer parameters and train.channels_last; restore the original settings, or set another"
                 " run.dir"
             )
-        if "model" not in state:  # an older file, without the position of the job
-            coordination.add_job_step(state["exchange"], lambda: job_step_of(self._directory.checkpoints, about.job))
+        if "model" not in state:  # old checkpoint format, which lacks the global step
+            worker_hooks.add_job_step(state["exchange"], lambda: job_step_of(self._directory.checkpoints, metadata.job))
         scale = self._scale_of_steps(state["local"])
         if "job_step" in state["exchange"]:
             state["exchange"]["job_step"] = round(scale * state["exchange"]["job_step"])
-        steps = round(scale * about.step)
-        self._load(found)
-        if self.personal is not None and not (coordination.steps_together and about.worker == exchange.me.rank):
-            self.personal.restore(self.files.newest_own())  # `found` may have the model of another worker
+        steps = round(scale * metadata.step)
+        self._load(checkpoint)
+        if self.personal is not None and not (worker_hooks.steps_together and metadata.worker == exchange.me.rank):
+            self.personal.restore(self.files.newest_own())  # the loaded model may be another worker's
         self.simulated_times = state.get("simulated_times", [])
-        _log.info("worker %d: resumes from step %d of worker %d", exchange.me.rank, about.step, about.worker)
-        own = about.worker == exchange.me.rank and self.has_same_method(found)
-        # The steps of one worker say little about the progress of a job with unequal workers.
-        return coordination.first_step(steps if own else None, state["exchange"].get("job_step", steps))
+        _log.info("worker %d: resumes from step %d of worker %d", exchange.me.rank, metadata.step, metadata.worker)
+        saved_by_this_worker = metadata.worker == exchange.me.rank and self.has_same_method(checkpoint)
+        # Pass the global step too, because local steps do not reflect the job's progress when worker speeds differ.
+        return worker_hooks.first_step(
+            steps if saved_by_this_worker else None, state["exchange"].get("job_step", steps)
+        )
 
     def _check_that_there_is_none(self) -> None:
-        """Refuse to start again from step 0 if there are checkpoints, of which none could be read."""
+        """Raise an error if checkpoints exist but none could be read, rather than silently restarting from step 0."""
         rank = self._exchange.me.rank
-        whose = rank if self._exchange.coordination.own_checkpoints_only else "*"
-        if any(self._directory.checkpoints.glob(f"worker-{whose}/step-*.safetensors")):
+        rank_pattern = rank if self._exchange.coordination.own_checkpoints_only else "*"
+        if any(self._directory.checkpoints.glob(f"worker-{rank_pattern}/step-*.safetensors")):
             raise UserError(
                 f"{self._directory.checkpoints}: none of the checkpoints can be read, see the log of worker {rank};"
                 " restore an intact checkpoint, or set another run.dir to start again"
@@ -160,55 +162,65 @@ class WorkerCheckpoints:
         _log.info("worker %d: no checkpoint found, starts at step 0", rank)
 
     def _scale_of_steps(self, stored: dict[str, Any]) -> float:
-        """Return the factor for stored steps. A job of `train.epochs` continues in an epoch of another length."""
-        before = stored.get("epoch_steps")
-        now = self._local.epoch_steps
-        return now / before if before and now else 1.0
+        """Return the factor for saved step counts that preserves epoch progress when the epoch length has changed."""
+        saved_epoch_steps = stored.get("epoch_steps")
+        epoch_steps = self._local.epoch_steps
+        return epoch_steps / saved_epoch_steps if saved_epoch_steps and epoch_steps else 1.0
 
     def _load(self, checkpoint: Checkpoint) -> None:
-        about, state = checkpoint
+        metadata, state = checkpoint
         exchange = self._exchange
-        local = self._local
+        trainer = self._local
         exchange.flat.load_part(state["vector"])
-        # The tensors are views of the file. The state of the optimizer, which is large, is copied to its devices later.
-        kept = {name: part if name == "optimizer" else copy.deepcopy(part) for name, part in state["local"].items()}
-        if not exchange.coordination.takes_state_of(about.worker):
-            local.batches.load_state_dict(kept["batches"])  # additional workers begin where the others are
+        # Copy the memory-mapped tensors, except for the large optimizer state, which is copied to the device later.
+        trainer_state = {
+            name: part if name == "optimizer" else copy.deepcopy(part) for name, part in state["local"].items()
+        }
+        if not exchange.coordination.takes_state_of(metadata.worker):
+            trainer.batches.load_state_dict(trainer_state["batches"])  # new workers start at the job's data position
             if self.has_same_method(checkpoint) and (center := _center_of(state)):
-                exchange.load_state_dict(self._map_vectors(exchange.flat.part, center, about.dimension))
+                exchange.load_state_dict(self._map_vectors(exchange.flat.part, center, metadata.dimension))
             return
         if "model" in state:
-            load_local_state(local.bare, state["model"])
-        else:  # an older file
-            local.bare.load_state_dict(kept["counters"], strict=False)
-        own = about.worker == exchange.me.rank
-        local.load_state_dict(kept, optimizer=about.optimizer == self._optimizer, own=own)
+            load_local_state(trainer.bare, state["model"])
+        else:  # old checkpoint format
+            trainer.bare.load_state_dict(trainer_state["counters"], strict=False)
+        saved_by_this_worker = metadata.worker == exchange.me.rank
+        trainer.load_state_dict(
+            trainer_state, optimizer=metadata.optimizer == self._optimizer, own=saved_by_this_worker
+        )
         if self.has_same_method(checkpoint):
-            exchange.load_state_dict(self._map_vectors(exchange.flat.part, state["exchange"], about.dimension))
+            exchange.load_state_dict(self._map_vectors(exchange.flat.part, state["exchange"], metadata.dimension))
 
-    # ---- `CheckpointStore`, from which the exchange method chooses
+    # ---- `CheckpointStore` protocol, which the exchange method uses to select a checkpoint
 
     def newest(self) -> Checkpoint | None:
-        """Read the newest checkpoint that suits this worker, with the weights of another one if its own are outdated.
+        """Load this worker's preferred checkpoint, substituting another worker's weights if they are newer.
 
-        A worker may have left, died or been frozen before the others wrote their last checkpoints. Its weights would
-        undo their training, while its optimizer and its place in the data are still of use.
+        A worker may have left, failed or stalled before its peers wrote their last checkpoints. Its stale weights would
+        undo their progress, but its optimizer state and data position are still useful.
         """
-        found = self.files.newest()
-        if found is None:
+        checkpoint = self.files.newest()
+        if checkpoint is None:
             return None
-        about, state = found
-        newer = self.files.with_newer_weights(about, _SAME_TIME_STEPS if self._exchange.resumes_own_weights else 0)
+        metadata, state = checkpoint
+        newer = self.files.with_newer_weights(metadata, _SAME_TIME_STEPS if self._exchange.resumes_own_weights else 0)
         if newer is None:
-            return found
-        source, other = newer
+            return checkpoint
+        source, newer_state = newer
         _log.info("worker %d: loading the newer weights of worker %d", self._exchange.me.rank, source.worker)
         method_state = state["exchange"]
         if "job_step" in method_state:
-            if _center_of(state) or _center_of(other):  # updates that were not pushed belong to the old weights
-                method_state = max(_center_of(state), _center_of(other), key=lambda center: center.get("version", -1))
-            method_state = method_state | {"job_step": max(about.job_step, source.job_step)}
-        return about, state | {"vector": other["vector"], "model": other["model"], "exchange": method_state}
+            if _center_of(state) or _center_of(newer_state):  # drop unpushed updates, which refer to the old weights
+                method_state = max(
+                    _center_of(state), _center_of(newer_state), key=lambda center: center.get("version", -1)
+                )
+            method_state = method_state | {"job_step": max(metadata.job_step, source.job_step)}
+        return metadata, state | {
+            "vector": newer_state["vector"],
+            "model": newer_state["model"],
+            "exchange": method_state,
+        }
 
     def furthest(self) -> Checkpoint | None:
         """Read the checkpoint with the newest weights."""
@@ -216,20 +228,20 @@ class WorkerCheckpoints:
 
     def newest_common(self, damaged: Collection[tuple[int, int]]) -> tuple[int, Sequence[int]] | None:
         """Return the newest step that all workers have saved, and for each rank the worker whose file it reads."""
-        found = find_common_step(self._directory.checkpoints, self._exchange.job.workers, damaged)
-        return None if found is None else (found.step, found.sources)
+        common = find_common_step(self._directory.checkpoints, self._exchange.job.workers, damaged)
+        return None if common is None else (common.step, common.sources)
 
     def read(self, step: int, worker: int) -> Checkpoint | None:
         """Read one checkpoint, or return None if it is damaged."""
         return self.files.read(step, worker)
 
     def has_same_method(self, checkpoint: Checkpoint) -> bool:
-        """Return whether the method of this job has written a checkpoint."""
-        about, _ = checkpoint
-        return bool(about.method == self._run.exchange.method)
+        """Return whether the checkpoint was written with this job's exchange method."""
+        metadata, _ = checkpoint
+        return bool(metadata.method == self._run.exchange.method)
 
     def _map_vectors(self, function: Callable[[Tensor], Any], state: dict[str, Any], dimension: int) -> dict[str, Any]:
-        """Apply a function to the entries that have one element for each weight, such as a central variable."""
+        """Apply `function` to the entries shaped like the flat weight vector, such as the central weights."""
         return {
             name: function(value) if isinstance(value, Tensor) and value.shape == (dimension,) else value
             for name, value in state.items()

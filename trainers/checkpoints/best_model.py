@@ -1,4 +1,4 @@
-"""The folder best/ of a run. The metrics are stored in the file of the weights, so that a kill cannot separate them."""
+"""A run's best/ folder. Metrics are stored inside the weights file, so a crash cannot leave the two inconsistent."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Criterion(BaseModel):
     """The metric by which models are compared, and the samples on which it is measured.
 
     Attributes:
-        held_out_digest: None if a release without digests began the selection, and the data has not changed since.
+        held_out_digest: hash of the held-out data. None if an older release started the run and the data is unchanged.
     """
 
     metric: str
@@ -33,28 +33,28 @@ class Criterion(BaseModel):
 
 
 class BestModel(BaseModel):
-    """The evaluation of the weights in best/, with the metric names of the summary."""
+    """Evaluation result of the model in best/. Metric names match final/summary.json."""
 
     step: int
     metrics: dict[str, float]
     criterion: Criterion
 
     def is_beaten_by(self, value: float | None) -> bool:
-        """Return whether a value of the monitored metric is strictly better. NaN and None are not."""
-        own = self.metrics[self.criterion.metric]
-        return value is not None and (value < own if self.criterion.mode == "min" else value > own)
+        """Return whether `value` strictly improves the monitored metric. NaN and None never count as improvements."""
+        best_value = self.metrics[self.criterion.metric]
+        return value is not None and (value < best_value if self.criterion.mode == "min" else value > best_value)
 
     def metadata(self) -> Mapping[str, str]:
-        """Return the entry for a safetensors file."""
+        """Serialize this result as safetensors metadata."""
         return {_KEY: json.dumps(self.model_dump())}
 
     def for_summary(self) -> dict[str, Any]:
-        """Return the entry `best` of the summary."""
+        """Return the `best` entry of the run summary."""
         return {"step": self.step, **self.criterion.model_dump(), "metrics": self.metrics}
 
 
 def stored_best(folder: Path) -> BestModel | None:
-    """Read the evaluation of the weights in a folder, or return None if there are none.
+    """Read the evaluation result from the weights file in `folder`, or return None if the file does not exist.
 
     Raises:
         UserError: the file is damaged.
@@ -71,10 +71,10 @@ def stored_best(folder: Path) -> BestModel | None:
         ) from error
 
 
-def replace_best(draft: Path, folder: Path) -> None:
-    """Move the complete files of a model into best/. The weights come last, because they mark it as valid."""
-    weights = weights_file(draft)
-    for file in [*(path for path in draft.rglob("*") if path.is_file() and path != weights), weights]:
-        target = folder / file.relative_to(draft)
+def replace_best(temp_folder: Path, folder: Path) -> None:
+    """Move a fully written model into best/. The weights file moves last, because it marks the folder as valid."""
+    weights = weights_file(temp_folder)
+    for file in [*(path for path in temp_folder.rglob("*") if path.is_file() and path != weights), weights]:
+        target = folder / file.relative_to(temp_folder)
         private_folder(target.parent)
         file.replace(target)

@@ -1,4 +1,4 @@
-"""Format of checkpoints: tensor files whose metadata is a description and the structure of the nested state.
+"""Checkpoint format: a safetensors file whose header holds `CheckpointMetadata` and the state dict's nesting.
 
 Reading a checkpoint never executes code.
 """
@@ -28,7 +28,7 @@ from gosgd.utils.format_versions import CHECKPOINT, NewerFormatError
 
 @dataclass(frozen=True)
 class CheckpointMetadata:
-    """Description of a checkpoint.
+    """Metadata in the header of a checkpoint file.
 
     Attributes:
         step: number of local steps.
@@ -41,9 +41,9 @@ class CheckpointMetadata:
         fingerprint: hash of the layout of the weight vector.
         dimension: length of the weight vector.
         packages: versions of the libraries.
-        job_step: position of the job; 0 in older files.
-        weights_step: position of the job up to which the weights contain the training of the other workers. It is
-            below `job_step` if the worker was frozen or is very slow; 0 in older files.
+        job_step: global step; 0 in older files.
+        weights_step: global step up to which the weights include the other workers' updates. It lags `job_step` if
+            the worker was suspended or is very slow; 0 in older files.
     """
 
     step: int
@@ -63,15 +63,15 @@ class CheckpointMetadata:
 def to_file(
     about: CheckpointMetadata, state: dict[str, Any], writers: Writers | None = None, copy: bool = False
 ) -> TensorFile:
-    """The content of a checkpoint.
+    """Convert a worker's state to a `TensorFile` that is ready to be written.
 
     Args:
         state: nested dictionaries, lists and tuples of tensors and plain values; `vector` contains the weights [D].
-        writers: processes of the worker, which each have a part of the state.
-        copy: whether the state may change before the file is written.
+        writers: the worker's processes, each of which holds a shard of the state.
+        copy: copy the tensors to the CPU, so that training can continue while the file is written.
 
     Raises:
-        UserError: the state contains a value of another type.
+        UserError: the state contains a value of an unsupported type.
     """
     tree, tensors = to_tree(state)
     metadata = {name: value if isinstance(value, str) else json.dumps(value) for name, value in asdict(about).items()}
@@ -79,7 +79,7 @@ def to_file(
 
 
 def peek(path: Path) -> CheckpointMetadata:
-    """Read the description of a checkpoint without verifying its checksum.
+    """Read a checkpoint's metadata without verifying its checksum.
 
     Raises:
         UserError: the file is not a checkpoint, or its header is damaged.
@@ -90,14 +90,14 @@ def peek(path: Path) -> CheckpointMetadata:
 
 
 def read(path: Path, shard: Shard | None = None, verifies: bool = True) -> tuple[CheckpointMetadata, dict[str, Any]]:
-    """Verify the checksum of a checkpoint and return its description and state, with tensors on the CPU.
+    """Verify a checkpoint's checksum and return its metadata and state, with tensors on the CPU.
 
-    The tensors are views of the file, so that they can be copied straight to their place. Copy those that you keep: a
-    view stays valid only while no other host removes the file.
+    The tensors are memory-mapped to avoid an intermediate copy. Clone any tensor that you keep, because the mapping
+    becomes invalid if another host deletes the file.
 
     Args:
-        shard: of this process. The first process of a worker verifies the checksum.
-        verifies: False skips the checksum, which reads the whole file, for a caller that uses no tensor.
+        shard: this process's shard. Only shard 0 verifies the checksum.
+        verifies: pass False if the tensors are not needed, because the checksum requires reading the whole file.
 
     Raises:
         UserError: the file is damaged or not a checkpoint.
@@ -106,11 +106,11 @@ def read(path: Path, shard: Shard | None = None, verifies: bool = True) -> tuple
     verifies = verifies and (shard is None or shard.index == 0)
     with _errors_with(path):
         header, metadata = _header(path)
-        about = _about(metadata)
+        checkpoint_info = _about(metadata)
         digest = hashlib.sha256(header[: 8 + DIGITS.start] + b"0" * 64 + header[8 + DIGITS.stop :])
         tensors = {}
         with safe_open(path, "pt") as file:
-            for name in file.offset_keys():  # in the order of the file, which has no gaps between them
+            for name in file.offset_keys():  # the checksum needs file order; tensors are stored without gaps
                 tensors[name] = file.get_tensor(name)
                 if verifies:
                     digest.update(tensors[name].reshape(-1).view(torch.uint8).numpy().data)
@@ -118,15 +118,15 @@ def read(path: Path, shard: Shard | None = None, verifies: bool = True) -> tuple
             raise UserError("its checksum is wrong")
         for name, (dtype, shape) in json.loads(metadata["other_dtypes"]).items():
             tensors[name] = tensors[name].view(_dtype(dtype)).reshape(shape)
-        tree = metadata.get("tree") or metadata["skeleton"]  # in older files
+        tree = metadata.get("tree") or metadata["skeleton"]  # older files use the key "skeleton"
         state = from_tree(json.loads(tree), tensors)
         vector = state.get("vector") if isinstance(state, dict) else None
-        if not isinstance(vector, Tensor) or vector.shape != (about.dimension,):
-            raise UserError(f"the file does not contain a vector of {about.dimension} weights")
+        if not isinstance(vector, Tensor) or vector.shape != (checkpoint_info.dimension,):
+            raise UserError(f"the file does not contain a vector of {checkpoint_info.dimension} weights")
         exchange = state.get("exchange", {})
-        if "versions" in exchange:  # older files count the moves of each part of the central variable
+        if "versions" in exchange:  # older files store one version per block of the central weights
             exchange["version"] = min(exchange.pop("versions"))
-        return about, state
+        return checkpoint_info, state
 
 
 @contextlib.contextmanager
@@ -141,7 +141,7 @@ def _errors_with(path: Path) -> Iterator[None]:
 
 
 def _header(path: Path) -> tuple[bytes, dict[str, str]]:
-    """The bytes before the tensors, and the metadata in them."""
+    """Return the raw header, including its length prefix, and the parsed metadata."""
     # O_NONBLOCK: opening a named pipe would otherwise wait for a writer.
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
         status = os.fstat(file.fileno())
@@ -156,7 +156,7 @@ def _header(path: Path) -> tuple[bytes, dict[str, str]]:
             )
         header = file.read(length)
     metadata: dict[str, str] = json.loads(header).get("__metadata__", {})
-    if "format" in metadata:  # first, because a newer format may differ in everything else
+    if "format" in metadata:  # check the version first, because a newer format may fail the other checks
         CHECKPOINT.check_label(path, metadata["format"])
     if "format" not in metadata or not header.startswith(START):
         raise UserError("the file is not a gosgd checkpoint")
@@ -164,8 +164,8 @@ def _header(path: Path) -> tuple[bytes, dict[str, str]]:
 
 
 def _about(metadata: dict[str, str]) -> CheckpointMetadata:
-    numbers = ("step", "worker", "workers", "incarnation", "job", "fingerprint", "dimension")
-    values = {name: json.loads(metadata[name]) for name in numbers}
+    integer_fields = ("step", "worker", "workers", "incarnation", "job", "fingerprint", "dimension")
+    values = {name: json.loads(metadata[name]) for name in integer_fields}
     values |= {name: json.loads(metadata.get(name, "0")) for name in ("job_step", "weights_step")}
     packages = json.loads(metadata["packages"])
     if not all(type(value) is int and value >= 0 for value in values.values()) or not isinstance(packages, dict):

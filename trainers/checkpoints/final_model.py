@@ -1,4 +1,4 @@
-"""Files of the final model of a run, the consensus of all workers."""
+"""Saves and loads a run's final model, which is the consensus model of all workers."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def save_model(
 ) -> None:
     """Write `model.safetensors`, and `extra_state.pt` if the model has state that safetensors cannot store.
 
-    A model of peft also gets `adapter_model.safetensors`.
+    For a PEFT model, also write `adapter_model.safetensors`.
 
     Args:
-        writers: processes that hold the model.
-        with_base: whether a model of peft also gets `model.safetensors`, with the weights that were not trained.
-        metadata: further entries in the header of these files.
+        writers: the processes that hold the model's shards.
+        with_base: for a PEFT model, whether to also write `model.safetensors`, which includes the frozen base weights.
+        metadata: additional entries for the safetensors headers.
 
     Raises:
         OSError: a file cannot be written, for example on a full disk.
@@ -42,24 +42,24 @@ def save_model(
         TensorFile(adapter_state(model), metadata, writers).write(folder / ADAPTER)
         if not with_base:
             return
-    tensors, others = split_state(model)
+    tensors, extra_state = split_state(model)
     TensorFile(tensors, metadata, writers).write(folder / TENSORS)
-    if others and (writers is None or writers.shard.index == 0):
-        write_atomically(folder / OTHERS, lambda path: _write_others(others, path))
+    if extra_state and (writers is None or writers.shard.index == 0):
+        write_atomically(folder / OTHERS, lambda path: _write_others(extra_state, path))
 
 
-def _write_others(others: dict[str, Any], path: Path) -> None:
+def _write_others(extra_state: dict[str, Any], path: Path) -> None:
     with path.open("wb") as file:
         try:
-            pack(others, file)
+            pack(extra_state, file)
         except RuntimeError as error:
-            if isinstance(error.__context__, OSError):  # torch.save reports a full disk when it closes the archive
+            if isinstance(error.__context__, OSError):  # torch.save wraps a disk-full error in a RuntimeError
                 raise error.__context__ from None
             raise
 
 
 def weights_file(folder: Path) -> Path:
-    """Return the file with the trained weights, which may not exist."""
+    """Return the path of the model or adapter weights in `folder`. The file may not exist."""
     only_adapter = (folder / ADAPTER).is_file() and not (folder / TENSORS).is_file()
     return folder / (ADAPTER if only_adapter else TENSORS)
 
@@ -70,15 +70,15 @@ def load_model(model: nn.Module, folder: Path) -> None:
     Raises:
         UserError: the files are damaged or belong to another model.
     """
-    others = folder / OTHERS
+    extra_state_path = folder / OTHERS
     path = weights_file(folder)
     try:
         if path.name == ADAPTER and has_adapter(model):
             load_adapter(model, load_file(path))
             return
         state = load_file(path)
-        if others.is_file():
-            with others.open("rb") as file:
+        if extra_state_path.is_file():
+            with extra_state_path.open("rb") as file:
                 state |= unpack(file, model)
         model.load_state_dict(state)
     except (SafetensorError, OSError, RuntimeError) as error:

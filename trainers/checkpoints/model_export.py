@@ -1,4 +1,4 @@
-"""Writes a trained model with everything that is needed to use it, for final/ and best/."""
+"""Exports a trained model to final/ or best/, along with its config, tokenizer and preprocessing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from gosgd.trainers.models.pretrained import PretrainedConfig
 
 @dataclass(frozen=True)
 class ModelExport:
-    """The model of a worker, and the processes that write it together."""
+    """Exports a worker's model. All processes of a sharded worker must call `write`."""
 
     run: RunConfig
     model: nn.Module
@@ -27,7 +27,7 @@ class ModelExport:
     writers: Writers
 
     def write(self, folder: Path, metadata: Mapping[str, str]) -> None:
-        """Write the current weights, with additional entries in their header.
+        """Write the current weights to `folder`, adding `metadata` to the safetensors header.
 
         Raises:
             OSError: on all processes, if any of them cannot write, for example on a full disk.

@@ -1,4 +1,4 @@
-"""What a final model reads. It is stored with the weights, so that they can be used without the data."""
+"""A trained model's input format, stored with the weights so that inference does not need the training data."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ _KEY = "gosgd_inputs"
 
 
 class ModelInputs(Encoding):
-    """An entry in the metadata of the weights. It cannot name code: a safetensors file must be safe to open.
+    """Input format stored in the safetensors metadata. It holds no import paths, so that the file is safe to load.
 
     Attributes:
-        model: the options of `gpt` or `pretrained`; None for others, which need the configuration of the run.
-        task: that of the data. Up to gosgd 0.5 only language models had the entry.
-        shape: that of the data, with which the model was built.
-        context: number of tokens that the model has read at once; 0 if it is unknown or reads no tokens.
+        model: config of a `gpt` or `pretrained` model. None for other models, which are rebuilt from the run config.
+        task: the dataset's task. Files from gosgd 0.5 or earlier have this metadata only for language models.
+        shape: sample shape that the model was built for.
+        context: context length in training; 0 if it is unknown or the inputs are not tokens.
         is_bytes: whether each byte is a token.
-        has_tokenizer: whether the tokenizer beside the weights has made the ids.
-        is_chat: whether the tokenizer's chat template has formatted the samples.
+        has_tokenizer: whether the tokenizer saved with the weights encoded the training data.
+        is_chat: whether the samples were formatted with the tokenizer's chat template.
     """
 
     model: Annotated[GptConfig | PretrainedConfig, Field(discriminator="name")] | None
@@ -42,12 +42,12 @@ class ModelInputs(Encoding):
     task: str | None = "language_model"
 
     def metadata(self) -> dict[str, str]:
-        """Return the entry for a safetensors file."""
+        """Serialize this input format as safetensors metadata."""
         return {_KEY: self.to_json()}
 
 
 def inputs_of_run(run: RunConfig, data: Data) -> ModelInputs:
-    """Describe the inputs of a run's model. This reads no batch, because the user's loader may fail."""
+    """Describe the model's input format without loading a batch, because a custom DataLoader could raise."""
     return ModelInputs(
         model=run.model if isinstance(run.model, GptConfig | PretrainedConfig) else None,
         shape=tuple(data.shape),
@@ -61,7 +61,7 @@ def inputs_of_run(run: RunConfig, data: Data) -> ModelInputs:
 
 
 def stored_inputs(weights: Path) -> ModelInputs | None:
-    """Read the entry of a safetensors file; None if the file or the entry does not exist.
+    """Read the input format from a safetensors header, or return None if the file or the metadata is missing.
 
     Raises:
         UserError: the file is damaged.

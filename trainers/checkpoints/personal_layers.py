@@ -1,4 +1,4 @@
-"""The tensors of `exchange.local` in a run: their recovery from checkpoints, and each worker's file in final/."""
+"""Restores each worker's personalized layers (`exchange.local`) from checkpoints, and saves them to final/."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from gosgd.utils.errors import UserError
 
 
 def personal_tensors(model: nn.Module, flat: FlatParameters) -> dict[str, Tensor]:
-    """Return the tensors of `exchange.local` by their names in the state dict."""
+    """Return the state dict entries of the personalized layers (`exchange.local`)."""
     local_ids = flat.local_ids()
     state = model.state_dict(keep_vars=True)
     return {name: tensor.detach() for name, tensor in state.items() if id(tensor) in local_ids}
 
 
 class PersonalLayers:
-    """The local tensors of one worker's model."""
+    """Saves and restores one worker's personalized layers, which are never exchanged."""
 
     def __init__(self, model: nn.Module, exchange: Exchange, directory: RunDirectory) -> None:
         self._model = model
@@ -34,7 +34,7 @@ class PersonalLayers:
         self._directory = directory
 
     def restore(self, own_checkpoint: tuple[CheckpointMetadata, dict[str, Any]] | None) -> None:
-        """Load them from this worker's checkpoint, wherever its other weights have come from."""
+        """Load the personalized layers from this worker's checkpoint, even if the shared weights came from a peer."""
         if own_checkpoint is None:
             self._directory.add_notice(
                 f"warning: worker {self._rank} has no checkpoint of its own, so its layers in exchange.local contain"
@@ -46,25 +46,25 @@ class PersonalLayers:
             tensor.copy_(state["model"]["tensors"][name])
 
     def save_final(self) -> None:
-        """Write this worker's file. Call it before leaving the job, so that the last worker finds all files."""
+        """Save the personalized layers. Call this before leaving the job, so that the last worker finds every file."""
         metadata = {"format": "pt", "job": str(self._directory.job_number())}
         TensorFile(personal_tensors(self._model, self._flat), metadata).write(_path(self._directory, self._rank))
 
     def take_those_of_worker_0(self) -> None:
-        """Complete the consensus model, which must not depend on which worker finishes last."""
+        """Load worker 0's personalized layers, so that the final model is the same whichever worker finishes last."""
         try:
             load_personal_layers(self._model, self._directory, 0)
-        except UserError:  # it has failed, or its host has another file system
+        except UserError:  # worker 0 failed, or its host does not share this file system
             self._directory.add_notice(
                 f"warning: the final model has the local layers of worker {self._rank}; those of worker 0 are missing"
             )
 
 
 def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int) -> None:
-    """Turn the final consensus model into the final model of a worker.
+    """Load a worker's personalized layers into the final consensus model.
 
     Raises:
-        UserError: the last job has left no local layers of this worker, or they do not fit the model.
+        UserError: the latest job saved no personalized layers for this worker, or they do not match the model.
     """
     path = _path(directory, worker)
     if not path.is_file():
@@ -83,12 +83,12 @@ def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int)
                 f"{path}: these personalized layers are outdated, from before the last resume; choose a worker that"
                 " has finished since then"
             )
-        unknown = model.load_state_dict(load_file(path), strict=False).unexpected_keys
+        unexpected_keys = model.load_state_dict(load_file(path), strict=False).unexpected_keys
     except (SafetensorError, OSError, RuntimeError) as error:
         raise UserError(f"{path}: cannot be loaded: {' '.join(str(error).split())[:300]}") from error
-    if unknown:
+    if unexpected_keys:
         raise UserError(
-            f"{path}: got the tensor {unknown[0]!r}, which this run's model does not have; check whether the"
+            f"{path}: got the tensor {unexpected_keys[0]!r}, which this run's model does not have; check whether the"
             " model's code has changed since training"
         )
 

@@ -1,4 +1,4 @@
-"""`train.init_from` a run with `exchange.local`: each worker starts with the personalized layers of its rank."""
+"""Warm start from a run with personalized layers (`exchange.local`): each worker loads the layers of its rank."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from gosgd.utils.errors import UserError, one_line
 
 
 def load_initial_personal_layers(run: RunConfig, model: nn.Module, flat: FlatParameters, rank: int) -> None:
-    """Replace worker 0's personalized layers, which `WarmStart` has loaded with the consensus model."""
+    """Load this rank's personalized layers, overwriting worker 0's layers that `WarmStart` loaded."""
     if run.train.init_from is None or not flat.local_ids():
         return
     file = _files_by_rank(find_weights(run.train.init_from).parent).get(rank)
@@ -30,7 +30,7 @@ def load_initial_personal_layers(run: RunConfig, model: nn.Module, flat: FlatPar
 
 
 def personal_layer_warnings(run: RunConfig, model: nn.Module, flat: FlatParameters) -> Iterator[str]:
-    """Yield the reasons why a worker does not continue with layers that were trained on its data.
+    """Yield warnings if a worker would start with personalized layers that were not trained on its data.
 
     Raises:
         UserError: a worker's file is damaged.
@@ -44,13 +44,13 @@ def personal_layer_warnings(run: RunConfig, model: nn.Module, flat: FlatParamete
             yield f"{folder} has only worker 0's personalized layers, so all workers start with these"
         return
     stored = load_file(files[min(files)]).keys() & model.state_dict().keys()
-    local = personal_tensors(model, flat).keys()
-    if shared := sorted(stored - local):
+    personal_names = personal_tensors(model, flat).keys()
+    if shared := sorted(stored - personal_names):
         yield (
             f"{listed(shared)} were personalized in that run, but all workers start with those of worker 0; add them to"
             " exchange.local to give each worker its own"
         )
-    if not stored & local:
+    if not stored & personal_names:
         return
     if missing := [str(rank) for rank in range(run.run.workers) if rank not in files]:
         yield f"that run has no personalized layers of worker {listed(missing)}, so those of worker 0 are used"
@@ -62,7 +62,7 @@ def personal_layer_warnings(run: RunConfig, model: nn.Module, flat: FlatParamete
 
 
 def _sharding(config: dict[str, Any]) -> Any:
-    """Return the settings that determine the shard of each rank."""
+    """Return the settings that determine each rank's data shard."""
     partition = config["data"].get("partition")
     if not isinstance(partition, dict) or partition.get("name") == "own":
         return partition
@@ -71,7 +71,7 @@ def _sharding(config: dict[str, Any]) -> Any:
 
 
 def _files_by_rank(folder: Path) -> dict[int, Path]:
-    """Return the files of the job that has written the model in a folder. Earlier jobs may have had more workers."""
+    """Return the latest job's personalized layer files, ignoring leftovers from earlier jobs with more workers."""
     jobs = {}
     for path in folder.glob("local/worker-*.safetensors"):
         try:
@@ -79,5 +79,5 @@ def _files_by_rank(folder: Path) -> dict[int, Path]:
                 jobs[path] = int(file.metadata()["job"])
         except SafetensorError as error:
             raise UserError(f"train.init_from: {path} is damaged ({one_line(str(error))}); copy it again") from error
-    last = max(jobs.values(), default=0)
-    return {int(path.stem.removeprefix("worker-")): path for path, job in jobs.items() if job == last}
+    latest_job = max(jobs.values(), default=0)
+    return {int(path.stem.removeprefix("worker-")): path for path, job in jobs.items() if job == latest_job}

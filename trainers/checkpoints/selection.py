@@ -1,7 +1,7 @@
 """Selection of the checkpoints to keep and of the checkpoint from which each worker resumes.
 
-Each worker has its own checkpoints, because the weights of workers differ. Checkpoints contain no messages and no mass:
-a resumed job distributes the mass again before the first step.
+Each worker writes separate checkpoints, because the workers' weights differ. In-flight messages and push-sum mass are
+not saved: a resumed job redistributes the mass before its first step.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ _log = logging.getLogger("gosgd")
 _NAME = re.compile(r"step-(\d{1,18})\.safetensors")
 _FOLDER = re.compile(r"worker-(\d{1,9})")
 KEPT = 2
-"""Number of checkpoints that a worker keeps; with a collective method, number of steps that all workers have."""
+"""Number of checkpoints that a worker keeps. For collective methods, only steps saved by every worker count."""
 _MOST_AHEAD = 32
-"""Maximum number of checkpoints that a worker keeps after the newest complete step."""
+"""Maximum number of checkpoints that a worker keeps beyond the newest step saved by every worker."""
 _DELAY_S = 1.0
-"""Longer waits for the previous checkpoint are reported."""
+"""Log a warning if training waits longer than this for the previous checkpoint to be written."""
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,6 @@ class CommonStep:
     """Step from which all workers of a collective method resume.
 
     Attributes:
-        step: the same for all workers.
         sources: for each rank, the worker whose checkpoint it reads.
     """
 
@@ -53,7 +52,7 @@ class Checkpoints:
         folder: `checkpoints/` of the run directory.
         together: number of workers that must resume from the same step; 0 if each worker resumes independently.
         writers: processes of this worker.
-        interval: steps of the job between checkpoints.
+        interval: checkpoint interval in global steps.
         independent: whether the workers train independent models.
 
     Attributes:
@@ -76,17 +75,17 @@ class Checkpoints:
         self._thread: threading.Thread | None = None
         self.saved = -1
         self.failures = 0
-        for draft in self._own.glob(".step-*"):  # left by a worker that was killed while writing
-            _remove(draft)
+        for temp_file in self._own.glob(".step-*"):  # left by a worker that was killed while writing
+            _remove(temp_file)
 
     def save(self, about: CheckpointMetadata, state: dict[str, Any], wait: bool = True) -> bool:
         """Write a checkpoint and remove outdated ones.
 
         Args:
-            wait: False: return when the state is copied, and write it in the background.
+            wait: if False, return as soon as the state is copied, and write the file in the background.
 
         Returns:
-            False if it could not be written; the earlier checkpoints are then kept.
+            False if the checkpoint could not be written. Earlier checkpoints are kept in that case.
         """
         start_time = time.monotonic()
         self.finish()
@@ -114,149 +113,160 @@ class Checkpoints:
             self._thread.join()
             self._thread = None
 
-    def _write(self, about: CheckpointMetadata, content: TensorFile) -> None:
+    def _write(self, metadata: CheckpointMetadata, content: TensorFile) -> None:
         try:
-            content.write(_checkpoint_path(self._folder, self._rank, about.step))
-        except Exception as error:  # also a lack of memory
-            self._failed(about, error)
+            content.write(_checkpoint_path(self._folder, self._rank, metadata.step))
+        except Exception as error:  # includes out-of-memory errors
+            self._failed(metadata, error)
             return
-        self.saved = about.step
+        self.saved = metadata.step
         if self._writers.shard.index == 0:
-            kept = self._kept(about.step)
+            kept = self._kept(metadata.step)
             for step, path in _saved(self._folder, self._rank):
                 if step not in kept:
                     _remove(path)
 
-    def _failed(self, about: CheckpointMetadata, error: Exception) -> None:
+    def _failed(self, metadata: CheckpointMetadata, error: Exception) -> None:
         self.failures += 1
-        _log.warning("checkpoint of step %d not written, training continues: %s", about.step, error)
+        _log.warning("checkpoint of step %d not written, training continues: %s", metadata.step, error)
 
     def _kept(self, newest: int) -> set[int]:
-        """Steps to keep. Later steps than `newest` belong to a previous job and are outdated."""
-        own = [step for step, _ in _saved(self._folder, self._rank) if step <= newest]
+        """Return the steps whose checkpoints to keep. Steps after `newest` are stale leftovers from a previous job."""
+        saved_steps = [step for step, _ in _saved(self._folder, self._rank) if step <= newest]
         if not self._together:
-            return set(own[-KEPT:])
-        complete = sorted(_complete_steps(self._folder, self._together) & set(own))[-KEPT:]
-        beyond = [step for step in own if not complete or step > complete[-1]]
-        return {*complete, *beyond[-_MOST_AHEAD:]}
+            return set(saved_steps[-KEPT:])
+        complete = sorted(_complete_steps(self._folder, self._together) & set(saved_steps))[-KEPT:]
+        incomplete = [step for step in saved_steps if not complete or step > complete[-1]]
+        return {*complete, *incomplete[-_MOST_AHEAD:]}
 
     def newest(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
-        """The checkpoint from which this worker resumes independently; damaged ones are skipped with a warning.
+        """Load the checkpoint from which this worker resumes independently, skipping damaged files with a warning.
 
-        It is the newest one that this worker wrote in the last job. If there is none, because the job has more workers
-        now, or if this worker left the job long before its end, it is the newest one of any worker.
+        Prefer this worker's newest checkpoint from the latest job. Fall back to the newest checkpoint of any worker if
+        this rank is new, or if it left that job long before the end.
         """
         return self._read_first(self._by_preference())
 
     def newest_own(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
-        """The newest intact checkpoint that this worker has written, in any job."""
-        own = sorted((about for about in _readable(self._folder) if about.worker == self._rank), key=_newest_first)
-        return self._read_first((about.step, about.worker) for about in own)
+        """Load the newest intact checkpoint that this worker wrote in any job of the run."""
+        candidates = sorted(
+            (metadata for metadata in _readable(self._folder) if metadata.worker == self._rank), key=_newest_first
+        )
+        return self._read_first((metadata.step, metadata.worker) for metadata in candidates)
 
     def furthest(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
-        """The intact checkpoint with the newest weights; of several, that of this worker."""
+        """Load the intact checkpoint with the newest weights, preferring this worker's checkpoint in a tie."""
 
-        def order(about: CheckpointMetadata) -> tuple[int, int, bool]:
-            return *_newest_first(about)[:2], about.worker != self._rank
+        def sort_key(metadata: CheckpointMetadata) -> tuple[int, int, bool]:
+            return *_newest_first(metadata)[:2], metadata.worker != self._rank
 
-        return self._read_first((about.step, about.worker) for about in sorted(_readable(self._folder), key=order))
+        return self._read_first(
+            (metadata.step, metadata.worker) for metadata in sorted(_readable(self._folder), key=sort_key)
+        )
 
     def with_newer_weights(
         self, chosen: CheckpointMetadata, tolerance: int
     ) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
-        """The checkpoint with the newest weights of the job that wrote `chosen`; None if `chosen` has them itself.
+        """Load the checkpoint with the newest weights from the same job as `chosen`, or None if none is newer.
 
         Args:
-            tolerance: steps of the job by which the weights of `chosen` may be older and still count as the newest.
+            tolerance: ignore checkpoints that are at most this many global steps ahead of `chosen`.
         """
-        if self._independent or not chosen.job_step:  # an older file has only its worker's steps, few if it was slow
+        if self._independent or not chosen.job_step:  # old files have no global step to compare
             return None
 
         def choices() -> Iterator[tuple[int, int]]:
-            for about in sorted(_readable(self._folder), key=_newest_first):
-                if about.job == chosen.job and _weights_step(about) > _weights_step(chosen) + tolerance:
-                    yield about.step, about.worker
+            for metadata in sorted(_readable(self._folder), key=_newest_first):
+                if metadata.job == chosen.job and _weights_step(metadata) > _weights_step(chosen) + tolerance:
+                    yield metadata.step, metadata.worker
 
         return self._read_first(choices())
 
     def _read_first(self, choices: Iterator[tuple[int, int]]) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
-        """Read the first intact checkpoint. Only the first process of a worker runs the generator `choices`."""
+        """Read the first intact checkpoint in `choices`. Shard 0 iterates and broadcasts each (step, worker) pair."""
         shard = self._writers.shard
         if shard.index > 0:
             choices = iter([])
         while (choice := shard.agree(*next(choices, (-1, -1))))[0] >= 0:
-            if found := self.read(*choice):
-                return found
+            if checkpoint := self.read(*choice):
+                return checkpoint
         return None
 
     def _by_preference(self) -> Iterator[tuple[int, int]]:
-        """Step and worker of all checkpoints."""
-        known = _readable(self._folder)
-        if self._independent:  # a copy of another model is only for a worker that the job did not have
-            known = [about for about in known if about.worker == self._rank or about.workers <= self._rank]
-        last = max((about.job for about in known), default=0)
-        newest = max((about.job_step or about.step for about in known if about.job == last), default=0)
-        oldest = newest - max(10, newest // 100, 2 * self._interval)
+        """Yield (step, worker) for each checkpoint that this worker could resume from, best candidate first."""
+        candidates = _readable(self._folder)
+        if self._independent:  # only a newly added rank may start from another worker's model
+            candidates = [
+                metadata for metadata in candidates if metadata.worker == self._rank or metadata.workers <= self._rank
+            ]
+        latest_job = max((metadata.job for metadata in candidates), default=0)
+        newest = max(
+            (metadata.job_step or metadata.step for metadata in candidates if metadata.job == latest_job), default=0
+        )
+        min_global_step = newest - max(10, newest // 100, 2 * self._interval)
 
-        def order(about: CheckpointMetadata) -> tuple[bool, tuple[int, int, int]]:
-            # Older files have only the worker's own steps, which are also few if it was slow.
-            left_early = 0 < about.job_step < oldest
-            own = about.worker == self._rank and about.job == last and not left_early
-            return not own, _newest_first(about)
+        def sort_key(metadata: CheckpointMetadata) -> tuple[bool, tuple[int, int, int]]:
+            # Older files have job_step 0. Their local step cannot distinguish a slow worker from an early exit.
+            left_early = 0 < metadata.job_step < min_global_step
+            is_preferred = metadata.worker == self._rank and metadata.job == latest_job and not left_early
+            return not is_preferred, _newest_first(metadata)
 
-        for about in sorted(known, key=order):
-            yield about.step, about.worker
+        for metadata in sorted(candidates, key=sort_key):
+            yield metadata.step, metadata.worker
 
     def read(self, step: int, worker: int) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
-        """The checkpoint of one worker at one step; None, with a warning, if it is missing or damaged."""
-        found = None
+        """Load a worker's checkpoint at `step`. If it is missing or damaged, log a warning and return None."""
+        checkpoint = None
         try:
-            found = read(_checkpoint_path(self._folder, worker, step), self._writers.shard)
+            checkpoint = read(_checkpoint_path(self._folder, worker, step), self._writers.shard)
         except NewerFormatError:
             raise
         except ValueError as error:
             _log.warning("checkpoint is damaged and skipped: %s", error)
-        return None if any(self._writers.shard.sum(found is None)) else found
+        return None if any(self._writers.shard.sum(checkpoint is None)) else checkpoint
 
 
 def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, int]] = ()) -> CommonStep | None:
     """Find the step from which the workers of a collective method resume.
 
-    It is the newest step for which all workers have a checkpoint of the same job, unless that job or a later one had
-    another number of workers, or workers that did not step together. If there is none, as after deaths at different
-    times, it is the step of the checkpoint with the newest weights.
+    Prefer the newest step that all workers saved in the same job, unless that job or a later job was asynchronous or
+    had a different world size. If no step qualifies, for example because workers failed at different times, use the
+    checkpoint with the newest weights.
 
     Args:
         folder: `checkpoints/` of the run directory.
-        workers: number of workers.
-        damaged: step and worker of checkpoints that could not be read, and are skipped.
+        damaged: (step, worker) pairs of unreadable checkpoints to skip.
     """
-    known: dict[Path, CheckpointMetadata | None] = {}
+    metadata_cache: dict[Path, CheckpointMetadata | None] = {}
 
-    def intact(worker: int, step: int) -> CheckpointMetadata | None:
+    def cached_metadata(worker: int, step: int) -> CheckpointMetadata | None:
         path = _checkpoint_path(folder, worker, step)
-        if path not in known:
-            known[path] = _peek(path) if path.exists() and (step, worker) not in damaged else None
-        return known[path]
+        if path not in metadata_cache:
+            metadata_cache[path] = _peek(path) if path.exists() and (step, worker) not in damaged else None
+        return metadata_cache[path]
 
-    def of_one_job(step: int, sources: Sequence[int]) -> bool:
-        found = [intact(source, step) for source in sources]
-        jobs = {about and (about.job, about.workers, about.job_step) for about in found}
+    def saved_by_same_job(step: int, sources: Sequence[int]) -> bool:
+        source_metadata = [cached_metadata(source, step) for source in sources]
+        jobs = {metadata and (metadata.job, metadata.workers, metadata.job_step) for metadata in source_metadata}
         return len(jobs) == 1 and jobs.pop() is not None
 
     ranks = tuple(range(workers))
     saved = [(step, worker) for worker in _ranks(folder) for step, _ in _saved(folder, worker)]
-    abouts = [about for step, worker in saved if (about := intact(worker, step))]
-    others = [about for about in abouts if about.workers != workers or about.job_step not in (0, about.step)]
-    last_other = max((about.job for about in others), default=-1)
+    all_metadata = [metadata for step, worker in saved if (metadata := cached_metadata(worker, step))]
+    incompatible = [
+        metadata
+        for metadata in all_metadata
+        if metadata.workers != workers or metadata.job_step not in (0, metadata.step)
+    ]
+    last_incompatible_job = max((metadata.job for metadata in incompatible), default=-1)
     for step in sorted(_complete_steps(folder, workers), reverse=True):
-        first = intact(0, step)
-        if first and first.workers == workers and first.job > last_other and of_one_job(step, ranks):
+        first = cached_metadata(0, step)
+        if first and first.workers == workers and first.job > last_incompatible_job and saved_by_same_job(step, ranks):
             return CommonStep(step, ranks)
-    if not abouts:
+    if not all_metadata:
         return None
-    newest = min(abouts, key=_newest_first)
-    sources = tuple(rank if of_one_job(newest.step, (newest.worker, rank)) else newest.worker for rank in ranks)
+    newest = min(all_metadata, key=_newest_first)
+    sources = tuple(rank if saved_by_same_job(newest.step, (newest.worker, rank)) else newest.worker for rank in ranks)
     _log.warning(
         "the %d workers have no intact checkpoints of a common step, so all of them resume from step %d, with the"
         " checkpoints of workers %s",
@@ -267,31 +277,30 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
     return CommonStep(newest.step, sources)
 
 
-def _weights_step(about: CheckpointMetadata) -> int:
-    """Step of the job that the weights of a checkpoint contain; older files have only an estimate."""
-    return about.weights_step or about.job_step or about.step
+def _weights_step(metadata: CheckpointMetadata) -> int:
+    """Return the global step that a checkpoint's weights reflect, or an estimate for older files."""
+    return metadata.weights_step or metadata.job_step or metadata.step
 
 
-def _newest_first(about: CheckpointMetadata) -> tuple[int, int, int]:
-    """Key that sorts checkpoints by the age of their weights."""
-    return -about.job, -_weights_step(about), about.worker
+def _newest_first(metadata: CheckpointMetadata) -> tuple[int, int, int]:
+    return -metadata.job, -_weights_step(metadata), metadata.worker
 
 
 def job_step_of(folder: Path, job: int) -> int:
-    """Position of a job whose checkpoints do not state it: the mean of the newest steps of its workers."""
-    abouts = [about for about in _readable(folder) if about.job == job]
-    newest = {about.worker: about.step for about in sorted(abouts, key=lambda about: about.step)}
+    """Estimate the global step for old checkpoints that lack it, as the mean of the workers' newest local steps."""
+    all_metadata = [metadata for metadata in _readable(folder) if metadata.job == job]
+    newest = {metadata.worker: metadata.step for metadata in sorted(all_metadata, key=lambda metadata: metadata.step)}
     return sum(newest.values()) // max(1, len(newest))
 
 
 def check_size(folder: Path, dimension: int) -> None:
-    """Check that the newest checkpoints have this many weights, before the files of their run are replaced.
+    """Check that the newest checkpoints match the model's size, before resuming overwrites any of the run's files.
 
     Raises:
-        UserError: they are of another model, or none can be read.
+        UserError: the checkpoints belong to another model, or none can be read.
         NewerFormatError: a later release wrote any checkpoint of the run.
     """
-    last = max(_readable(folder), key=lambda about: about.job, default=None)
+    last = max(_readable(folder), key=lambda metadata: metadata.job, default=None)
     if last is not None and last.dimension != dimension:
         raise UserError(
             f"{folder}: got checkpoints of another model, with {last.dimension:,} weights, expected {dimension:,}; set"
@@ -311,9 +320,8 @@ def _complete_steps(folder: Path, workers: int) -> set[int]:
 
 
 def _readable(folder: Path) -> list[CheckpointMetadata]:
-    """Descriptions of all checkpoints that can be read."""
     paths = [path for worker in _ranks(folder) for _, path in _saved(folder, worker)]
-    return [about for path in paths if (about := _peek(path))]
+    return [metadata for path in paths if (metadata := _peek(path))]
 
 
 def _peek(path: Path) -> CheckpointMetadata | None:
@@ -322,13 +330,12 @@ def _peek(path: Path) -> CheckpointMetadata | None:
     except NewerFormatError:
         raise
     except ValueError as error:
-        if os.path.lexists(path):  # otherwise its worker has just removed it
+        if os.path.lexists(path):  # a missing file was just pruned by its worker and is not damaged
             _log.warning("checkpoint is damaged and skipped: %s", error)
         return None
 
 
 def _ranks(folder: Path) -> list[int]:
-    """Ranks that have a folder of checkpoints."""
     return sorted(int(match[1]) for path in folder.glob("worker-*") if (match := _FOLDER.fullmatch(path.name)))
 
 
@@ -341,11 +348,11 @@ def _checkpoint_path(folder: Path, worker: int, step: int) -> Path:
 
 
 def _saved(folder: Path, worker: int) -> list[tuple[int, Path]]:
-    """(step, file) of the checkpoints of a worker, by step."""
-    own = _worker_folder(folder, worker)
-    if not own.is_dir():
+    """Return a worker's checkpoints as (step, path) pairs, sorted by step."""
+    worker_folder = _worker_folder(folder, worker)
+    if not worker_folder.is_dir():
         return []
-    matches = [(_NAME.fullmatch(path.name), path) for path in own.iterdir()]
+    matches = [(_NAME.fullmatch(path.name), path) for path in worker_folder.iterdir()]
     return sorted((int(match[1]), path) for match, path in matches if match)
 
 

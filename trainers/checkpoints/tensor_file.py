@@ -1,6 +1,6 @@
 """Writes safetensors files with a checksum; the processes of a sharded replica write their parts of one file.
 
-The `__metadata__` of the header begins with the SHA-256 of the whole file, computed with zeros in place of its digits.
+The header's `__metadata__` starts with the SHA-256 of the whole file, computed with the checksum field set to zeros.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from gosgd.utils.errors import UserError
 START = b'{"__metadata__":{"sha256":"'
 DIGITS = slice(len(START), len(START) + 64)
 LONGEST_HEADER = 64 << 20
-DTYPE_CODES = {  # safetensors stores no others
+DTYPE_CODES = {  # dtypes that are stored natively; all other dtypes are stored as raw bytes
     torch.float64: "F64",
     torch.float32: "F32",
     torch.float16: "F16",
@@ -44,10 +44,10 @@ _POLL_S = 0.005
 
 @dataclass
 class Writers:
-    """The processes that write a file together: those of a sharded replica, or one.
+    """Coordinates the processes of a sharded replica that write one file. The default is a single process.
 
     Args:
-        store: shared by the processes; they write the same files in the same order.
+        store: key-value store shared by the processes, which must write the same files in the same order.
     """
 
     shard: Shard = field(default_factory=Shard)
@@ -55,17 +55,17 @@ class Writers:
     _files: int = 0
 
     def next_file(self) -> str:
-        """Prefix of the keys for the next file."""
+        """Return a unique store key prefix for the next file."""
         self._files += 1
         return str(self._files)
 
     def tell(self, key: str, text: str) -> None:
-        """Send a text to the other processes."""
+        """Publish a string to the other processes through the store."""
         if self.store is not None:
             self.store.set(key, text)
 
     def hear(self, key: str) -> str:
-        """Wait for the text of another process. There is no time limit: all end if one dies."""
+        """Wait for a store key and return its value. No timeout is needed: if one process dies, all of them exit."""
         assert self.store is not None
         while not self.store.check([key]):  # `wait` would block all other uses of the store
             time.sleep(_POLL_S)
@@ -76,9 +76,8 @@ class TensorFile:
     """Content of a safetensors file.
 
     Args:
-        tensors: by name; of sharded ones this process writes its part, and the first process writes all others.
-        writers: the processes that write the file.
-        copy: whether the tensors may change before the file is written.
+        tensors: tensors by name. Each process writes its shard of sharded tensors; shard 0 writes unsharded tensors.
+        copy: copy the tensors to the CPU, so that the originals may change before the file is written.
 
     Raises:
         UserError: there are too many tensors.
@@ -93,8 +92,8 @@ class TensorFile:
     ) -> None:
         self._writers = writers or Writers()
         self._key = self._writers.next_file()
-        first = self._writers.shard.index == 0
-        table = {}
+        is_first_shard = self._writers.shard.index == 0
+        header_entries = {}
         other_dtypes = {}
         self._parts: list[tuple[int, Tensor]] = []
         end = 0
@@ -106,17 +105,17 @@ class TensorFile:
             start, end = end, end + size * tensor.shape.numel()
             if isinstance(tensor, Scattered):
                 self._parts += [(start + size * part.start, part.tensor) for part in tensor.parts]
-            elif first:
+            elif is_first_shard:
                 self._parts.append((start, tensor))
             if code is None:
                 other_dtypes[name] = [str(tensor.dtype).removeprefix("torch."), shape]
                 shape, code = [end - start], "U8"
-            table[name] = {"dtype": code, "shape": shape, "data_offsets": [start, end]}
+            header_entries[name] = {"dtype": code, "shape": shape, "data_offsets": [start, end]}
         if copy:
             self._parts = [(start, part.detach().to("cpu", copy=True)) for start, part in self._parts]
         metadata = {**metadata, "other_dtypes": json.dumps(other_dtypes)}
         header = START + b"0" * 64 + b'",' + json.dumps(metadata).encode()[1:]
-        header += b"," + json.dumps(table).encode()[1:] if table else b"}"
+        header += b"," + json.dumps(header_entries).encode()[1:] if header_entries else b"}"
         self._header = header + b" " * (-len(header) % 8)
         if len(self._header) > LONGEST_HEADER:
             raise UserError(
@@ -140,20 +139,20 @@ class TensorFile:
             write_atomically(path, self._write_all)
         except BaseException as failure:
             error = _describe(failure)
-            self._writers.tell(f"{self._key}/draft", "")  # if the others still wait for it
+            self._writers.tell(f"{self._key}/draft", "")  # unblock processes waiting for the temporary path
             raise
         finally:
             self._writers.tell(f"{self._key}/end", error)
 
-    def _write_all(self, draft: Path) -> None:
-        """Write the header and the parts of this process, let the others write theirs, and add the checksum."""
+    def _write_all(self, temp_path: Path) -> None:
+        """On shard 0, write the header and the local tensors, wait for the other shards, then add the checksum."""
         start = 8 + len(self._header)
-        with draft.open("r+b", buffering=0) as file:
+        with temp_path.open("r+b", buffering=0) as file:
             _write_at(file.fileno(), 0, memoryview(len(self._header).to_bytes(8, "little") + self._header))
-            self._writers.tell(f"{self._key}/draft", f"{start} {draft.absolute()}")
+            self._writers.tell(f"{self._key}/draft", f"{start} {temp_path.absolute()}")
             self._write_parts(file.fileno(), start)
-            for other in range(1, self._writers.shard.count):
-                if error := self._writers.hear(f"{self._key}/written/{other}"):
+            for shard_index in range(1, self._writers.shard.count):
+                if error := self._writers.hear(f"{self._key}/written/{shard_index}"):
                     raise OSError(error)
             digest = hashlib.sha256()
             file.seek(0)
@@ -162,12 +161,12 @@ class TensorFile:
             os.pwrite(file.fileno(), digest.hexdigest().encode(), 8 + DIGITS.start)
 
     def _write_part(self) -> None:
-        start, _, draft = self._writers.hear(f"{self._key}/draft").partition(" ")
-        if not draft:
+        start, _, temp_path = self._writers.hear(f"{self._key}/draft").partition(" ")
+        if not temp_path:
             return
         error = ""
         try:
-            with Path(draft).open("r+b", buffering=0) as file:
+            with Path(temp_path).open("r+b", buffering=0) as file:
                 self._write_parts(file.fileno(), int(start))
         except Exception as failure:
             error = _describe(failure)
@@ -192,6 +191,6 @@ def _write_at(descriptor: int, position: int, content: memoryview) -> None:
 
 
 def _bytes(tensor: Tensor) -> memoryview:
-    """Bytes of a tensor in C order; copied only if it is on another device or not contiguous."""
+    """Return a tensor's bytes in row-major order, without copying if it is a contiguous CPU tensor."""
     contiguous = as_integers(tensor).cpu().contiguous()
     return contiguous.reshape(-1).view(torch.uint8).numpy().data

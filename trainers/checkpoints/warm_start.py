@@ -27,19 +27,16 @@ from gosgd.utils.errors import UserError, clip, one_line
 
 _log = logging.getLogger("gosgd")
 _STATE_KEYS = ("state_dict", "model_state_dict", "model")
-"""Entries under which training checkpoints usually store the weights."""
+"""Keys under which training checkpoints commonly store the model's state dict."""
 _PREFIXES = ("", "module.", "_orig_mod.", "module._orig_mod.", "_orig_mod.module.", "model.")
-"""What DDP, torch.compile and a typical LightningModule put before the names."""
+"""State dict key prefixes added by DDP, torch.compile and a typical LightningModule."""
 _MOST_LISTED = 20
 _INDEX = f"{TENSORS}.index.json"
 """Lists the files into which `save_pretrained` has split a large model."""
 
 
 class WarmStart:
-    """The tensors of `train.init_from` that fit a model. The model may be on the meta device, except for `load`.
-
-    Attributes:
-        file: that contains the weights.
+    """Matches the weights in `train.init_from` to a model. Every method but `load` also works on the meta device.
 
     Raises:
         UserError: the file cannot be read, or has none of the model's parameters.
@@ -49,7 +46,7 @@ class WarmStart:
         assert run.train.init_from is not None
         self.file = find_weights(run.train.init_from)
         self._model = model
-        # The base of a pretrained model with LoRA is not saved with the run, so it must stay as published.
+        # LoRA runs save only the adapter, so the base model must keep its published weights.
         is_adapter = self.file.name == ADAPTER or isinstance(run.model, PretrainedConfig)
         self._only_adapter = has_adapter(model) and is_adapter
         self._own: dict[str, Any] = adapter_state(model) if self._only_adapter else model.state_dict(keep_vars=True)
@@ -69,7 +66,6 @@ class WarmStart:
             )
 
     def load(self) -> None:
-        """Copy the tensors into the model."""
         if self._only_adapter:
             load_adapter(self._model, self._own | self._fitting)
         else:
@@ -78,12 +74,12 @@ class WarmStart:
             _log.info("train.init_from: %s", difference)
 
     def describe(self, encoding: Encoding) -> list[str]:
-        """Return lines for the user about what is loaded, and what is not. `encoding` is that of the new run."""
+        """Return messages that report the loaded and skipped tensors, and changes in the new run's `encoding`."""
         differences = list(self._differences())
         if len(differences) > _MOST_LISTED:
             differences[_MOST_LISTED:] = [f"the workers' logs list {len(differences) - _MOST_LISTED:,} more tensors"]
-        if (before := _stored_encoding(self.file)) is not None:
-            differences += _encoding_changes(before, encoding)
+        if (source_encoding := _stored_encoding(self.file)) is not None:
+            differences += _encoding_changes(source_encoding, encoding)
         loaded = len(self._own) - len(self._not_loaded())
         return [
             f"train.init_from: loading {loaded:,} of {len(self._own):,} tensors from {self.file}",
@@ -97,11 +93,11 @@ class WarmStart:
 
     def _differences(self) -> Iterator[str]:
         for name in self._not_loaded():
-            own = self._own[name]
+            model_value = self._own[name]
             reason = "it is not in the file"
             if name in self._stored:
-                reason = f"its shape is {_shape(own)}, but {_shape(self._stored[name])} in the file"
-            is_frozen = isinstance(own, nn.Parameter) and not own.requires_grad
+                reason = f"its shape is {_shape(model_value)}, but {_shape(self._stored[name])} in the file"
+            is_frozen = isinstance(model_value, nn.Parameter) and not model_value.requires_grad
             yield f"{name} is {'frozen but ' if is_frozen else ''}not loaded: {reason}"
         for name in self._stored:
             if name not in self._own:
@@ -109,16 +105,16 @@ class WarmStart:
 
 
 def source_config(file: Path) -> dict[str, Any]:
-    """Return the configuration of the run that has saved a weights file; empty if it is in no run directory."""
+    """Return the config of the run that saved a weights file, or {} if the file is not in a run directory."""
     directory = RunDirectory(file.absolute().parent.parent)
     return directory.read_config() if directory.resolved.is_file() else {}
 
 
 def kept_encoding(run: RunConfig) -> Encoding:
-    """Return the encoding for `train.keep_encoding`.
+    """Return the source run's classes and preprocessing, which `train.keep_encoding` reuses.
 
     Raises:
-        UserError: the weights have none, or an option asks for another one.
+        UserError: no encoding is stored with the weights, or a data option conflicts with it.
     """
     source = run.train.init_from
     file = None if source is None else find_weights(source)
@@ -128,12 +124,12 @@ def kept_encoding(run: RunConfig) -> Encoding:
             f"train.keep_encoding: got train.init_from={source or 'null'}, expected a run of gosgd train that has"
             " stored its encoding; set train.init_from to such a run, or remove train.keep_encoding"
         )
-    before = source_config(file).get("data", {})
-    fitted = type(run.data).model_fields.keys() & set(FITTED_OPTIONS)
-    for option, value in run.data.model_dump(mode="json", include=fitted).items():
-        if value != before.get(option, value):
+    saved = source_config(file).get("data", {})
+    fitted_options = type(run.data).model_fields.keys() & set(FITTED_OPTIONS)
+    for option, value in run.data.model_dump(mode="json", include=fitted_options).items():
+        if value != saved.get(option, value):
             raise UserError(
-                f"train.keep_encoding: got data.{option}={json.dumps(value)}, expected {json.dumps(before[option])} as"
+                f"train.keep_encoding: got data.{option}={json.dumps(value)}, expected {json.dumps(saved[option])} as"
                 f" in {source}; use that value, or remove train.keep_encoding"
             )
     if (table := encoding.preprocessing.table) is None:
@@ -146,13 +142,15 @@ def _stored_encoding(file: Path) -> Encoding | None:
     return stored_inputs(file) if file.suffix == ".safetensors" else None
 
 
-def _encoding_changes(before: Encoding, now: Encoding) -> Iterator[str]:
-    can_keep = before.task == now.task and set(now.names_or_numbers()) <= set(before.names_or_numbers())
+def _encoding_changes(source_encoding: Encoding, new_encoding: Encoding) -> Iterator[str]:
+    can_keep = source_encoding.task == new_encoding.task and set(new_encoding.names_or_numbers()) <= set(
+        source_encoding.names_or_numbers()
+    )
     fix = "; set train.keep_encoding=true to reuse that run's encoding" if can_keep else ""
-    if difference := before.difference(now):
+    if difference := source_encoding.difference(new_encoding):
         yield f"{difference} as in that run, so their weights have to be learned again{fix}"
         return
-    old, new = before.preprocessing, now.preprocessing
+    old, new = source_encoding.preprocessing, new_encoding.preprocessing
     if (old.mean, old.std) != (new.mean, new.std):
         yield f"the input normalization was recomputed, and differs from the one these weights were trained with{fix}"
     if old.target_scale and new.target_scale and old.target_scale != new.target_scale:
@@ -161,12 +159,8 @@ def _encoding_changes(before: Encoding, now: Encoding) -> Iterator[str]:
 
 
 def find_weights(source: str) -> Path:
-    """Return the file that a value of `train.init_from` stands for.
-
-    Raises:
-        UserError: it does not exist.
-    """
-    path = Path(os.path.expanduser(source))  # noqa: PTH111 (the method of Path raises for an unknown user)
+    """Resolve `train.init_from` to a weights file, or raise `UserError` if the file does not exist."""
+    path = Path(os.path.expanduser(source))  # noqa: PTH111 (Path.expanduser raises for an unknown user)
     directory = RunDirectory(path)
     if directory.resolved.is_file():
         directory.check_version()
@@ -192,7 +186,7 @@ def _read(file: Path, model: nn.Module) -> Mapping[str, Any]:
             state = {name: tensor for part in parts for name, tensor in load_file(file.with_name(part)).items()}
         else:
             state = torch.load(file, map_location="cpu", weights_only=True, mmap=zipfile.is_zipfile(file))
-    except Exception as error:  # the unpickler raises many types for a file of another format
+    except Exception as error:  # unpickling a file in another format can raise almost any exception
         is_pickled_code = "Unsupported global" in str(error)
         reason = "it contains pickled objects" if is_pickled_code else clip(one_line(str(error)).split(". ")[0], 200)
         raise UserError(
@@ -202,14 +196,14 @@ def _read(file: Path, model: nn.Module) -> Mapping[str, Any]:
     if not isinstance(state, Mapping):
         raise UserError(f"train.init_from: got {file} with a {type(state).__name__}, expected a state dict")
     if file.name == TENSORS and file.with_name(OTHERS).is_file():
-        with file.with_name(OTHERS).open("rb") as others:
-            return {**state, **unpack(others, model)}
+        with file.with_name(OTHERS).open("rb") as extra_state_file:
+            return {**state, **unpack(extra_state_file, model)}
     return next((state[key] for key in _STATE_KEYS if isinstance(state.get(key), Mapping)), state)
 
 
-def _without_prefix(stored: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
+def _without_prefix(stored: Mapping[str, Any], model_state: Mapping[str, Any]) -> dict[str, Any]:
     candidates = [{str(name).removeprefix(prefix): value for name, value in stored.items()} for prefix in _PREFIXES]
-    return max(candidates, key=lambda candidate: len(candidate.keys() & own.keys()))
+    return max(candidates, key=lambda candidate: len(candidate.keys() & model_state.keys()))
 
 
 def _shape(value: Any) -> list[int] | None:

@@ -1,1 +1,1 @@
-"""Use of a trained model: held-out loss, generated text, and the replay of a run."""
+"""Evaluation, prediction and text generation with trained models, and replay of recorded runs."""

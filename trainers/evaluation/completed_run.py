@@ -32,7 +32,7 @@ from gosgd.utils.format_versions import NewerFormatError
 
 @dataclass
 class CompletedRun:
-    """Completed run with its consensus model, after `steps` steps of the job."""
+    """A completed run and its consensus model after `steps` global steps."""
 
     run: RunConfig
     data: Data
@@ -45,7 +45,7 @@ def load_config(directory: RunDirectory) -> RunConfig:
     """Load the configuration of a run.
 
     Raises:
-        UserError: the folder is not a run directory, or is of a newer format.
+        UserError: the folder is not a run directory, or has a newer format version.
     """
     directory.check_version()
     if not directory.resolved.is_file():
@@ -54,22 +54,13 @@ def load_config(directory: RunDirectory) -> RunConfig:
 
 
 def final_weights(directory: RunDirectory) -> Path:
-    """Return the file with the final weights.
-
-    Raises:
-        UserError: it does not exist.
-    """
     if not (file := weights_file(directory.final)).is_file():
         raise UserError(f"got {directory.path}, which contains no final/{TENSORS}; expected a finished run")
     return file
 
 
 def best_weights(directory: RunDirectory) -> Path:
-    """Return the file with the weights that `train.monitor` has selected.
-
-    Raises:
-        UserError: it does not exist.
-    """
+    """Return the path of the weights selected by `train.monitor`, or raise `UserError` if there are none."""
     if not (file := weights_file(directory.best)).is_file():
         raise UserError(
             f"got {directory.path}, which contains no best/{TENSORS}; expected a run with train.monitor, which saves"
@@ -79,10 +70,10 @@ def best_weights(directory: RunDirectory) -> Path:
 
 
 def rebuilt_model(config: Any, inputs: ModelInputs, folder: Path, seed: int) -> nn.Module:
-    """Build a model on the CPU without its data, and load the weights in a folder.
+    """Build a model on the CPU without loading the dataset, and load its weights from `folder`.
 
     Args:
-        seed: of the run. The user's model may have random constants that it does not save; see `initial_model`.
+        seed: the run's seed, which reproduces any random constants that a custom model does not save.
     """
     if isinstance(config, Custom):
         seed_cpu(0)
@@ -97,10 +88,7 @@ def rebuilt_model(config: Any, inputs: ModelInputs, folder: Path, seed: int) -> 
 
 
 def load_completed_run(directory: RunDirectory, device: torch.device | None = None) -> CompletedRun:
-    """Load the consensus model and the data of a run.
-
-    Args:
-        device: of the model; the CPU by default.
+    """Load a run's data and consensus model. The model is placed on `device`, by default the CPU.
 
     Raises:
         UserError: the folder is not a run directory, the run is incomplete, or its data or model cannot be built.
@@ -109,14 +97,14 @@ def load_completed_run(directory: RunDirectory, device: torch.device | None = No
     steps = directory.stored_summary().get("steps", 0)
     final_weights(directory)
     data = data_of_run(run, stored_encoding(directory))
-    cold_start = run.train.model_copy(update={"init_from": None})  # its file may have been deleted since
+    cold_start = run.train.model_copy(update={"init_from": None})  # the warm-start file may no longer exist
     model = initial_model(run.model_copy(update={"train": cold_start}), data, device or torch.device("cpu"))
     load_model(model, directory.final)
     return CompletedRun(run, data, tasks.build(run.task, data), model, steps)
 
 
 def earlier_weights(completed: CompletedRun, directory: RunDirectory) -> list[tuple[int, dict[str, Tensor]]]:
-    """Initial weights and checkpoints of one worker as (step of the job, state of the model), by step.
+    """Return the initial weights and one worker's checkpoints as (global step, state dict) pairs, sorted by step.
 
     Checkpoints that are damaged or belong to another model are skipped.
 
@@ -125,18 +113,18 @@ def earlier_weights(completed: CompletedRun, directory: RunDirectory) -> list[tu
     """
     run = completed.run
     model = initial_model(run, completed.data, torch.device("cpu"))
-    states = {0: copy.deepcopy(model.state_dict())}  # it may contain extra state of any type
+    states = {0: copy.deepcopy(model.state_dict())}  # deepcopy also handles non-tensor extra state
     flat = regularizer_setup.exchanged_vector(run, model, regularizer_setup.build(run, model, completed.data))
     folders = sorted(directory.checkpoints.glob("worker-*"), key=lambda path: path.name)
     for path in sorted(folders[0].glob("step-*.safetensors")) if folders else []:
         try:
-            about, state = read(path)
+            metadata, state = read(path)
         except NewerFormatError:
             raise
         except ValueError:
             continue
-        step = state["exchange"].get("job_step", about.step)
-        if about.fingerprint == flat.fingerprint and 0 < step < completed.steps:
+        step = state["exchange"].get("job_step", metadata.step)
+        if metadata.fingerprint == flat.fingerprint and 0 < step < completed.steps:
             flat.vector.copy_(state["vector"])
             if flat.local_ids():
                 load_local_state(model, state["model"])

@@ -1,4 +1,4 @@
-"""The confusion matrix of a classifier. It is sparse, because a dense one grows with the square of the classes."""
+"""A classifier's confusion matrix, stored sparsely because its size is quadratic in the number of classes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class ConfusionMatrix:
 def confusion_matrix(
     parts: Sequence[MetricSums], classes: list[str], metrics: Mapping[str, float]
 ) -> ConfusionMatrix | None:
-    """Add up the parts of an evaluation. Return None unless the task predicts the class with the largest logit."""
+    """Sum the confusion counts of all evaluation shards. Return None unless the task predicts the argmax class."""
     counts: Counter[tuple[int, int]] = Counter()
     for part in parts:
         for true, predicted, samples in part.confusion:
@@ -40,17 +40,16 @@ def confusion_matrix(
 
 
 def store_confusion(folder: Path, matrix: ConfusionMatrix | None) -> None:
-    """Write the matrix beside a model. None removes that of an earlier job."""
+    """Write the matrix to a model folder. If `matrix` is None, delete any stale file from an earlier job."""
     if matrix is None:
         (folder / _FILE).unlink(missing_ok=True)
         return
     counts = [[*pair, samples] for pair, samples in sorted(matrix.counts.items())]
     text = json.dumps({"classes": matrix.classes, "counts": counts})
-    write_atomically(folder / _FILE, lambda draft: draft.write_text(text + "\n"))
+    write_atomically(folder / _FILE, lambda temp_path: temp_path.write_text(text + "\n"))
 
 
 def stored_confusion(folder: Path) -> ConfusionMatrix | None:
-    """Read the matrix beside a model, if there is one."""
     stored = read_object(folder / _FILE)
     counts = Counter({(true, predicted): samples for true, predicted, samples in stored.get("counts", [])})
     return ConfusionMatrix(stored["classes"], counts) if counts else None

@@ -1,4 +1,4 @@
-"""Evaluation of the consensus model during training, and the final model with its summary file."""
+"""Evaluates the consensus model during training, and writes the final model and the run summary."""
 
 from __future__ import annotations
 
@@ -39,22 +39,22 @@ from gosgd.trainers.torch_settings.rng_state import remember, restore_all, state
 
 _log = logging.getLogger("gosgd")
 _LEDGER_S = 0.1
-"""Time in which the mass must stand still for a moment. With hundreds of workers it never does."""
+"""Timeout for a consistent snapshot of the push-sum mass. With hundreds of workers, the snapshot always times out."""
 _GRACE_SHARE = 1 / 6
-"""Share of `run.grace_s` in which an evaluation may finish after a stop signal. The checkpoint needs the rest."""
+"""Fraction of `run.grace_s` that an evaluation may use after a stop signal. The rest is left for checkpointing."""
 
 
 class ConsensusEvaluation:
-    """Evaluates the consensus of all workers on the test data, with this worker's model and the consensus weights.
+    """Evaluates the consensus model on held-out data by temporarily loading its weights into this worker's model.
 
     The workers of a synchronous method each evaluate a shard of the samples. Otherwise one worker evaluates them all.
 
     Args:
-        stopping: is asked before every batch whether the worker has to stop.
+        stopping: polled before every batch for a shutdown request.
         writers: processes of this worker, which evaluate together.
 
     Attributes:
-        monitor: gets every evaluation of the consensus; None without `train.monitor`.
+        monitor: tracks the best model and early stopping; None without `train.monitor`.
     """
 
     def __init__(
@@ -79,14 +79,16 @@ class ConsensusEvaluation:
         self._shard = writers.shard
         self._export = ModelExport(run, local.bare, data, writers)
         self._sharded = ShardedEvaluation(exchange, local.bare, data, sets, self._shard)
-        monitored = run.train.monitor
-        self.monitor = None if monitored is None else Monitor(monitored, directory, exchange, self._export, sets)
+        monitor_options = run.train.monitor
+        self.monitor = (
+            None if monitor_options is None else Monitor(monitor_options, directory, exchange, self._export, sets)
+        )
         self._final_sums: list[MetricSums] | None = None
         self._final_subset_sums: list[MetricSums] | None = None
         self._local_results = LocalResults(directory, exchange) if evaluates_local_models(run) else None
         self._has_final_local_record = False
-        written = self._shard.index == 0
-        self._metrics = loggers.open_metrics(directory.metrics, run, directory, "consensus", written)
+        writes_metrics = self._shard.index == 0
+        self._metrics = loggers.open_metrics(directory.metrics, run, directory, "consensus", writes_metrics)
         self._simulation = SimulationRecords(exchange, directory)
         self._has_partition = split_options(run.data).partition is not None
         self._due: int | None = None
@@ -97,27 +99,29 @@ class ConsensusEvaluation:
         self._is_aborted = False
 
     def keep_initial_weights(self, steps: int) -> None:
-        """Copy the weights for `evaluate_initial_weights`, before they can be mixed with those of faster workers.
+        """Copy the initial weights for evaluation at step 0, before messages from faster workers change them.
 
         Args:
-            steps: that the weights contain, after a resume.
+            steps: step count restored from a checkpoint, or 0 for a new run.
         """
-        wanted = self._run.run.eval_at_start
-        if wanted is None:
-            wanted = is_pretrained(self._local.bare) or self._run.train.init_from is not None
-        me = self._exchange.me
-        begins_run, evaluates = self._shard.agree(wanted and steps == 0 and me.generation == 0, me.rank == 0)
-        self._begins_run = bool(begins_run)
-        if begins_run and evaluates:
+        eval_at_start = self._run.run.eval_at_start
+        if eval_at_start is None:
+            eval_at_start = is_pretrained(self._local.bare) or self._run.train.init_from is not None
+        worker_id = self._exchange.me
+        evaluates_at_start, is_evaluator = self._shard.agree(
+            eval_at_start and steps == 0 and worker_id.generation == 0, worker_id.rank == 0
+        )
+        self._begins_run = bool(evaluates_at_start)
+        if evaluates_at_start and is_evaluator:
             self._initial_weights = self._exchange.flat.vector.clone()
 
     def evaluate_initial_weights(self) -> None:
-        """Write the evaluation of step 0 if it is due. The exchange method decides whether the others wait for it."""
+        """Evaluate at step 0 if enabled. The exchange method decides whether the other workers wait."""
         if not self._begins_run:
             return
-        evaluates = self._initial_weights is not None
+        is_evaluator = self._initial_weights is not None
         if not self._evaluate_sharded(0, self._initial_consensus):
-            self._exchange.coordination.evaluation_is_due(evaluates, self._evaluate_initial, self._stopping)
+            self._exchange.coordination.evaluation_is_due(is_evaluator, self._evaluate_initial, self._stopping)
             self._evaluate_initial()
         self._initial_weights = None
 
@@ -132,20 +136,20 @@ class ConsensusEvaluation:
             return
         self._exchange.coordination.evaluation_begins()
         device = consensus.vector.device
-        generators = state_of_all(device)  # a loader of the user draws numbers, which would change the training
+        rng_state = state_of_all(device)  # a custom DataLoader could advance the RNG and alter training
         self._evaluate(0, consensus)
-        restore_all(generators, device)
+        restore_all(rng_state, device)
 
     def before_exchange(self) -> None:
-        """Measure the consensus error if the workers exchange together, and an evaluation follows this step.
+        """Measure the consensus error before a synchronous exchange, if an evaluation follows this step.
 
-        After an average it would be 0, however far the workers had got apart.
+        After averaging, the error would be 0 no matter how far the workers had drifted apart.
         """
         exchange = self._exchange
         self._error_before_exchange = None
         step = exchange.steps + 1
-        every = self._run.run.eval_every
-        is_evaluated = step >= self._local.steps or (every > 0 and step % every == 0)
+        eval_every = self._run.run.eval_every
+        is_evaluated = step >= self._local.steps or (eval_every > 0 and step % eval_every == 0)
         if is_evaluated and (error := exchange.error_before_exchange()) is not None:
             (self._error_before_exchange,) = self._shard.sum(error)
 
@@ -155,22 +159,22 @@ class ConsensusEvaluation:
         return {"consensus_error": self._error_before_exchange, "consensus_error_after_exchange": consensus.error}
 
     def of_local_model(self, step: int, is_final: bool) -> dict[str, Any]:
-        """Evaluate this worker's own weights with `run.eval_local`, and return the entries for its metrics file.
+        """Evaluate this worker's local model if `run.eval_local` is on, and return the metrics to log.
 
-        The worker merges no messages meanwhile, because they would change the weights.
+        Incoming messages are not merged during the evaluation, because they would change the weights.
 
         Args:
-            step: of the corresponding evaluation of the consensus model.
-            is_final: whether the training is complete. Only the first such call evaluates.
+            step: global step of the corresponding consensus model evaluation.
+            is_final: whether training is complete. The final model is evaluated only once.
         """
         if self._local_results is None or self._has_final_local_record:
             return {}
-        if self._shard.any(self._exchange.status.state == State.JOINING):  # it has not received trained weights yet
+        if self._shard.any(self._exchange.status.state == State.JOINING):  # a joining worker has no trained weights yet
             return {}
         flat = self._exchange.flat
-        restore_generators = remember(flat.vector.device)
+        restore_rng = remember(flat.vector.device)
         sums = self._sums(self._sets.own_batches(None if is_final else self._run.run.eval_samples))
-        restore_generators()
+        restore_rng()
         flat.reshard()
         if sums is None:
             return {}
@@ -183,46 +187,46 @@ class ConsensusEvaluation:
         return record
 
     def begin(self, step: int) -> None:
-        """Publish the weights of this worker for an evaluation at a step of the job.
+        """Publish this worker's weights and start evaluating the consensus model at global step `step`.
 
-        If the evaluation cannot be sharded, the worker of lowest rank makes it. Only synchronous workers wait for it.
+        If the evaluation cannot be sharded, the lowest rank runs it alone. Only synchronous workers wait for it.
         """
         exchange = self._exchange
-        self._evaluate_pending()  # a worker has published nothing since the last evaluation was due
+        self._evaluate_pending()  # the previous evaluation may still be waiting for a slow worker's weights
         exchange.publish()
-        (evaluates,) = self._shard.agree(exchange.evaluates())
-        if self._evaluate_sharded(step, self._consensus if evaluates else lambda: None):
+        (is_evaluator,) = self._shard.agree(exchange.evaluates())
+        if self._evaluate_sharded(step, self._consensus if is_evaluator else lambda: None):
             return
-        self._due = step if evaluates else None
-        exchange.coordination.evaluation_is_due(bool(evaluates), self._evaluate_pending, self._stopping)
+        self._due = step if is_evaluator else None
+        exchange.coordination.evaluation_is_due(bool(is_evaluator), self._evaluate_pending, self._stopping)
 
     def is_aborted_in_lockstep(self) -> bool:
-        """Return whether a stop signal has aborted an evaluation on any lockstep worker. All of them must call this."""
+        """Return whether a stop signal aborted the evaluation on any synchronous worker. This is a collective call."""
         return self._exchange.collective and any(self._exchange.gather_at_step(self._is_aborted) or ())
 
     def resume(self, step: int) -> None:
-        """Continue from a checkpoint, whose weights are those after the exchange of its step."""
+        """Restore the pre-exchange consensus error from the metrics, because checkpoints hold post-exchange weights."""
         if self._exchange.collective and not self._exchange.options.averages_gradients:
             lines = read_lines(self._directory.metrics)
             error = next((line.get("consensus_error") for line in reversed(lines) if line["step"] == step), None)
             self._error_before_exchange = math.nan if error is None else error
 
     def is_missing(self, step: int) -> bool:
-        """Return whether an earlier job has stopped at this step without the evaluation that was due."""
+        """Return whether the previous job stopped at `step` before running the evaluation scheduled for that step."""
         exchange = self._exchange
-        every = self._run.run.eval_every
-        if not (every and 0 < step < self._local.steps and step % every == 0):
+        eval_every = self._run.run.eval_every
+        if not (eval_every and 0 < step < self._local.steps and step % eval_every == 0):
             return False
-        if not exchange.kind.steps_together and exchange.job.workers > 1:  # their checkpoints are of different steps
+        if not exchange.kind.steps_together and exchange.job.workers > 1:  # workers resume from different steps
             return False
         is_recorded = any(line["step"] == step for line in read_lines(self._directory.metrics))
-        # The hosts may have separate file systems.
+        # Ask every worker, because the hosts may not share a file system.
         return not self._shard.any(any(exchange.gather_at_step(is_recorded) or [is_recorded]))
 
     def check_patience_alone(self, step: int) -> None:
-        """Decide on early stopping with an evaluation of this worker's own, before a missing one is repeated.
+        """Check for early stopping with a local evaluation, when resuming at a step whose evaluation is missing.
 
-        Workers that divide batches have equal weights, but cannot receive a decision before their first step.
+        `balanced_sync` workers have identical weights, but cannot receive the stop decision before their first step.
         """
         exchange = self._exchange
         if self.monitor is None or not exchange.kind.divides_batches or exchange.evaluates():
@@ -231,7 +235,7 @@ class ConsensusEvaluation:
             self.monitor.check_patience(step, score)
 
     def poll(self) -> None:
-        """Evaluate if an evaluation is due and all workers have published for it. Call this after every step."""
+        """Run a pending evaluation once all workers have published their weights. Call this after every step."""
         if self._due is None:
             return
         if not self._shard.any(not self._exchange.all_published(self._due)):
@@ -256,7 +260,7 @@ class ConsensusEvaluation:
         """Evaluate together with all other workers, and return False if a single worker has to evaluate instead.
 
         Args:
-            find_consensus: returns the consensus on the worker that records the result, and None on the others.
+            find_consensus: returns the consensus model on the worker that logs the result, and None elsewhere.
         """
         shard = self._sharded.assign()
         if shard is None:
@@ -269,25 +273,25 @@ class ConsensusEvaluation:
             sums = self._sharded.sums(shard, self._run.run.eval_samples, self._sums)
             if sums is not None and consensus is not None:
                 self._record(step, mean_metrics(self._local.task, sums), consensus)
-        # In lockstep, only a stop signal leaves sums missing, and there is no time for another attempt.
+        # With a collective method, results are missing only after a stop signal, which leaves no time to retry.
         return sums is not None or self._exchange.collective
 
     def _record(self, step: int, score: dict[str, float], consensus: Consensus) -> None:
         """Record an evaluation during training, while the model still has the evaluated weights."""
         if self.monitor is not None:
-            self.monitor.offer(step, score)  # first, so that no kill leaves metrics that are better than best/
+            self.monitor.offer(step, score)  # save before logging, so that best/ is never stale after a crash
         self._write(step, score, consensus, self._ledger())
         if self.monitor is not None:
             self.monitor.check_patience(step)
 
     def _consensus(self) -> Consensus | None:
-        """Return the consensus with the error of the whole model, which all processes of this worker agree on."""
+        """Return the consensus weights with the consensus error summed over shards, or None if any shard lacks them."""
         consensus = self._exchange.consensus()
         missing, error = self._shard.sum(consensus is None, 0.0 if consensus is None else consensus.error)
         return None if consensus is None or missing else consensus._replace(error=error)
 
     def _write(self, step: int, score: dict[str, float], consensus: Consensus, ledger: dict[str, Any]) -> None:
-        figures: dict[str, Any] = {
+        metrics: dict[str, Any] = {
             **{f"test_{name}": value for name, value in score.items()},
             **self._errors(consensus),
             "workers": len(consensus.steps),
@@ -296,22 +300,22 @@ class ConsensusEvaluation:
             **self._simulation.of_consensus(),
         }
         if ledger:
-            figures["ledger"] = ledger
+            metrics["ledger"] = ledger
         if self._has_partition and step > 0 and any(steps := steps_of_ranks(self._exchange)):
-            figures["step_shares"] = [made / sum(steps) for made in steps]
-        self._metrics.write(step, figures)
+            metrics["step_shares"] = [count / sum(steps) for count in steps]
+        self._metrics.write(step, metrics)
 
     def _score(self, batches: Iterator[Batch]) -> dict[str, float] | None:
-        """Return the figures of the model on test batches, or None if the worker has to stop before the last one."""
+        """Return the model's mean metrics on `batches`, or None if a shutdown interrupts the evaluation."""
         sums = self._sums(batches)
         return None if sums is None else mean_metrics(self._local.task, [sums])
 
     def _sums(self, batches: Iterator[Batch]) -> MetricSums | None:
-        restore_generators = remember(self._data.device)
+        restore_rng = remember(self._data.device)
         try:
             return metric_sums(self._local.task, self._local.bare, self._until_stopped(batches), self._precision)
         except InterruptedError:
-            restore_generators()  # the resumed job draws these numbers again
+            restore_rng()  # the resumed job repeats this evaluation from the same RNG state
             self._is_aborted = True
             return None
 
@@ -325,23 +329,23 @@ class ConsensusEvaluation:
         for batch in batches:
             if self._is_out_of_time():
                 raise InterruptedError
-            # Each process of a worker has memory for its part of a batch, so the parts are computed in turn.
+            # In a multi-process worker, a full batch may not fit in one process's memory, so use micro-batches.
             parts = min(self._run.train.processes, len(targets_of(batch)))
             for part in range(parts):
                 yield part_of(batch, part, parts) if parts > 1 else batch
 
-    def _batches_during_training(self, own: Tensor) -> Iterator[Batch]:
-        """Yield test batches while the model has other weights than this worker's `own`."""
+    def _batches_during_training(self, local_weights: Tensor) -> Iterator[Batch]:
+        """Yield test batches, responding to peers between batches while the local weights are swapped out."""
         for batch in self._sets.batches(self._run.run.eval_samples):
             yield batch
-            self._exchange.coordination.between_test_batches(own)
+            self._exchange.coordination.between_test_batches(local_weights)
 
     def _ledger(self) -> dict[str, Any]:
-        """Return where the mass is, as fractions. The result is empty for methods without mass."""
-        has_final_model = self._exchange.holds_consensus  # its mass may be on another host
+        """Return the fractions of push-sum mass that are held, in flight and lost, or {} if they are unavailable."""
+        has_final_model = self._exchange.holds_consensus  # true even if the push-sum mass is on another host
         if not (self._exchange.mass or (has_final_model and self._exchange.kind.has_mass)):
             return {}
-        if not self._exchange.transport.auditable():  # workers of other hosts report their mass when they leave
+        if not self._exchange.transport.auditable():  # remote workers report their mass only when they leave
             return {"held_here": self._exchange.mass / TOTAL}
         try:
             ledger = audit(self._exchange.transport, self._exchange.job.directory.founders, timeout_s=_LEDGER_S)
@@ -356,7 +360,7 @@ class ConsensusEvaluation:
         }
 
     def end_training(self) -> None:
-        """Let a stop signal abort evaluations at once from now on: any resume repeats that of the final model."""
+        """Make stop signals abort evaluations immediately, because a resumed job re-evaluates the final model."""
         self._deadline = -math.inf
 
     def evaluate_final_sharded(self, holds_consensus: bool) -> None:
@@ -367,8 +371,8 @@ class ConsensusEvaluation:
             return
         with self._sharded.consensus_weights(source, None):
             self._final_sums = self._sharded.sums(shard, None, self._sums_unless_failed)
-            if self.monitor is not None and (most := self._run.run.eval_samples):
-                self._final_subset_sums = self._sharded.sums(shard, most, self._sums_unless_failed)
+            if self.monitor is not None and (max_samples := self._run.run.eval_samples):
+                self._final_subset_sums = self._sharded.sums(shard, max_samples, self._sums_unless_failed)
 
     def _sums_unless_failed(self, batches: Iterator[Batch]) -> MetricSums | None:
         try:
@@ -380,10 +384,10 @@ class ConsensusEvaluation:
             return None
 
     def finish(self, began: float, interrupted: bool) -> None:
-        """Write the final model, then its summary. The last worker calls this, because it holds the consensus.
+        """Write the final model and the run summary. Called by the last worker, which holds the consensus model.
 
         Args:
-            began: start time of the job, in seconds since 1970.
+            began: start time of the job as a Unix timestamp.
             interrupted: whether the job was stopped before its last step; the model is then not evaluated.
 
         Raises:
@@ -393,7 +397,7 @@ class ConsensusEvaluation:
         samples = self._local.samples_per_step
         summary = summarize(self._run.name, self._run.exchange.method, exchange, self._directory, samples, began)
         local_metrics: dict[str, float] = {}
-        if self._local_results is not None and not interrupted:  # first, while the other hosts are still there
+        if self._local_results is not None and not interrupted:  # collect before the other hosts exit
             local_metrics, summary["eval_local"] = self._local_results.collect()
         self._export.write(self._directory.final, {})
         consensus = self._consensus()
@@ -401,8 +405,8 @@ class ConsensusEvaluation:
         sums = [] if interrupted else self._sums_of_final_model()
         score = mean_metrics(self._local.task, sums) if sums else None
         if self.monitor is not None:
-            if score and (comparable := self._score_for_monitor(score)):
-                self.monitor.offer(exchange.job_step, comparable)
+            if score and (subset_score := self._score_for_monitor(score)):
+                self.monitor.offer(exchange.job_step, subset_score)
             self.monitor.add_to(summary, self._local.steps)
         if score and consensus:
             self._write(exchange.job_step, score, consensus, ledger)
@@ -424,27 +428,26 @@ class ConsensusEvaluation:
                 )
             classes = self._data.encoding().names_or_numbers()
             store_confusion(self._directory.final, confusion_matrix(sums, classes, score or {}))
-            figures = score or dict.fromkeys(("loss", *self._local.reported))
-            # A metric of the task keeps its name, even one such as local_loss.
-            local_metrics = {name: value for name, value in local_metrics.items() if name not in figures}
-            write_summary(self._directory, summary, {**figures, **local_metrics})
+            metrics = score or dict.fromkeys(("loss", *self._local.reported))
+            # On a name collision, such as a custom metric called local_loss, the task's metric wins.
+            local_metrics = {name: value for name, value in local_metrics.items() if name not in metrics}
+            write_summary(self._directory, summary, {**metrics, **local_metrics})
 
     def _score_for_monitor(self, score: dict[str, float]) -> dict[str, float] | None:
-        """Return the metrics of the final model on the samples with which the earlier candidates were measured."""
+        """Return the final model's metrics on the `run.eval_samples` subset, to compare with earlier evaluations."""
         if self._final_subset_sums is not None:
             return mean_metrics(self._local.task, self._final_subset_sums)
-        most = self._run.run.eval_samples
-        return self._score(self._sets.batches(most)) if most else score
+        max_samples = self._run.run.eval_samples
+        return self._score(self._sets.batches(max_samples)) if max_samples else score
 
     def _sums_of_final_model(self) -> list[MetricSums]:
-        """Return the sums of all workers that have evaluated it; none if this one has to stop."""
+        """Return the final model's metric sums, one per evaluating worker, or [] if a shutdown interrupts them."""
         if self._final_sums is not None:
             return self._final_sums
         sums = self._sums(self._sets.batches())
         return [] if sums is None else [sums]
 
     def close(self, timeout_s: float) -> None:
-        """Close the metrics; see `Metrics.close`."""
         self._metrics.close(timeout_s)
         if self._local_results is not None:
             self._local_results.close()

@@ -1,4 +1,4 @@
-"""Reads held-out data for a trained model, with the preprocessing and the classes of its training."""
+"""Loads held-out data for a trained model, with the same preprocessing and classes as in training."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _KINDS = {ImageConfig: "images", TableConfig: "a table", TextConfig: "text", Tok
 
 
 def evaluation_data(config: Any, trained: TrainedModel) -> Data:
-    """Return a data set of which only the test batches may be used.
+    """Load a dataset for evaluation. Only its test batches are valid.
 
     If the configuration names a test file or folder, the training data is not read.
 
@@ -34,22 +34,22 @@ def evaluation_data(config: Any, trained: TrainedModel) -> Data:
     if isinstance(config, TextConfig | TokensConfig):
         return _tokens(config, trained)
     inputs = trained.inputs
-    fitted = inputs.preprocessing
+    preprocessing = inputs.preprocessing
     if isinstance(config, CustomData):
-        regression = fitted.target_scale is not None
+        regression = preprocessing.target_scale is not None
         data = datasets.build(config, workers=trained.run.run.workers, encoding=inputs, regression=regression)
     else:
         changes: dict[str, Any] = {"train_samples": None}
         if isinstance(config, ImageConfig):
-            changes["augment"] = Augment(crop=fitted.crop, padding=fitted.padding)
-        data = MapStyleData(_raw(config, inputs), config.model_copy(update=changes), fitted)
+            changes["augment"] = Augment(crop=preprocessing.crop, padding=preprocessing.padding)
+        data = MapStyleData(_raw(config, inputs), config.model_copy(update=changes), preprocessing)
     _check_classes(data, inputs, may_have_fewer=isinstance(config, CustomData))
     data.classes = inputs.classes
     return data
 
 
 def _kind(config: Any) -> str:
-    return next((name for kind, name in _KINDS.items() if isinstance(config, kind)), "custom data")
+    return next((name for config_class, name in _KINDS.items() if isinstance(config, config_class)), "custom data")
 
 
 def _raw(config: DataConfig, inputs: ModelInputs) -> RawData:
@@ -74,7 +74,7 @@ def _raw(config: DataConfig, inputs: ModelInputs) -> RawData:
 
 
 def _check_classes(data: Data, inputs: ModelInputs, may_have_fewer: bool) -> None:
-    """Refuse other classes. Those of custom data may be counted from its labels, among which some may be missing."""
+    """Reject classes that differ from training. Custom data may have fewer, if some labels never occur in it."""
     if data.class_names and inputs.class_names and tuple(data.class_names) != inputs.class_names:
         raise UserError(
             f"got the classes {listed(data.class_names)}, expected {listed(inputs.class_names)} as in training"
@@ -85,8 +85,8 @@ def _check_classes(data: Data, inputs: ModelInputs, may_have_fewer: bool) -> Non
 
 def _tokens(config: TextConfig | TokensConfig, trained: TrainedModel) -> Data:
     inputs = trained.inputs
-    is_given = config.context is not None and "context" in config.model_fields_set
-    changes: dict[str, Any] = {"context": config.context if is_given else inputs.context}
+    has_explicit_context = config.context is not None and "context" in config.model_fields_set
+    changes: dict[str, Any] = {"context": config.context if has_explicit_context else inputs.context}
     if changes["context"] > inputs.context:
         raise UserError(f"data.context: got {config.context}, expected at most {inputs.context} as in training")
     if config.test_path is not None and config.held_out == "test":

@@ -37,7 +37,7 @@ _PREPROCESSING = (
     "ignore",
     "categorical",
 )
-"""Options of data sets whose effect is stored with the model."""
+"""Data options that cannot be overridden, because the resulting preprocessing is stored with the model."""
 _LOCATIONS = ("path", "root")
 _TEST_LOCATIONS = ("test_path", "test_root")
 _SPLIT = ("test_fraction", "validation_fraction", "split_seed")
@@ -45,7 +45,7 @@ _SPLIT = ("test_fraction", "validation_fraction", "split_seed")
 
 @dataclass
 class Evaluation:
-    """The metrics of a model on a number of samples or sequences, and what the user should know about them."""
+    """Result of evaluating a trained model. For language models, `samples` counts sequences."""
 
     metrics: dict[str, float]
     samples: int
@@ -56,7 +56,7 @@ class Evaluation:
 
 @generators_kept()
 def evaluate_final_model(trained: TrainedModel, overrides: Sequence[str]) -> Evaluation:
-    """Evaluate on the held-out data of the run's configuration with overrides.
+    """Apply `KEY=VALUE` overrides to the run config, and evaluate the model on the resulting held-out data.
 
     Raises:
         UserError: an override would have no effect, or the data cannot be read or does not fit the model.
@@ -70,7 +70,7 @@ def evaluate_final_model(trained: TrainedModel, overrides: Sequence[str]) -> Eva
     sizes = []
 
     def batches() -> Iterator[Batch]:
-        for batch in chain.from_iterable(one.test_batches() for one in sets):
+        for batch in chain.from_iterable(dataset.test_batches() for dataset in sets):
             sizes.append(len(targets_of(batch)))
             yield to_device(batch, device)
 
@@ -78,20 +78,24 @@ def evaluate_final_model(trained: TrainedModel, overrides: Sequence[str]) -> Eva
     metrics = mean_metrics(task, sums)
     confusion = confusion_matrix(sums, trained.inputs.names_or_numbers(), metrics)
     warnings = [*trained.warnings(), *data.warnings, *omissions, *_doubts(run.data, trained.run.data)]
-    stored = trained.stored_metrics().get("loss")
-    if not overrides and stored is not None and not math.isclose(metrics["loss"], stored, rel_tol=0.01, abs_tol=1e-4):
+    stored_loss = trained.stored_metrics().get("loss")
+    if (
+        not overrides
+        and stored_loss is not None
+        and not math.isclose(metrics["loss"], stored_loss, rel_tol=0.01, abs_tol=1e-4)
+    ):
         warnings.append("the loss differs from that of the summary; the data or the code may have changed since")
     data_summary = f"the held-out sets of {len(sets)} workers, pooled" if len(sets) > 1 else sets[0].summary
     return Evaluation(metrics, sum(sizes), data_summary, warnings, confusion)
 
 
 def _held_out_sets(run: RunConfig, trained: TrainedModel, data: Data) -> tuple[list[Data], list[str]]:
-    """Return the workers' own held-out sets or their common one, and warnings about sets that are left out."""
+    """Return the per-worker held-out sets, or the single shared set, and warnings about omitted sets."""
     if not isinstance(split_options(run.data).partition, OwnConfig):
         return [data], []
     summary = trained.directory.summary_of_last_job()
     has_same_data = run.data == trained.run.data
-    if has_same_data and "held_out" in summary and "pooled_sets" not in summary:  # the workers have compared their sets
+    if has_same_data and "held_out" in summary and "pooled_sets" not in summary:  # all workers had the same set
         return [data], []
     workers = summary.get("workers", run.run.workers)
     if trained.worker is not None:
@@ -102,8 +106,8 @@ def _held_out_sets(run: RunConfig, trained: TrainedModel, data: Data) -> tuple[l
             sets.append(load_held_out_set(run, data, rank, workers))
         except (UserError, OSError) as error:
             warnings.append(f"the metrics omit the held-out set of worker {rank}: {one_line(str(error))}")
-    first = fingerprint(data)
-    if any(fingerprint(one) != first for one in sets):
+    reference_fingerprint = fingerprint(data)
+    if any(fingerprint(dataset) != reference_fingerprint for dataset in sets):
         return sets, warnings
     if has_same_data and "pooled_sets" in summary and not warnings:
         warnings.append(f"the workers had different held-out sets, but {run.data.path} returns one for every RANK here")
@@ -120,12 +124,12 @@ def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> RunConfi
             )
     if isinstance(run.data, CustomData):
         return run
-    if fixed := _changed(run.data, trained.run.data, _PREPROCESSING):
+    if option := _changed(run.data, trained.run.data, _PREPROCESSING):
         raise UserError(
-            f"data.{fixed} cannot change, because the model needs the same input format as in training; remove the"
+            f"data.{option} cannot change, because the model needs the same input format as in training; remove the"
             " override that changes it"
         )
-    # What the run says about its own held-out data does not apply to a new file or folder.
+    # A new test path resets the run's held-out split and label file, unless the user overrides them too.
     implied = ["data.held_out=test"] if any(f"data.{name}" in keys for name in _TEST_LOCATIONS) else []
     if "data.test_root" in keys:
         implied.append("data.test_labels=null")
@@ -133,20 +137,24 @@ def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> RunConfi
     return load(trained.directory.resolved, [*overrides, *implied], RunConfig).config
 
 
-def _changed(data: Any, stored: Any, options: Sequence[str]) -> str | None:
-    """Return the first of some options to which the user has given another value than it had in training."""
-    given = [name for name in options if name in data.model_fields_set and hasattr(stored, name)]
-    return next((name for name in given if getattr(data, name) != getattr(stored, name)), None)
+def _changed(data: Any, training_config: Any, options: Sequence[str]) -> str | None:
+    """Return the first of `options` that is explicitly set to a different value than in training."""
+    explicit_options = [name for name in options if name in data.model_fields_set and hasattr(training_config, name)]
+    return next((name for name in explicit_options if getattr(data, name) != getattr(training_config, name)), None)
 
 
-def _doubts(data: Any, stored: Any) -> Iterator[str]:
-    if data.held_out == "validation" and stored.held_out != "validation":
+def _doubts(data: Any, training_config: Any) -> Iterator[str]:
+    if data.held_out == "validation" and training_config.held_out != "validation":
         yield "the run has held out no validation samples, so the model may have been trained on these"
-    elif option := _changed(data, stored, _SPLIT):
+    elif option := _changed(data, training_config, _SPLIT):
         yield f"data.{option} differs from that of the run, so the model may have been trained on these samples"
-    for location, of_test in zip(_LOCATIONS, _TEST_LOCATIONS, strict=True):
-        if hasattr(data, of_test) and _changed(data, stored, [location]) and not _changed(data, stored, [of_test]):
+    for location, test_location in zip(_LOCATIONS, _TEST_LOCATIONS, strict=True):
+        if (
+            hasattr(data, test_location)
+            and _changed(data, training_config, [location])
+            and not _changed(data, training_config, [test_location])
+        ):
             yield (
                 f"data.{location} names the training data, and only the held-out samples were evaluated; for all of"
-                f" {getattr(data, location)}, set data.{of_test} instead"
+                f" {getattr(data, location)}, set data.{test_location} instead"
             )

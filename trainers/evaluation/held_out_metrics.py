@@ -32,10 +32,10 @@ class MetricSums(NamedTuple):
 def evaluate(
     task: Task, model: nn.Module, batches: Iterable[Batch], precision: Precision | None = None
 ) -> dict[str, float]:
-    """Figures of a task for a model in evaluation mode; afterwards its modules are in their previous modes.
+    """Compute the task's mean metrics in eval mode, then restore each module's previous mode.
 
     Args:
-        precision: of the forward pass; by default that of the weights.
+        precision: autocast settings for the forward pass; None disables autocast.
 
     Raises:
         UserError: there are no samples.
@@ -44,7 +44,7 @@ def evaluate(
 
 
 def metric_sums(task: Task, model: nn.Module, batches: Iterable[Batch], precision: Precision | None) -> MetricSums:
-    """Return the sums over some batches, for example those of one worker. See `evaluate`."""
+    """Sum the loss and metrics over `batches` in eval mode. Use `mean_metrics` to combine the workers' sums."""
     totals: defaultdict[str, float] = defaultdict(float)
     count = 0.0
     pairs: Counter[tuple[int, int]] = Counter()
@@ -62,7 +62,7 @@ def metric_sums(task: Task, model: nn.Module, batches: Iterable[Batch], precisio
 
 
 def _true_and_predicted(outputs: Any, targets: Tensor) -> Iterable[tuple[int, int]]:
-    """Return the classes of each sample, or nothing if a custom task has other outputs than logits."""
+    """Return (true class, predicted class) per sample, or no pairs if the outputs are not class logits."""
     logits = getattr(outputs, "logits", outputs)
     if not isinstance(logits, Tensor) or logits.shape[:-1] != targets.shape or targets.dim() != 1:
         return ()
@@ -72,7 +72,7 @@ def _true_and_predicted(outputs: Any, targets: Tensor) -> Iterable[tuple[int, in
 
 
 def mean_metrics(task: Task, parts: Sequence[MetricSums]) -> dict[str, float]:
-    """Return the metrics of a data set from the sums over its disjoint parts.
+    """Combine the metric sums of disjoint evaluation shards into mean metrics.
 
     Raises:
         UserError: there are no samples.

@@ -1,7 +1,7 @@
 """Pools the held-out data of a job in which each worker has its own test set (`data.partition.name=own`).
 
-Lockstep workers each evaluate their own set. A process that evaluates alone loads the sets of the others by calling the
-user's data function with their ranks.
+Synchronous workers each evaluate their local set. A process that evaluates alone loads the other workers' sets by
+calling the user's data function with their ranks.
 """
 
 from __future__ import annotations
@@ -22,26 +22,25 @@ from gosgd.utils.errors import one_line
 
 
 class Fingerprint(NamedTuple):
-    """Identifies a held-out set. `size` is None without random access."""
+    """Identifies a held-out set. `size` is None if the dataset has no random access."""
 
     size: int | None
     checksums: list[int]
 
 
 def fingerprint(data: Data) -> Fingerprint:
-    """Return the fingerprint of the held-out samples."""
     return Fingerprint(data.test_size(), list(sample_checksums(data).values()))
 
 
 def load_held_out_set(run: RunConfig, own: Data, rank: int, workers: int) -> Data:
-    """Load another worker's held-out set with the encoding and on the device of `own`."""
-    with seeded(0, own.device):  # loading reseeds the generators that training uses
+    """Load another rank's held-out set, using the same encoding and device as the local data."""
+    with seeded(0, own.device):  # preserve the training RNG state, because loading reseeds it
         data = reload_own_shard(run.data, rank, workers, own.encoding())
     return data.without_training_set().to(own.device)
 
 
 class HeldOutSets:
-    """The held-out data of a job, as one worker sees it.
+    """Gives one worker access to the held-out sets of all workers.
 
     Args:
         fingerprints: by rank, with None for a worker that has not started. Empty if the workers share a data set.
@@ -64,19 +63,19 @@ class HeldOutSets:
         self._fingerprints = fingerprints
         self._warn = warn
         self._loaded: dict[int, Data | None] = {rank: data}
-        known = [one for one in fingerprints if one is not None]
-        self.are_separate = any(one != known[0] for one in known)
+        known = [entry for entry in fingerprints if entry is not None]
+        self.are_separate = any(entry != known[0] for entry in known)
 
     def digest(self) -> str:
-        """Return a digest of all separate sets."""
+        """Return a combined hash of all workers' held-out sets."""
         return hashlib.sha256(repr(self._fingerprints).encode()).hexdigest()[:16]
 
     def own_batches(self, most: int | None = None) -> Iterator[Batch]:
-        """Return this worker's part of `batches`, which is everything unless the sets are separate."""
+        """Return the batches of this worker's held-out set, which is the full set if all workers share it."""
         return self._data.test_batches(self._share(most, self._rank))
 
     def batches(self, most: int | None = None) -> Iterator[Batch]:
-        """Yield the held-out samples of the whole job, or about `most` of them."""
+        """Yield batches from all workers' held-out sets, optionally limited to about `most` samples in total."""
         for rank in range(len(self._fingerprints)) if self.are_separate else [self._rank]:
             if rank not in self._loaded:
                 self._loaded[rank] = self._load(rank)
@@ -84,18 +83,18 @@ class HeldOutSets:
                 yield from data.test_batches(self._share(most, rank))
 
     def coverage(self) -> Coverage:
-        """Return which of the separate sets `batches` has included."""
+        """Return how many workers' sets were evaluated, and the ranks whose sets could not be loaded."""
         missing = sorted(rank for rank, data in self._loaded.items() if data is None)
         return {"workers": len(self._fingerprints) - len(missing), "missing": missing}
 
-    def _share(self, most: int | None, rank: int) -> int | None:
-        """Divide a sample limit in proportion to the sizes of the sets, or evenly if a size is unknown."""
-        if most is None or not self.are_separate:
-            return most
-        sizes = [one.size for one in self._fingerprints if one is not None and one.size is not None]
+    def _share(self, max_samples: int | None, rank: int) -> int | None:
+        """Return a rank's part of the sample limit: proportional to its set size, or equal if any size is unknown."""
+        if max_samples is None or not self.are_separate:
+            return max_samples
+        sizes = [entry.size for entry in self._fingerprints if entry is not None and entry.size is not None]
         if len(sizes) < len(self._fingerprints):
-            return math.ceil(most / len(self._fingerprints))
-        return math.ceil(most * sizes[rank] / sum(sizes))
+            return math.ceil(max_samples / len(self._fingerprints))
+        return math.ceil(max_samples * sizes[rank] / sum(sizes))
 
     def _load(self, rank: int) -> Data | None:
         try:

@@ -19,7 +19,7 @@ from gosgd.trainers.run_files.run_summary import Coverage
 from gosgd.utils.atomic_files import to_json
 
 _RELAY_S = 3.0
-"""Time in which supervisors relay a record to the other hosts."""
+"""Time allowed for the supervisors to relay a worker's evaluation record to the other hosts."""
 _STORE_TIMEOUT_S = 10.0
 _POLL_S = 0.05
 
@@ -37,7 +37,7 @@ def local_means(records: Sequence[dict[str, Any]]) -> dict[str, float]:
 class LocalResults:
     """Passes each worker's last evaluation record to the worker that writes the summary.
 
-    The records are read from the run directory. Hosts need not share it, so they also use the rendezvous store.
+    Records are read from the run directory, or from the rendezvous store if the hosts do not share a file system.
     """
 
     def __init__(self, directory: RunDirectory, exchange: Exchange) -> None:
@@ -48,13 +48,13 @@ class LocalResults:
         self._has_published = False
 
     def publish(self, record: dict[str, Any]) -> None:
-        """Offer this worker's record to the other hosts."""
-        self._ranks |= {member.rank for member in self._exchange.view.members()}  # the view forgets hosts that leave
+        """Publish this worker's evaluation record in the rendezvous store."""
+        self._ranks |= {worker.rank for worker in self._exchange.view.members()}  # `view` later drops departed hosts
         self._use_store(lambda hosts: hosts.put(f"local-model-{self._exchange.me.rank}", json.loads(to_json(record))))
         self._has_published = True
 
     def collect(self) -> tuple[dict[str, float], Coverage]:
-        """Return the mean metrics, and the workers that they cover. Call this after the final average."""
+        """Return the mean metrics and which workers contributed. Call this after the final weight averaging."""
         deadline = time.monotonic() + _RELAY_S
         records: dict[int, dict[str, Any]] = {}
         while True:
@@ -66,7 +66,7 @@ class LocalResults:
         return local_means([records[rank] for rank in sorted(records)]), {"workers": len(records), "missing": missing}
 
     def close(self) -> None:
-        """Give the other hosts time to read the record, which the supervisor withdraws when its workers have exited."""
+        """Give other hosts time to read the record, because the supervisor removes it once its workers exit."""
         if self._has_published and self._hosts is not None and self._exchange.job.supervised:
             time.sleep(_RELAY_S)
 
@@ -78,7 +78,7 @@ class LocalResults:
         return self._use_store(lambda hosts: hosts.get(key, _RELAY_S) if hosts.has(key) else None)
 
     def _use_store(self, call: Callable[[Hosts], dict[str, Any] | None]) -> dict[str, Any] | None:
-        """Return None if there is no store. An asynchronous job outlives the host that serves it."""
+        """Run `call` on the rendezvous store, or return None if it is unavailable, as after its host has left."""
         if (hosts := self._hosts) is not None:
             with contextlib.suppress(DistError, TimeoutError):
                 return call_within(_STORE_TIMEOUT_S, lambda: call(hosts), TimeoutError())

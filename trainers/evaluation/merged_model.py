@@ -1,4 +1,4 @@
-"""Adds an adapter to the weights of its base model."""
+"""Merges a LoRA adapter into the weights of its base model."""
 
 from __future__ import annotations
 
@@ -18,10 +18,7 @@ from gosgd.utils.errors import UserError
 
 
 def save_merged(adapter: ModelFolder, output: Path, dtype: Any) -> None:
-    """Write a folder for `from_pretrained`, which appears only when it is complete.
-
-    Args:
-        dtype: of the weights, as in `PretrainedConfig`.
+    """Merge an adapter into its base model in `dtype`, and atomically write a folder for `from_pretrained`.
 
     Raises:
         UserError: there is no adapter, its base cannot be loaded, or `output` is not empty.
@@ -35,25 +32,22 @@ def save_merged(adapter: ModelFolder, output: Path, dtype: Any) -> None:
     if output.exists() and (not output.is_dir() or any(output.iterdir())):
         raise UserError(f"OUTPUT: got {output}, which exists, expected a new or empty folder")
     loaded = adapter.load(dtype=dtype)
-    with_adapter: Any = loaded.model
-    _untie_adapted_embeddings(with_adapter.get_base_model())
-    model = with_adapter.merge_and_unload()
+    peft_model: Any = loaded.model
+    _untie_adapted_embeddings(peft_model.get_base_model())
+    model = peft_model.merge_and_unload()
     inputs = loaded.inputs.model_copy(update={"model": PretrainedConfig(path=str(output), dtype=dtype)})
     output = output.resolve()
-    draft = output.with_name(f".{output.name}.{os.getpid()}")
+    temp_folder = output.with_name(f".{output.name}.{os.getpid()}")
     try:
-        save_model(model, draft, metadata=None if loaded.is_guessed else inputs.metadata())
-        save_descriptions(model, loaded.tokenizer, inputs.is_bytes, draft)
-        draft.replace(output)
+        save_model(model, temp_folder, metadata=None if loaded.is_guessed else inputs.metadata())
+        save_descriptions(model, loaded.tokenizer, inputs.is_bytes, temp_folder)
+        temp_folder.replace(output)
     finally:
-        shutil.rmtree(draft, ignore_errors=True)
+        shutil.rmtree(temp_folder, ignore_errors=True)
 
 
 def _untie_adapted_embeddings(model: Any) -> None:
-    """Give the output layer its own weights if it shares them with the embedding, and one of the two has an adapter.
-
-    Otherwise merging would change both.
-    """
+    """Untie the input and output embeddings if either has an adapter, because merging would otherwise change both."""
     layers = [model.get_input_embeddings(), model.get_output_embeddings()]
     if not any(hasattr(layer, "base_layer") for layer in layers):
         return

@@ -1,7 +1,7 @@
 """`train.monitor`: keeps the best consensus model, and stops the job when the metric no longer improves.
 
 All state is in the run directory: the best value in best/, and the evaluations since then in metrics.jsonl. So any
-worker can take over the evaluations at any time, and a resumed job continues the count.
+worker can take over evaluation at any time, and the patience count survives a resume.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ def criterion_of(run: RunConfig, data: Data, digest: str | None) -> Criterion:
 
 
 def recorded_held_out_digest(directory: RunDirectory) -> str | None:
-    """Return the launcher's digest. The workers' own ones could differ, for example through random transforms."""
+    """Return the held-out data hash that the launcher computed. Random transforms could make workers' hashes differ."""
     return directory.read_environment().get("held_out_digest")
 
 
 class Monitor:
-    """The part of one worker in model selection and early stopping.
+    """Per-worker state for best-model selection and early stopping.
 
     Attributes:
         stops: whether the job stops early, as of the last `update`.
-        stops_together: whether all workers have learned that at the same step.
+        stops_together: whether all workers agreed to stop at the same step.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class Monitor:
         self._export = export
         self._processes = export.writers.shard
         self._criterion = criterion_of(export.run, export.data, recorded_held_out_digest(directory))
-        if sets.are_separate:  # the launcher has read only the set of worker 0
+        if sets.are_separate:  # the launcher's hash covers only worker 0's held-out set
             digest = f"{self._criterion.held_out_digest or ''}+{sets.digest()}"
             self._criterion = self._criterion.model_copy(update={"held_out_digest": digest})
         self._draft = directory.path / f".best-of-worker-{exchange.me.rank}"
@@ -74,12 +74,12 @@ class Monitor:
         self.stops_together = False
 
     def start(self, step: int) -> None:
-        """Continue from a step of the job. An earlier job may have been killed while it was stopping."""
+        """Recheck early stopping at start-up, because the previous job may have been killed while stopping."""
         self._remove_draft()
         self.check_patience(step)
         self.update(all_workers=True)
 
-    # ---- the best model
+    # ---- best-model selection
 
     def offer(self, step: int, metrics: dict[str, float]) -> None:
         """Save the model if it is the best so far. It must still have the weights that were evaluated."""
@@ -91,7 +91,7 @@ class Monitor:
         self._exchange.flat.reshard()
         try:
             self._export.write(self._draft, BestModel(step=step, metrics=metrics, criterion=self._criterion).metadata())
-            # Around a restart, two workers may evaluate at the same time.
+            # Check again, because two workers may evaluate concurrently during a restart.
             if self._processes.index == 0 and self._improves(value):
                 self._set_aside_incomparable_model()
                 replace_best(self._draft, self._directory.best)
@@ -117,44 +117,44 @@ class Monitor:
         stored = stored_best(folder)
         if stored is None or stored.criterion == self._criterion:
             return
-        kept = folder.rename(folder.with_name(f"best-before-job-{self._directory.job_number()}"))
+        backup_folder = folder.rename(folder.with_name(f"best-before-job-{self._directory.job_number()}"))
         changed = [name for name, value in stored.criterion if value != getattr(self._criterion, name)]
         _log.warning(
             "train.monitor resets its best score and starts over after a change of %s, because the scores are no longer"
             " comparable; the earlier best model is in %s",
             ", ".join(name for name in changed if name != "held_out_digest") or "the held-out samples or the task",
-            kept,
+            backup_folder,
         )
 
     # ---- early stopping
 
     def check_patience(self, step: int, metrics: dict[str, float] | None = None) -> None:
-        """Count the evaluations without an improvement up to a step.
+        """Request early stopping if the last `patience` evaluations up to `step` did not improve the metric.
 
         Args:
-            metrics: of that step, if its line in metrics.jsonl may not have been written yet.
+            metrics: the metrics at `step`, in case they are not in metrics.jsonl yet.
         """
         patience = self._options.patience
         if patience is None:
             return
         lines = read_lines(self._directory.metrics)
         best = self._best()
-        is_over = False
+        should_stop = False
         if best is not None:
-            # A resumed job repeats the evaluations since its checkpoint, which must count once.
+            # Deduplicate by step, because a resumed job repeats the evaluations since its checkpoint.
             values = {line["step"]: line.get(f"test_{self._options.metric}") for line in lines}
             if metrics is not None:
                 values[step] = metrics[self._options.metric]
-            recent = [values[at] for at in sorted(values) if best.step < at <= step][-patience:]
-            # A better model is missing from best/ if the disk was full.
-            is_over = len(recent) == patience and not any(map(best.is_beaten_by, recent))
-        self._is_out_of_patience |= bool(self._processes.agree(is_over)[0])
+            recent = [values[eval_step] for eval_step in sorted(values) if best.step < eval_step <= step][-patience:]
+            # Compare the values too, because a full disk may have prevented saving a better model to best/.
+            should_stop = len(recent) == patience and not any(map(best.is_beaten_by, recent))
+        self._is_out_of_patience |= bool(self._processes.agree(should_stop)[0])
 
     def update(self, all_workers: bool) -> None:
-        """Pass this worker's decision on, and learn that of the others. Call this after every step.
+        """Share the early-stopping decision among the workers. Call this after every step.
 
         Args:
-            all_workers: whether all workers of a synchronous method pass True now, so that they can agree.
+            all_workers: gather the decision collectively. All synchronous workers must pass True at the same step.
         """
         if self._options.patience is None:
             return
@@ -166,7 +166,7 @@ class Monitor:
         self.stops = bool(self._processes.agree(exchange.view.phase() >= JobPhase.STOPPING)[0])
 
     def add_to(self, summary: RunSummary, planned_steps: int) -> None:
-        """Add the best model to the summary, and whether the job has stopped early."""
+        """Add the best model's metrics and the early-stopping status to the run summary."""
         best = self._best()
         summary["best"] = None if best is None else best.for_summary()
         summary["patience"] = self._options.patience
@@ -174,19 +174,19 @@ class Monitor:
 
 
 def has_stopped_early(run: RunConfig, directory: RunDirectory, criterion: Criterion | None) -> bool:
-    """Return whether a run has stopped early, and would do so again at once with this configuration."""
+    """Return whether the run stopped early, and would stop again immediately if resumed with this config."""
     options, summary = run.train.monitor, directory.stored_summary()
     if options is None or options.patience is None or not summary.get("stopped_early"):
         return False
     best = summary["best"] or {}
-    if digest := best.get("held_out_digest"):  # only the workers know the part for per-worker test sets
+    if digest := best.get("held_out_digest"):  # strip the per-worker suffix, which the launcher cannot compute
         best["held_out_digest"] = digest.partition("+")[0] or None
-    has_same_goal = criterion is not None and all(best.get(name) == value for name, value in criterion)
-    return has_same_goal and options.patience <= summary["patience"]
+    has_same_criterion = criterion is not None and all(best.get(name) == value for name, value in criterion)
+    return has_same_criterion and options.patience <= summary["patience"]
 
 
 def monitor_conflict(run: RunConfig) -> str | None:
-    """Return why the monitored metric would be meaningless in a job, or None if it is not."""
+    """Return an error message if `train.monitor` is combined with personalized layers, or None otherwise."""
     if run.train.monitor is None or not method_options_of_run(run).local_patterns():
         return None
     return (
@@ -197,7 +197,7 @@ def monitor_conflict(run: RunConfig) -> str | None:
 
 
 def monitor_warnings(run: RunConfig, steps: int) -> Iterator[str]:
-    """Yield the doubts about the model selection of a job, before it starts."""
+    """Yield start-up warnings about questionable `train.monitor` settings."""
     options = run.train.monitor
     if options is None:
         return
@@ -208,7 +208,7 @@ def monitor_warnings(run: RunConfig, steps: int) -> Iterator[str]:
             "train.monitor selects the model on the test set, so its test metrics will be too optimistic; set"
             " data.held_out=validation"
         )
-    if (usual := usual_mode(options.metric)) not in (None, options.direction):
-        yield f"train.monitor.mode={options.mode} keeps the model with the worst {options.metric}; expected {usual}"
+    if (expected := usual_mode(options.metric)) not in (None, options.direction):
+        yield f"train.monitor.mode={options.mode} keeps the model with the worst {options.metric}; expected {expected}"
     if run.run.eval_every >= steps:
         yield f"train.monitor has no evaluations to compare in {steps:,} steps; lower run.eval_every"

@@ -33,14 +33,14 @@ _OPTIONS = (
 
 
 class Prediction:
-    """The rows of `gosgd predict`.
+    """Generates the output rows of `gosgd predict`.
 
     Args:
-        overrides: `KEY=VALUE` texts for the format of the input and for the device.
-        all_probabilities: whether every class gets a column.
+        overrides: `KEY=VALUE` strings that set the input format and the device.
+        all_probabilities: whether to output a probability column for every class.
 
     Attributes:
-        samples, warnings: complete after the last row.
+        samples, warnings: sample count and warnings, which are final once `rows` is exhausted.
 
     Raises:
         UserError: the model does not read tables or images, or an override would change its encoding.
@@ -66,8 +66,8 @@ class Prediction:
         self.samples = 0
         self.warnings = trained.warnings()
 
-        width = self._outputs(torch.zeros(2, *inputs.shape)).shape[1]
-        has_logits = inputs.task == "classification" and width == inputs.classes
+        num_outputs = self._outputs(torch.zeros(2, *inputs.shape)).shape[1]
+        has_logits = inputs.task == "classification" and num_outputs == inputs.classes
         self._classes = inputs.names_or_numbers() if has_logits else []
         self._all_probabilities = all_probabilities
         if all_probabilities and not has_logits:
@@ -75,10 +75,12 @@ class Prediction:
                 "--probabilities: got a model that does not output one logit per class, expected a classifier"
             )
         if has_logits:
-            of_classes = [f"probability_{name}" for name in self._classes] if all_probabilities else []
-            self._columns = ["prediction", "probability", *of_classes]
+            probability_columns = [f"probability_{name}" for name in self._classes] if all_probabilities else []
+            self._columns = ["prediction", "probability", *probability_columns]
         else:
-            self._columns = ["prediction"] if width == 1 else [f"prediction_{number}" for number in range(width)]
+            self._columns = (
+                ["prediction"] if num_outputs == 1 else [f"prediction_{number}" for number in range(num_outputs)]
+            )
             if inputs.task == "classification":
                 self.warnings.append("the model has no logit for each class, so the predictions are its raw outputs")
 
@@ -93,15 +95,18 @@ class Prediction:
             got = f"{len(paths)} inputs" if len(paths) > 1 else f"the folder {paths[0]}"
             raise UserError(f"got {got}, expected one table file with the same feature columns as {layout.path}")
         reader = open_features(paths[0], self._run.data, layout, needs_same_names=True)
-        copied = unused_columns(reader.file, reader.columns)
-        taken = ["row", *self._columns]
-        titles = [f"input_{title}" if title in taken else title for title in map(reader.file.title, copied)]
+        passthrough_columns = unused_columns(reader.file, reader.columns)
+        reserved_names = ["row", *self._columns]
+        titles = [
+            f"input_{title}" if title in reserved_names else title
+            for title in map(reader.file.title, passthrough_columns)
+        ]
         yield ["row", *titles, *self._columns]
-        for features, others in reader.feature_blocks(copied):
-            first = self.samples + 1
+        for features, passthrough_values in reader.feature_blocks(passthrough_columns):
+            first_row = self.samples + 1
             batches = torch.split(torch.from_numpy(features), self._run.data.eval_batch_size)
             results = [result for batch in batches for result in self._predict(batch)]
-            for number, (result, *cells) in enumerate(zip(results, *others, strict=True), first):
+            for number, (result, *cells) in enumerate(zip(results, *passthrough_values, strict=True), first_row):
                 yield [number, *cells, *result]
         self.warnings += reader.file.warnings
 
@@ -113,14 +118,14 @@ class Prediction:
         for start in range(0, len(files), size):
             batch = files[start : start + size]
             pixels = {}
-            for at, file in enumerate(batch):
+            for index, file in enumerate(batch):
                 try:
-                    pixels[at] = read_images([file], self._preprocessing)
+                    pixels[index] = read_images([file], self._preprocessing)
                 except UnreadableImageError as error:
                     problems.append(str(error))
             results = dict(zip(pixels, self._predict(torch.cat([*pixels.values()])), strict=True)) if pixels else {}
-            for at, file in enumerate(batch):
-                yield [str(file), *results.get(at, [None] * len(self._columns))]
+            for index, file in enumerate(batch):
+                yield [str(file), *results.get(index, [None] * len(self._columns))]
         if not self.samples:
             raise UserError(f"{problems[0]}; expected images, as in training")
         if problems:
@@ -143,7 +148,7 @@ class Prediction:
         return outputs.reshape(len(inputs), -1).cpu().double()
 
     def _predict(self, raw: Tensor) -> list[list[Any]]:
-        """Return the cells below `_columns` for each raw sample."""
+        """Return one row of prediction values per raw sample, in the order of `_columns`."""
         outputs = self._outputs(model_inputs(raw, self._preprocessing))
         values = outputs.softmax(1) if self._classes else outputs
         if len(invalid := (~values.isfinite()).nonzero()):
@@ -154,11 +159,12 @@ class Prediction:
         self.samples += len(raw)
         if not self._classes:
             return values.tolist()
-        largest = values.amax(1, keepdim=True)
-        shown = torch.cat([largest, values], 1) if self._all_probabilities else largest
+        top_probability = values.amax(1, keepdim=True)
+        probabilities = torch.cat([top_probability, values], 1) if self._all_probabilities else top_probability
         labels = outputs.argmax(1).tolist()
         return [
-            [self._classes[label], *row] for label, row in zip(labels, shown.round(decimals=6).tolist(), strict=True)
+            [self._classes[label], *row]
+            for label, row in zip(labels, probabilities.round(decimals=6).tolist(), strict=True)
         ]
 
 
@@ -167,10 +173,10 @@ def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> RunConfi
     for key in keys:
         if key not in _OPTIONS:
             raise UserError(f"cannot override {key} for prediction, expected one of {joined(_OPTIONS)}")
-    # The title lines of the training file would be rows of data in another file.
-    has_title = getattr(trained.run.data, "skip_rows", None) and "data.skip_rows" not in keys
+    # Reset `skip_rows`, which is specific to the training file and could drop data rows from another file.
+    resets_skip_rows = getattr(trained.run.data, "skip_rows", None) and "data.skip_rows" not in keys
     return load(
-        trained.directory.resolved, [*overrides, *(["data.skip_rows=null"] if has_title else [])], RunConfig
+        trained.directory.resolved, [*overrides, *(["data.skip_rows=null"] if resets_skip_rows else [])], RunConfig
     ).config
 
 

@@ -23,15 +23,15 @@ from gosgd.trainers.torch_settings.rng_state import remember, seeded
 
 _log = logging.getLogger("gosgd")
 _REPORT_EVERY_S = 5.0
-"""A worker reports this often that it is busy, so that the process group of those that are done does not time out."""
+"""Heartbeat interval during evaluation, so that workers that finish early do not hit the process group timeout."""
 _BUSY = "busy"
 
 
 class ShardedEvaluation:
-    """The part of one worker in a sharded evaluation.
+    """Evaluates this worker's shard of the held-out data, and gathers the results of all workers.
 
     Args:
-        processes: of this worker, if FSDP2 shards its model. They all evaluate the same samples.
+        processes: this worker's FSDP2 processes, which all evaluate the same samples.
 
     Attributes:
         data_differs: whether `assign` has found different held-out data in workers that should share one set.
@@ -47,19 +47,19 @@ class ShardedEvaluation:
         self._has_logged_obstacle = False
 
     def assign(self) -> EvaluationShard | None:
-        """Wait for all workers and return the shard of this one, or None if a single worker has to evaluate."""
+        """Wait for all workers and return this worker's data shard, or None if the evaluation cannot be sharded."""
         ranks = self._exchange.gather_at_step(self._exchange.me.rank)
         if ranks is None or len(ranks) == 1:
             return None
         if not self._sets.are_separate and not self._can_split_data():
-            obstacle = "the held-out data has no random access or differs among the workers"
+            reason = "the held-out data has no random access or differs among the workers"
         elif not self._all_have(self._local_state_signature()):
-            obstacle = "the models differ in state that is not exchanged"
+            reason = "the models differ in state that is not exchanged"
         else:
             return EvaluationShard(ranks.index(self._exchange.me.rank), len(ranks))
         if not self._has_logged_obstacle:
             self._has_logged_obstacle = True
-            _log.info("the evaluation is not sharded, because %s, or a worker has failed", obstacle)
+            _log.info("the evaluation is not sharded, because %s, or a worker has failed", reason)
         return None
 
     def _can_split_data(self) -> bool:
@@ -82,21 +82,21 @@ class ShardedEvaluation:
 
     def _local_state_signature(self) -> list[int]:
         state = local_state(self._model, self._exchange.flat)
-        # This counter has no effect in evaluation mode, and differs among workers with unequal batches.
+        # Ignore `num_batches_tracked`: it is unused in eval mode, and differs when batches are split unevenly.
         tensors = [tensor for name, tensor in state["tensors"].items() if not name.endswith("num_batches_tracked")]
         return [crc(local_part(tensor)) for tensor in [*tensors, state["others"]]]
 
     def find_source(self, has_consensus: bool) -> int | None:
         """Return the index of the first worker that has the consensus weights, if any."""
-        answers = self._exchange.gather_at_step(has_consensus) or []
-        return answers.index(True) if any(answers) else None
+        has_consensus_by_worker = self._exchange.gather_at_step(has_consensus) or []
+        return has_consensus_by_worker.index(True) if any(has_consensus_by_worker) else None
 
     @contextlib.contextmanager
     def consensus_weights(self, source: int, weights: Tensor | None) -> Iterator[None]:
-        """Give the models of all workers the consensus weights within a block.
+        """Temporarily load the consensus weights into every worker's model.
 
         Args:
-            weights: the consensus [D] on the source, unless its model has it already. None on the other workers.
+            weights: consensus weights [D] on the source worker, or None if its model holds them. None on other workers.
         """
         try:
             with self._exchange.broadcast_weights(source, weights):
@@ -110,16 +110,16 @@ class ShardedEvaluation:
         """Evaluate this worker's shard. Return the sums of all workers, or None if any of them is missing.
 
         Args:
-            most: number of samples in all shards together; None for the whole held-out set.
-            measure: returns the sums over batches, or None if the worker gives up.
+            most: total sample limit across all shards; None for the whole held-out set.
+            measure: returns the metric sums over batches, or None if the evaluation is aborted.
         """
-        restore_generators = remember(self._data.device)
+        restore_rng = remember(self._data.device)
         batches = self._sets.own_batches(most) if self._sets.are_separate else self._data.test_batches(most, shard)
-        own = measure(self._reporting(batches))
-        restore_generators()
-        reports = self._exchange.gather_at_step(own)
+        local_sums = measure(self._reporting(batches))
+        restore_rng()
+        reports = self._exchange.gather_at_step(local_sums)
         while reports is not None and _BUSY in reports:
-            reports = self._exchange.gather_at_step(own)
+            reports = self._exchange.gather_at_step(local_sums)
         return None if reports is None or None in reports else [MetricSums(*report) for report in reports]
 
     def _reporting(self, batches: Iterator[Batch]) -> Iterator[Batch]:
@@ -128,6 +128,6 @@ class ShardedEvaluation:
             if self._processes.any(time.monotonic() - reported_at > _REPORT_EVERY_S):
                 reports = self._exchange.gather_at_step(_BUSY)
                 if reports is None or None in reports:
-                    return  # the last gather in `sums` has the same result, so these partial sums are not used
+                    return  # another worker aborted; `sums` detects this too and discards the partial result
                 reported_at = time.monotonic()
             yield batch

@@ -1,4 +1,4 @@
-"""Counts the steps of each rank, which determine the weight of its data shard."""
+"""Counts each rank's steps, which determine how much its data shard contributes to the model."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from gosgd.gossip.methods import Exchange
 
 
 def steps_of_ranks(exchange: Exchange) -> list[int]:
-    """Return the local steps that the weights contain of each founder. Workers that rejoin count those of this job."""
+    """Return each initial worker's local step count. If the method lets workers rejoin, count only the current job."""
     job, view = exchange.job, exchange.view
     ranks = range(job.workers)
     if exchange.kind.steps_together:
         return [exchange.steps] * job.workers
-    if not exchange.kind.rejoins:  # a restarted worker has repeated the steps since its checkpoint
-        return [view.status(member).step if member else 0 for member in map(view.newest, ranks)]
-    made = [0] * job.workers
-    for member in view.all_members():
-        made[member.rank] += view.status(member).process_steps
-    history = JobHistory.read(job.directory)  # the view forgets the ended processes of other hosts
-    return [max(made[rank], history.steps_of_rank(rank)) for rank in ranks]
+    if not exchange.kind.rejoins:  # a restarted worker resumes from its checkpoint, so only its latest count matters
+        return [view.status(worker_id).step if worker_id else 0 for worker_id in map(view.newest, ranks)]
+    step_counts = [0] * job.workers
+    for worker_id in view.all_members():
+        step_counts[worker_id.rank] += view.status(worker_id).process_steps
+    history = JobHistory.read(job.directory)  # `view` omits processes that have exited on other hosts
+    return [max(step_counts[rank], history.steps_of_rank(rank)) for rank in ranks]

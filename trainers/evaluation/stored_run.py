@@ -1,4 +1,4 @@
-"""`gosgd.open_run`: the results of a run, and its final model with all that is needed to use it."""
+"""`gosgd.open_run`: access to a run's metrics, final model and preprocessing."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _log = logging.getLogger("gosgd")
 
 
 def open_run(path: str | os.PathLike[str]) -> Run:
-    """Open a run directory of any release. This imports none of the components that its configuration names.
+    """Open a run directory from this or an earlier release, without importing the run's custom components.
 
     Raises:
         ValueError: the folder is not a run directory, or a later release wrote it.
@@ -62,12 +62,12 @@ class Run:
 
     @property
     def worker_metrics(self) -> dict[int, list[dict[str, Any]]]:
-        """The measurements of each rank during training, oldest first, with entries such as `step` and `loss`."""
+        """The training metrics of each rank, oldest first, with entries such as `step` and `loss`."""
         return self._directory.read_worker_metrics()
 
     @property
     def class_names(self) -> list[str]:
-        """The name of each class in the order of the logits, or its number as text; empty without classes."""
+        """Class names in logit order, or indices as strings if they are unnamed. Empty for tasks without classes."""
         inputs = self._trained.inputs
         return [] if inputs.task in ("language_model", "regression") else inputs.names_or_numbers()
 
@@ -104,19 +104,19 @@ class Run:
         """Apply the run's evaluation preprocessing to raw samples, and return a batch of model inputs on the CPU.
 
         Args:
-            samples: one sample or several. Images are files, images of Pillow, or raw pixels [N, C, H, W]. Rows of a
-                table are a file, a DataFrame, dictionaries, or features [N, F]. A language model takes one text, which
-                is a user's message after training on chats.
+            samples: one or more samples. Images can be files, Pillow images or raw pixels [N, C, H, W]. Table rows can
+                be a file, a DataFrame, dictionaries or features [N, F]. A language model takes one string, which is
+                formatted as a user message if the model was trained on chats.
 
         Raises:
-            ValueError: the samples do not have the form of those in training.
+            ValueError: the samples do not match the format of the training data.
         """
         return self._trained.preprocess(samples)
 
     def evaluate(
         self, overrides: Sequence[str] = (), *, best: bool = False, worker: int | None = None
     ) -> dict[str, float]:
-        """Return the metrics of the final model, with the names of the summary.
+        """Evaluate the final model, and return its metrics under the same names as in `summary`.
 
         Args:
             overrides: `KEY=VALUE` strings that select other data, as for `gosgd evaluate`.
@@ -137,14 +137,14 @@ class Run:
 
     @property
     def _trained(self) -> TrainedModel:
-        """A model that has the encoding of the run. A killed run may have only best/."""
+        """The model that supplies the classes and preprocessing: final/, or best/ if the run has no final model."""
         if not weights_file(self._directory.final).is_file() and weights_file(self._directory.best).is_file():
             return TrainedModel(self._directory, best=True)
         return self._final
 
     @property
     def _final(self) -> TrainedModel:
-        # A job that resumes the run may train on other data.
+        # Invalidate the cached model after a resume, because the new job may have trained on different data.
         job = self._directory.stored_summary().get("job")
         if self._opened is None or job != self._job:
             self._opened, self._job = TrainedModel(self._directory), job

@@ -1,4 +1,4 @@
-"""Continues a sequence of tokens with a language model."""
+"""Autoregressive text generation."""
 
 from __future__ import annotations
 
@@ -23,35 +23,35 @@ def generate(
     ends: Collection[int] = (),
     is_complete: Callable[[list[int]], bool] | None = None,
 ) -> list[int]:
-    """Draw the next `length` tokens one by one from the model's distribution.
+    """Sample up to `length` new tokens autoregressively.
 
     Args:
         model: returns logits [1, T, vocabulary] for token ids [1, T].
-        tokens: at least one.
-        context: number of previous tokens that the model reads.
-        temperature: divides the logits; 0 always takes the most probable token.
-        vocabulary: number of token ids, if the model has logits for more.
-        ends: tokens that end the text early; they are not returned.
-        is_complete: gets the new tokens after each one, and ends the text early.
+        tokens: the prompt, with at least one token.
+        context: the model's context length.
+        temperature: sampling temperature; 0 selects greedy decoding.
+        vocabulary: the tokenizer's vocabulary size, if the model outputs more logits than that.
+        ends: stop tokens, which are not included in the result.
+        is_complete: called with the generated tokens after each step; returns True to stop.
 
     Raises:
         UserError: the model has diverged.
     """
     generator = torch.Generator().manual_seed(seed)
-    found, device = list(tokens), next(model.parameters()).device
+    sequence, device = list(tokens), next(model.parameters()).device
     with in_evaluation(model):
         for _ in range(length):
-            output = model(torch.tensor([found[-context:]], device=device))
+            output = model(torch.tensor([sequence[-context:]], device=device))
             logits = logits_of(output, "[1, T, vocabulary]")[0, -1, :vocabulary].float().cpu()
             if not logits.max().isfinite():
                 raise UserError("got a model whose logits are not finite: its training has diverged")
             if temperature:
-                found.append(int(torch.multinomial((logits / temperature).softmax(0), 1, generator=generator)))
+                sequence.append(int(torch.multinomial((logits / temperature).softmax(0), 1, generator=generator)))
             else:
-                found.append(int(logits.argmax()))
-            if found[-1] in ends:
-                found.pop()
+                sequence.append(int(logits.argmax()))
+            if sequence[-1] in ends:
+                sequence.pop()
                 break
-            if is_complete is not None and is_complete(found[len(tokens) :]):
+            if is_complete is not None and is_complete(sequence[len(tokens) :]):
                 break
-    return found[len(tokens) :]
+    return sequence[len(tokens) :]

@@ -27,8 +27,8 @@ class TextModel:
     """A language model on the CPU.
 
     Attributes:
-        tokenizer: None for bytes and for ids of unknown origin.
-        is_guessed: whether `inputs` were derived from the tokenizer, because the weights do not describe them.
+        tokenizer: None for byte-level models and for pretokenized data without a known tokenizer.
+        is_guessed: whether `inputs` was inferred from the tokenizer, because the weights file has no input metadata.
     """
 
     model: nn.Module
@@ -42,7 +42,7 @@ class ModelFolder:
 
     Args:
         path: a run directory, its final/, or any other folder with a model.
-        trust_remote_code: whether code that comes with the model may run, even if no run says so.
+        trust_remote_code: allow the model's remote code to run, even if the run config does not enable it.
 
     Attributes:
         run: None if the folder is not in a run directory.
@@ -61,7 +61,7 @@ class ModelFolder:
         self.path = path
         if directory.resolved.is_file():
             self.run = load_config(directory)
-            directory.stored_summary()  # checks its version
+            directory.stored_summary()  # raises if the summary has a newer format version
             self.path = directory.final
             sections = (self.run.model, self.run.data)
             trust_remote_code |= any(getattr(section, "trust_remote_code", False) for section in sections)
@@ -80,13 +80,10 @@ class ModelFolder:
             raise UserError(f"{self._directory.path}: got a model trained for {inputs.task}, expected a language model")
 
     def load(self, **options: Any) -> TextModel:
-        """Load the model.
-
-        Args:
-            options: replace those of the model `pretrained`.
+        """Load the model, with `options` overriding fields of `PretrainedConfig`.
 
         Raises:
-            UserError: it is no language model, or its files or the user's code cannot be loaded.
+            UserError: the model is not a language model, or its files or the user's code cannot be loaded.
         """
         inputs = self._inputs
         if inputs is not None and isinstance(inputs.model, GptConfig):
@@ -94,7 +91,7 @@ class ModelFolder:
         if self.run is not None and (inputs is None or inputs.model is None) and not options:
             try:
                 return self._with_data() if inputs is None else self._built(self.run.model, inputs)
-            except UserError:  # its data or its code may be elsewhere
+            except UserError:  # the training data or custom code may be missing, so fall back to transformers
                 if not is_of_transformers(self.path):
                     raise
         if not is_of_transformers(self.path):
@@ -109,7 +106,7 @@ class ModelFolder:
         return TextModel(model, inputs, self._tokenizer() if inputs.has_tokenizer else None)
 
     def _with_data(self) -> TextModel:
-        """Load weights that do not describe their inputs, as those of gosgd 0.2."""
+        """Load a model without input metadata, as saved by gosgd 0.2, by reading the training data."""
         completed = load_completed_run(self._directory)
         inputs = inputs_of_run(completed.run, completed.data)
         self._check_task(inputs)
@@ -124,7 +121,8 @@ class ModelFolder:
         config = PretrainedConfig(path=str(self.path), trust_remote_code=self._trust_remote_code, **options)
         model: Any = models.build(config, (), 0)
         saved_class = (model.config.architectures or [type(model).__name__])[0]
-        if not has_adapter(model) and saved_class.lower() != type(model).__name__.lower():  # LLaMA was renamed
+        # Ignore case, because old configs spell Llama as LLaMA.
+        if not has_adapter(model) and saved_class.lower() != type(model).__name__.lower():
             raise UserError(
                 f"got {self.path} with a {saved_class}, expected a causal language model of transformers; for a custom"
                 " model class, pass the run directory, and run this from the directory where you started training"

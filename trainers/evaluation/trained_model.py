@@ -1,4 +1,4 @@
-"""The final model of a run of any kind, without its training data."""
+"""Loads a run's final or best model for any task, without the training data."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from gosgd.utils.errors import UserError
 
 
 class TrainedModel:
-    """The files in final/ or best/, with the configuration that has trained them.
+    """The model in a run's final/ or best/ folder, and the config it was trained with.
 
     Args:
-        worker: the rank whose layers of `exchange.local` the final model gets.
+        worker: the rank whose personalized layers (`exchange.local`) are loaded into the final model.
 
     Raises:
-        UserError: the folder is no run of `gosgd train`, or has no final model.
+        UserError: the folder is not a `gosgd train` run, or has no final model.
     """
 
     def __init__(self, directory: RunDirectory, best: bool = False, worker: int | None = None) -> None:
@@ -56,7 +56,7 @@ class TrainedModel:
 
     @cached_property
     def inputs(self) -> ModelInputs:
-        """What the model reads. Up to gosgd 0.5 this was stored only for language models, so the data is read."""
+        """The model's input format. Runs from gosgd 0.5 or earlier may lack it, so their training data is read."""
         if (stored := stored_inputs(self._weights)) is not None:
             return stored
         try:
@@ -70,7 +70,7 @@ class TrainedModel:
 
     @cached_property
     def tokenizer(self) -> Tokenizer | None:
-        """The tokenizer that has made the ids, if it is known."""
+        """The tokenizer used in training, or None if it is unknown."""
         if not self.inputs.has_tokenizer:
             return None
         return load_tokenizer(str(self._folder), getattr(self.run.data, "trust_remote_code", False))
@@ -85,7 +85,7 @@ class TrainedModel:
         return {} if best is None or best.criterion.eval_samples else dict(best.metrics)
 
     def warnings(self) -> list[str]:
-        """Return the reasons for which the weights may not be those that the user expects."""
+        """Return warnings if the run is unfinished, was interrupted or has diverged."""
         path, summary = self.directory.path, self.directory.summary_of_last_job()
         if self.is_best:
             has_ended = summary and not summary.get("interrupted")
@@ -98,7 +98,7 @@ class TrainedModel:
 
     def load(self) -> nn.Module:
         """Return the model on the CPU, in evaluation mode."""
-        stored_objects.load.cache_clear()  # with `lambda: model`, all runs would otherwise share one module
+        stored_objects.load.cache_clear()  # a cached `lambda: model` factory would return the same module each time
         with generators_kept():
             if isinstance(self.run.model, PretrainedConfig) and self.inputs.task == "language_model":
                 trusted = self.run.model.trust_remote_code or getattr(self.run.data, "trust_remote_code", False)
@@ -110,14 +110,13 @@ class TrainedModel:
         return model.eval()
 
     def load_for_prediction(self) -> nn.Module:
-        """Like `load`, but the outputs of a regression are in the target's units."""
+        """Like `load`, but a regression model's outputs are converted back to the target's original units."""
         model = self.load()
         if (scale := self.inputs.preprocessing.target_scale) is not None:
             predict_in_target_units(model, scale)
         return model
 
     def preprocess(self, samples: Any) -> Tensor:
-        """See `Run.preprocess`."""
         inputs = self.inputs
         if inputs.task != "language_model":
             return inputs_of_samples(samples, inputs.preprocessing, self.run.data)
@@ -138,8 +137,8 @@ def move_to_gpu(model: nn.Module) -> torch.device:
     try:
         device = own_device(0, workers=1)
         model.to(device)
-    except RuntimeError:  # another job fills the GPU, or the model needs several
+    except RuntimeError:  # out of GPU memory: another job is using it, or the model is too large
         device = torch.device("cpu")
         model.to(device)
-        torch.cuda.empty_cache()  # the other job may need it
+        torch.cuda.empty_cache()  # release the partially copied weights for other jobs
     return device

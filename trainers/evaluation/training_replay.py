@@ -1,7 +1,7 @@
 """Replay of a recorded run in one process.
 
-If the traces contain the updates, the replay only applies the recorded matrices. Otherwise it repeats every local step
-in the recorded order, with the data, optimizer state and random numbers of each worker.
+If the traces contain the weight updates, the replay only applies the recorded mixing matrices. Otherwise it repeats
+every local step in the recorded order, with each worker's data, optimizer state and RNG state.
 """
 
 from __future__ import annotations
@@ -43,52 +43,52 @@ def replay(directory: RunDirectory) -> Replay:
         )
     traces = read(directory.traces)
     if all(trace.about["updates"] for trace in traces):
-        made = Replay(traces)
-        made.run()
-        return made
-    # Version 1 of the run directory also lists GPUs that were not used.
+        result = Replay(traces)
+        result.run()
+        return result
+    # Check `run.device` too, because version 1 run directories list GPUs even for CPU runs.
     if run.run.device != "cpu" and directory.read_environment().get("devices"):
         raise UserError(
             f"{directory.path}: an event trace of a run on GPUs cannot be replayed, because the CPU has different"
             " rounding and random numbers; train with exchange.trace: updates"
         )
-    if steps := directory.read_environment().get("steps"):  # they may depend on the data of all workers
+    if steps := directory.read_environment().get("steps"):  # the step count may depend on all workers' data sizes
         run = run.model_copy(update={"train": run.train.model_copy(update={"steps": steps, "epochs": None})})
     return _rerun(run, traces, directory.path)
 
 
-def _rerun(run: RunConfig, traces: list[Trace], where: Path) -> Replay:
+def _rerun(run: RunConfig, traces: list[Trace], run_path: Path) -> Replay:
     if any(trace.events and trace.events[0]["step"] > 0 for trace in traces):
-        raise UserError(f"{where}: got a run resumed from a checkpoint, expected one that started at step 0")
+        raise UserError(f"{run_path}: got a run resumed from a checkpoint, expected one that started at step 0")
     averages_gradients = METHODS.get(run.exchange.method).Options.averages_gradients
     clipped = run.train.clip is not None or run.train.clip_layers is not None
     if averages_gradients and (getattr(run.optimizer, "name", None) != "sgd" or clipped):
         raise UserError(
-            f"{where}: an event trace of {run.exchange.method} cannot be replayed with an optimizer other than plain"
+            f"{run_path}: an event trace of {run.exchange.method} cannot be replayed with an optimizer other than plain"
             " SGD; train with exchange.trace: updates"
         )
     torch.set_num_threads(run.train.threads)
-    data = data_of_run(run, stored_encoding(RunDirectory(where)))
+    data = data_of_run(run, stored_encoding(RunDirectory(run_path)))
     workers = {trace.name: _Worker(run, data, trace) for trace in traces}
     state: State = {name: worker.flat.vector.numpy() for name, worker in workers.items()}
-    made = _Rerun(traces, state, lambda name, job_step, lr_factor: workers[name].step(job_step, lr_factor))
-    made.run()
-    return made
+    result = _Rerun(traces, state, lambda name, global_step, lr_factor: workers[name].step(global_step, lr_factor))
+    result.run()
+    return result
 
 
 class _Worker:
     """Model, data and random generators of one worker."""
 
     def __init__(self, run: RunConfig, data: Data, trace: Trace) -> None:
-        member = WorkerId(*trace.about["member"])
+        worker_id = WorkerId(*trace.about["member"])
         if isinstance(split_options(run.data).partition, OwnConfig):
-            data = reload_own_shard(run.data, member.rank, trace.about["workers"], data.encoding())
+            data = reload_own_shard(run.data, worker_id.rank, trace.about["workers"], data.encoding())
         device = torch.device("cpu")
         model = initial_model(run, data, device)
         regularizers = regularizer_setup.build(run, model, data)
         self.flat = regularizer_setup.exchanged_vector(run, model, regularizers)
-        load_initial_personal_layers(run, model, self.flat, member.rank)
-        batches = worker_batches(run, data, member, trace.about["workers"])
+        load_initial_personal_layers(run, model, self.flat, worker_id.rank)
+        batches = worker_batches(run, data, worker_id, trace.about["workers"])
         self._local = LocalTrainer(run, model, model, batches, device, regularizers, task=tasks.build(run.task, data))
         self._lr_factor = 1.0
         LearningRateScaling(lambda: self._lr_factor).attach(self._local.optimizer)
@@ -103,8 +103,7 @@ class _Worker:
 
 
 class _Rerun(Replay):
-    """Replay that merges weights with the same kernel as live workers, so that gossip is identical to the bit."""
+    """Replay that merges weights with the same kernel as live workers, so that the result is bitwise identical."""
 
     def merge(self, weights: Array, received: Array, weight: float) -> None:
-        """Merge a received message into weights, in place."""
         torch.from_numpy(weights).lerp_(torch.from_numpy(received), weight)

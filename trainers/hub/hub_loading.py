@@ -1,4 +1,4 @@
-"""Loading of models and tokenizers from a folder or from the Hugging Face Hub, with errors of one line."""
+"""Loads models and tokenizers from a folder or the Hugging Face Hub, and reports failures as one-line errors."""
 
 from __future__ import annotations
 
@@ -20,11 +20,7 @@ _ANSWER_S = 10.0
 
 
 def require(package: str, purpose: str) -> Any:
-    """Import a package of the extra `hub`.
-
-    Raises:
-        UserError: the package is not installed.
-    """
+    """Import an optional dependency from the `hub` extra, or raise `UserError` with the install command."""
     try:
         return importlib.import_module(package)
     except ModuleNotFoundError as error:
@@ -32,7 +28,7 @@ def require(package: str, purpose: str) -> Any:
 
 
 def require_library_of(key: str, name: str) -> None:
-    """Check that timm is installed if a model needs it. The errors of transformers would suggest damaged files.
+    """Check that timm is installed if the model needs it, because transformers' error would suggest damaged files.
 
     Raises:
         UserError: the model's configuration cannot be loaded, or timm is missing.
@@ -44,7 +40,7 @@ def require_library_of(key: str, name: str) -> None:
 
 
 def is_name(text: str) -> bool:
-    """Return whether a text has the form of a name on the Hub: `owner/name`, optionally with `@revision`."""
+    """Return whether `text` looks like a Hub repository id: `owner/name`, optionally with `@revision`."""
     return _NAME.fullmatch(text) is not None
 
 
@@ -55,7 +51,7 @@ def split_revision(name: str) -> tuple[str, str | None]:
 
 
 def base_of_adapter(path: str) -> str | None:
-    """Return the folder or the name of the model for which the adapter in a folder was made; None for other paths.
+    """Return the path or Hub id of an adapter's base model, or None if `path` is not an adapter folder.
 
     Raises:
         UserError: the adapter's configuration is damaged.
@@ -70,12 +66,12 @@ def base_of_adapter(path: str) -> str | None:
 
 
 def load(key: str, name: str, loader: Callable[..., Loaded], trust_remote_code: bool) -> Loaded:
-    """Load from a folder, else from the files that were downloaded earlier, else from the Hub.
+    """Load from a local folder, the Hugging Face cache or the Hub, in that order.
 
-    The launcher loads first. So the workers find the files, and need no network, also when they are restarted.
+    The launcher fills the cache before the workers start, so workers need no network access, even after a restart.
 
     Args:
-        key: of the configuration, which has the value `name`.
+        key: the config key that specified `name`, for error messages.
         loader: takes the arguments of `from_pretrained`.
 
     Raises:
@@ -98,7 +94,7 @@ def load(key: str, name: str, loader: Callable[..., Loaded], trust_remote_code: 
 
 
 def check_access(key: str, name: str, kind: Literal["model", "dataset"]) -> None:
-    """Ask the Hub once for a repository. The loaders would repeat their requests for a long time without a network.
+    """Check a Hub repository with one request, because the loaders keep retrying for a long time when offline.
 
     Raises:
         UserError: the repository is unknown or gated, or the Hub cannot be reached.
@@ -107,7 +103,7 @@ def check_access(key: str, name: str, kind: Literal["model", "dataset"]) -> None
     errors = require("huggingface_hub.errors", key)
     repository, revision = split_revision(name)
     file = "config.json" if kind == "model" else "README.md"
-    got = f"{key}: got {name}, which is not a file or folder in {Path.cwd()}"
+    prefix = f"{key}: got {name}, which is not a file or folder in {Path.cwd()}"
     try:
         url = client.hf_hub_url(repository, file, repo_type=kind, revision=revision)
         client.get_hf_file_metadata(url, timeout=_ANSWER_S)
@@ -122,25 +118,25 @@ def check_access(key: str, name: str, kind: Literal["model", "dataset"]) -> None
             f"{key}: got the revision {revision}, expected a branch, tag or commit of {repository}"
         ) from None
     except errors.HFValidationError:
-        raise UserError(f"{got}, and not a valid name on the Hub; check the spelling") from None
+        raise UserError(f"{prefix}, and not a valid name on the Hub; check the spelling") from None
     except errors.HfHubHTTPError as error:
         status = error.response.status_code
         if status in (401, 403, 404):
             raise UserError(
-                f"{got}, and was not found on the Hub; check the spelling, or run `hf auth login` if it is private"
+                f"{prefix}, and was not found on the Hub; check the spelling, or run `hf auth login` if it is private"
             ) from None
-        raise UserError(f"{got}, and the Hub answers with HTTP status {status}; try again later") from None
-    except Exception as error:  # each version of the client has the errors of another HTTP library
+        raise UserError(f"{prefix}, and the Hub answers with HTTP status {status}; try again later") from None
+    except Exception as error:  # the exception types depend on which HTTP library huggingface_hub uses
         cause = "HF_HUB_OFFLINE is set" if isinstance(error, errors.OfflineModeIsEnabled) else _first_line(error)
         raise UserError(
-            f"{got}, and the Hub cannot be reached ({cause}); check the network, or download it elsewhere with"
+            f"{prefix}, and the Hub cannot be reached ({cause}); check the network, or download it elsewhere with"
             " `hf download` and pass the path of the downloaded folder"
         ) from None
 
 
 @contextlib.contextmanager
 def explained(key: str, name: str) -> Iterator[None]:
-    """Turn the errors of a loader into a `UserError`. Damaged files raise errors of any type."""
+    """Convert any loading exception to a `UserError`, because damaged files can raise exceptions of any type."""
     try:
         yield
     except UserError:
@@ -164,7 +160,7 @@ def _first_line(error: Exception) -> str:
 
 @contextlib.contextmanager
 def _quiet(progress_bars: bool) -> Iterator[None]:
-    """Hide the reports of transformers, which would bury a message of one line. The callers check what they report."""
+    """Silence transformers' logging, which would bury our errors. Callers check for loading problems themselves."""
     logging: Any = importlib.import_module("transformers.utils.logging")
     verbosity = logging.get_verbosity()
     hide_bars = logging.is_progress_bar_enabled() and not progress_bars

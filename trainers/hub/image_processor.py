@@ -1,4 +1,4 @@
-"""The image processors of transformers: what a published one does, and one for a trained model."""
+"""Reads the normalization from a pretrained model's image processor, and writes a processor for a trained model."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _BILINEAR = 2
 
 
 class ModelImages(NamedTuple):
-    """The images that a model expects: mean and deviation of each channel for pixels from 0 to 1, and their side."""
+    """A model's image format: per-channel mean and std for pixels in [0, 1], and the side length in pixels."""
 
     mean: list[float]
     std: list[float]
@@ -25,7 +25,7 @@ class ModelImages(NamedTuple):
 
 
 def images_of_model(name: str) -> ModelImages:
-    """Run a model's image processor on plain colours, because each class has options and defaults of its own.
+    """Infer the image format by running the processor on solid colours, because its options vary between classes.
 
     Raises:
         UserError: there is no processor, or it does more than scale and shift each channel.
@@ -50,12 +50,12 @@ def images_of_model(name: str) -> ModelImages:
             f"the image processor of {name} does not produce RGB input, which the built-in image loading requires; use"
             " a custom dataset that preprocesses the images for this model"
         )
-    # Rounding removes the error of float32, so that all hosts get the same values.
+    # Round off float32 error, so that all hosts get identical values.
     return ModelImages((-black * std).round(5).tolist(), std.round(5).tolist(), pixels.shape[-1])
 
 
 def save_image_processor(images: ModelImages, size: int, folder: Path) -> None:
-    """Write a processor that resizes the shorter side to `size`, keeps the centre and normalizes it, as BiT's does."""
+    """Write a BiT image processor config that resizes the shorter side to `size`, center-crops and normalizes."""
     options = {
         "image_processor_type": "BitImageProcessor",
         "size": {"shortest_edge": size},

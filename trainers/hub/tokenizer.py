@@ -1,4 +1,4 @@
-"""Tokenizers of transformers: loading, what they imply for sequences, and one whose tokens are bytes."""
+"""Hugging Face tokenizer helpers: loading, special tokens, chat templates and a byte-level tokenizer."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ Tokenizer = Any
 """A `PreTrainedTokenizerFast`. transformers is optional, so its types cannot be imported."""
 
 BYTES = "bytes"
-"""Value of `data.tokenizer` with which each byte is a token."""
+"""The `data.tokenizer` value that selects byte-level tokenization."""
 
 _ENDS_OF_TEXT = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>")
-"""End tokens of base models. Models for chats keep them, although their `eos_token` is the end of a turn."""
+"""EOS tokens of base models. Chat models keep them in the vocabulary, but use `eos_token` for the end of a turn."""
 _INSTRUCTION_TEMPLATE = (
     "{% for message in messages %}"
     "{% if message.role == 'system' %}{{ message.content + '\\n\\n' }}"
@@ -34,7 +34,7 @@ _INSTRUCTION_TEMPLATE = (
 
 
 def load_tokenizer(name: str, trust_remote_code: bool = False) -> Tokenizer:
-    """Load a tokenizer by its name on the Hub, from a folder, or from a file of the library tokenizers.
+    """Load a tokenizer from a Hub id, a folder or a tokenizer.json file.
 
     Raises:
         UserError: the extra `hub` is missing, or the tokenizer cannot be loaded.
@@ -53,7 +53,7 @@ def _from_pretrained(source: str, **options: Any) -> Tokenizer:
     if Path(source).is_file():
         return transformers.PreTrainedTokenizerFast(tokenizer_file=source)
     tokenizer = transformers.AutoTokenizer.from_pretrained(source, **options)
-    # Without the files of a tokenizer, transformers 5 builds an empty one of the model's kind.
+    # If the tokenizer files are missing, transformers 5 silently builds a tokenizer with an empty vocabulary.
     if len(tokenizer) <= len(tokenizer.added_tokens_decoder) + 1:
         raise UserError(f"data.tokenizer: found no tokenizer in {source}; set data.tokenizer to a name or folder")
     if not tokenizer.is_fast:
@@ -65,8 +65,8 @@ def _from_pretrained(source: str, **options: Any) -> Tokenizer:
 
 
 def longest_sequence(name: str, tokenizer: Tokenizer) -> int:
-    """Return the largest number of tokens that the model of a tokenizer reads. It is huge if it is unknown."""
-    longest = int(tokenizer.model_max_length)
+    """Return the maximum context length of the tokenizer's model, or a huge number if it is unknown."""
+    max_length = int(tokenizer.model_max_length)
     transformers = hub.require("transformers", "data.tokenizer")
     name = hub.base_of_adapter(name) or name
     folder = Path(name).expanduser()
@@ -76,12 +76,12 @@ def longest_sequence(name: str, tokenizer: Tokenizer) -> int:
             source, revision=revision, local_files_only=True, trust_remote_code=False
         )
         if config.max_position_embeddings > 0:
-            longest = min(longest, config.max_position_embeddings)
-    return longest
+            max_length = min(max_length, config.max_position_embeddings)
+    return max_length
 
 
 def plain_backend(tokenizer: Tokenizer) -> Any:
-    """Return a copy of the object of the library tokenizers, without the truncation and padding that its file sets."""
+    """Return a copy of the backend `tokenizers.Tokenizer` with truncation and padding disabled."""
     backend = copy.deepcopy(tokenizer.backend_tokenizer)
     backend.no_truncation()
     backend.no_padding()
@@ -89,25 +89,25 @@ def plain_backend(tokenizer: Tokenizer) -> Any:
 
 
 def token_dtype(tokenizer: Tokenizer) -> str:
-    """Return the smallest type for the ids of a tokenizer. Ids of 8 bits are reserved for bytes."""
+    """Return the smallest dtype that holds the token ids. uint8 is reserved for byte-level data."""
     return "uint16" if len(tokenizer) <= 1 << 16 else "uint32"
 
 
 def fingerprint(tokenizer: Tokenizer) -> str:
-    """Return a text that changes whenever the tokenizer would give other ids."""
-    rules = plain_backend(tokenizer).to_str()
+    """Return a cache key that changes whenever the tokenizer would produce different token ids."""
+    backend_json = plain_backend(tokenizer).to_str()
     trl = None
     if tokenizer.chat_template:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-            trl = importlib.metadata.version("trl")  # see `training_template`
-    return json.dumps([rules, tokenizer.special_tokens_map, tokenizer.chat_template, trl], default=str)
+            trl = importlib.metadata.version("trl")  # TRL may replace the chat template; see `training_template`
+    return json.dumps([backend_json, tokenizer.special_tokens_map, tokenizer.chat_template, trl], default=str)
 
 
 def bytes_per_token(tokenizer: Tokenizer, rows: Iterable[Tensor]) -> float | None:
-    """Return the mean number of bytes of UTF-8 text for which a token stands, or None if there is no text.
+    """Return the mean number of UTF-8 bytes per token, or None if there is no text.
 
     Args:
-        rows: token ids [T] each. Negative ones are left out. Special tokens count as tokens without bytes.
+        rows: sequences of token ids [T]. Negative ids are ignored, and special tokens count as zero bytes.
     """
     size = 0
     tokens = 0
@@ -119,7 +119,7 @@ def bytes_per_token(tokenizer: Tokenizer, rows: Iterable[Tensor]) -> float | Non
 
 
 def prompt_ids(tokenizer: Tokenizer, prompt: str, is_chat: bool) -> list[int]:
-    """Return the ids of the beginning of a text, or of a chat in which the user has written `prompt`."""
+    """Tokenize a generation prompt. If `is_chat`, format it as a user message with the chat template."""
     if is_chat:
         messages = [{"role": "user", "content": prompt}]
         text = tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
@@ -130,24 +130,24 @@ def prompt_ids(tokenizer: Tokenizer, prompt: str, is_chat: bool) -> list[int]:
 
 
 def start_ids(tokenizer: Tokenizer) -> list[int]:
-    """Return the token with which the tokenizer begins every text, if there is one."""
+    """Return `[bos_token_id]` if the tokenizer prepends a BOS token, and [] otherwise."""
     return [tokenizer.bos_token_id] if tokenizer.encode("a")[:1] == [tokenizer.bos_token_id] else []
 
 
 def end_ids(tokenizer: Tokenizer, model: Any) -> list[int]:
-    """Return the end tokens of a tokenizer and of a model."""
-    of_model = getattr(getattr(model, "generation_config", None), "eos_token_id", None)
-    ids = [tokenizer.eos_token_id, *(of_model if isinstance(of_model, list) else [])]
-    return list(dict.fromkeys(one for one in ids if one is not None))
+    """Return the EOS token ids of the tokenizer and of the model's generation config."""
+    model_eos_ids = getattr(getattr(model, "generation_config", None), "eos_token_id", None)
+    ids = [tokenizer.eos_token_id, *(model_eos_ids if isinstance(model_eos_ids, list) else [])]
+    return list(dict.fromkeys(token_id for token_id in ids if token_id is not None))
 
 
 def added_tokens(tokenizer: Tokenizer) -> tuple[str, ...]:
-    """Return the texts that the tokenizer never splits, without those that are only spaces."""
+    """Return the tokenizer's added tokens as strings, excluding whitespace-only tokens."""
     return tuple(token.content for token in tokenizer.added_tokens_decoder.values() if token.content.strip())
 
 
 def end_texts(tokenizer: Tokenizer) -> tuple[str, ...]:
-    """Return the tokens after which a text needs no further end token."""
+    """Return the token strings that already terminate a document, so that no EOS token needs to be appended."""
     return tuple(token for token in added_tokens(tokenizer) if token == tokenizer.eos_token or token in _ENDS_OF_TEXT)
 
 
@@ -168,23 +168,23 @@ def chat_template(tokenizer: Tokenizer, has_tools: bool) -> str:
 
 
 def training_template(tokenizer: Tokenizer, template: str) -> str | None:
-    """Return TRL's version of a chat template, which marks the answers, or None if TRL has none.
+    """Return TRL's training variant of a chat template, which marks assistant turns, or None if TRL has none.
 
     Raises:
         UserError: TRL is not installed.
     """
     templates = hub.require("trl.chat_template_utils", "chats")
-    with_template = copy.copy(tokenizer)
-    with_template.chat_template = template
+    tokenizer_copy = copy.copy(tokenizer)
+    tokenizer_copy.chat_template = template
     try:
-        found: str | None = templates.get_training_chat_template(with_template)
-    except Exception:  # TRL tries an unknown template, which may raise anything, and then raises a ValueError
+        trl_template: str | None = templates.get_training_chat_template(tokenizer_copy)
+    except Exception:  # TRL test-renders unknown templates, which can raise any exception
         return None
-    return found
+    return trl_template
 
 
 def instruction_template(tokenizer: Tokenizer) -> str:
-    """Return a chat template in the style of Alpaca, which needs no special tokens other than start and end."""
+    """Return an Alpaca-style chat template, which needs no special tokens besides BOS and EOS."""
     return ("{{ bos_token }}" if start_ids(tokenizer) else "") + _INSTRUCTION_TEMPLATE
 
 

@@ -1,4 +1,4 @@
-"""Training step of a worker that computes a part of one common batch, as with `balanced_sync`."""
+"""Training step for `balanced_sync`, in which each worker computes a slice of one global batch."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ from gosgd.trainers.tasks import Task
 from gosgd.trainers.torch_settings.profiling import Profile
 
 _FEWEST_WITH_BATCH_NORM, _ENOUGH_WITH_BATCH_NORM = 2, 4
-"""Samples of a pass. One sample has no variance, and the statistics of two or three are poor."""
+"""Micro-batch sizes for batch norm: one sample has no variance, and two or three give poor statistics."""
 
 
-def _smallest_pass(model: nn.Module, regularizers: Sequence[Regularizer], equal_part: int) -> int:
-    """Return the fewest samples that a pass may have, if each worker has `equal_part` of them with an equal split."""
+def _smallest_pass(model: nn.Module, regularizers: Sequence[Regularizer], even_split_size: int) -> int:
+    """Return the minimum micro-batch size. `even_split_size` is the per-worker batch size under an even split."""
     smallest = max([1, *(regularizer.smallest_batch for regularizer in regularizers)])
     if not any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in model.modules()):
         return smallest
-    wanted = min(_ENOUGH_WITH_BATCH_NORM, equal_part)  # more would leave some of equally fast workers idle
-    return max(smallest, wanted, _FEWEST_WITH_BATCH_NORM)
+    preferred = min(_ENOUGH_WITH_BATCH_NORM, even_split_size)  # a minimum above the even split would idle workers
+    return max(smallest, preferred, _FEWEST_WITH_BATCH_NORM)
 
 
 class BalancedTrainer(LocalTrainer):
-    """Makes the steps of one process with the whole batch, together with the other workers.
+    """Splits each global batch among the workers, reproducing single-process training on the full batch.
 
     Args:
-        batches: the whole batches, which are the same on all workers.
-        largest_pass: the batch size of one worker.
+        batches: global batches, which are identical on all workers.
+        largest_pass: maximum micro-batch size, which is the configured per-worker batch size.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class BalancedTrainer(LocalTrainer):
         self._exchange = exchange
         self._largest_pass = largest_pass
         self._smallest_pass = _smallest_pass(model, regularizers, round(self.samples_per_step))
-        # If samples count unequally, as with tokens, the weight of a part depends on the whole batch.
+        # Loading only this worker's slice requires equal sample weights. Counting tokens needs the full batch.
         has_padding = any(regularizer.has_seen_mask for regularizer in regularizers)
         self._parts = batches.open_parts() if task.weighs_samples_equally() and not has_padding else None
         self._statistics = [total for regularizer in regularizers for total in regularizer.collect_over_passes()]
@@ -65,23 +65,23 @@ class BalancedTrainer(LocalTrainer):
         self._weight: int | Tensor = batches.batch_size
         self._restored_step: int | None = None
         self._restored_regularizers: list[dict[str, Any]] = []
-        self._precision.prepare()  # a worker without samples makes no backward pass
+        self._precision.prepare()  # a worker that is assigned no samples skips the backward pass
         exchange.share(self._precision, *regularizers)
 
     @property
     def samples_per_step(self) -> float:
-        """Samples of a step, divided by the number of workers with which the job began."""
+        """Global batch size divided by the initial world size."""
         return self.batches.batch_size / self._exchange.job.workers
 
     def begin(self) -> None:
-        """Take back this worker's regularizer state, such as a critic, which joining has replaced with a peer's."""
+        """Restore local regularizer state, such as a critic, which a peer's state overwrote when this worker joined."""
         if self._restored_step == self._exchange.steps:
             with keeping_exchanged_tensors(self.run, self.bare, self.regularizers):
                 self._restore_regularizers(self._restored_regularizers)
         self._restored_regularizers = []
 
     def step(self, step: int) -> None:
-        """Update the weights once. The position is that of the exchange, which skips ahead after a long absence."""
+        """Take one optimizer step. Uses the exchange's step counter, which jumps ahead on a rejoin, and not `step`."""
         self.profile.begin()
         self._exchange.compute_gradient(
             self._backward,
@@ -98,13 +98,13 @@ class BalancedTrainer(LocalTrainer):
         self._data_wait.end_step()
 
     def end(self) -> None:
-        """End the loader processes."""
+        """Shut down the DataLoader workers."""
         if self._parts is not None:
             self._parts.close()
 
     def _load(self, step: int) -> int:
         """Prepare the batch of a step, and return its number of samples."""
-        if step >= self.steps:  # the state of the last step has come from another worker's checkpoint
+        if step >= self.steps:  # this worker loaded a peer's state from after the final step
             raise StoppedError("the other workers have taken the last step")
         if step != self._batch_step:
             with self.profile.range("data"), self._data_wait.measure():
@@ -129,18 +129,18 @@ class BalancedTrainer(LocalTrainer):
         else:
             with self._data_wait.measure():
                 batch = self._parts.part(part.samples.start, part.samples.stop)
-            if self._parts.missed:  # otherwise a change of the split would look like a change of speed
+            if self._parts.missed:  # a prefetch miss after rebalancing would make this worker look slow
                 self._exchange.skip_measurement()
-        shares = [regularizer.share_of(part.samples.start, part.fraction) for regularizer in self.regularizers]
-        self._accumulate_gradient(batch, self._weight, shares)
+        penalty_weights = [regularizer.share_of(part.samples.start, part.fraction) for regularizer in self.regularizers]
+        self._accumulate_gradient(batch, self._weight, penalty_weights)
 
     def state_dict(self) -> dict[str, Any]:
-        """State as of the last update. The batch of the next step may have been loaded already."""
+        """Return the state after the last optimizer step, with the data position excluding any prefetched batch."""
         step = self._exchange.steps
         return super().state_dict() | {"batches": dict(self.batches.position_of(step)), "balanced_step": step}
 
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
-        """Restore a checkpoint, and keep its regularizers for `begin` if this worker and this method wrote it."""
+        """Restore a checkpoint. `begin` reapplies the regularizer state if this worker saved it in `balanced_sync`."""
         super().load_state_dict(state, optimizer, own)
         self._restored_step = state.get("balanced_step") if own else None
         self._restored_regularizers = copy.deepcopy([regularizer.state_dict() for regularizer in self.regularizers])

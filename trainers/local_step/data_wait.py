@@ -18,12 +18,12 @@ _LARGE_FRACTION = 0.25
 _MIN_STEPS, _WINDOW_STEPS = 10, 1000
 _MIN_TOTAL_S = 1.0
 _MIN_STEP_S_ON_CPU, _MIN_STEP_S_ON_GPU = 0.01, 0.002
-"""Shorter waits are the fixed cost of any batch, which dominates only for tiny models."""
+"""Per-step waits below these limits are normal loading overhead, which dominates only for tiny models."""
 
 
 @dataclass
 class WaitWindow:
-    """The waits of consecutive steps since the time `start`."""
+    """Data-loading wait times, accumulated over consecutive steps since `start`."""
 
     start: float
     steps: int = 0
@@ -31,20 +31,20 @@ class WaitWindow:
     longest_s: float = 0.0
 
     def is_starved(self, now: float, on_gpu: bool) -> bool:
-        """Return whether the waits are large without the longest one, which may be a pause of the whole process."""
+        """Return whether loading is a bottleneck. The longest wait is ignored, as the process may have been paused."""
         fixed_cost = self.steps * (_MIN_STEP_S_ON_GPU if on_gpu else _MIN_STEP_S_ON_CPU)
-        large = _LARGE_FRACTION * (now - self.start - self.longest_s)
-        return self.steps >= _MIN_STEPS and self.total_s - self.longest_s >= max(_MIN_TOTAL_S, fixed_cost, large)
+        threshold_s = _LARGE_FRACTION * (now - self.start - self.longest_s)
+        return self.steps >= _MIN_STEPS and self.total_s - self.longest_s >= max(_MIN_TOTAL_S, fixed_cost, threshold_s)
 
 
 class DataWait:
-    """The time that a device spends on getting batches instead of training.
+    """Measures the time that a device spends waiting for batches.
 
-    The host runs ahead of a GPU, so its wait costs nothing while kernels are queued. The time between two events on
-    the GPU's stream is what training loses. Events are read only once they are complete, so nothing synchronizes.
+    On a GPU, a host-side wait costs nothing while kernels are queued, so the lost time is measured with CUDA events.
+    Events are read only after they complete, to avoid synchronization.
 
     Args:
-        advice: the fix that the warning names; None for no warning.
+        advice: suggested fix to include in the warning; None disables the warning.
     """
 
     def __init__(self, device: torch.device, advice: str | None) -> None:
@@ -57,7 +57,7 @@ class DataWait:
 
     @contextlib.contextmanager
     def measure(self) -> Iterator[None]:
-        """Context in which a batch is loaded."""
+        """Time the enclosed block as data loading."""
         start = time.perf_counter()
         if self._since is None:
             self._since = start
@@ -70,7 +70,7 @@ class DataWait:
             self._pending.append((before, self._record()))
 
     def end_step(self) -> None:
-        """Count a step, and warn once if the recent steps were starved."""
+        """Count a step, and warn once if data loading was the bottleneck in recent steps."""
         self._read_events()
         now = time.perf_counter()
         # The first step is left out, because it starts the DataLoader workers.
@@ -79,7 +79,7 @@ class DataWait:
             return
         self._window.steps += 1
         if self._advice and self._window.is_starved(now, on_gpu=self._record is not None):
-            # Without a measured value all workers log the same text, which the launcher shows once.
+            # Log the threshold and not the measured value, so that the launcher can deduplicate the workers' warnings.
             _log.warning(
                 "training spends over %d%% of its time waiting for data (see the metric data_wait_fraction); %s",
                 100 * _LARGE_FRACTION,

@@ -1,4 +1,4 @@
-"""Device, threads and compiler processes of a worker, and the line that describes the choice."""
+"""Selects a worker's device, CPU thread count and number of torch.compile processes, and reports the setup."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def choose_device(run: RunConfig, job: Job) -> torch.device:
     if run.run.device != "cpu":
         device = own_device(job.local_rank * shard.count + shard.index, processes, run.run.workers_per_device)
     else:
-        os.environ["CUDA_VISIBLE_DEVICES"] = ""  # otherwise the first step of Adam creates a context on a GPU
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""  # otherwise Adam's first step creates a CUDA context
     if device.type == "cpu":
         torch.set_num_threads(run.train.threads)
     else:
         torch.accelerator.set_device_index(device)
-        # The CPU averages and compares the weights of all workers for evaluations, in which the GPU is idle.
+        # Use all available CPUs, because the GPU idles while the CPU averages the workers' weights for evaluation.
         torch.set_num_threads(max(run.train.threads, usable_processors() // processes))
-    if run.train.cudnn_benchmark:  # otherwise a setting in the user's module stays
+    if run.train.cudnn_benchmark:  # never set it to False, which would override the user's code
         torch.backends.cudnn.benchmark = True
     if run.train.compile:
         from torch._inductor import config  # by default every worker starts a compiler process for each core
@@ -49,16 +49,16 @@ def describe_devices(run: RunConfig, job: Job, memory: str) -> dict[str, str | l
     Args:
         memory: where messages are stored, such as `GPU memory (verified)`; empty for methods without messages.
     """
-    found = find_accelerators() if run.run.device != "cpu" else Accelerators()
+    accelerators = find_accelerators() if run.run.device != "cpu" else Accelerators()
     count = len(job.local_ranks)
     workers = f"{count} worker{'s' * (count > 1)}" + (f" of {job.workers}" if count < job.workers else "")
     processes = count * run.train.processes
     workers += f" of {run.train.processes} processes each" if run.train.processes > 1 else ""
-    shared = " (shared)" if 0 < len(found.names) < processes else ""
-    unusable = f"; not used: {found.unusable}" if found.unusable else ""
+    shared = " (shared)" if 0 < len(accelerators.names) < processes else ""
+    unusable = f"; not used: {accelerators.unusable}" if accelerators.unusable else ""
     messages = f", messages in {memory}" if memory else ""
     return {
-        "devices": [*found.names.values()],
-        "unusable_devices": found.unusable,
-        "setup": f"{workers} on {found}{shared}{messages}, precision {run.train.precision}{unusable}",
+        "devices": [*accelerators.names.values()],
+        "unusable_devices": accelerators.unusable,
+        "setup": f"{workers} on {accelerators}{shared}{messages}, precision {run.train.precision}{unusable}",
     }

@@ -1,4 +1,4 @@
-"""Distribution of a worker's model over several processes with FSDP2 (`train.shard`)."""
+"""Shards a worker's model across several processes with FSDP2 (`train.shard`)."""
 
 from __future__ import annotations
 
@@ -24,33 +24,26 @@ from gosgd.trainers.torch_settings.precision import AUTOCAST_DTYPES, Precision
 def sharded_model(
     run: RunConfig, data: Data, job: Job, device: torch.device, method_traits: MethodTraits
 ) -> tuple[nn.Module, Job]:
-    """Build this process's part of the initial model.
-
-    Args:
-        job: with the shard of this process.
-
-    Returns:
-        The model, and the job with the process group of this worker.
-    """
+    """Build and shard the initial model. Also return a copy of `job` that has this worker's process group."""
     shard = job.shard or Shard()
     method_traits.join_group_of_shards(job, device)
-    # init_device_mesh of torch 2.10 would replace a default group of gloo by NCCL, which refuses a shared GPU.
+    # In torch 2.10, init_device_mesh would replace a default gloo group with NCCL, which rejects shared GPUs.
     mesh = DeviceMesh.from_group(group_of_replica(shard.count), device.type, mesh_dim_names=("shard",))
     shard = dataclasses.replace(shard, group=mesh.get_group())
     model = nn.Module()
     # Autocast would keep a 16-bit copy of all weights on every GPU from the forward to the backward pass.
     dtype = AUTOCAST_DTYPES.get(run.train.precision)
     policy = MixedPrecisionPolicy(dtype, reduce_dtype=torch.float32) if dtype else MixedPrecisionPolicy()
-    # Of embeddings and other weights outside of the layers. Masks that a model makes for its layers get their type.
-    outer_policy = dataclasses.replace(policy, cast_forward_inputs=False)
-    for turn in range(shard.count):  # one after another, because each needs memory for the whole model
+    # Policy for the root module, which holds the embeddings. Only inner layers cast their inputs, such as masks.
+    root_policy = dataclasses.replace(policy, cast_forward_inputs=False)
+    for turn in range(shard.count):  # build sequentially, because each process briefly holds the full model in RAM
         if turn == shard.index:
             model = initial_model(run, data, torch.device("cpu"))
-            for part in (*_layers(model), model):
-                # Batch normalization needs weights with the type of its statistics, which FSDP2 leaves in float32.
-                normalized = any(isinstance(module, _BatchNorm) for module in part.modules())
-                own = outer_policy if part is model else policy
-                fully_shard(part, mesh=mesh, mp_policy=MixedPrecisionPolicy() if normalized else own)
+            for unit in (*_layers(model), model):
+                # Batch norm weights must match the dtype of the running statistics, which FSDP2 leaves in float32.
+                has_batch_norm = any(isinstance(module, _BatchNorm) for module in unit.modules())
+                module_policy = root_policy if unit is model else policy
+                fully_shard(unit, mesh=mesh, mp_policy=MixedPrecisionPolicy() if has_batch_norm else module_policy)
         shard.agree(turn)
     if needs_check(run) and data.device.type != "cpu":
         with Precision(run.train.precision, device).forward():
@@ -59,21 +52,25 @@ def sharded_model(
 
 
 def _layers(model: nn.Module) -> list[nn.Module]:
-    """The elements of the outermost sequences of modules, such as the blocks of a transformer.
+    """Return the modules to wrap with FSDP2: the children of the outermost `Sequential`s and `ModuleList`s.
 
-    The weights of one element are gathered at a time. Those that share weights with other modules are left out.
+    FSDP2 all-gathers one such module at a time. Modules whose weights are tied to another module are excluded.
     """
     uses = _uses(model)
-    found: list[nn.Module] = []
-    waiting = [model]
-    while waiting:
-        parent = waiting.pop()
+    layers: list[nn.Module] = []
+    stack = [model]
+    while stack:
+        parent = stack.pop()
         for child in parent.children():
             in_sequence = isinstance(parent, nn.Sequential | nn.ModuleList) and not isinstance(child, nn.ModuleList)
-            (found if in_sequence else waiting).append(child)
-    return [layer for layer in found if (own := _uses(layer)) and own == {key: uses[key] for key in own}]
+            (layers if in_sequence else stack).append(child)
+    return [
+        layer
+        for layer in layers
+        if (layer_uses := _uses(layer)) and layer_uses == {key: uses[key] for key in layer_uses}
+    ]
 
 
 def _uses(model: nn.Module) -> Counter[int]:
-    """How often each parameter, given by its id, occurs in a module."""
+    """Count the references to each parameter in a module, keyed by `id`. Tied weights have several."""
     return Counter(id(parameter) for _, parameter in model.named_parameters(remove_duplicate=False))

@@ -1,4 +1,4 @@
-"""Construction of a run's regularizers, and selection of their exchanged tensors."""
+"""Builds a run's regularizers, and selects which of their tensors the workers exchange."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def build(run: RunConfig, model: nn.Module, data: Data) -> list[Regularizer]:
     """Build the regularizers of a run and attach them to the model.
 
     Args:
-        model: on its device.
+        model: must already be on its training device.
         data: provides one batch, which determines the shapes of the regularizers' parameters.
 
     Raises:
@@ -36,11 +36,11 @@ def build(run: RunConfig, model: nn.Module, data: Data) -> list[Regularizer]:
     batches = data.batches(rank=0, world_size=1, seed=run.seed)
     inputs = inputs_of(next(batches))
     batches.close()
-    with Precision(run.train.precision, data.device).forward():  # some kernels accept only 16 bits
-        found = [_build(model, config, inputs) for config in run.regularizers]
+    with Precision(run.train.precision, data.device).forward():  # some kernels support only fp16 and bf16
+        regularizers = [_build(model, config, inputs) for config in run.regularizers]
     task = tasks.build(run.task, data)
     if not task.has_classes:
-        for config, regularizer in zip(run.regularizers, found, strict=True):
+        for config, regularizer in zip(run.regularizers, regularizers, strict=True):
             if isinstance(regularizer, Reve) and isinstance(task, tasks.LanguageModel):
                 raise UserError(f"got regularizer {config.name!r} for a language model: {ONE_CLASS}")
             if regularizer.needs_classes:
@@ -48,44 +48,46 @@ def build(run: RunConfig, model: nn.Module, data: Data) -> list[Regularizer]:
                     f"regularizer {config.name!r} needs a class for each sample, but the task {type(task).__name__}"
                     " has no class labels; remove the regularizer, or set has_classes = True in a custom task"
                 )
-    return found
+    return regularizers
 
 
 def _build(model: nn.Module, config: Any, inputs: Any) -> Regularizer:
-    kind = REGULARIZERS.get(config.name)
-    if not (isinstance(kind, type) and issubclass(kind, Regularizer)):
-        raise UserError(f"regularizer {config.name!r} is {kind!r}, expected a subclass of regularizers.Regularizer")
+    regularizer_class = REGULARIZERS.get(config.name)
+    if not (isinstance(regularizer_class, type) and issubclass(regularizer_class, Regularizer)):
+        raise UserError(
+            f"regularizer {config.name!r} is {regularizer_class!r}, expected a subclass of regularizers.Regularizer"
+        )
     if isinstance(config, CustomRegularizer):
         with default_arguments(inputs, config.at):
             return REGULARIZERS.create(config, model, example_inputs=inputs)  # type: ignore[no-any-return]
-    return kind(model, example_inputs=inputs, **options(config))
+    return regularizer_class(model, example_inputs=inputs, **options(config))
 
 
 def with_earlier_values(stored: RunConfig) -> RunConfig:
-    """The configuration of a stored run, whose regularizers behave as in the release that wrote it."""
-    completed = []
+    """Fill in regularizer options that an older run's config lacks, with values that preserve the old behavior."""
+    configs = []
     for config in stored.regularizers:
         missing = {key: value for key, value in config.earlier_values.items() if key not in config.model_fields_set}
-        completed.append(config.model_copy(update=missing))
-    return stored.model_copy(update={"regularizers": completed})
+        configs.append(config.model_copy(update=missing))
+    return stored.model_copy(update={"regularizers": configs})
 
 
 class ExchangedTensors(nn.Module):
-    """Module that shares the exchanged tensors of a regularizer: what it learns and, with `averages`, its buffers."""
+    """Exposes a regularizer's learned tensors to the exchange and, if `averages`, its floating-point buffers too."""
 
     def __init__(self, regularizer: Regularizer, averages: bool) -> None:
         super().__init__()
         for name, parameter in regularizer.named_parameters():
             self.register_parameter(name.replace(".", "/"), parameter)
         for name, buffer in regularizer.named_buffers():
-            learned = isinstance(buffer, nn.Parameter)  # with an optimizer of the regularizer
+            learned = isinstance(buffer, nn.Parameter)  # trained by the regularizer's internal optimizer
             if buffer.is_floating_point() and (averages or learned):
                 self.register_buffer(name.replace(".", "/"), buffer)
 
 
 @contextlib.contextmanager
 def keeping_exchanged_tensors(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> Iterator[None]:
-    """Let a block load only the regularizers' local state. A peer may have sent newer values of the rest."""
+    """Restore the regularizers' exchanged tensors on exit, so that loading a checkpoint keeps newer peer values."""
     exchanged = nn.ModuleList(exchanged_modules(run, model, regularizers)[1:])
     current = copy.deepcopy(exchanged.state_dict())
     yield
@@ -93,11 +95,11 @@ def keeping_exchanged_tensors(run: RunConfig, model: nn.Module, regularizers: Se
 
 
 def exchanged_vector(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> FlatParameters:
-    """The weights as the exchange of a worker lays them out."""
+    """Flatten the model and regularizer weights into the same layout that the exchange uses."""
     return FlatParameters(exchanged_modules(run, model, regularizers), method_options_of_run(run).local_patterns())
 
 
 def exchanged_modules(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> list[nn.Module]:
-    """The model, and modules with the exchanged tensors of its regularizers."""
+    """Return the model, followed by a wrapper module for each regularizer that has tensors to exchange."""
     modules = [ExchangedTensors(regularizer, run.train.exchange_regularizer_state) for regularizer in regularizers]
     return [model, *(module for module in modules if module.state_dict())]

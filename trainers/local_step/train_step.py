@@ -47,7 +47,7 @@ from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 _MOST_SKIPPED = 1000
-"""Number of batches in a row that cannot be split among the processes of a worker, after which the training ends."""
+"""Training fails after this many consecutive batches that cannot be split evenly among a worker's processes."""
 
 
 class LocalTrainer:
@@ -56,15 +56,13 @@ class LocalTrainer:
     Args:
         model: the model as the exchange wraps it, for example in DistributedDataParallel.
         bare: the model without the wrapper.
-        batches: endless training batches.
-        device: of model and batches.
-        regularizers: of the model; their parameters are trained as well.
-        profile: labels the parts of a step.
+        batches: infinite iterator of training batches.
+        regularizers: regularizers attached to the model, whose parameters are trained too.
         task: loss and metrics; classification by default.
-        shard: place of this process in the worker; each process computes the gradient of its part of every batch.
+        shard: this process's index within the worker. Each process computes the gradient of its slice of every batch.
 
     Attributes:
-        reported: last figures of the task.
+        reported: the task's most recent training metrics.
     """
 
     def __init__(
@@ -86,23 +84,25 @@ class LocalTrainer:
         self.batches = batches
         self.task = task or Classification()
         self.regularizers = list(regularizers)
-        learned = [parameter for regularizer in regularizers for parameter in regularizer.parameters()]
-        self.parameters = [*bare.parameters(), *learned]
+        regularizer_parameters = [parameter for regularizer in regularizers for parameter in regularizer.parameters()]
+        self.parameters = [*bare.parameters(), *regularizer_parameters]
         groups: list[dict[str, Any]] = [{"params": list(bare.parameters())}]
-        if learned:  # parameters of regularizers have no weight decay
-            groups.append({"params": learned, "weight_decay": 0.0})
-        self.optimizer = optimizers.build(run.optimizer, groups if learned else groups[0]["params"], bare)
+        if regularizer_parameters:  # parameters of regularizers have no weight decay
+            groups.append({"params": regularizer_parameters, "weight_decay": 0.0})
+        self.optimizer = optimizers.build(
+            run.optimizer, groups if regularizer_parameters else groups[0]["params"], bare
+        )
         self._initial_options = optimizers.options_of(self.optimizer)
         self._wrapped = model
         self.model = compiled(model, run.train.compile)
-        # Otherwise the loss would store several further copies of the logits, which are large.
+        # Compile the language model loss too, because eager mode stores several copies of the large logits.
         self._loss = compiled(self.task.loss, run.train.compile is True and isinstance(self.task, LanguageModel))
         self._precision = Precision(run.train.precision, device)
         by_layer = [list(module.parameters(recurse=False)) for module in bare.modules()]
         self._layers = [parameters for parameters in by_layer if parameters]
         self._device = device
         self._data_wait = DataWait(device, None if self._shard.index or run.simulate else _loading_advice(run))
-        # Otherwise each process of a worker would decode the whole batch.
+        # If possible, load only this process's slice, so that the worker's processes do not all decode the full batch.
         self._reads_own_part = (
             self._shard.count > 1
             and self.task.weighs_samples_equally()
@@ -120,40 +120,36 @@ class LocalTrainer:
 
     @property
     def samples_per_step(self) -> float:
-        """Samples of a step, divided by the number of workers with which the job began."""
+        """Samples per worker and optimizer step, including gradient accumulation."""
         return self.batches.batch_size * self._accumulate
 
     def begin(self) -> None:
-        """Prepare the first step, after the state has been restored."""
+        """Hook called before the first step, after any checkpoint has been restored."""
 
     def end(self) -> None:
-        """Take note that the worker makes no further step."""
+        """Hook called after the worker's last step."""
 
     def step(self, step: int) -> None:
-        """Update the weights once.
-
-        Args:
-            step: position of the job, which determines the learning rate.
-        """
+        """Take one optimizer step. `step` is the position in the learning rate schedule."""
         self.profile.begin()
         self.learning_rate.set(step)
         self.optimizer.zero_grad(set_to_none=True)
         with self.profile.range("data"), self._data_wait.measure():
             batches = [self._next_batch() for _ in range(self._accumulate)]
             parts = self._accumulate * self._shard.count
-            weight = sum(map(self.task.weight, batches)) if parts > 1 else None
-            if weight is not None and self._reads_own_part:
-                weight *= self._shard.count
+            total_weight = sum(map(self.task.weight, batches)) if parts > 1 else None
+            if total_weight is not None and self._reads_own_part:
+                total_weight *= self._shard.count
             self._measure_lengths(batches)
         for remaining, batch in zip(reversed(range(self._accumulate)), batches, strict=True):
             with self._without_averaging() if remaining else contextlib.nullcontext():
-                self._accumulate_gradient(batch, weight)
+                self._accumulate_gradient(batch, total_weight)
         with self.profile.range("optimizer"):
             self._update()
         self._data_wait.end_step()
 
     def _measure_lengths(self, batches: Sequence[Batch]) -> None:
-        """Store the tokens per sequence in a step, so that the penalties do not depend on how it is split."""
+        """Store the step's mean sequence length, so that regularizer penalties do not depend on micro-batching."""
         masks = map(self.task.token_mask, batches if self.regularizers else ())
         lengths = [mask.sum(1) for mask in masks if mask is not None]
         self._mean_length = torch.cat(lengths).float().mean().clamp_min(1) if lengths else None
@@ -168,7 +164,7 @@ class LocalTrainer:
         count = self._shard.count
         for _ in range(_MOST_SKIPPED):
             batch = next(self.batches)
-            if self._reads_own_part or len(targets_of(batch)) % count == 0:  # unlike the last one of an epoch
+            if self._reads_own_part or len(targets_of(batch)) % count == 0:  # an epoch's last batch may be uneven
                 return batch
         raise UserError(
             f"got batches of {len(targets_of(batch))} samples, expected multiples of"
@@ -187,18 +183,19 @@ class LocalTrainer:
         self._precision.step(self.optimizer)
 
     def _without_averaging(self) -> contextlib.AbstractContextManager[None]:
-        """Context in which DDP does not average gradients."""
         if isinstance(self._wrapped, DistributedDataParallel):
             return self._wrapped.no_sync()
         return contextlib.nullcontext()
 
-    def _accumulate_gradient(self, batch: Batch, weight: int | Tensor | None, shares: Sequence[float] = ()) -> None:
-        """Add the gradient of a batch.
+    def _accumulate_gradient(
+        self, batch: Batch, total_weight: int | Tensor | None, penalty_weights: Sequence[float] = ()
+    ) -> None:
+        """Run the forward and backward pass on a micro-batch, accumulating gradients and metrics.
 
         Args:
-            weight: of all samples of this step, if the batch contains a part of them: the gradient must not depend on
-                how they were split, although the loss of each part is a mean.
-            shares: factors of the regularizers; by default all batches of a step count equally.
+            total_weight: total sample weight of the step, or None if `batch` is the whole step. It rescales the mean
+                loss, so that the gradient does not depend on the split into micro-batches.
+            penalty_weights: scale factor for each regularizer's penalty. By default, all micro-batches count equally.
         """
         if self._shard.count > 1 and not self._reads_own_part:
             batch = part_of(batch, self._shard.index, self._shard.count)
@@ -212,50 +209,50 @@ class LocalTrainer:
             with self._precision.forward():
                 outputs = self.task.forward(self.model, batch)
                 loss = self._loss(outputs, batch)
-            own = self.task.weight(batch)
-            if isinstance(own, Tensor):
-                loss = torch.where(own > 0, loss, 0.0)  # the mean over no terms is NaN
+            batch_weight = self.task.weight(batch)
+            if isinstance(batch_weight, Tensor):
+                loss = torch.where(batch_weight > 0, loss, 0.0)  # the mean loss is NaN if all targets are ignored
             penalties = [regularizer(targets_of(batch)) for regularizer in self.regularizers]
-            total = loss if weight is None else loss * (self._shard.count * own / weight)
-            for at, penalty in enumerate(penalties):
-                total = total + (penalty * shares[at] if shares else penalty / self._accumulate)
+            total = loss if total_weight is None else loss * (self._shard.count * batch_weight / total_weight)
+            for index, penalty in enumerate(penalties):
+                total = total + (penalty * penalty_weights[index] if penalty_weights else penalty / self._accumulate)
         with self.profile.range("backward"):
             self._precision.backward(total)
         with torch.no_grad():
             count = self.task.count(batch)
             for name, value in {**self.task.metrics(outputs, batch), "loss": loss * count}.items():
                 self._totals[name] += value
-            for at, penalty in enumerate(penalties):
-                self._penalties[at] += penalty.detach() * count
+            for index, penalty in enumerate(penalties):
+                self._penalties[index] += penalty.detach() * count
             self._count += count
         self._samples += len(targets_of(batch))
 
     def _clear_figures(self) -> None:
-        """Sums stay on the device, because reading them would make every step wait for it."""
+        """Reset the running metric sums, which are kept on the device to avoid a GPU sync in every step."""
         self._samples = 0
         self._count: int | Tensor = 0
         self._totals: defaultdict[str, int | Tensor] = defaultdict(int)
         self._penalties = torch.zeros(len(self.regularizers), device=self._device)
 
     def figures(self) -> dict[str, Any]:
-        """Mean loss and metrics, contribution of each regularizer and number of samples since the last call."""
+        """Return the mean loss, metrics and regularizer penalties, and the sample count, since the last call."""
         samples, terms, *totals = self._shard.sum(self._samples, int(self._count), *map(float, self._totals.values()))
         count = max(1, terms)
         if self._totals:
             means = {name: total / count for name, total in zip(self._totals, totals, strict=True)}
             self.reported = self.task.figures(means)
-        figures: dict[str, Any] = {"samples": int(samples)}
+        metrics: dict[str, Any] = {"samples": int(samples)}
         if samples:
-            figures |= self.reported
+            metrics |= self.reported
         if samples and self.run.simulate is None:  # loading takes no simulated time
-            figures["data_wait_fraction"] = self._shard.sum(self._data_wait.take_fraction())[0] / self._shard.count
+            metrics["data_wait_fraction"] = self._shard.sum(self._data_wait.take_fraction())[0] / self._shard.count
         if samples and self.regularizers:
             names = [config.name for config in self.run.regularizers]
-            names = [name if names.count(name) == 1 else f"{name}{at}" for at, name in enumerate(names)]
+            names = [name if names.count(name) == 1 else f"{name}{index}" for index, name in enumerate(names)]
             values = [total / count for total in self._shard.sum(*self._penalties.tolist())]
-            figures["regularizers"] = dict(zip(names, values, strict=True))
+            metrics["regularizers"] = dict(zip(names, values, strict=True))
         self._clear_figures()
-        return figures
+        return metrics
 
     def state_dict(self) -> dict[str, Any]:
         """State of the optimizer, regularizers, batches, loss scaling and random generators."""
@@ -273,7 +270,7 @@ class LocalTrainer:
         return {"regularizers": regularizers} | state_of_all(self._device)
 
     def gather_process_states(self) -> list[dict[str, Any]]:
-        """Return the regularizer and RNG states of the worker's processes after the first. All of them call this."""
+        """Gather the regularizer and RNG states from shards 1 and above. This is a collective call."""
         if self._shard.count == 1:
             return []
         group = self._shard.group or dist.group.WORLD
@@ -306,20 +303,20 @@ class LocalTrainer:
         self._precision.load_state_dict(state.get("scaler", {}))
 
     def _restore_regularizers(self, saved: list[dict[str, Any]]) -> None:
-        for at, regularizer in enumerate(self.regularizers):
-            before = copy.deepcopy(regularizer.state_dict())
+        for index, regularizer in enumerate(self.regularizers):
+            backup = copy.deepcopy(regularizer.state_dict())
             try:
-                regularizer.load_state_dict(saved[at])
+                regularizer.load_state_dict(saved[index])
             except (IndexError, KeyError, TypeError, ValueError, RuntimeError):
-                regularizer.load_state_dict(before)  # the failed call may have restored a part
-                _log.warning("the checkpoint has no matching state for regularizer %d, which is reinitialized", at)
+                regularizer.load_state_dict(backup)  # roll back a partial load
+                _log.warning("the checkpoint has no matching state for regularizer %d, which is reinitialized", index)
 
 
 def _loading_advice(run: RunConfig) -> str:
     if not hasattr(run.data, "loader_workers"):
         return "move the data to a faster disk"
-    own_loader = " (or num_workers of your own DataLoader)" if isinstance(run.data, Custom) else ""
-    return f"raise data.loader_workers{own_loader}, and give the job a CPU for each DataLoader worker"
+    custom_loader_hint = " (or num_workers of your own DataLoader)" if isinstance(run.data, Custom) else ""
+    return f"raise data.loader_workers{custom_loader_hint}, and give the job a CPU for each DataLoader worker"
 
 
 def initial_model(run: RunConfig, data: Data, device: torch.device) -> nn.Module:
@@ -329,20 +326,22 @@ def initial_model(run: RunConfig, data: Data, device: torch.device) -> nn.Module
         UserError: the model cannot be built, does not accept the data, or does not fit the task.
     """
     if isinstance(run.model, Custom):
-        seed_all(0)  # a module may draw numbers, or set the seed, when it is imported; worker 0 of torchrun has done so
+        seed_all(0)  # importing user code may use or reseed the RNG, so import it before setting the run's seed
         import_object(run.model.path)
     seed_all(run.seed)
     model = build_model(run, data).to(device)
-    trained = {parameter.dtype for parameter in model.parameters() if parameter.requires_grad}
-    if low := trained & {torch.bfloat16, torch.float16}:
-        kinds = ", ".join(map(str, low))
-        _log.warning("the trained weights are %s, so small updates are lost to rounding; load them as float32", kinds)
-    # `sharded_model` builds on the CPU, where a forward pass could take minutes, and makes it on the GPUs.
+    trainable_dtypes = {parameter.dtype for parameter in model.parameters() if parameter.requires_grad}
+    if half_dtypes := trainable_dtypes & {torch.bfloat16, torch.float16}:
+        dtype_names = ", ".join(map(str, half_dtypes))
+        _log.warning(
+            "the trained weights are %s, so small updates are lost to rounding; load them as float32", dtype_names
+        )
+    # Skip the check for FSDP2 models built on the CPU, where it could take minutes. `sharded_model` runs it on GPUs.
     if needs_check(run) and (device.type == data.device.type or any(map(is_lazy, model.parameters()))):
         example = map_tensors(lambda tensor: tensor.to(device), data.example())
-        with Precision(run.train.precision, device).forward():  # some kernels accept only 16 bits
+        with Precision(run.train.precision, device).forward():  # some kernels support only fp16 and bf16
             check_fit(run, tasks.build(run.task, data), model, example, data)
-    if run.train.init_from is not None:  # after the check, which gives lazy layers their shapes
+    if run.train.init_from is not None:  # load after the forward check, which materializes lazy layers
         WarmStart(run, model).load()
     return to_channels_last(model) if run.train.channels_last else model
 
@@ -353,19 +352,19 @@ def build_model(run: RunConfig, data: Data) -> nn.Module:
     Raises:
         UserError: the model cannot be built, or does not support the data.
     """
-    tokens = data.task == "language_model"
+    is_language_model = data.task == "language_model"
     is_image_model = isinstance(run.model, PretrainedConfig) and len(data.shape) == 3
-    if not isinstance(run.model, Custom) and not is_image_model and tokens != run.model.reads_tokens:
+    if not isinstance(run.model, Custom) and not is_image_model and is_language_model != run.model.reads_tokens:
         expected = "text or tokens" if run.model.reads_tokens else "samples with one class each"
         raise UserError(
             f"model {run.model.name!r} needs {expected}, got data {run.data.name!r} for {data.task}; change the model"
             " or the data"
         )
     model = models.build(run.model, data.shape, data.classes)
-    vocabulary = getattr(getattr(model, "config", None), "vocab_size", None)  # of transformers
-    if tokens and isinstance(vocabulary, int) and vocabulary < data.classes:
+    vocab_size = getattr(getattr(model, "config", None), "vocab_size", None)  # set by transformers models
+    if is_language_model and isinstance(vocab_size, int) and vocab_size < data.classes:
         raise UserError(
-            f"got a model with a vocabulary of {vocabulary:,} tokens, expected at least {data.classes:,} for this data;"
+            f"got a model with a vocabulary of {vocab_size:,} tokens, expected at least {data.classes:,} for this data;"
             " set model.vocab_size"
         )
     if run.train.shard > 1 and any(isinstance(module, FactoredLinear) for module in model.modules()):
@@ -374,7 +373,7 @@ def build_model(run: RunConfig, data: Data) -> nn.Module:
             " factors cannot be orthogonalized; set model.classifier=linear, or use train.replicate"
         )
     freeze(model, run.train.freeze)
-    # transformers returns pretrained models in evaluation mode. Otherwise parts may be in it on purpose.
+    # transformers returns models in eval mode. If the root is in training mode, keep its submodules' modes as they are.
     if not model.training:
         model.train()
     if run.train.freeze_batch_norm:
@@ -383,17 +382,15 @@ def build_model(run: RunConfig, data: Data) -> nn.Module:
 
 
 def needs_check(run: RunConfig) -> bool:
-    """Whether only a forward pass can show if the model, the task and the data fit."""
-    names_metric = run.train.monitor is not None and run.train.monitor.metric != "loss"
-    return isinstance(run.model, Custom) or run.task is not None or run.has_pretrained_image_model or names_metric
+    """Return whether a trial forward pass is needed to verify that the model, task and data are compatible."""
+    monitors_task_metric = run.train.monitor is not None and run.train.monitor.metric != "loss"
+    return (
+        isinstance(run.model, Custom) or run.task is not None or run.has_pretrained_image_model or monitors_task_metric
+    )
 
 
 def check_fit(run: RunConfig, task: Task, model: nn.Module, example: Batch, data: Data) -> None:
-    """Check with a small batch that the task can train the model, and reports the metric of `train.monitor`.
-
-    Raises:
-        UserError: it does not.
-    """
+    """Raise `UserError` unless the task can train the model on `example` and reports the `train.monitor` metric."""
     check_model(task, model, example, data)
     if run.train.monitor is None:
         return
@@ -402,13 +399,12 @@ def check_fit(run: RunConfig, task: Task, model: nn.Module, example: Batch, data
             outputs = task.forward(model, example)
             sums = {**task.metrics(outputs, example), "loss": task.test_loss(outputs, example)}
         reported = task.figures({name: float(total / task.count(example)) for name, total in sums.items()})
-    except Exception:  # two samples may be too few for a custom metric; the first evaluation checks the name again
+    except Exception:  # a custom metric may fail on two samples; the first evaluation repeats the check
         return
     run.train.monitor.check_metric(reported)
 
 
 def to_channels_last(model: nn.Module) -> nn.Module:
-    """Convert the weights of convolutions to the memory format channels_last."""
     with torch.no_grad():
         for tensor in [*model.parameters(), *model.buffers()]:
             tensor.data = channels_last(tensor)
@@ -416,31 +412,29 @@ def to_channels_last(model: nn.Module) -> nn.Module:
 
 
 def channels_last(tensor: Tensor) -> Tensor:
-    """The tensor in the memory format channels_last if it has four dimensions."""
     return tensor.contiguous(memory_format=torch.channels_last) if tensor.ndim == 4 else tensor
 
 
 def compiled(model: Callable[..., Any], how: bool | Literal["reduce-overhead"]) -> Any:
-    """The model or function, compiled if `how` is not False."""
     if not how:
         return model
     check_compiler_cache()
     return torch.compile(model, mode=how if isinstance(how, str) else None)
 
 
-def worker_batches(run: RunConfig, data: Data, member: WorkerId, workers: int, shard: int = 0) -> Batches:
-    """Training batches of one worker; also seeds the random generators of this process.
+def worker_batches(run: RunConfig, data: Data, worker_id: WorkerId, workers: int, shard: int = 0) -> Batches:
+    """Seed this process's RNGs and return the worker's training batches.
 
     Args:
-        shard: number of this process in its worker. All processes get the same batches.
+        shard: this process's index within the worker. All of a worker's processes get the same batches.
     """
-    rank, generation = member
+    rank, generation = worker_id
     seed_all(hash((run.seed, rank, generation, *[shard] * (shard > 0))) & 0x7FFFFFFF)
-    return training_batches(run, data, member, workers)
+    return training_batches(run, data, worker_id, workers)
 
 
-def training_batches(run: RunConfig, data: Data, member: WorkerId, workers: int) -> Batches:
-    """Training batches of one worker. If the method divides batches, all workers get the same whole ones."""
+def training_batches(run: RunConfig, data: Data, worker_id: WorkerId, workers: int) -> Batches:
+    """Return a worker's training batches. With `balanced_sync`, all workers get the same global batches."""
     method = method_options_of_run(run)
     partition = split_options(run.data).partition
     if isinstance(method, BalancedSyncConfig):
@@ -451,7 +445,7 @@ def training_batches(run: RunConfig, data: Data, member: WorkerId, workers: int)
             )
         samples = method.batch_size or workers * data.batch_size * run.train.grad_accum_steps
         return data.with_batch_size(samples).batches(rank=0, world_size=1, seed=run.seed, sampling=run.train.sampling)
-    rank, generation = member
+    rank, generation = worker_id
     if partition is not None:
         return shard_batches(data, partition, Reader(rank, workers, run.seed, generation))
     return data.batches(
@@ -460,7 +454,7 @@ def training_batches(run: RunConfig, data: Data, member: WorkerId, workers: int)
 
 
 def batches_per_step(run: RunConfig) -> int:
-    """Number of `training_batches` that one step takes."""
+    """Return the number of batches loaded per optimizer step."""
     return 1 if isinstance(method_options_of_run(run), BalancedSyncConfig) else run.train.grad_accum_steps
 
 

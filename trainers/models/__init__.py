@@ -24,10 +24,9 @@ def build(config: ModelConfig | GptConfig | PretrainedConfig | Custom, shape: Sh
     """Build a model with initial weights from torch's global generator.
 
     Args:
-        config: options of a registered or custom model. The class or function of a custom model is called with the
-            options, and with `shape` and `classes` if its signature has parameters of these names. A model class of
-            transformers receives a configuration with the options.
-        shape: of one sample, (C, H, W), (features,) or (context length,).
+        config: options of a registered or custom model. A custom class or function is called with the options, plus
+            `shape` and `classes` if it accepts them. A transformers class receives the options in its config object.
+        shape: sample shape, (C, H, W), (features,) or (context length,).
         classes: number of classes or tokens, the length of the logits; 0 if unknown.
 
     Raises:
@@ -47,44 +46,43 @@ def build(config: ModelConfig | GptConfig | PretrainedConfig | Custom, shape: Sh
         if config.activation == "maxmin" and config.match_parameters:
             config = _matched(config, shape, classes)
         return registered_model(config, shape, classes)
-    found = import_object(config.path)
-    if isinstance(found, nn.Module):
+    factory = import_object(config.path)
+    if isinstance(factory, nn.Module):
         raise UserError(
             f"model {config.path!r} is an nn.Module instance, expected its class or a function that returns one"
         )
-    if hasattr(found, "config_class"):
-        return _transformers_model(found, config.options())
+    if hasattr(factory, "config_class"):
+        return _transformers_model(factory, config.options())
     model = MODELS.create(config, shape=shape, **({"classes": classes} if classes else {}))
     if not isinstance(model, nn.Module):
         raise UserError(f"model {config.path!r} returned a {type(model).__name__}, expected a torch.nn.Module")
     return model
 
 
-def _transformers_model(kind: Any, options: dict[str, Any]) -> nn.Module:
-    """Model with random weights; transformers' configurations accept any option, so unknown ones are refused here."""
+def _transformers_model(model_class: Any, options: dict[str, Any]) -> nn.Module:
+    """Build a randomly initialized transformers model, rejecting unknown options that its config would ignore."""
     for name in ("pretrained_model_name_or_path", "name_or_path", "_name_or_path", "path"):
         if name in options:
             raise UserError(
-                f"{kind.__name__} would ignore the weights in {name} and start from random weights; use"
+                f"{model_class.__name__} would ignore the weights in {name} and start from random weights; use"
                 f" model={{name: pretrained, path: {options[name]}}} instead"
             )
-    known, config = kind.config_class(), kind.config_class(**options)
+    default_config, config = model_class.config_class(), model_class.config_class(**options)
     for name in options:
-        # Some options are stored under another name. Those that a configuration does not know, it stores as they are.
-        if not hasattr(known, name) and name in vars(config):
-            names = [*known.attribute_map, *known.to_dict()]
-            raise UserError(f"{kind.__name__} has no option {name!r}{suggestion(name, names)}")
-    model: nn.Module = kind(config)
+        # A config stores unknown options verbatim, whereas valid aliases are stored under their canonical names.
+        if not hasattr(default_config, name) and name in vars(config):
+            names = [*default_config.attribute_map, *default_config.to_dict()]
+            raise UserError(f"{model_class.__name__} has no option {name!r}{suggestion(name, names)}")
+    model: nn.Module = model_class(config)
     return model
 
 
 def parameter_count(model: nn.Module) -> int:
-    """Number of parameters of a model."""
     return sum(parameter.numel() for parameter in model.parameters())
 
 
 def _matched(config: ModelConfig, shape: Shape, classes: int) -> ModelConfig:
-    """`config` with the width whose parameter count is closest to that of the same model with relu (thesis 3.3.4).
+    """Bisect the width of a MaxMin model to match the parameter count of its ReLU version (Blot's thesis, 3.3.4).
 
     At the published widths the two counts differ by less than 2 %. Models with few channels can differ by more, because
     channels are whole numbers.
@@ -94,15 +92,15 @@ def _matched(config: ModelConfig, shape: Shape, classes: int) -> ModelConfig:
         with torch.device("meta"):
             return parameter_count(registered_model(candidate, shape, classes))
 
-    def at(width: float) -> ModelConfig:
+    def with_width(width: float) -> ModelConfig:
         return config.model_copy(update={"width": width})
 
     target = count(config.model_copy(update={"activation": "relu"}))
     low, high = config.width / 4, config.width
     for _ in range(_BISECTIONS):
         middle = (low + high) / 2
-        if count(at(middle)) < target:
+        if count(with_width(middle)) < target:
             low = middle
         else:
             high = middle
-    return min(at(low), at(high), key=lambda candidate: abs(count(candidate) - target))
+    return min(with_width(low), with_width(high), key=lambda candidate: abs(count(candidate) - target))

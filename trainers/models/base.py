@@ -1,4 +1,4 @@
-"""Common options and registry of all models, and checks of the shape of the data.
+"""The model registry, the options shared by all models, and input shape validation.
 
 A registered model is a function `(config, shape, classes) -> nn.Module`; the module returns logits. To add a model, add
 a file with its options and function, and import it in `trainers/models/__init__.py`.
@@ -44,9 +44,9 @@ class ModelConfig(Config):
     """
 
     deep: ClassVar[bool] = False
-    """Whether the small initial weights of shallow models would make the signal vanish."""
+    """Whether the model needs He initialization, because smaller initial weights would make its activations vanish."""
     reads_tokens: ClassVar[bool] = False
-    """Whether the inputs are token ids instead of numbers."""
+    """Whether the inputs are token ids rather than continuous features."""
 
     name: str
     activation: Activation = "relu"
@@ -58,20 +58,15 @@ class ModelConfig(Config):
     match_parameters: bool = True
 
     def units(self, nominal: int) -> int:
-        """Channels of a hidden layer that has `nominal` channels at width 1; at least one."""
+        """Scale a layer's `nominal` channel count by the width multiplier, rounding to at least 1."""
         return max(1, math.floor(nominal * self.width + 0.5))
 
     def activated(self, channels: int) -> int:
-        """Output channels of the activation for `channels` input channels."""
+        """Return the channel count after the activation. MaxMin doubles the channels."""
         return 2 * channels if self.activation == "maxmin" else channels
 
 
 def check_data(shape: Shape, classes: int) -> None:
-    """Check the shape of a sample and the number of classes.
-
-    Raises:
-        UserError: the shape is empty or has a side below 1, or the model would have no output.
-    """
     if not shape or any(side < 1 for side in shape):
         raise UserError(f"got samples of shape {tuple(shape)}, expected positive dimensions: (features,) or (C, H, W)")
     if classes < 1:
@@ -79,15 +74,7 @@ def check_data(shape: Shape, classes: int) -> None:
 
 
 def image_shape(shape: Shape, model: str, least_side: int) -> tuple[int, int, int]:
-    """Check that samples are images and return their shape (C, H, W).
-
-    Args:
-        model: name of the model for error messages.
-        least_side: smallest supported height and width.
-
-    Raises:
-        UserError: the samples are not images, or they are too small.
-    """
+    """Return `shape` as (C, H, W). Raise `UserError` unless it is an image with sides of at least `least_side`."""
     if len(shape) != 3:
         raise UserError(
             f"model {model!r} got samples of shape {tuple(shape)}, expected images (C, H, W); use model 'mlp' for them"

@@ -26,13 +26,10 @@ class CnnConfig(ModelConfig):
 
 @MODELS.register(CnnConfig)
 def cnn(config: CnnConfig, shape: Shape, classes: int) -> nn.Module:
-    """5×5 convolutions, each with max pooling 3×3 of stride 2, then fully connected layers: 197,898 parameters.
+    """5×5 convolutions with 3×3 max pooling (stride 2), then fully connected layers; 197,898 parameters by default.
 
     The thesis specifies the filters and a total of 200K parameters for 28×28×3 images and ten classes. The units of the
     two fully connected layers are chosen to match this total.
-
-    Raises:
-        UserError: vector data, or images with a side below 5.
     """
     image = image_shape(shape, config.name, least_side=5)
     return convolution_stacks(config, image, [[(filters, 5)] for filters in config.filters], 3, config.hidden, classes)

@@ -31,10 +31,6 @@ class Elu11Config(ModelConfig):
 
 @MODELS.register(Elu11Config)
 def elu11(config: Elu11Config, shape: Shape, classes: int) -> nn.Module:
-    """Ten convolutions in six stacks, max pooling 2×2 after each but the last, then the classifier.
-
-    Raises:
-        UserError: vector data, or images with a side below 5.
-    """
+    """Ten convolutions in six stacks, with 2×2 max pooling between the stacks, followed by a classifier."""
     image = image_shape(shape, config.name, least_side=5)
     return convolution_stacks(config, image, STACKS, 2, [], classes, last_pooling=False)

@@ -38,7 +38,7 @@ class GptConfig(Config):
 
 @MODELS.register(GptConfig)
 def gpt(config: GptConfig, shape: Shape, classes: int) -> nn.Module:
-    """Logits [N, T, classes] of the next tokens from token ids [N, T]."""
+    """Build a GPT that maps token ids [N, T] to next-token logits [N, T, classes]."""
     context = config.context or shape[0]
     if config.width % config.heads:
         raise UserError(f"got model.width {config.width}, expected a multiple of model.heads = {config.heads}")
@@ -48,7 +48,7 @@ def gpt(config: GptConfig, shape: Shape, classes: int) -> nn.Module:
 
 
 class Gpt(nn.Module):
-    """Embeddings, blocks, and a classifier that shares the weights of the token embedding."""
+    """Decoder-only transformer with tied input and output embeddings."""
 
     def __init__(self, config: GptConfig, context: int, vocabulary: int) -> None:
         super().__init__()
@@ -61,7 +61,7 @@ class Gpt(nn.Module):
         self.classifier.weight = self.tokens.weight
         for name, parameter in self.named_parameters():
             if parameter.ndim == 2:
-                # The 2 * layers outputs that are added to the residual stream keep its variance.
+                # As in GPT-2, scale the 2 * layers residual projections so that the variance does not grow with depth.
                 residual = name.endswith("output.weight")
                 nn.init.normal_(parameter, std=_STD / math.sqrt(2 * config.layers) if residual else _STD)
             elif name.endswith("bias"):
@@ -75,7 +75,7 @@ class Gpt(nn.Module):
 
 
 class Block(nn.Module):
-    """Causal self-attention and a multi-layer perceptron, each added to its input: [N, T, width] -> [N, T, width]."""
+    """Pre-norm transformer block with causal self-attention and an MLP: [N, T, width] -> [N, T, width]."""
 
     def __init__(self, config: GptConfig) -> None:
         super().__init__()
@@ -86,12 +86,12 @@ class Block(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         x = x + self.dropout(self.attention(self.normalization1(x)))
-        mixed: Tensor = x + self.dropout(self.mlp(self.normalization2(x)))
-        return mixed
+        output: Tensor = x + self.dropout(self.mlp(self.normalization2(x)))
+        return output
 
 
 class Attention(nn.Module):
-    """Multi-head self-attention in which a token sees itself and earlier ones."""
+    """Causal multi-head self-attention."""
 
     def __init__(self, config: GptConfig) -> None:
         super().__init__()
@@ -103,18 +103,16 @@ class Attention(nn.Module):
         query, key, value = self.input(x).unflatten(2, (3, self.heads, -1)).permute(2, 0, 3, 1, 4)
         dropout = self.dropout if self.training else 0.0
         heads = functional.scaled_dot_product_attention(query, key, value, dropout_p=dropout, is_causal=True)
-        mixed: Tensor = self.output(heads.transpose(1, 2).flatten(2))
-        return mixed
+        output: Tensor = self.output(heads.transpose(1, 2).flatten(2))
+        return output
 
 
 class Mlp(nn.Module):
-    """One hidden layer of four times the width."""
-
     def __init__(self, config: GptConfig) -> None:
         super().__init__()
         self.input = nn.Linear(config.width, 4 * config.width)
         self.output = nn.Linear(4 * config.width, config.width)
 
     def forward(self, x: Tensor) -> Tensor:
-        mixed: Tensor = self.output(functional.gelu(self.input(x), approximate="tanh"))
-        return mixed
+        output: Tensor = self.output(functional.gelu(self.input(x), approximate="tanh"))
+        return output

@@ -18,8 +18,7 @@ from gosgd.utils.errors import UserError
 class MaxPlusMin(nn.Module):
     """Sum of the largest and the smallest score of each class over all positions (WELDON; Blot's thesis, 5.4.3).
 
-    Args of the call:
-        scores: [N, C, H, W]; the result is [N, C].
+    Shape: [N, C, H, W] -> [N, C].
     """
 
     def forward(self, scores: Tensor) -> Tensor:
@@ -27,7 +26,7 @@ class MaxPlusMin(nn.Module):
 
 
 def registered_model(config: ModelConfig, shape: Shape, classes: int) -> nn.Module:
-    """Registered model with the classifier that `config.classifier` selects."""
+    """Build a registered model with the classification head selected by `config.classifier`."""
     model = MODELS.get(config.name)(config, shape, classes)
     if config.classifier == "factored":
         head = model.get_submodule("head")
@@ -46,17 +45,19 @@ def _weldon(config: ModelConfig, model: nn.Module, shape: Shape, classes: int) -
         UserError: the model has no feature maps.
     """
     features = model.get_submodule("features")
-    kept = [stage for stage in features.children() if not isinstance(stage, (nn.Flatten, nn.AdaptiveAvgPool2d))]
-    if not kept:
+    spatial_stages = [
+        stage for stage in features.children() if not isinstance(stage, (nn.Flatten, nn.AdaptiveAvgPool2d))
+    ]
+    if not spatial_stages:
         raise UserError(
             f"got model.classifier weldon for model {config.name!r}, expected a model with feature maps, such as"
             " wide_resnet; use linear"
         )
-    maps = nn.Sequential(*kept)
-    device = next(maps.parameters()).device
-    with in_evaluation(maps):
-        channels = maps(torch.zeros(1, *shape, device=device)).shape[1]
+    backbone = nn.Sequential(*spatial_stages)
+    device = next(backbone.parameters()).device
+    with in_evaluation(backbone):
+        channels = backbone(torch.zeros(1, *shape, device=device)).shape[1]
     convolution = nn.Conv2d(channels, classes, 1)
     initialize(convolution, SHALLOW_GAIN)
     head = nn.Sequential(OrderedDict(classifier=convolution, pooling=MaxPlusMin()))
-    return nn.Sequential(OrderedDict(features=maps, head=head))
+    return nn.Sequential(OrderedDict(features=backbone, head=head))

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from gosgd.trainers.models.base import MODELS, ModelConfig, Normalization, Shape, image_shape
 from gosgd.trainers.models.layers import assembled, convolution, head, pooling, unit
 
-# (1×1 filters, 3×3 filters) of a block of stride 1, (3×3 filters,) of a block of stride 2.
+# Each entry is (1×1 filters, 3×3 filters) for a stride-1 block, or (3×3 filters,) for a downsampling block.
 BLOCKS = (
     *((32, 32), (32, 48), (80,)),
     *((112, 48), (96, 64), (80, 80), (48, 96), (96,)),
@@ -40,17 +40,13 @@ class Parallel(nn.Module):
 
 @MODELS.register(InceptionConfig)
 def inception(config: InceptionConfig, shape: Shape, classes: int) -> nn.Module:
-    """A 3×3 convolution, ten blocks of parallel branches, the mean over positions and the classifier.
+    """A 3×3 convolution, ten Inception blocks, global average pooling and a classifier."""
+    in_channels, _, _ = image_shape(shape, config.name, least_side=3)
 
-    Raises:
-        UserError: vector data, or images with a side below 3.
-    """
-    inputs, _, _ = image_shape(shape, config.name, least_side=3)
+    def branch(base_channels: int, kernel: int, stride: int = 1) -> nn.Module:
+        return unit(config, convolution(config, channels, config.units(base_channels), kernel, stride))
 
-    def branch(nominal: int, kernel: int, stride: int = 1) -> nn.Module:
-        return unit(config, convolution(config, channels, config.units(nominal), kernel, stride))
-
-    channels = inputs
+    channels = in_channels
     stages: list[nn.Module] = [branch(96, kernel=3)]
     channels = config.activated(config.units(96))
     for block in BLOCKS:
@@ -58,7 +54,7 @@ def inception(config: InceptionConfig, shape: Shape, classes: int) -> nn.Module:
             stages.append(Parallel(branch(block[0], kernel=3, stride=2), pooling(3)))
             channels += config.activated(config.units(block[0]))
         else:
-            ones, threes = block
-            stages.append(Parallel(branch(ones, kernel=1), branch(threes, kernel=3)))
-            channels = config.activated(config.units(ones)) + config.activated(config.units(threes))
+            filters_1x1, filters_3x3 = block
+            stages.append(Parallel(branch(filters_1x1, kernel=1), branch(filters_3x3, kernel=3)))
+            channels = config.activated(config.units(filters_1x1)) + config.activated(config.units(filters_3x3))
     return assembled([*stages, nn.AdaptiveAvgPool2d(1)], head(config, channels, [], classes))

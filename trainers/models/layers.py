@@ -24,8 +24,7 @@ SHALLOW_GAIN = math.sqrt(1 / 3)
 class MaxMin(nn.Module):
     """MaxMin(x) = concat(ReLU(x), ReLU(−x)) over channels (Blot's thesis, section 3.3.2), which loses no information.
 
-    Args of the call:
-        x: [N, C, ...]; the result is [N, 2C, ...], all positive maps before all negative ones, with gradient 0 at 0.
+    Shape: [N, C, ...] -> [N, 2C, ...], with the ReLU(x) channels first. The gradient at 0 is 0.
     """
 
     def forward(self, x: Tensor) -> Tensor:
@@ -38,7 +37,7 @@ ACTIVATIONS: dict[str, tuple[type[nn.Module], float]] = {
     "elu": (nn.ELU, 1.2453),  # 1 / sqrt(E elu(z)²), z ~ N(0, 1)
     "selu": (nn.SELU, 1.0),
 }
-"""Module of each activation without options, and the gain of the weights before it."""
+"""Module class and weight initialization gain for each activation that takes no arguments."""
 
 
 def activation(config: ModelConfig) -> nn.Module:
@@ -47,7 +46,7 @@ def activation(config: ModelConfig) -> nn.Module:
 
 
 def groups(channels: int) -> int:
-    """Number of groups for group normalization: the largest divisor of `channels` <= 32 with >= 4 channels each."""
+    """Return the largest GroupNorm group count up to 32 that divides `channels` into groups of at least 4."""
     return max((n for n in range(1, min(32, channels // 4) + 1) if channels % n == 0), default=1)
 
 
@@ -65,7 +64,7 @@ def normalization(config: ModelConfig, channels: int, spatial: bool) -> nn.Modul
 
 
 def hidden_gain(config: ModelConfig) -> float:
-    """The gain of the weights of a hidden layer."""
+    """Return the weight initialization gain for hidden layers."""
     if not config.deep and config.normalization == "none":
         return SHALLOW_GAIN
     if config.activation == "leaky_relu":
@@ -74,7 +73,7 @@ def hidden_gain(config: ModelConfig) -> float:
 
 
 def initialize(layer: nn.Conv2d | nn.Linear, gain: float) -> None:
-    """Draws the weights of one layer with variance gain² / fan_in and clears its bias."""
+    """Initialize the weights uniformly with variance gain² / fan_in, and zero the bias."""
     bound = gain * math.sqrt(3 / layer.weight[0].numel())
     nn.init.uniform_(layer.weight, -bound, bound)
     if layer.bias is not None:
@@ -93,12 +92,11 @@ def convolution(config: ModelConfig, inputs: int, outputs: int, kernel: int, str
 
 
 def even_padding(kernel: int) -> nn.Module:
-    """Padding for an even kernel, with one more row and column of zeros at the bottom and on the right."""
+    """Return asymmetric "same" padding for an even kernel size, with the extra zeros at the bottom and right."""
     return nn.ZeroPad2d((kernel // 2 - 1, kernel // 2, kernel // 2 - 1, kernel // 2))
 
 
 def linear(config: ModelConfig, inputs: int, outputs: int) -> nn.Linear:
-    """Initialized linear layer: [N, inputs] -> [N, outputs]."""
     layer = nn.Linear(inputs, outputs, bias=config.normalization == "none")
     initialize(layer, hidden_gain(config))
     return layer
@@ -121,7 +119,7 @@ def dropout(config: ModelConfig) -> nn.Module:
 
 
 def pooling(window: int) -> nn.MaxPool2d:
-    """Max pooling of stride 2 with output size ⌈n / 2⌉, so that small images do not vanish."""
+    """Return stride-2 max pooling whose output size is rounded up, so that feature maps never shrink to zero."""
     if window % 2:
         return nn.MaxPool2d(window, stride=2, padding=window // 2)
     return nn.MaxPool2d(window, stride=2, ceil_mode=True)
@@ -133,19 +131,19 @@ def halved(side: int, times: int) -> int:
 
 
 def head(config: ModelConfig, features: int, hidden: Sequence[int], classes: int, raw: bool = False) -> nn.Sequential:
-    """Fully connected layers of `hidden` units and the classifier: [N, features] -> logits [N, classes].
+    """Build the fully connected hidden layers and the classifier: [N, features] -> logits [N, classes].
 
     Args:
-        raw: whether the features are the data itself, which has no dropout.
+        raw: whether the features are the model's raw inputs, to which dropout is not applied.
     """
     stages: OrderedDict[str, nn.Module] = OrderedDict()
     inputs = features
-    for number, nominal in enumerate([*hidden, classes], start=1):
+    for number, base_channels in enumerate([*hidden, classes], start=1):
         if config.dropout and number >= len(hidden) and not (raw and number == 1):
             stages[f"dropout{number}"] = dropout(config)
         if number <= len(hidden):
-            stages[f"hidden{number}"] = unit(config, linear(config, inputs, config.units(nominal)))
-            inputs = config.activated(config.units(nominal))
+            stages[f"hidden{number}"] = unit(config, linear(config, inputs, config.units(base_channels)))
+            inputs = config.activated(config.units(base_channels))
     stages["classifier"] = classifier = nn.Linear(inputs, classes)
     initialize(classifier, SHALLOW_GAIN)
     return nn.Sequential(stages)
@@ -179,11 +177,11 @@ def convolution_stacks(
     poolings = len(stacks) if last_pooling else len(stacks) - 1
     stages: list[nn.Module] = []
     for number, stack in enumerate(stacks):
-        for nominal, kernel in stack:
+        for base_channels, kernel in stack:
             if kernel % 2 == 0:
                 stages.append(even_padding(kernel))
-            stages.append(unit(config, convolution(config, channels, config.units(nominal), kernel)))
-            channels = config.activated(config.units(nominal))
+            stages.append(unit(config, convolution(config, channels, config.units(base_channels), kernel)))
+            channels = config.activated(config.units(base_channels))
         if number < poolings:
             stages.append(pooling(window))
     features = channels * halved(height, poolings) * halved(width, poolings)

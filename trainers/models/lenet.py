@@ -45,10 +45,7 @@ class LeNetConfig(ModelConfig):
 def lenet(config: LeNetConfig, shape: Shape, classes: int) -> nn.Module:
     """Three convolutions of 64 filters, each with max pooling, then the classifier.
 
-    It has no local contrast normalization, unlike the thesis; use `normalization` instead.
-
-    Raises:
-        UserError: vector data, or images with a side below the largest kernel.
+    Unlike the model in Blot's thesis, this has no local contrast normalization; use the `normalization` option instead.
     """
     image = image_shape(shape, config.name, least_side=max(config.kernels))
     stacks = [[convolution] for convolution in zip(config.filters, config.kernels, strict=True)]

@@ -1,4 +1,4 @@
-"""A language or image model of transformers with its published weights, trained in full or with LoRA."""
+"""Pretrained language and image models from transformers, for full fine-tuning or LoRA."""
 
 from __future__ import annotations
 
@@ -74,17 +74,17 @@ class PretrainedConfig(Config):
 
 @MODELS.register(PretrainedConfig)
 def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Module:
-    """Logits [N, T, vocabulary] of the next tokens from token ids [N, T], or [N, classes] of images [N, C, H, W].
+    """Load a pretrained causal language model, or an image classifier if `shape` is (C, H, W).
 
     Raises:
         UserError: the model cannot be loaded, some of its weights would be random, or it does not fit the data.
     """
     hub.require("transformers", "model 'pretrained'")
-    device = torch.get_default_device()  # `meta` if only the sizes matter
+    device = torch.get_default_device()  # `meta` when the caller needs only parameter shapes
     base = hub.base_of_adapter(config.path)
     key, name = ("model.path", config.path) if base is None else (f"the base model of {config.path}", base)
     reads_images = len(shape) == 3
-    with torch.device("cpu"):  # transformers refuses `meta` as the default device
+    with torch.device("cpu"):  # transformers rejects `meta` as the default device
         if reads_images:
             check_data(shape, classes)
             model = load_classifier(key, name, shape[0], classes, config.dtype, config.trust_remote_code)
@@ -101,12 +101,12 @@ def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Modul
                 model = peft.PeftModel.from_pretrained(model, str(Path(config.path).expanduser()), is_trainable=True)
         elif config.lora is not None:
             model = _with_lora(model, config.lora, config.path, reads_images)
-    trained: nn.Module = model.train()
-    return trained
+    trainable_model: nn.Module = model.train()
+    return trainable_model
 
 
 def saved_image_model(config: PretrainedConfig, folder: Path) -> nn.Module:
-    """Build the image model whose configuration is in a folder, with random weights and without its base."""
+    """Build a randomly initialized image model from the config in `folder`, without loading pretrained weights."""
     transformers = hub.require("transformers", "model 'pretrained'")
     hub.require_library_of("the final model", str(folder))
     saved = hub.load("the final model", str(folder), transformers.AutoConfig.from_pretrained, config.trust_remote_code)
@@ -130,8 +130,8 @@ def _load(config: PretrainedConfig, key: str, name: str, device: torch.device) -
         )
 
     _check_kind(hub.load(key, name, transformers.AutoConfig.from_pretrained, config.trust_remote_code), key, name)
-    model, report = hub.load(key, name, from_pretrained, config.trust_remote_code)
-    if missing := sorted(report["missing_keys"]):
+    model, loading_info = hub.load(key, name, from_pretrained, config.trust_remote_code)
+    if missing := sorted(loading_info["missing_keys"]):
         raise UserError(
             f"{key}: {name} lacks {len(missing)} of the weights of {type(model).__name__}, such as {missing[0]},"
             " which would be random; expected a complete causal language model"
@@ -140,15 +140,15 @@ def _load(config: PretrainedConfig, key: str, name: str, device: torch.device) -
 
 
 def _check_kind(config: Any, key: str, name: str) -> None:
-    """Refuse a model that is no causal language model, before its weights are downloaded."""
+    """Reject any architecture other than a causal language model, before its weights are downloaded."""
     transformers = hub.require("transformers", "model 'pretrained'")
-    kinds = config.architectures or []
-    has_own_code = "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or {})
+    architectures = config.architectures or []
+    has_remote_code = "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or {})
     if config.is_encoder_decoder:  # transformers would load the decoder alone
         got = f"an encoder-decoder model of the type {config.model_type}"
-    elif any(kind.endswith(("ForMaskedLM", "ForPreTraining")) for kind in kinds):
-        got = f"a {kinds[0]}, which attends to future tokens"
-    elif not has_own_code and type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+    elif any(architecture.endswith(("ForMaskedLM", "ForPreTraining")) for architecture in architectures):
+        got = f"a {architectures[0]}, which attends to future tokens"
+    elif not has_remote_code and type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
         got = f"a model of the type {config.model_type}"
     else:
         return
@@ -159,23 +159,23 @@ def _check_kind(config: Any, key: str, name: str) -> None:
 
 
 def _check_data(model: Any, config: PretrainedConfig, shape: Shape, classes: int) -> None:
-    vocabulary = len(model.get_input_embeddings().weight)
-    if classes > vocabulary:
+    vocab_size = len(model.get_input_embeddings().weight)
+    if classes > vocab_size:
         raise UserError(
-            f"got data with {classes:,} token ids, expected at most {vocabulary:,}, the vocabulary size of"
+            f"got data with {classes:,} token ids, expected at most {vocab_size:,}, the vocabulary size of"
             f" {config.path}; set data.tokenizer=null to use the model's own tokenizer"
         )
-    positions = getattr(model.config, "max_position_embeddings", None) or 0
-    if shape and 0 < positions < shape[0]:
+    max_positions = getattr(model.config, "max_position_embeddings", None) or 0
+    if shape and 0 < max_positions < shape[0]:
         raise UserError(
-            f"got data.context {shape[0]}, expected at most {positions}, the context length of {config.path}"
+            f"got data.context {shape[0]}, expected at most {max_positions}, the context length of {config.path}"
         )
 
 
 def _enable_checkpointing(model: Any) -> None:
     if not model.supports_gradient_checkpointing:
         raise UserError(f"model.gradient_checkpointing: {type(model).__name__} does not support it; set it to false")
-    if hasattr(model, "activation_checkpointing_enable"):  # its name in recent versions of transformers
+    if hasattr(model, "activation_checkpointing_enable"):  # recent transformers versions renamed the method
         model.activation_checkpointing_enable()
     else:
         model.gradient_checkpointing_enable({"use_reentrant": False})
@@ -195,13 +195,13 @@ def _with_lora(model: nn.Module, lora: Lora, path: str, reads_images: bool) -> A
         lora_alpha=lora.alpha,
         lora_dropout=lora.dropout,
         target_modules=lora.targets or "all-linear",
-        fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),  # as in GPT-2
+        fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),  # GPT-2's weight layout
         revision=None if Path(path).expanduser().exists() else hub.split_revision(path)[1],
     )
     try:
         return peft.get_peft_model(model, options)
     except ValueError as error:
-        matrices = {name.split(".")[-2] for name, weight in model.named_parameters() if weight.ndim == 2}
+        valid_targets = {name.split(".")[-2] for name, weight in model.named_parameters() if weight.ndim == 2}
         raise UserError(
-            f"model.lora.targets: got {lora.targets}, expected some of {', '.join(sorted(matrices))}"
+            f"model.lora.targets: got {lora.targets}, expected some of {', '.join(sorted(valid_targets))}"
         ) from error

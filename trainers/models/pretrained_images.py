@@ -1,4 +1,4 @@
-"""Image classifiers of transformers and timm: a classifier for the data's classes, and the pooling of WELDON."""
+"""Loads transformers and timm image classifiers, with a head for the dataset's classes and optional WELDON pooling."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from gosgd.utils.errors import UserError
 
 
 def load_classifier(key: str, name: str, channels: int, classes: int, dtype: str, trust_remote_code: bool) -> Any:
-    """Load a model. Its classifier is kept if it has this number of classes, and is random otherwise.
+    """Load a pretrained image classifier, reinitializing its head if the number of classes differs.
 
     Args:
-        key: of the configuration, which has the value `name`.
+        key: the config key that specified `name`, for error messages.
 
     Raises:
-        UserError: it is no model for such images, or weights before the classifier would be random.
+        UserError: the model does not support these images, or backbone weights are missing.
     """
     transformers = hub.require("transformers", "model 'pretrained'")
     hub.require_library_of(key, name)
     config = hub.load(key, name, transformers.AutoConfig.from_pretrained, trust_remote_code)
-    has_own_code = "AutoModelForImageClassification" in (getattr(config, "auto_map", None) or {})
-    if not has_own_code and type(config) not in transformers.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING:
+    has_remote_code = "AutoModelForImageClassification" in (getattr(config, "auto_map", None) or {})
+    if not has_remote_code and type(config) not in transformers.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING:
         raise UserError(
             f"{key}: got {name}, a model of the type {config.model_type}, expected one for images such as ResNet or ViT"
         )
@@ -43,21 +43,23 @@ def load_classifier(key: str, name: str, channels: int, classes: int, dtype: str
             source, config=config, dtype=getattr(torch, dtype), use_kernels=False, **options
         )
 
-    model, report = hub.load(key, name, from_pretrained, trust_remote_code)
-    # Version 5 of transformers reports the shapes with each name.
-    mismatched = [entry if isinstance(entry, str) else entry[0] for entry in report["mismatched_keys"]]
+    model, loading_info = hub.load(key, name, from_pretrained, trust_remote_code)
+    # transformers 5 reports mismatched keys as tuples of the name and the shapes.
+    mismatched = [entry if isinstance(entry, str) else entry[0] for entry in loading_info["mismatched_keys"]]
     heads = tuple(f"{head}." for head in classifier_names(model))
-    if random := sorted(one for one in [*report["missing_keys"], *mismatched] if not one.startswith(heads)):
+    if absent := sorted(
+        weight_name for weight_name in [*loading_info["missing_keys"], *mismatched] if not weight_name.startswith(heads)
+    ):
         raise UserError(
-            f"{key}: {name} lacks {len(random)} of the weights of {type(model).__name__}, such as {random[0]}, which"
+            f"{key}: {name} lacks {len(absent)} of the weights of {type(model).__name__}, such as {absent[0]}, which"
             " would be random; only the classifier's weights may be missing"
         )
     return model
 
 
 def classifier_names(model: Any) -> list[str]:
-    """Return the names of the modules with weights beside the backbone, which has the most tensors."""
-    if hasattr(model, "timm_model"):  # its classifier is nested, and a distilled model has two
+    """Return the head's module names: all children with parameters except the backbone, which has the most tensors."""
+    if hasattr(model, "timm_model"):  # timm heads are nested, and distilled models have two heads
         names = model.timm_model.pretrained_cfg["classifier"]
         return [f"timm_model.{name}" for name in ([names] if isinstance(names, str) else names)]
     sizes = {name: sum(1 for _ in child.parameters()) for name, child in model.named_children()}
@@ -67,7 +69,7 @@ def classifier_names(model: Any) -> list[str]:
 def use_weldon(model: Any) -> None:
     """Apply the linear classifier at each position, and replace average pooling by max+min pooling.
 
-    The weights are halved, so that the sum of two scores has the scale of the logits before.
+    The weights are halved, so that the sum of the maximum and minimum scores keeps the original logit scale.
 
     Raises:
         UserError: the model does not end with average pooling and a linear layer.
@@ -83,5 +85,5 @@ def use_weldon(model: Any) -> None:
     convolution = nn.Conv2d(linear.in_features, linear.out_features, 1, dtype=linear.weight.dtype)
     convolution.load_state_dict({"weight": linear.weight[..., None, None] / 2, "bias": linear.bias / 2})
     model.base_model.pooler = nn.Identity()
-    # With the name of the linear layer, `from_pretrained` refuses the saved weights instead of drawing random ones.
+    # Reuse the linear layer's key, so that `from_pretrained` raises a shape error instead of using a random head.
     model.classifier = nn.Sequential(nn.Identity(), convolution, MaxPlusMin())

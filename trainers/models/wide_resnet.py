@@ -58,8 +58,8 @@ class Block(nn.Module):
         last = convolution(config, config.activated(outputs), outputs, 3)
         if config.normalization == "none":
             nn.init.zeros_(last.weight)
-        dropped = [dropout(config)] if config.dropout else []
-        self.residual = nn.Sequential(first, activated(config, outputs), *dropped, last)
+        dropout_layers = [dropout(config)] if config.dropout else []
+        self.residual = nn.Sequential(first, activated(config, outputs), *dropout_layers, last)
         self.shortcut: nn.Module | None = None
         if inputs != outputs or stride != 1:
             self.shortcut = convolution(config, config.activated(inputs), outputs, 1, stride)
@@ -72,18 +72,14 @@ class Block(nn.Module):
 
 @MODELS.register(WideResNetConfig)
 def wide_resnet(config: WideResNetConfig, shape: Shape, classes: int) -> nn.Module:
-    """A 3×3 convolution, three groups of residual blocks, the mean over positions and the classifier.
-
-    Raises:
-        UserError: vector data, or images with a side below 3.
-    """
+    """A 3×3 convolution, three groups of residual blocks, global average pooling and a classifier."""
     inputs, _, _ = image_shape(shape, config.name, least_side=3)
     channels = config.units(NOMINAL[0])
     stages: list[nn.Module] = [convolution(config, inputs, channels, kernel=3)]
-    for group, nominal in enumerate(NOMINAL):
+    for group, base_channels in enumerate(NOMINAL):
         for block in range((config.depth - 4) // 6):
             stride = 2 if group > 0 and block == 0 else 1
-            outputs = config.units(nominal * config.k)
+            outputs = config.units(base_channels * config.k)
             stages.append(Block(config, channels, outputs, stride))
             channels = outputs
     stages += [activated(config, channels), nn.AdaptiveAvgPool2d(1)]

@@ -8,7 +8,6 @@ from gosgd.gossip.rules.choco import Choco
 
 
 def fine_tuning_warnings(exchange: MethodConfig) -> list[str]:
-    """Return the warnings for a job that starts from trained weights."""
     rule = exchange.update_rule() if isinstance(exchange, MatrixConfig) else None
     if not isinstance(rule, Choco) or rule.start != "zero":
         return []

@@ -11,11 +11,11 @@ LearningRateOption = Annotated[float, Field(gt=0)] | Literal["auto"]
 
 
 def fine_tuning_rate(model: nn.Module) -> float:
-    """Return a rate that suits the architecture.
+    """Return a fine-tuning learning rate that suits the architecture.
 
-    Networks with batch normalization and LoRA adapters need a high one, which would erase the pretrained features of a
+    Batch norm networks and LoRA adapters need a high learning rate, which would destroy the pretrained features of a
     transformer such as DINOv2 within a few steps.
     """
-    is_pretrained = bool(getattr(model, "name_or_path", None))  # as transformers marks it
+    is_pretrained = bool(getattr(model, "name_or_path", None))  # set by transformers' `from_pretrained`
     has_batch_norm = any(getattr(module, "track_running_stats", False) for module in model.modules())
     return 2e-5 if is_pretrained and not has_batch_norm and not hasattr(model, "peft_config") else 3e-4

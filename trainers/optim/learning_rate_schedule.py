@@ -1,6 +1,6 @@
 """Learning-rate schedules as pure functions of the step.
 
-The step is that of the job, so all workers are at the same point of the schedule. A registered schedule is a function
+Schedules follow the global step, so all workers use the same learning rate. A registered schedule is a function
 `(config, step, total_steps) -> decay` in [0, 1]; `build` adds the warm-up.
 """
 
@@ -37,9 +37,9 @@ def _check_moment(value: int | float) -> int | float:
 Moment = Annotated[int | float, AfterValidator(_check_moment)]
 
 
-def moment_step(moment: int | float, total_steps: int) -> int:
-    """Step that a `Moment` denotes: a whole number is the step itself, a fraction is relative to the run."""
-    return moment if isinstance(moment, int) else max(1, round(moment * total_steps))
+def moment_step(step_or_fraction: int | float, total_steps: int) -> int:
+    """Convert to a step number: an int is already a step, and a float is a fraction of `total_steps`."""
+    return step_or_fraction if isinstance(step_or_fraction, int) else max(1, round(step_or_fraction * total_steps))
 
 
 class ScheduleConfig(Config):
@@ -98,29 +98,26 @@ class CosineConfig(ScheduleConfig):
 
 @SCHEDULES.register(ConstantConfig)
 def constant(config: ConstantConfig, step: int, total_steps: int) -> float:
-    """1."""
     return 1.0
 
 
 @SCHEDULES.register(MultistepConfig)
 def multistep(config: MultistepConfig, step: int, total_steps: int) -> float:
-    """gamma ** (number of milestones at or before the step)."""
     passed = sum(step >= moment_step(milestone, total_steps) for milestone in config.milestones)
     return config.gamma**passed
 
 
 @SCHEDULES.register(ExponentialConfig)
 def exponential(config: ExponentialConfig, step: int, total_steps: int) -> float:
-    """gamma ** ⌊step / every⌋."""
     decay: float = config.gamma ** (step // moment_step(config.every, total_steps))
     return decay
 
 
 @SCHEDULES.register(CosineConfig)
 def cosine(config: CosineConfig, step: int, total_steps: int) -> float:
-    """floor + (1 − floor) · (1 + cos πx) / 2, where x is the completed share of the steps after the warm-up."""
-    share = (step - config.warmup) / max(1, total_steps - config.warmup)
-    return config.floor + (1 - config.floor) * (1 + math.cos(math.pi * min(1.0, max(0.0, share)))) / 2
+    """floor + (1 − floor) · (1 + cos πx) / 2, where x is the completed fraction of the steps after the warm-up."""
+    progress = (step - config.warmup) / max(1, total_steps - config.warmup)
+    return config.floor + (1 - config.floor) * (1 + math.cos(math.pi * min(1.0, max(0.0, progress)))) / 2
 
 
 if TYPE_CHECKING:
@@ -144,8 +141,8 @@ def build(config: ScheduleConfig | Custom) -> Schedule:
     decay = SCHEDULES.get(config.name)
 
     def factor(step: int, total_steps: int) -> float:
-        warm = min(1.0, (step + 1) / (config.warmup + 1))
-        return max(warm * decay(config, step, total_steps), sys.float_info.min)
+        warmup_factor = min(1.0, (step + 1) / (config.warmup + 1))
+        return max(warmup_factor * decay(config, step, total_steps), sys.float_info.min)
 
     return factor
 
@@ -153,10 +150,10 @@ def build(config: ScheduleConfig | Custom) -> Schedule:
 def check_warmup(config: ScheduleConfig | Custom, total_steps: int) -> None:
     """Log a warning if the warm-up is longer than the run, as in a short trial of a recipe."""
     if isinstance(config, ScheduleConfig) and config.warmup > total_steps:
-        reached = total_steps / (config.warmup + 1)
+        peak_factor = total_steps / (config.warmup + 1)
         _log.warning(
             f"optimizer.schedule.warmup: got {config.warmup:,} steps in a run of {total_steps:,} steps per worker, so"
-            f" the learning rate rises to only {reached:.0%} of optimizer.lr; shorten the warm-up to reach the full"
+            f" the learning rate rises to only {peak_factor:.0%} of optimizer.lr; shorten the warm-up to reach the full"
             " learning rate"
         )
 
@@ -180,15 +177,9 @@ def _custom(config: Custom) -> Schedule:
 
 
 class LearningRate:
-    """Sets the learning rate of every parameter group to its base rate times the factor of the schedule.
+    """Learning rate scheduler that sets each parameter group's `lr` to `initial_lr` times the schedule's factor.
 
-    The base rate is the `initial_lr` of the group. It is copied from `lr` in the first call and then part of the
-    optimizer's state.
-
-    Args:
-        optimizer: its parameter groups are changed.
-        schedule: from `build`.
-        total_steps: number of steps of the job.
+    `initial_lr` is copied from `lr` on the first call, and is then saved with the optimizer state.
     """
 
     def __init__(self, optimizer: Optimizer, schedule: Schedule, total_steps: int) -> None:

@@ -21,7 +21,7 @@ from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 _ADAMW_RMS = 0.2
-"""Typical root mean square of an update of AdamW at a learning rate of 1."""
+"""Typical RMS of an AdamW update at a learning rate of 1."""
 
 
 class MuonAdamW(Optimizer):
@@ -34,7 +34,7 @@ class MuonAdamW(Optimizer):
         W ← (1 − lr · weight_decay) · W − lr · 0.2 · √max(rows, columns) · O
 
     This update has about the size of AdamW's (Liu et al. 2025), so both parts share `lr` and `weight_decay`.
-    Embeddings, the output layer, convolutions, the factors of LoRA, biases and normalizations belong to AdamW.
+    AdamW updates the embeddings, the output layer, convolutions, LoRA factors, biases and normalization layers.
 
     Args:
         model: the model, after `fully_shard` if it is sharded. Or parameter groups: those with `"muon": True` contain
@@ -66,15 +66,17 @@ class MuonAdamW(Optimizer):
         adamw_lr_factor: float = 1.0,
         exclude: Sequence[str] = (),
     ) -> None:
-        factors = {"lr": lr, "eps": eps, "weight_decay": weight_decay, "adamw_lr_factor": adamw_lr_factor}
-        _check_below(math.inf, factors)
+        hyperparameters = {"lr": lr, "eps": eps, "weight_decay": weight_decay, "adamw_lr_factor": adamw_lr_factor}
+        _check_below(math.inf, hyperparameters)
         _check_below(1, {"betas[0]": betas[0], "betas[1]": betas[1], "momentum": momentum})
         if decay not in ("all", "weights"):
             raise UserError(f"got decay={decay!r}, expected 'all' or 'weights'")
         groups = parameter_groups(_given_groups(model, exclude), weight_decay, decay)
         fused = fusable(groups, sharded=True)
-        super().__init__(groups, {**factors, "betas": betas, "momentum": momentum, "muon": False, "fused": fused})
-        # The GradScaler then leaves it to `step` to skip an overflow, and does not wait for the device.
+        super().__init__(
+            groups, {**hyperparameters, "betas": betas, "momentum": momentum, "muon": False, "fused": fused}
+        )
+        # With this flag, GradScaler lets `step` skip overflowed updates, which avoids a GPU sync.
         self._step_supports_amp_scaling = fused
 
     def add_param_group(self, param_group: Group) -> None:
@@ -114,28 +116,30 @@ class MuonAdamW(Optimizer):
             updates = orthogonalize(torch.stack([_whole(direction) for direction in directions]))
             shrinkage = group["lr"] * group["weight_decay"]
             if overflow is not None:
-                applied = overflow.to(updates.device) == 0
-                updates = updates * applied
-                shrinkage = shrinkage * applied
-            rate = group["lr"] * _ADAMW_RMS * math.sqrt(max(batch[0].shape))
+                is_finite = overflow.to(updates.device) == 0
+                updates = updates * is_finite
+                shrinkage = shrinkage * is_finite
+            step_size = group["lr"] * _ADAMW_RMS * math.sqrt(max(batch[0].shape))
             for matrix, update in zip(batch, updates, strict=True):
-                local_part(matrix).mul_(1 - shrinkage).sub_(local_part(like(matrix, update)), alpha=rate)
+                local_part(matrix).mul_(1 - shrinkage).sub_(local_part(like(matrix, update)), alpha=step_size)
 
     def _direction(self, matrix: Tensor, momentum: float, scale: Tensor | None, overflow: Tensor | None) -> Tensor:
-        """Add the gradient to the moving average, and return their combination as in Nesterov momentum."""
+        """Update the momentum buffer and return the Nesterov update direction."""
         state = self.state[matrix]
         if not state:
             state["momentum_buffer"] = torch.zeros_like(matrix)
-        average: Tensor = state["momentum_buffer"]
+        momentum_buffer: Tensor = state["momentum_buffer"]
         gradient = matrix.grad
         assert gradient is not None
-        local = local_part(gradient)
+        local_gradient = local_part(gradient)
         if scale is not None:
-            local.div_(scale.to(local.device))
-        if overflow is not None:  # a gradient that equals the average does not change it
-            local.copy_(torch.where(overflow.to(local.device) == 0, local, local_part(average)))
-        average.lerp_(gradient, 1 - momentum)
-        return gradient.lerp(average, momentum)
+            local_gradient.div_(scale.to(local_gradient.device))
+        if overflow is not None:  # on overflow, substitute the momentum for the gradient to keep the buffer unchanged
+            local_gradient.copy_(
+                torch.where(overflow.to(local_gradient.device) == 0, local_gradient, local_part(momentum_buffer))
+            )
+        momentum_buffer.lerp_(gradient, 1 - momentum)
+        return gradient.lerp(momentum_buffer, momentum)
 
     def _update_with_adamw(
         self, group: Group, parameters: list[Any], scale: Tensor | None, overflow: Tensor | None
@@ -148,7 +152,7 @@ class MuonAdamW(Optimizer):
                 )
                 state["exp_avg"] = torch.zeros_like(parameter)
                 state["exp_avg_sq"] = torch.zeros_like(parameter)
-        # The function and not the class, whose `step` would call the global hooks of optimizers a second time.
+        # Use the functional API, because `AdamW.step` would run the global optimizer hooks a second time.
         adamw(
             parameters,
             [parameter.grad for parameter in parameters],
@@ -156,7 +160,7 @@ class MuonAdamW(Optimizer):
             [state["exp_avg_sq"] for state in states],
             [],
             [state["step"] for state in states],
-            fused=group["fused"] or None,  # None: torch's foreach kernels on GPUs
+            fused=group["fused"] or None,  # None lets torch choose its foreach kernels on GPUs
             grad_scale=scale,
             found_inf=overflow,
             has_complex=any(parameter.is_complex() for parameter in parameters),
@@ -171,7 +175,7 @@ class MuonAdamW(Optimizer):
 
 
 def _whole(tensor: Any) -> Tensor:
-    """All of a tensor; every rank must call this for a sharded one."""
+    """Return the unsharded tensor. For a DTensor, this is a collective call."""
     whole: Tensor = tensor.full_tensor() if is_sharded(tensor) else tensor
     return whole
 
@@ -183,7 +187,7 @@ def _check_below(limit: float, options: dict[str, float]) -> None:
 
 
 def _given_groups(model: nn.Module | Sequence[Group], exclude: Sequence[str]) -> list[Group]:
-    """The groups that the first argument of `MuonAdamW` stands for."""
+    """Build parameter groups from a model, or validate groups that the user passed."""
     if isinstance(model, nn.Module):
         patterns = [exclude] if isinstance(exclude, str) else exclude
         return _split([{"params": list(model.parameters())}], model, patterns)
@@ -201,17 +205,19 @@ def _given_groups(model: nn.Module | Sequence[Group], exclude: Sequence[str]) ->
 
 
 def _split(groups: list[Group], model: nn.Module, exclude: Sequence[str]) -> list[Group]:
-    """Move the hidden matrices of a model from the groups into a first group for Muon, and log the result."""
+    """Move the model's hidden weight matrices into a new first parameter group for Muon, and log the split."""
     hidden = hidden_matrices(model, exclude)
     matrices = set(hidden.values())
-    others = [group | {"params": [one for one in group["params"] if one not in matrices]} for group in groups]
-    trained = [parameter for group in others for parameter in group["params"] if parameter.requires_grad]
+    adamw_groups = [
+        group | {"params": [tensor for tensor in group["params"] if tensor not in matrices]} for group in groups
+    ]
+    adamw_parameters = [parameter for group in adamw_groups for parameter in group["params"] if parameter.requires_grad]
     _log.log(
         logging.INFO if hidden else logging.WARNING,
         f"muon: Muon updates {len(hidden)} hidden matrices with {sum(map(torch.numel, matrices)):,} parameters, AdamW"
-        f" {len(trained)} tensors with {sum(map(torch.numel, trained)):,}",
+        f" {len(adamw_parameters)} tensors with {sum(map(torch.numel, adamw_parameters)):,}",
     )
-    return [{"params": list(hidden.values()), "muon": True, "selected": list(hidden)}, *others]
+    return [{"params": list(hidden.values()), "muon": True, "selected": list(hidden)}, *adamw_groups]
 
 
 class MuonConfig(AdamWConfig):
@@ -232,7 +238,6 @@ class MuonConfig(AdamWConfig):
     exclude: list[str] = Field([])
 
     def split(self, groups: list[Group], model: nn.Module) -> list[Group]:
-        """Move the hidden matrices into a group for Muon."""
         return _split(groups, model, self.exclude)
 
 

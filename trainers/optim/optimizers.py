@@ -43,7 +43,7 @@ class CustomOptimizer(Custom):
     )
 
     def matched_groups(self) -> list[GroupOptions]:
-        """Return the groups that the trainer forms. Any other value of `groups` is an argument of the optimizer."""
+        """Parse `groups` as pattern-based parameter groups, or return [] if it is an argument for the optimizer."""
         entries = self.groups if isinstance(self.groups, list) else []
         has_patterns = all(isinstance(entry, dict) and isinstance(entry.get("match"), str) for entry in entries)
         return [GroupOptions(**entry) for entry in entries] if has_patterns and not self._takes_groups() else []
@@ -52,7 +52,6 @@ class CustomOptimizer(Custom):
         return "groups" in list(signature(import_callable("optimizer", self.path)).parameters)[1:]
 
     def options(self) -> dict[str, Any]:
-        """Options that are passed to the optimizer."""
         is_for_trainer = self.matched_groups() or (self.groups == [] and not self._takes_groups())
         return super().options() | ({} if self.groups is None or is_for_trainer else {"groups": self.groups})
 
@@ -91,7 +90,7 @@ class OptimizerConfig(Config):
         return self
 
     def options_of_group(self, group: GroupOptions) -> Group:
-        """Return the validated options of an entry of `groups`, with torch's names."""
+        """Validate an `optimizer.groups` entry and convert it to torch parameter group options."""
         shared = {name: value for name, value in self if name not in _NOT_PER_GROUP}
         _check_option_names(group, shared)
         if group.options().get("lr") == "auto":
@@ -167,7 +166,7 @@ def fusable(groups: list[Group], sharded: bool = False) -> bool:
     """Whether torch has fused kernels for all parameters; torch itself checks this only in the first step.
 
     Args:
-        sharded: whether they support sharded parameters, as those of Adam do.
+        sharded: whether the optimizer's fused kernel supports sharded parameters, as Adam's does.
     """
     tensors = [tensor for group in groups for tensor in group["params"]]
     if not sharded and any(map(is_sharded, tensors)):
@@ -202,12 +201,12 @@ def adamw(config: AdamWConfig, groups: list[Group]) -> Optimizer:
 def parameter_groups(
     parameters: Iterable[Tensor] | Iterable[Group], weight_decay: float, decay: Literal["all", "weights"]
 ) -> list[Group]:
-    """Groups of the trainable parameters with their weight decay.
+    """Build parameter groups from the trainable parameters, and set each group's weight decay.
 
     Args:
         parameters: tensors, or groups as for torch's optimizers, such as
             `[{"params": model.parameters()}, {"params": regularizer.parameters(), "weight_decay": 0.0}]`.
-        weight_decay: of groups that do not set it.
+        weight_decay: default for groups that do not set it.
         decay: `weights` puts tensors of fewer than two dimensions into a group without weight decay. A group may
             have its own `decay`, which is `all` by default if it sets `weight_decay`.
 
@@ -217,13 +216,13 @@ def parameter_groups(
     groups: list[Group] = []
     for entry in _as_groups(parameters):
         group: Group = dict(entry)
-        trained = [tensor for tensor in group.pop("params") if tensor.requires_grad]
-        own_decay = group.get("weight_decay", weight_decay)
+        trainable = [tensor for tensor in group.pop("params") if tensor.requires_grad]
+        group_weight_decay = group.get("weight_decay", weight_decay)
         if group.pop("decay", "all" if "weight_decay" in group else decay) == "all":
-            parts = [(trained, own_decay)]
+            parts = [(trainable, group_weight_decay)]
         else:
-            weights = [tensor for tensor in trained if tensor.ndim >= 2]
-            parts = [(weights, own_decay), ([tensor for tensor in trained if tensor.ndim < 2], 0.0)]
+            weights = [tensor for tensor in trainable if tensor.ndim >= 2]
+            parts = [(weights, group_weight_decay), ([tensor for tensor in trainable if tensor.ndim < 2], 0.0)]
         groups += [group | {"params": tensors, "weight_decay": factor} for tensors, factor in parts if tensors]
     if not groups:
         raise UserError("got no parameter that requires a gradient, expected at least one; is the whole model frozen?")
@@ -231,8 +230,8 @@ def parameter_groups(
 
 
 def _as_groups(parameters: Iterable[Tensor] | Iterable[Group]) -> list[Group]:
-    given: list[Any] = list(parameters)
-    return given if given and isinstance(given[0], dict) else [{"params": given}]
+    entries: list[Any] = list(parameters)
+    return entries if entries and isinstance(entries[0], dict) else [{"params": entries}]
 
 
 def build(
@@ -240,14 +239,13 @@ def build(
     parameters: Iterable[Tensor] | Iterable[Group],
     model: nn.Module | None = None,
 ) -> Optimizer:
-    """Build the optimizer of the parameters that require a gradient.
+    """Build an optimizer for the parameters that require gradients.
 
     Args:
         config: options of a registered optimizer, or of a custom class, which is called with `parameters` and the
             options. The schedule is applied by `LearningRate`.
-        parameters: tensors or parameter groups.
-        model: of the parameters. `muon` finds the hidden matrices in it; without it, it has only those of groups with
-            `"muon": True`. The patterns of `config.groups` also apply only with a model.
+        model: the model that owns the parameters. It is needed to apply `config.groups` and to find Muon's hidden
+            matrices. Without a model, Muon updates only groups with `"muon": True`.
 
     Raises:
         UserError: there is no trainable parameter, or the custom class cannot be imported or called, is not a torch
@@ -262,23 +260,23 @@ def build(
                 parameters = _split_by_patterns(parameters, model, config.groups, config.options_of_group)
         groups = parameter_groups(parameters, config.weight_decay, config.decay)
         return _with_momentum_buffers(OPTIMIZERS.get(config.name)(config, groups))
-    matched = config.matched_groups() if isinstance(config, CustomOptimizer) else []
-    if matched and model is not None:
-        parameters = _split_by_patterns(_as_groups(parameters), model, matched, GroupOptions.options)
+    pattern_groups = config.matched_groups() if isinstance(config, CustomOptimizer) else []
+    if pattern_groups and model is not None:
+        parameters = _split_by_patterns(_as_groups(parameters), model, pattern_groups, GroupOptions.options)
     optimizer = _custom(config, parameters)
-    for index, group in enumerate(matched):  # torch ignores unknown options of a group
+    for index, group in enumerate(pattern_groups):  # torch ignores unknown options of a group
         _check_option_names(group, optimizer.defaults, f"optimizer.groups.{index}.")
     return _with_momentum_buffers(optimizer)
 
 
 def _split_by_patterns(
-    groups: list[Group], model: nn.Module, matched: list[GroupOptions], options: Callable[[GroupOptions], Group]
+    groups: list[Group], model: nn.Module, pattern_groups: list[GroupOptions], options: Callable[[GroupOptions], Group]
 ) -> list[Group]:
     """Split groups by `optimizer.groups`. Unmatched parameters come first, so the metrics show their learning rate."""
-    assigned = assign_groups(model, matched)
+    assigned = assign_groups(model, pattern_groups)
     names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
     changes: dict[int | None, Group] = {None: {}}
-    changes.update(enumerate(map(options, matched)))
+    changes.update(enumerate(map(options, pattern_groups)))
     parts = []
     for index, change in changes.items():
         for group in groups:
@@ -305,7 +303,7 @@ def _with_momentum_buffers(optimizer: Optimizer) -> Optimizer:
                 if state.get("momentum_buffer") is None:
                     state["momentum_buffer"] = torch.zeros_like(parameter)
         elif optimizer.defaults["fused"]:
-            # Zeros would dampen the first gradient. Let the GradScaler skip the step, as for an unfused optimizer.
+            # With dampening, zero buffers would change the first step, so let GradScaler skip overflowed steps instead.
             patch("torch", optimizer, _step_supports_amp_scaling=False)
     return optimizer
 
@@ -330,51 +328,58 @@ def _custom(config: Custom, parameters: Iterable[Tensor] | Iterable[Group]) -> O
 
 
 def options_of(optimizer: Optimizer) -> list[dict[str, Any]]:
-    """Options of each parameter group."""
+    """Return each parameter group's hyperparameters."""
     return [{name: value for name, value in group.items() if name != "params"} for group in optimizer.param_groups]
 
 
 def _groups_of(state: dict[str, Any]) -> list[Any]:
-    """Parameter numbers of each group; empty if a custom optimizer has another form of state.
+    """Return each group's parameter indices and names, or [] if a custom optimizer's state has no `param_groups`.
 
-    The numbers show only the size of a group, so a group that was selected by name has the names, too.
+    Indices reveal only a group's size, so groups selected by name are also compared by their parameter names.
     """
     return [(group["params"], group.get("selected")) for group in state.get("param_groups", [])]
 
 
 def _copy_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
-    """Return a copy of a saved state, in which tensors of a parameter's shape are placed and sharded like it."""
+    """Deep-copy a saved optimizer state, giving parameter-shaped tensors their parameter's device and sharding."""
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-    placed = {}
-    for number, parameter in enumerate(parameters):
-        if not is_sharded(parameter) and (parameter.is_cpu or not parameter.dim()):  # step counts have no dimensions
+    deepcopy_memo = {}
+    for index, parameter in enumerate(parameters):
+        if not is_sharded(parameter) and (parameter.is_cpu or not parameter.dim()):  # scalars may be step counts
             continue
-        for value in saved.get("state", {}).get(number, {}).values():
+        for value in saved.get("state", {}).get(index, {}).values():
             if isinstance(value, torch.Tensor) and value.shape == parameter.shape:
-                placed[id(value)] = like(parameter, value) if is_sharded(parameter) else value.to(parameter.device)
-    return copy.deepcopy(saved, placed)
+                deepcopy_memo[id(value)] = (
+                    like(parameter, value) if is_sharded(parameter) else value.to(parameter.device)
+                )
+    return copy.deepcopy(saved, deepcopy_memo)
 
 
-def restore(optimizer: Optimizer, saved: dict[str, Any], then: list[dict[str, Any]], now: list[dict[str, Any]]) -> bool:
+def restore(
+    optimizer: Optimizer,
+    saved: dict[str, Any],
+    saved_options: list[dict[str, Any]],
+    current_options: list[dict[str, Any]],
+) -> bool:
     """Restore a saved state, but keep options that the user has changed in the configuration.
 
     Options that the optimizer itself changed during training, for example a step count, are restored.
 
     Args:
         saved: `state_dict` of the saved optimizer.
-        then: `options_of` the saved optimizer after its construction.
-        now: `options_of` this optimizer after its construction.
+        saved_options: the saved optimizer's group options at construction.
+        current_options: this optimizer's group options at construction.
 
     Returns:
-        False if the saved state has other parameter groups; nothing is restored then.
+        False, without restoring anything, if the saved parameter groups do not match.
     """
     if _groups_of(saved) != _groups_of(optimizer.state_dict()):
         return False
     optimizer.load_state_dict(_copy_state(optimizer, saved))
-    for group, old, new in zip(optimizer.param_groups, then, now, strict=True):
+    for group, old, new in zip(optimizer.param_groups, saved_options, current_options, strict=True):
         changed = {name: value for name, value in new.items() if name not in old or old[name] != value}
         group.update(changed)
         if "lr" in changed:
-            group["initial_lr"] = changed["lr"]  # the schedule multiplies this
+            group["initial_lr"] = changed["lr"]  # the schedule computes `lr` from `initial_lr`
     _with_momentum_buffers(optimizer)
     return True

@@ -25,7 +25,7 @@ class GroupOptions(BaseModel):
     match: str
 
     def options(self) -> dict[str, Any]:
-        """Return the options that replace those of the optimizer."""
+        """Return this group's overrides of the optimizer options."""
         return dict(self.model_extra or {})
 
 
@@ -34,21 +34,21 @@ def _matches(name: str, pattern: str) -> bool:
 
 
 def matching_parameters(model: nn.Module, pattern: str, key: str) -> set[Tensor]:
-    """Return the parameters whose name, or that of a module above them, matches a pattern.
+    """Return the parameters that match a glob pattern, by their own name or by a parent module's name.
 
     Raises:
-        UserError: there are none. The message begins with the YAML `key`.
+        UserError: no parameter matches. The message starts with the config key `key`.
     """
     named = dict(model.named_parameters(remove_duplicate=False))
-    found: set[Tensor] = {named[name] for name in named if _matches(name, pattern)}
-    if not found:
+    matches: set[Tensor] = {named[name] for name in named if _matches(name, pattern)}
+    if not matches:
         modules = list(dict.fromkeys(name.rpartition(".")[0] or name for name in named))
         examples = modules if len(modules) <= 6 else [*modules[:3], "...", *modules[-3:]]
         raise UserError(
             f"{key}: got {pattern!r}, which matches no parameter, expected a pattern for names such as"
             f" {clip(', '.join(examples), 400)}{suggestion(pattern, modules)}"
         )
-    return found
+    return matches
 
 
 def freeze(model: nn.Module, patterns: Sequence[str]) -> None:
@@ -65,12 +65,12 @@ def freeze(model: nn.Module, patterns: Sequence[str]) -> None:
 
 
 def freeze_batch_norm(model: nn.Module, patterns: Sequence[str]) -> None:
-    """Fix the running statistics of the frozen batch normalization layers, or of all if `freeze` got no patterns.
+    """Freeze the running statistics of frozen batch norm layers, or of all such layers if `patterns` is empty.
 
     Raises:
         UserError: the model has such layers but none is frozen, or one is lazy.
     """
-    layers = {name: one for name, one in model.named_modules() if isinstance(one, _BatchNorm)}
+    layers = {name: module for name, module in model.named_modules() if isinstance(module, _BatchNorm)}
     frozen = {name: layer for name, layer in layers.items() if not patterns or _is_frozen(name, layer, patterns)}
     if layers and not frozen:
         raise UserError(
@@ -84,7 +84,7 @@ def freeze_batch_norm(model: nn.Module, patterns: Sequence[str]) -> None:
                 " num_features"
             )
         layer.eval()
-        # As frozen parameters they stay out of the exchange, whose averaging and quantization would round them.
+        # Turn the statistics into frozen parameters to exclude them from the exchange, which would add rounding error.
         for key in ("running_mean", "running_var"):
             if (statistic := getattr(layer, key)) is not None:
                 setattr(layer, key, nn.Parameter(statistic, requires_grad=False))
@@ -105,11 +105,11 @@ def assign_groups(model: nn.Module, groups: Sequence[GroupOptions]) -> dict[Tens
     assigned: dict[Tensor, int] = {}
     for index, group in enumerate(groups):
         matching = matching_parameters(model, group.match, "optimizer.groups")
-        new = [parameter for parameter in matching if parameter.requires_grad and parameter not in assigned]
-        if not new:
+        unassigned = [parameter for parameter in matching if parameter.requires_grad and parameter not in assigned]
+        if not unassigned:
             raise UserError(
                 f"optimizer.groups: {group.match!r} selects nothing, because its parameters are all frozen or in"
                 " earlier groups; the first match applies, so put specific patterns first"
             )
-        assigned |= dict.fromkeys(new, index)
+        assigned |= dict.fromkeys(unassigned, index)
     return assigned

@@ -1,4 +1,4 @@
-"""QHM: momentum with a long memory, combined with the plain gradient."""
+"""Quasi-hyperbolic momentum (QHM): a weighted average of a momentum update and a plain SGD update."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from gosgd.trainers.optim.optimizers import OPTIMIZERS, Group, OptimizerConfig, 
 class QHM(Optimizer):
     """Quasi-hyperbolic momentum (Ma and Yarats 2018).
 
-    A gradient g (with weight decay) moves the weights w by `lr` · g in total: by the share 1 − `nu` at once, and by the
-    share `nu` during the following 1 / (1 − `momentum`) steps or so:
+    A gradient g (with weight decay) moves the weights w by `lr` · g in total. The fraction 1 − `nu` is applied
+    immediately, and the fraction `nu` is spread over roughly the next 1 / (1 − `momentum`) steps:
 
         m ← momentum · m + (1 − momentum) · g
         w ← w − lr · ((1 − nu) · g + nu · m)
@@ -77,7 +77,7 @@ class QHM(Optimizer):
                 [parameter.grad for parameter in parameters],
                 [self._buffer(parameter) for parameter in parameters],
                 has_sparse_grad=any(parameter.grad.is_sparse for parameter in parameters),
-                fused=group["fused"] or None,  # None: torch's foreach kernels on GPUs
+                fused=group["fused"] or None,  # None lets torch choose its foreach kernels on GPUs
                 grad_scale=getattr(self, "grad_scale", None),  # set by GradScaler, as is found_inf
                 found_inf=getattr(self, "found_inf", None),
                 weight_decay=group["weight_decay"],
@@ -90,11 +90,11 @@ class QHM(Optimizer):
         return loss
 
     def _rescale(self, group: Group, scale: float) -> None:
-        """torch's kernel stores `scale` · m, which must follow a change of `nu` or `momentum`."""
-        before = group.get("scale", scale)
-        if before not in (0, scale):
+        """Rescale the momentum buffers after `nu` or `momentum` changes. They hold `scale` times the moving average."""
+        old_scale = group.get("scale", scale)
+        if old_scale not in (0, scale):
             for parameter in group["params"]:
-                self._buffer(parameter).mul_(scale / before)
+                self._buffer(parameter).mul_(scale / old_scale)
         group["scale"] = scale
 
     def _buffer(self, parameter: Tensor) -> Tensor:

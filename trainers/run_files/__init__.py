@@ -1,1 +1,1 @@
-"""The run directory, and the metrics and the summary in it."""
+"""Run directory layout, metric logging and the run summary."""

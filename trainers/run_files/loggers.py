@@ -1,4 +1,4 @@
-"""Metrics as JSON lines, which TensorBoard, Weights & Biases, MLflow or custom functions also receive."""
+"""Writes metrics as JSON lines, and forwards them to TensorBoard, Weights & Biases, MLflow or custom functions."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 _MOST_WAITING = 10_000
-"""Lines that wait for a slow logger; later ones are omitted."""
+"""Maximum number of records queued for a slow logger. Additional records are dropped."""
 
 
 class MetricsRecord(NamedTuple):
-    """Metrics of one step; `figures` has names such as `exchange/mass`."""
+    """The metrics of one step, with flattened names such as `exchange/mass`."""
 
     step: int
     time: float
@@ -40,15 +40,15 @@ class MetricsRecord(NamedTuple):
 
 
 Logger = Callable[[Iterator[MetricsRecord]], None]
-"""Function that runs in a thread and processes lines until there are no more."""
+"""A function that consumes a stream of metrics records in a background thread."""
 
 
 class Metrics:
-    """Metrics of a worker or of the consensus model. If a line cannot be written, training continues.
+    """Logs the metrics of a worker or of the consensus model. Write errors do not interrupt training.
 
     Args:
         path: JSON-lines file; a resumed run appends to it.
-        loggers: other receivers by name; each one runs in a thread, and is stopped by its first error.
+        loggers: additional loggers by name. Each logger runs in a separate thread and stops at its first error.
     """
 
     def __init__(self, path: Path, loggers: Mapping[str, Logger] | None = None) -> None:
@@ -58,12 +58,12 @@ class Metrics:
         self._loggers = loggers or {}
         self._threads: list[_LoggerThread] = []
 
-    def write(self, step: int, figures: dict[str, Any]) -> None:
-        """Write a line with the step, the time in seconds since 1970 and the figures; null replaces NaN and infinities.
+    def write(self, step: int, metrics: dict[str, Any]) -> None:
+        """Append a JSON line with the step, a Unix timestamp and the metrics. NaN and infinity are written as null.
 
-        `lines_lost` is the number of lines before this one that could not be written.
+        After write failures, the line's `lines_lost` field reports how many preceding lines are missing.
         """
-        line = {"step": step, "time": time.time(), **figures}
+        line = {"step": step, "time": time.time(), **metrics}
         if self._lines_lost:
             line["lines_lost"] = self._lines_lost
         try:
@@ -72,7 +72,7 @@ class Metrics:
             append(self._file, f"{to_json(line)}\n".encode())
             self._lines_lost = 0
         except OSError as error:
-            if self._file is not None:  # a network file system may refuse an open file for ever, but not a new one
+            if self._file is not None:  # reopen next time, because a network file system handle can stay stale
                 with contextlib.suppress(OSError):
                     os.close(self._file)
                 self._file = None
@@ -82,7 +82,7 @@ class Metrics:
         if not self._threads:
             self._threads = [_LoggerThread(name, logger) for name, logger in self._loggers.items()]
         for thread in self._threads:
-            thread.send(MetricsRecord(step, line["time"], numbers(figures)))
+            thread.send(MetricsRecord(step, line["time"], numbers(metrics)))
 
     def close(self, timeout_s: float = 60.0) -> None:
         """Close the file, and wait until the loggers have processed all lines, for `timeout_s` at most."""
@@ -105,7 +105,7 @@ class _LoggerThread(threading.Thread):
         self.start()
 
     def send(self, line: MetricsRecord | None) -> None:
-        """Add a line, or None for the end."""
+        """Queue a record for the logger. None signals the end of the stream."""
         if line is None or (self.is_alive() and self._lines.qsize() < _MOST_WAITING):
             self._lines.put(line)
 
@@ -125,7 +125,7 @@ class _LoggerThread(threading.Thread):
 
 
 def numbers(figures: dict[str, Any]) -> dict[str, float]:
-    """Numbers of nested dictionaries, with keys joined by `/`; other values are omitted."""
+    """Flatten nested metrics, joining keys with `/` and dropping non-numeric values."""
     return {
         name: float(value)
         for name, value in flatten(figures, "/").items()
@@ -144,46 +144,42 @@ def check(names: list[str]) -> None:
             check_call("logger", name, import_callable("logger", name, "a function"), "worker-0", 1, {})
         elif name not in _LOGGERS:
             raise UserError(f"got unknown logger {name!r}, expected {', '.join(_LOGGERS)} or 'package.module:function'")
-        elif (found := find_spec(name)) is None or found.origin is None:  # or the folder that wandb has made here
+        elif (spec := find_spec(name)) is None or spec.origin is None:  # a local wandb/ log folder has no origin
             raise UserError(f"logger {name!r} needs a package: pip install {name}")
 
 
 def build(run: RunConfig, directory: RunDirectory, series: str) -> dict[str, Logger]:
-    """Loggers of a run by name.
-
-    Args:
-        series: `worker-K` or `consensus`.
-    """
+    """Build the run's loggers, keyed by name, for the metric series `worker-K` or `consensus`."""
     names = ["tensorboard"] * run.run.tensorboard + run.run.loggers
-    known = _LOGGERS
-    if series == "consensus":  # so that TensorBoard's table has one row for each run
-        known = known | {"tensorboard": partial(tensorboard, config=run.model_dump(mode="json"))}
-    return {name: partial(known.get(name) or partial(_call, name), directory, series) for name in names}
+    built_in = _LOGGERS
+    if series == "consensus":  # log hyperparameters only once, so that TensorBoard shows one row per run
+        built_in = built_in | {"tensorboard": partial(tensorboard, config=run.model_dump(mode="json"))}
+    return {name: partial(built_in.get(name) or partial(_call, name), directory, series) for name in names}
 
 
 def open_metrics(path: Path, run: RunConfig, directory: RunDirectory, series: str, written: bool) -> Metrics:
-    """Metrics of one series; discarded unless `written`, because one process of a worker writes for all."""
+    """Open a metrics writer. Only one process per worker logs; the rest pass `written=False` to discard metrics."""
     return Metrics(path, build(run, directory, series)) if written else Metrics(Path(os.devnull))
 
 
 def tensorboard(
     directory: RunDirectory, series: str, lines: Iterator[MetricsRecord], config: dict[str, Any] | None = None
 ) -> None:
-    """Write scalars for TensorBoard, and the configuration as their hyperparameters."""
-    # Otherwise TensorBoard imports TensorFlow, if it is installed, to create a file.
+    """Log scalars to TensorBoard, and `config` as hyperparameters."""
+    # This stub module stops TensorBoard from importing TensorFlow just to create a file.
     sys.modules.setdefault("tensorboard.compat.notf", ModuleType("notf"))
     from torch.utils.tensorboard import SummaryWriter
 
     with SummaryWriter(str(directory.tensorboard / series), flush_secs=10) as writer:
         if config is not None and writer.file_writer is not None:
             writer.file_writer.add_summary(_hyperparameters(config, f"{directory.path.name}-{directory.identity}"))
-        for step, now, figures in lines:
-            for name, value in figures.items():
-                writer.add_scalar(name, value, step, walltime=now)
+        for step, timestamp, metrics in lines:
+            for name, value in metrics.items():
+                writer.add_scalar(name, value, step, walltime=timestamp)
 
 
 def _hyperparameters(config: dict[str, Any], trial: str) -> Any:
-    """Return the summary of a configuration. With `add_hparams`, TensorBoard would show only the keys of one run."""
+    """Build the hparams protobuf directly, because with `add_hparams` TensorBoard shows only one run's keys."""
     from tensorboard.plugins.hparams.summary_v2 import hparams_pb
 
     values = {
@@ -195,12 +191,12 @@ def _hyperparameters(config: dict[str, Any], trial: str) -> Any:
 
 
 def wandb(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) -> None:
-    """One group for each run directory, and one run of Weights & Biases for each series, which a resumed job continues.
+    """Log each series as a Weights & Biases run, grouped by run directory. A resumed job continues the same W&B run.
 
-    The project, the mode (offline) and more come from the environment, such as WANDB_PROJECT and WANDB_MODE.
+    Settings come from environment variables such as WANDB_PROJECT and WANDB_MODE.
     """
     if "WANDB_SWEEP_ID" in os.environ and series != "consensus":
-        return  # the agent of a sweep gives all processes of a job the same run, and ignores `id`
+        return  # a W&B sweep agent ignores `id` and gives all processes the same run
     from wandb import Settings, init
 
     with init(
@@ -211,16 +207,16 @@ def wandb(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) 
         id=f"{directory.identity}-{series}",
         resume="allow",
         config=yaml.safe_load(directory.resolved.read_text()),
-        reinit="create_new",  # the series of a worker and of the consensus are in one process
+        reinit="create_new",  # one process logs both its worker run and the consensus run
         settings=Settings(console="off", quiet=True),
     ) as run:
         run.define_metric("*", step_metric="step")  # a restarted worker may repeat steps
-        for step, _, figures in lines:
-            run.log({"step": step, **figures})
+        for step, _, metrics in lines:
+            run.log({"step": step, **metrics})
 
 
 def mlflow(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) -> None:
-    """One run of MLflow for each series, which a resumed job continues; the tag `group` is the run directory.
+    """Log each series as an MLflow run whose `group` tag is the run directory. A resumed job continues the same run.
 
     The server comes from MLFLOW_TRACKING_URI, the experiment from MLFLOW_EXPERIMENT_NAME.
     """
@@ -230,29 +226,28 @@ def mlflow(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord])
     client = MlflowClient()
     experiment = set_experiment(os.environ.get("MLFLOW_EXPERIMENT_NAME", "gosgd")).experiment_id
     group, identity = directory.path.name, f"{directory.identity}-{series}"
-    if earlier := client.search_runs([experiment], f"tags.series = '{identity}'"):
-        run = earlier[0].info.run_id
+    if existing_runs := client.search_runs([experiment], f"tags.series = '{identity}'"):
+        run = existing_runs[0].info.run_id
     else:
         tags = {"series": identity, "group": group}
         run = client.create_run(experiment, run_name=f"{group}/{series}", tags=tags).info.run_id
         config = flatten(yaml.safe_load(directory.resolved.read_text()))
         client.log_batch(run, params=[Param(mlflow_name(name), str(value)) for name, value in config.items()])
-    for step, now, figures in lines:
-        found = [Metric(mlflow_name(name), value, int(1000 * now), step) for name, value in figures.items()]
-        client.log_batch(run, found)
+    for step, timestamp, metrics in lines:
+        batch = [Metric(mlflow_name(name), value, int(1000 * timestamp), step) for name, value in metrics.items()]
+        client.log_batch(run, batch)
     client.set_terminated(run)
 
 
 def mlflow_name(name: str) -> str:
-    """The name with `_` for all characters that MLflow refuses, as in `recall@5` or the layer pattern `features.*`."""
+    """Replace characters that MLflow rejects, as in `recall@5` or `features.*`, with underscores."""
     return re.sub(r"[^\w/. -]", "_", name)
 
 
-def _call(path: str, directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) -> None:
-    """Call the user's function for each line."""
+def _call(path: str, directory: RunDirectory, series: str, records: Iterator[MetricsRecord]) -> None:
     function = import_callable("logger", path, "a function")
-    for step, _, figures in lines:
-        function(series, step, figures)
+    for step, _, metrics in records:
+        function(series, step, metrics)
 
 
 _LOGGERS: dict[str, Callable[[RunDirectory, str, Iterator[MetricsRecord]], None]] = {

@@ -1,18 +1,18 @@
-"""Files of a run, which only their owner can read.
+"""Layout of a run directory. Its files are readable only by their owner.
 
 config.yaml  config.resolved.yaml  env.json      configuration as given and with defaults; environment
 objects/                                         functions, classes and arrays that were given to `gosgd.train`
 lock  job.json                                   lock and shared-memory directory of the running job
-secret                                           secret of a job of `gosgd launch slurm`
+secret                                           shared secret of a `gosgd launch slurm` job
 metrics.jsonl                                    evaluations of the consensus model, one JSON object per line
-workers/K/metrics.jsonl                          measurements of worker K, one JSON object per line
-workers/K/timeline.json                          when worker K computed and sent in its first steps of simulated time
-server/metrics.jsonl                             measurements of the server, for methods with a central variable
+workers/K/metrics.jsonl                          training metrics of worker K, one JSON object per line
+workers/K/timeline.json                          compute and send intervals of worker K's first simulated steps
+server/metrics.jsonl                             metrics of the parameter server, if the method has one
 workers/K/pid  server/pid                        process ids while the processes run
 tb/                                              the same metrics for TensorBoard
 checkpoints/worker-K/                            checkpoints of each worker, because their weights differ
-checkpoints/server/                              snapshots of the central variable
-journal/                                         what a script needs to repeat its steps
+checkpoints/server/                              snapshots of the parameter server's central weights
+journal/                                         data that a `gosgd run` script needs to replay its steps
 logs/                                            output of the workers, one folder per attempt
 trace/                                           trace of the exchange, with exchange.trace
 final/model.safetensors  final/summary.json      the consensus model and its evaluation
@@ -61,9 +61,9 @@ _log = logging.getLogger("gosgd")
 _KEPT_NOTICES = 100
 
 _NO_SPACE = (*DISK_FULL, errno.ENOENT, errno.EEXIST)
-"""Errors of a full disk, or of a path at which no directory can be created."""
+"""errno values for a full disk, or for a path where no directory can be created."""
 _SAVE_TIMEOUT_S = 8.0
-"""Time for the workers of a killed launcher to save and leave."""
+"""How long to wait for the orphaned workers of a killed launcher to checkpoint and exit."""
 _TAIL_BYTES = 1 << 16
 
 
@@ -78,7 +78,7 @@ class RunDirectory:
     """Paths of one run, and the lock that keeps other jobs out of its directory.
 
     Attributes:
-        unwritten_summary: in a launcher, the summary of its job if the disk has no room for it.
+        unwritten_summary: the launcher's in-memory copy of the summary, if the disk was too full to write it.
     """
 
     def __init__(self, path: Path | str) -> None:
@@ -115,10 +115,10 @@ class RunDirectory:
             raise UserError(f"run.dir: got {nearest}, which is a file; expected a directory")
         if not os.access(nearest, os.W_OK | os.X_OK):
             raise UserError(f"run.dir: got {self.path}, where {nearest} is not writable; expected a writable directory")
-        theirs = [self._given, self._environment, self._job, self.traces, self.final, self.best]
-        if resume and not self.resolved.exists() and (found := [path for path in theirs if path.exists()]):
+        reserved_paths = [self._given, self._environment, self._job, self.traces, self.final, self.best]
+        if resume and not self.resolved.exists() and (clashes := [path for path in reserved_paths if path.exists()]):
             raise UserError(
-                f"run.dir: got {self.path}, which is not the directory of a run, but has {found[0].name}; expected an"
+                f"run.dir: got {self.path}, which is not the directory of a run, but has {clashes[0].name}; expected an"
                 " existing run to resume, or a new directory (run.dir=...)"
             )
         if not resume and self.path.is_dir() and any(self.path.iterdir()):
@@ -136,11 +136,7 @@ class RunDirectory:
         return next(path for path in [self.path, *self.path.absolute().parents] if os.access(path, os.F_OK))
 
     def check_room(self, model_bytes: int, setting: str) -> None:
-        """Check that the disk has room for the trained model. `setting` is the key or option that names the directory.
-
-        Raises:
-            UserError: it has not.
-        """
+        """Raise `UserError` if the disk has no room for the model. `setting` is the option to name in the message."""
         usage = shutil.disk_usage(self._nearest_existing())
         if usage.total and usage.free < model_bytes:  # a file system without a limit, such as ramfs, reports no size
             raise UserError(
@@ -155,8 +151,8 @@ class RunDirectory:
             NewerFormatError: a later release wrote it.
         """
         entries = read_object(self._environment)
-        unnumbered = 1 if "packages" in entries and "id" not in entries else 2
-        return RUN_DIRECTORY.check_object(self._environment, entries) or unnumbered
+        inferred_version = 1 if "packages" in entries and "id" not in entries else 2
+        return RUN_DIRECTORY.check_object(self._environment, entries) or inferred_version
 
     def prepare(self, loaded: LoadedConfig[Any], workers: int) -> None:
         """Lock the directory and write the configuration and the environment.
@@ -164,7 +160,7 @@ class RunDirectory:
         Raises:
             UserError: another job uses the directory, or the disk is full. A new directory is removed again.
         """
-        self._made = False  # if all workers restart, the directory has their checkpoints
+        self._made = False  # reset, so that a failed restart of the job never deletes its checkpoints
         try:
             with self._disk_errors():
                 self.path.parent.mkdir(parents=True, exist_ok=True)
@@ -177,8 +173,8 @@ class RunDirectory:
             raise
 
     def discard(self) -> None:
-        """Remove the directory if `prepare` has created it, so that the next start can use it, and release it."""
-        if self._made and self._lock is not None:  # otherwise another job may have locked it first
+        """Undo `prepare`: delete the directory if it was newly created, so that a retry can use it, and unlock it."""
+        if self._made and self._lock is not None:  # without the lock, the directory may belong to another job
             shutil.rmtree(self.path, ignore_errors=True)
         self.release()
 
@@ -210,30 +206,26 @@ class RunDirectory:
                 f"run.dir: got {self.path}, which another job has used while this job was starting; expected a new"
                 " directory"
             )
-        self._expected_new = False  # for restarts of this job
-        for outdated in (*self.path.glob("workers/*/pid"), *self.path.glob("server/pid")):
-            outdated.unlink(missing_ok=True)  # of processes that ended with their host
-        shutil.rmtree(self.traces, ignore_errors=True)  # a trace covers one job, not the run that it resumes
+        self._expected_new = False  # restarts of this job may reuse the directory
+        for stale_pid_file in (*self.path.glob("workers/*/pid"), *self.path.glob("server/pid")):
+            stale_pid_file.unlink(missing_ok=True)  # stale pid files, left by a host crash
+        shutil.rmtree(self.traces, ignore_errors=True)  # traces cover a single job and do not carry over a resume
         job = {"workers": workers, "job": self.job_number() + 1, "id": self.identity or uuid.uuid4().hex[:12]}
-        described = {format_versions.KEY: RUN_DIRECTORY.version} | environment() | job
+        environment_info = {format_versions.KEY: RUN_DIRECTORY.version} | environment() | job
         for name, text in (
-            (self.resolved.name, dump(loaded.config)),  # first: it marks the directory of a run
+            (self.resolved.name, dump(loaded.config)),  # written first, because it identifies a run directory
             (self._given.name, loaded.text),
-            (self._environment.name, json.dumps(described, indent=2) + "\n"),
+            (self._environment.name, json.dumps(environment_info, indent=2) + "\n"),
         ):
-            write_atomically(self.path / name, lambda draft, text=text: draft.write_text(text))  # type: ignore[misc]
+            write_atomically(self.path / name, lambda temp_path, text=text: temp_path.write_text(text))  # type: ignore[misc]
         stored_objects.copy_into(self.path, dump(loaded.config))
         for folder in (self.checkpoints, self.logs, self.tensorboard, self.traces, self.final, self.path / "workers"):
-            private_folder(folder)  # files that libraries write into them are then private, too
+            private_folder(folder)  # also protects the files that other libraries write there
 
     def check_owner(self) -> None:
-        """Check the owner of the directory, who can replace files that name the code which workers run.
-
-        Raises:
-            UserError: it belongs to another user.
-        """
-        with tempfile.TemporaryFile(dir=self.path) as own:  # a network file system may map user ids
-            user = os.fstat(own.fileno()).st_uid
+        """Reject a directory owned by another user, who could edit the config to make workers run arbitrary code."""
+        with tempfile.TemporaryFile(dir=self.path) as probe_file:  # a network file system may map user ids
+            user = os.fstat(probe_file.fileno()).st_uid
         if (owner := self.path.stat().st_uid) not in (user, 0) and os.getuid() != 0:
             raise UserError(
                 f"run.dir: got {self.path}, which belongs to user {owner}, who could replace its files; expected a"
@@ -241,7 +233,7 @@ class RunDirectory:
             )
 
     def read_config(self) -> dict[str, Any]:
-        """The configuration with all defaults as plain values, of a YAML job or a script.
+        """Return the resolved config of a `gosgd train` or `gosgd run` job as nested dictionaries.
 
         Raises:
             UserError: the folder is not a run directory, the file is damaged, or a later release wrote it.
@@ -258,7 +250,7 @@ class RunDirectory:
         return config
 
     def read_worker_metrics(self) -> dict[int, list[dict[str, Any]]]:
-        """The lines of each rank that has written metrics."""
+        """Return the metrics records by rank, omitting ranks that have none."""
         metrics = {int(file.parent.name): read_lines(file) for file in self.path.glob("workers/[0-9]*/metrics.jsonl")}
         return {rank: metrics[rank] for rank in sorted(metrics) if metrics[rank]}
 
@@ -269,20 +261,20 @@ class RunDirectory:
         except (OSError, ValueError):
             return ""
 
-    def add_to_environment(self, **facts: Any) -> None:
+    def add_to_environment(self, **entries: Any) -> None:
         """Add entries to `env.json`, unless the disk is full."""
-        text = json.dumps(self.read_environment() | facts, indent=2) + "\n"
+        text = json.dumps(self.read_environment() | entries, indent=2) + "\n"
         with contextlib.suppress(OSError):
-            write_atomically(self._environment, lambda draft: draft.write_text(text))
+            write_atomically(self._environment, lambda temp_path: temp_path.write_text(text))
 
     def add_notice(self, text: str) -> None:
-        """Leave a line for the user, which the launcher shows. `env.json` keeps the newest ones."""
+        """Record a message for the launcher to print. `env.json` keeps only the most recent messages."""
         notices = [*self.notices(), (time.time(), text)]
         self.add_to_environment(notices=notices[-_KEPT_NOTICES:])
 
     def notices(self) -> list[tuple[float, str]]:
-        """Return the times and the lines of `add_notice` in the last job, oldest first."""
-        return [(written, text) for written, text in self.read_environment().get("notices", [])]
+        """Return the latest job's `add_notice` messages as (timestamp, text) pairs, oldest first."""
+        return [(timestamp, text) for timestamp, text in self.read_environment().get("notices", [])]
 
     def read_environment(self) -> dict[str, Any]:
         """Contents of `env.json`; empty if it does not exist.
@@ -305,7 +297,7 @@ class RunDirectory:
         return number if isinstance(number, int) else -1
 
     def lock_for_this_job(self) -> None:
-        """Keep other jobs out until `release` or the end of this process, also of a restarted worker 0."""
+        """Lock the directory until `release` or process exit. A restarted worker 0 must acquire the lock again."""
         if self._lock is not None:
             return
         self._lock = os.open(self.path / "lock", os.O_WRONLY | os.O_CREAT, 0o600)
@@ -326,7 +318,7 @@ class RunDirectory:
             )
 
     def _wait_for_earlier_job(self) -> None:
-        """Wait until the workers of a killed launcher have saved and left."""
+        """Wait for the orphaned workers of a killed launcher to checkpoint and exit."""
         deadline = time.monotonic() + _SAVE_TIMEOUT_S
         while (running := self.running()) is not None:
             if time.monotonic() > deadline:
@@ -339,13 +331,13 @@ class RunDirectory:
             time.sleep(0.05)
 
     def locked(self) -> bool:
-        """Whether another process has locked the directory for a job; this one would lose its lock."""
+        """Return whether another process holds the lock. Calling this in the holder would release its POSIX lock."""
         with contextlib.suppress(OSError):  # some network file systems have no locks
             return is_held(self.path / "lock")
         return False
 
     def release(self) -> None:
-        """Let another job use the directory."""
+        """Release the directory lock."""
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
@@ -356,9 +348,9 @@ class RunDirectory:
         Raises:
             UserError: the disk is full.
         """
-        about = json.dumps({"job": str(job.path), "folder": str(Path.cwd())})
+        job_json = json.dumps({"job": str(job.path), "folder": str(Path.cwd())})
         with self._disk_errors():
-            write_atomically(self._job, lambda draft: draft.write_text(about + "\n"))
+            write_atomically(self._job, lambda temp_path: temp_path.write_text(job_json + "\n"))
 
     def remove_job_file(self, job: ShmDirectory) -> None:
         """Remove `job.json` if the job's shared-memory directory has been removed."""
@@ -366,7 +358,7 @@ class RunDirectory:
             self._job.unlink(missing_ok=True)
 
     def running(self) -> Running | None:
-        """This user's job that is running in this directory on this host."""
+        """Return the current user's job that is running in this directory on this host, if any."""
         entries = read_object(self._job)
         try:
             path = Path(entries["job"])
@@ -377,7 +369,7 @@ class RunDirectory:
             return None
 
     def stored_summary(self) -> dict[str, Any]:
-        """Contents of `final/summary.json` in the present format, of whichever job; empty if there is none.
+        """Return `final/summary.json` in the current format, even if an earlier job wrote it, or {} if it is missing.
 
         Raises:
             NewerFormatError: a later release wrote it.
@@ -385,8 +377,8 @@ class RunDirectory:
         summary = read_object(self.summary)
         version = SUMMARY.check_object(self.summary, summary)
         if version is None and "job" not in summary and {"steps_total", "workers"} <= summary.keys():
-            # Version 1 has the steps of the worker that ended last. It is of an earlier job if a later release has
-            # resumed the run since.
+            # Version 1 summaries store the last worker's step count instead of the global step. If the directory has a
+            # newer version, the run was resumed since, and the summary belongs to an earlier job.
             job = self.job_number() if self.check_version() == 1 else -1
             return summary | {"steps": summary["steps_total"] // summary["workers"], "epochs": None, "job": job}
         return summary
@@ -397,16 +389,16 @@ class RunDirectory:
         return summary if summary.get("job", job) == job else {}
 
     def read_summary(self) -> dict[str, Any] | None:
-        """Contents of `final/summary.json`, or `unwritten_summary`; None until the present job has one."""
+        """Return the current job's summary from the file or `unwritten_summary`, or None if there is none yet."""
         summary = self.stored_summary()
         return summary if summary.get("job") == self.job_number() else self.unwritten_summary
 
     def pid_file(self, rank: int | None) -> Path:
-        """File with the process id of a worker, or of the server for None."""
+        """Return the path of a worker's pid file, or of the parameter server's if `rank` is None."""
         return (self.server_folder() if rank is None else self.worker_folder(rank)) / "pid"
 
     def timeline(self, rank: int) -> Path:
-        """File with the activity of a worker in its first steps of simulated time."""
+        """Return the path of the timeline that records a worker's first steps in simulated time."""
         return self.path / "workers" / str(rank) / "timeline.json"
 
     def server_folder(self) -> Path:
@@ -419,33 +411,33 @@ class RunDirectory:
 
 
 def read_object(path: Path) -> dict[str, Any]:
-    """A JSON object from a file; empty if the file is missing or holds something else."""
+    """Read a JSON object from a file, or return {} if the file is missing or invalid."""
     try:
-        found = json.loads(path.read_text())
+        parsed = json.loads(path.read_text())
     except (OSError, ValueError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return parsed if isinstance(parsed, dict) else {}
 
 
 def timed_objects(text: str) -> Iterator[dict[str, Any]]:
-    """Yield the objects with a time among JSON lines, such as metrics. Damaged or incomplete lines are skipped."""
+    """Parse JSON lines and yield the records that have a `time` field, skipping damaged or incomplete lines."""
     for line in text.splitlines():
         try:
-            found = json.loads(line)
+            parsed = json.loads(line)
         except ValueError:
             continue
-        if isinstance(found, dict) and isinstance(found.get("time"), int | float):
-            yield found
+        if isinstance(parsed, dict) and isinstance(parsed.get("time"), int | float):
+            yield parsed
 
 
 def read_lines(path: Path) -> list[dict[str, Any]]:
-    """The objects with a time in a file of JSON lines, sorted by time; damaged lines are skipped."""
+    """Read the timestamped records of a JSON-lines file, sorted by time. Damaged lines are skipped."""
     text = path.read_text(errors="replace") if path.is_file() else ""
-    return sorted(timed_objects(text), key=lambda one: one["time"])
+    return sorted(timed_objects(text), key=lambda record: record["time"])
 
 
 def read_last_line(path: Path) -> dict[str, Any]:
-    """The last whole object with a time in a file of JSON lines, or an empty one. It reads only the end."""
+    """Return the last complete timestamped record of a JSON-lines file, or {}. Only the file's tail is read."""
     try:
         with path.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
@@ -470,7 +462,7 @@ def environment() -> dict[str, Any]:
 
 @functools.cache
 def packages() -> dict[str, str]:
-    """Versions of the main libraries; that of torch names its build, as in 2.13.0+cpu."""
-    found = {"torch": str(torch.__version__)}
-    others = ("gosgd", "numpy", "pydantic", "safetensors")
-    return found | {package: installed_version(package) or "not installed" for package in others}
+    """Return the versions of the main libraries. The torch version includes its build, as in 2.13.0+cpu."""
+    versions = {"torch": str(torch.__version__)}
+    package_names = ("gosgd", "numpy", "pydantic", "safetensors")
+    return versions | {package: installed_version(package) or "not installed" for package in package_names}

@@ -1,4 +1,4 @@
-"""The file final/summary.json, which tells the launcher that a job is done and the user how it went."""
+"""Writes final/summary.json, which holds a job's results and tells the launcher that the job has finished."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from gosgd.utils.format_versions import SUMMARY
 
 
 class Deviation(TypedDict):
-    """Why, from a step on, a script's result may differ from torchrun's, or a simulated run's from a repetition."""
+    """An event after which a script may no longer match torchrun, or a simulated run may not be reproducible."""
 
     step: int
     reason: str
 
 
 class Coverage(TypedDict):
-    """The number of workers that a pooled result includes, and the ranks that it lacks."""
+    """The number of workers included in an aggregated result, and the ranks that are missing."""
 
     workers: int
     missing: list[int]
 
 
 class RunSummary(TypedDict):
-    """Entries of final/summary.json for every task; the others are the figures of the task, such as `loss`."""
+    """The task-independent entries of final/summary.json. All other entries are task metrics, such as `loss`."""
 
     format_version: int
     name: str
@@ -58,17 +58,17 @@ class RunSummary(TypedDict):
 
 
 def task_figures(summary: Mapping[str, Any]) -> dict[str, Any]:
-    """The figures of the task in a summary, such as `loss` and `accuracy`, followed by any `local_` means."""
+    """Extract the task metrics from a summary, such as `loss` and `accuracy`, followed by any `local_` means."""
     return {name: value for name, value in summary.items() if name not in RunSummary.__annotations__}
 
 
 def summarize(
     name: str, method: str, exchange: Exchange, directory: RunDirectory, samples_per_step: float, began: float
 ) -> RunSummary:
-    """Collect what every job knows, while its shared memory exists. The caller adds what else it knows.
+    """Build a summary with the job's step counts and throughput. Call this before its shared memory is released.
 
     Args:
-        began: start time of the job, in seconds since 1970.
+        began: start time of the job as a Unix timestamp.
     """
     summary = empty_summary(name, method, exchange.job.workers, directory)
     summary["seconds"] = time.time() - began
@@ -79,7 +79,6 @@ def summarize(
 
 
 def empty_summary(name: str, method: str, workers: int, directory: RunDirectory) -> RunSummary:
-    """Return the summary of a job without steps."""
     return {
         "format_version": SUMMARY.version,
         "name": name,
@@ -99,12 +98,11 @@ def empty_summary(name: str, method: str, workers: int, directory: RunDirectory)
     }
 
 
-def summary_text(summary: RunSummary, figures: Mapping[str, float | None]) -> str:
-    """Return the summary as JSON, with the figures of the task, which are None if the model has not been evaluated."""
-    diverged = not math.isfinite(figures.get("loss") or 0.0)
-    return to_json({**summary, "diverged": diverged, **task_figures(figures)}, indent=2) + "\n"
+def summary_text(summary: RunSummary, metrics: Mapping[str, float | None]) -> str:
+    """Serialize the summary and the task metrics as JSON. Metrics are None if the model was not evaluated."""
+    diverged = not math.isfinite(metrics.get("loss") or 0.0)
+    return to_json({**summary, "diverged": diverged, **task_figures(metrics)}, indent=2) + "\n"
 
 
-def write_summary(directory: RunDirectory, summary: RunSummary, figures: Mapping[str, float | None]) -> None:
-    """Write `summary_text` to the run directory."""
-    write_atomically(directory.summary, lambda draft: draft.write_text(summary_text(summary, figures)))
+def write_summary(directory: RunDirectory, summary: RunSummary, metrics: Mapping[str, float | None]) -> None:
+    write_atomically(directory.summary, lambda temp_path: temp_path.write_text(summary_text(summary, metrics)))

@@ -1,4 +1,4 @@
-"""The file shards.json of a run with `data.partition`, and the results of each shard in the metrics."""
+"""Writes shards.json for runs with `data.partition`, and reads the final metrics of each data shard."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _FILE = "shards.json"
 
 
 class ShardResult(NamedTuple):
-    """A shard at the end of a job.
+    """Results for one worker's data shard at the end of a job.
 
     Attributes:
-        metrics: of its worker's own last weights; empty if it has not finished, or has written them on another host.
+        metrics: metrics of the worker's final local model; empty if it did not finish or logged them on another host.
     """
 
     samples: int | None
@@ -27,27 +27,29 @@ class ShardResult(NamedTuple):
 
 
 def write_shards(directory: RunDirectory, shards: Sequence[ShardContents], class_names: Sequence[str]) -> None:
-    """Write the file, unless the disk is full. Without shards, remove that of an earlier job."""
+    """Write shards.json, ignoring disk errors. If there are no shards, delete any stale file from an earlier job."""
     path = directory.path / _FILE
     with contextlib.suppress(OSError):
         if shards:
-            text = to_json({"class_names": list(class_names), "shards": [dataclasses.asdict(one) for one in shards]})
-            write_atomically(path, lambda draft: draft.write_text(text + "\n"))
+            text = to_json(
+                {"class_names": list(class_names), "shards": [dataclasses.asdict(shard) for shard in shards]}
+            )
+            write_atomically(path, lambda temp_path: temp_path.write_text(text + "\n"))
         else:
             path.unlink(missing_ok=True)
 
 
 def read_results(directory: RunDirectory) -> list[ShardResult]:
-    """Return the results of a finished job by rank; none if it had no partition."""
-    shares = dict(enumerate(read_last_line(directory.metrics).get("step_shares", [])))
+    """Return a finished job's per-shard results in rank order, or [] if the data was not partitioned."""
+    step_fractions = dict(enumerate(read_last_line(directory.metrics).get("step_shares", [])))
     steps = directory.read_environment().get("steps", 0)
     if directory.stored_summary().get("stopped_early"):
-        # Asynchronous workers stop between the evaluation that ended the job and that of the final model.
+        # Asynchronous workers stop somewhere between the evaluation that triggered early stopping and the final step.
         steps = min((line["step"] for line in read_lines(directory.metrics)[-2:]), default=steps)
     results = []
     for rank, shard in enumerate(read_object(directory.path / _FILE).get("shards", [])):
         line = read_last_line(directory.path / "workers" / str(rank) / "metrics.jsonl")
         has_finished = max(line.get("step", 0), line.get("job_step", 0)) >= steps
         metrics = {name.removeprefix("test_"): value for name, value in line.items() if name.startswith("test_")}
-        results.append(ShardResult(shard["samples"], shares.get(rank), metrics if has_finished else {}))
+        results.append(ShardResult(shard["samples"], step_fractions.get(rank), metrics if has_finished else {}))
     return results

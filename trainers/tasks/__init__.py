@@ -1,4 +1,4 @@
-"""Tasks: what a batch means, and the loss and metrics of a model on it."""
+"""Tasks define how a model is called on a batch, and its loss and metrics."""
 
 from __future__ import annotations
 

@@ -37,52 +37,45 @@ class Task(ABC):
     """Whether every sample has one class, which some regularizers require."""
 
     def forward(self, model: nn.Module, batch: Batch) -> Any:
-        """Call the model on the inputs of a batch: a tensor, several tensors, or tensors by name."""
+        """Call the model on a batch's inputs, which may be a tensor, a sequence of tensors or a dict of tensors."""
         return call(model, inputs_of(batch))
 
     @abstractmethod
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
-        """Scalar that training minimizes: the mean over the batch.
-
-        Args:
-            outputs: result of `forward`.
-        """
+        """Return the scalar training loss, averaged over the batch. `outputs` is the result of `forward`."""
 
     def metrics(self, outputs: Any, batch: Batch) -> dict[str, Tensor]:
-        """Further figures as sums over the batch; their means are reported in training and on held-out data."""
+        """Return additional metrics, summed over the batch. Their means are logged in training and evaluation."""
         return {}
 
     def test_loss(self, outputs: Any, batch: Batch) -> Tensor:
-        """Loss on held-out data as sum over the batch; by default that of training."""
+        """Return the evaluation loss, summed over the batch. Defaults to the training loss."""
         return self.loss(outputs, batch) * self.count(batch)
 
     def count(self, batch: Batch) -> int | Tensor:
-        """Number of terms in the mean over a batch: by default its samples."""
+        """Return the number of items, such as tokens, that the loss averages over. Defaults to the batch size."""
         return len(targets_of(batch))
 
     def weight(self, batch: Batch) -> int | Tensor:
-        """Sum of the weights of these terms; by default all are 1."""
+        """Return the denominator of the mean loss, such as the sum of class weights. Defaults to `count`."""
         return self.count(batch)
 
     def token_mask(self, batch: Batch) -> Tensor | None:
-        """[N, T], true for tokens and false for padding, which regularizers leave out; None without padding."""
+        """Return a mask [N, T] that is False at padding, which regularizers ignore, or None if there is no padding."""
         mask = batch.get(MASK) if isinstance(batch, dict) else None
         return mask != 0 if mask is not None and mask.dim() == 2 else None
 
     def weighs_samples_equally(self) -> bool:
-        """Whether `weight` is known to be the number of samples, so that it needs no look at them."""
+        """Return whether `weight` always equals the batch size, and is therefore known without loading the batch."""
         return type(self).weight is Task.weight and type(self).count is Task.count
 
     def figures(self, means: Mapping[str, float]) -> dict[str, float]:
-        """Figures to report, from the mean `loss` and the means of `metrics`."""
+        """Compute the metrics to report from the mean `loss` and the means of `metrics`."""
         return dict(means)
 
 
 def check_model(task: Task, model: nn.Module, batch: Batch, data: Data | None = None) -> None:
-    """Check that a task can train a model, by evaluating a batch; this also initializes lazy layers.
-
-    Args:
-        data: the origin of the batch.
+    """Check that a task can train a model by evaluating one batch. This also initializes lazy layers.
 
     Raises:
         UserError: the model does not accept the batch, or its outputs do not fit the task.
@@ -98,7 +91,7 @@ def check_model(task: Task, model: nn.Module, batch: Batch, data: Data | None = 
                 f" {message(error, whole=False)}"
             ) from error
         if data is not None and data.renumbering and not task.has_classes:
-            # One output can separate two classes. With more, it is a regression on their indices.
+            # A single output is valid for binary classification. With more classes, it would regress on class indices.
             values = getattr(outputs, "logits", outputs)
             if data.classes > 2 and isinstance(values, Tensor) and values.numel() == len(targets_of(batch)):
                 raise UserError(f"the model predicts one number, but {data.renumbering}")
@@ -106,9 +99,9 @@ def check_model(task: Task, model: nn.Module, batch: Batch, data: Data | None = 
         if not isinstance(loss, Tensor) or loss.dim():
             got = f"shape {list(loss.shape)}" if isinstance(loss, Tensor) else f"a {type(loss).__name__}"
             raise UserError(f"{type(task).__name__}.loss returned {got}, expected a scalar tensor: return the mean")
-        # The training reads these sums only every `run.log_every` steps, and at the end.
+        # Check the metric shapes now, because training would not notice a mistake until it first logs them.
         sums = {"test_loss": task.test_loss(outputs, batch)}
-        with contextlib.suppress(Exception):  # two samples may be too few; the first step shows other mistakes
+        with contextlib.suppress(Exception):  # a metric may fail on two samples; real bugs raise in the first step
             sums |= task.metrics(outputs, batch)
     for name, value in sums.items():
         if isinstance(value, Tensor) and value.numel() != 1:
@@ -122,22 +115,18 @@ def _describe(batch: Batch) -> str:
     inputs = inputs_of(batch)
     if isinstance(inputs, dict):
         return f"the inputs {', '.join(inputs)}"
-    described = []
+    descriptions = []
     for part in [inputs] if isinstance(inputs, Tensor) else inputs:
         values = "" if part.is_floating_point() or part.is_complex() else f" with ids up to {int(part.max())}"
-        described.append(f"{list(part.shape[1:])}{values}")
-    return f"samples {', '.join(described)}"
+        descriptions.append(f"{list(part.shape[1:])}{values}")
+    return f"samples {', '.join(descriptions)}"
 
 
 TASKS: Registry[Callable[[Any, Data], Task]] = Registry("task")
 
 
 def logits_of(outputs: Any, expected: str) -> Tensor:
-    """Logits of a model that returns them as a tensor or, as in transformers, as the attribute `logits`.
-
-    Raises:
-        UserError: the model returned something else.
-    """
+    """Extract the logits from a model output, which is a tensor or has a `logits` attribute as in transformers."""
     logits = getattr(outputs, "logits", outputs)
     if not isinstance(logits, Tensor):
         raise UserError(

@@ -39,10 +39,10 @@ class Classification(Task):
     The held-out loss has neither label smoothing nor class weights.
 
     Args:
-        data: whose number of classes the logits must have; None: not checked.
+        data: dataset whose class count the logits must match; None skips the check.
 
     Raises:
-        UserError: the targets are no classes, or `class_weights` has another length.
+        UserError: the targets are not class labels, or `class_weights` has the wrong length.
     """
 
     has_classes = True
@@ -76,7 +76,6 @@ class Classification(Task):
         return logits
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
-        """Mean cross-entropy."""
         targets = targets_of(batch)
         logits = self._logits(outputs, targets)
         weights = self._weights_on(logits.device)
@@ -91,26 +90,23 @@ class Classification(Task):
         return self._weights
 
     def weight(self, batch: Batch) -> int | Tensor:
-        """Sum of the class weights."""
+        """Return the sum of the samples' class weights, or the batch size without class weights."""
         targets = targets_of(batch)
         weights = self._weights_on(targets.device)
         return self.count(batch) if weights is None else weights[targets].sum()
 
     def weighs_samples_equally(self) -> bool:
-        """Whether there are no class weights."""
         return self._weights is None and type(self).weight is Classification.weight and type(self).count is Task.count
 
     def test_loss(self, outputs: Any, batch: Batch) -> Tensor:
-        """Cross-entropy."""
         targets = targets_of(batch)
         return functional.cross_entropy(self._logits(outputs, targets), targets, reduction="sum")
 
     def metrics(self, outputs: Any, batch: Batch) -> dict[str, Tensor]:
-        """Accuracy, and top-k accuracy."""
         targets = targets_of(batch)
         logits = self._logits(outputs, targets)
         sums = {"accuracy": (logits.argmax(1) == targets).sum()}
         if self._top_k > 1:
-            largest = logits.topk(min(self._top_k, logits.shape[1])).indices
-            sums[f"top{self._top_k}_accuracy"] = (largest == targets[:, None]).sum()
+            top_classes = logits.topk(min(self._top_k, logits.shape[1])).indices
+            sums[f"top{self._top_k}_accuracy"] = (top_classes == targets[:, None]).sum()
         return sums

@@ -29,9 +29,6 @@ class LanguageModel(Task):
     """Cross-entropy of logits [N, T, vocabulary] and next tokens [N, T].
 
     If the batches are dictionaries, the model also receives `labels` and returns its own `loss`, as in transformers.
-
-    Args:
-        data: whose vocabulary the logits must cover.
     """
 
     def __init__(self, config: LanguageModelConfig, data: Data) -> None:
@@ -53,14 +50,14 @@ class LanguageModel(Task):
             raise UserError(
                 f"got shape {list(logits.shape)} from the model, expected logits {expected} of the next tokens"
             )
-        # With 16-bit weights there is no autocast that does this, and the sum would have only three digits.
+        # Upcast explicitly: 16-bit weights run without autocast, and a 16-bit sum has only three significant digits.
         logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
         return functional.cross_entropy(
             logits.flatten(0, -2), targets.flatten(), ignore_index=IGNORED, reduction=reduction
         )
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
-        """Mean cross-entropy of a token, plus the router loss of a mixture of experts."""
+        """Return the mean per-token cross-entropy, plus the router loss for mixture-of-experts models."""
         if isinstance(outputs, RoutedOutputs):
             return self._cross_entropy(outputs, batch, "mean") + outputs.router_loss
         if not isinstance(batch, dict):
@@ -75,7 +72,7 @@ class LanguageModel(Task):
         return loss
 
     def test_loss(self, outputs: Any, batch: Batch) -> Tensor:
-        """Cross-entropy of all tokens."""
+        """Return the cross-entropy summed over all predicted tokens."""
         if isinstance(batch, dict):
             count = self.count(batch)
             return torch.where(count > 0, self.loss(outputs, batch) * count, 0.0)  # the mean over no tokens is NaN
@@ -84,17 +81,17 @@ class LanguageModel(Task):
     def count(self, batch: Batch) -> Tensor:
         """Number of predicted tokens."""
         targets = targets_of(batch)
-        # transformers' models predict every label but the first.
+        # transformers models shift the labels internally, so the first label is never predicted.
         return ((targets[:, 1:] if isinstance(batch, dict) else targets) != IGNORED).sum()
 
     def token_mask(self, batch: Batch) -> Tensor | None:
-        """In pairs of inputs and next tokens, the positions after the last target are padding. A prompt is not."""
+        """For (inputs, targets) batches, mask out the padding after the last target, but keep the prompt tokens."""
         if isinstance(batch, dict) or not self._may_pad:
             return super().token_mask(batch)
         return (targets_of(batch) != IGNORED).flip(1).cumsum(1).flip(1) > 0
 
     def figures(self, means: Mapping[str, float]) -> dict[str, float]:
-        """Adds perplexity and bits to the loss."""
+        """Add perplexity, and bits per byte or per token, to the metrics."""
         loss = means["loss"]
         bits, unit = loss / math.log(2), "token"
         if self._bytes_per_token is not None:

@@ -44,7 +44,7 @@ class Regression(Task):
         self._scale = torch.tensor([scale.mean, scale.std], dtype=torch.float64)
 
     def _residuals(self, outputs: Any, batch: Batch) -> Tensor:
-        """Return prediction minus target in standard deviations, [N, K]."""
+        """Return the residuals [N, K] in standardized target units."""
         targets = targets_of(batch)
         shape = (len(targets), self._scale.shape[1])
         predicted = logits_of(outputs, str(list(shape)))
@@ -62,18 +62,18 @@ class Regression(Task):
         return self._residuals(outputs, batch).square().mean().float()
 
     def metrics(self, outputs: Any, batch: Batch) -> dict[str, Tensor]:
-        """Absolute and squared error. Unlike its root, the squared error adds up over batches and workers."""
+        """Return the summed absolute and squared errors. RMSE is derived later, because it is not additive."""
         errors = self._residuals(outputs, batch) * self._scale[1]
         return {"mae": errors.abs().mean(1).sum(), "mse": errors.square().mean(1).sum()}
 
     def figures(self, means: Mapping[str, float]) -> dict[str, float]:
-        """Replace the mean squared error by its root."""
-        others = {name: mean for name, mean in means.items() if name != "mse"}
-        return {"mae": means["mae"], "rmse": math.sqrt(means["mse"])} | others
+        """Report RMSE instead of MSE."""
+        other_metrics = {name: mean for name, mean in means.items() if name != "mse"}
+        return {"mae": means["mae"], "rmse": math.sqrt(means["mse"])} | other_metrics
 
 
 def predict_in_target_units(model: nn.Module, scale: TargetScale) -> None:
-    """Undo the standardization in a forward hook, so that the model keeps its class and the names of its weights."""
+    """Undo target standardization with a forward hook, which preserves the model's class and state dict keys."""
     model.register_forward_hook(partial(_unscale, scale))
 
 

@@ -1,1 +1,1 @@
-"""Settings of torch during a step: precision, profiler and random generators."""
+"""Helpers for mixed precision, profiling and RNG state."""

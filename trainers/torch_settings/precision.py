@@ -15,14 +15,11 @@ AUTOCAST_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 
 class Precision:
-    """Autocast context, loss scaling and float32 settings for one precision.
+    """Manages autocast, loss scaling and TF32 settings for a `train.precision` value.
 
-    `tf32` rounds the factors of float32 products to 10 bits on GPUs and equals `fp32` on CPUs. `fp16` scales the loss
+    `tf32` rounds matmul inputs to a 10-bit mantissa on GPUs and equals `fp32` on CPUs. `fp16` scales the loss
     so that small gradients do not underflow; if a gradient overflows, the step is skipped and the scale is reduced
     (Micikevicius et al. 2018, section 3.2).
-
-    Args:
-        name: the precision.
     """
 
     def __init__(self, name: PrecisionName, device: torch.device) -> None:
@@ -34,31 +31,29 @@ class Precision:
             torch.backends.cudnn.allow_tf32 = name != "fp32"
 
     def prepare(self) -> None:
-        """Allow a `step` before the first `backward`. torch's scaler creates its state when it first scales."""
+        """Force GradScaler's lazy initialization, so that `step` can be called before any `backward`."""
         self._scaler.scale(torch.zeros((), device=self._device))
 
     def forward(self) -> contextlib.AbstractContextManager[None]:
-        """Context for the forward pass."""
+        """Return the autocast context for the forward pass."""
         return torch.autocast(self._device_type, self._dtype) if self._dtype else contextlib.nullcontext()
 
     def backward(self, loss: Tensor) -> None:
-        """Backward pass of the scaled loss."""
         torch.autograd.backward(self._scaler.scale(loss))
 
     def unscale(self, optimizer: Optimizer) -> None:
-        """Remove the scale from the gradients, for example before clipping."""
         self._scaler.unscale_(optimizer)
 
     def step(self, optimizer: Optimizer) -> None:
-        """Step of the optimizer; skipped if a gradient has overflowed."""
+        """Step the optimizer, unless a gradient overflowed, and update the loss scale."""
         self._scaler.step(optimizer)
         self._scaler.update()
 
     def state_dict(self) -> dict[str, Any]:
-        """State of the loss scaling; empty unless the precision is `fp16`."""
+        """Return the GradScaler state, which is empty unless the precision is `fp16`."""
         return self._scaler.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of `state_dict`; without effect if either precision is not `fp16`."""
+        """Restore the GradScaler state. This is a no-op unless both the checkpoint and this run use `fp16`."""
         if state:
             self._scaler.load_state_dict(state)

@@ -32,12 +32,7 @@ class ProfileOptions(Config):
 
 
 class Profile:
-    """Profiler of the steps that the options select.
-
-    Args:
-        options: None to trace nothing.
-        path: file for the trace, in Chrome's format.
-    """
+    """Profiles a range of training steps and writes a Chrome trace to `path`. Disabled if `options` is None."""
 
     def __init__(self, options: ProfileOptions | None = None, path: Path | None = None) -> None:
         self._options, self._path = options, path
@@ -45,33 +40,33 @@ class Profile:
         self._running: profile | None = None
 
     def begin(self) -> None:
-        """Count a step; start the trace at its first step and end it after the last."""
+        """Start or stop the profiler when the step count reaches either end of the range. Call before each step."""
         options = self._options
         if options is None:
             return
         if self._steps == options.start:
-            kinds = [ProfilerActivity.CPU]
+            activities = [ProfilerActivity.CPU]
             if torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
-                kinds.append(ProfilerActivity.CUDA)
+                activities.append(ProfilerActivity.CUDA)
             # acc_events avoids torch 2.10's warning that events are cleared when another trace starts.
-            self._running = profile(activities=kinds, acc_events=True)
+            self._running = profile(activities=activities, acc_events=True)
             self._running.start()
         elif self._steps == options.start + options.steps:
             self.end()
         self._steps += 1
 
     def end(self) -> None:
-        """Write the trace if one is running."""
+        """Stop the profiler, if it is running, and write the trace."""
         if self._running is None:
             return
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
             torch.cuda.synchronize()
-        running, self._running, self._options = self._running, None, None
-        running.stop()
+        profiler, self._running, self._options = self._running, None, None
+        profiler.stop()
         assert self._path is not None
         try:
             self._path.parent.mkdir(mode=0o700, exist_ok=True)
-            running.export_chrome_trace(str(self._path))
+            profiler.export_chrome_trace(str(self._path))
         except (OSError, RuntimeError) as error:
             _log.warning("%s: the profiler trace could not be written: %s", self._path, error)
             return

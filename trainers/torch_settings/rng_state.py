@@ -12,36 +12,36 @@ import torch
 
 
 def seed_all(seed: int) -> None:
-    """Seed all generators, including those of torch on all devices."""
+    """Seed the Python, NumPy and torch RNGs, including all GPU RNGs."""
     seed_cpu(seed)
     torch.manual_seed(seed)
 
 
 def seed_cpu(seed: int) -> None:
-    """Seed all generators except those on devices, for which torch needs a millisecond before it has used any."""
+    """Seed only the CPU RNGs. Seeding GPU RNGs costs about a millisecond while CUDA is uninitialized."""
     random.seed(seed)
     np.random.seed(seed % 2**32)
     torch.default_generator.manual_seed(seed)
 
 
 def remember(device: torch.device) -> Callable[[], None]:
-    """Return a function that gives the generators of the host and of a device their present states back."""
-    of_python, of_numpy, of_torch = random.getstate(), np.random.get_state(), torch.get_rng_state()
-    of_device = None if device.type == "cpu" else torch.get_device_module(device).get_rng_state(device)
+    """Capture the CPU and `device` RNG states, and return a function that restores them."""
+    python_state, numpy_state, torch_state = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    device_state = None if device.type == "cpu" else torch.get_device_module(device).get_rng_state(device)
 
     def restore() -> None:
-        random.setstate(of_python)
-        np.random.set_state(of_numpy)
-        torch.set_rng_state(of_torch)
-        if of_device is not None:
-            torch.get_device_module(device).set_rng_state(of_device, device)
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+        torch.set_rng_state(torch_state)
+        if device_state is not None:
+            torch.get_device_module(device).set_rng_state(device_state, device)
 
     return restore
 
 
 @contextlib.contextmanager
 def generators_kept() -> Iterator[None]:
-    """Give the generators of the host their states back after a block that seeds them or draws numbers."""
+    """Restore the Python, NumPy and torch CPU RNG states on exit."""
     restore = remember(torch.device("cpu"))
     try:
         yield
@@ -51,7 +51,7 @@ def generators_kept() -> Iterator[None]:
 
 @contextlib.contextmanager
 def seeded(seed: int, device: torch.device) -> Iterator[None]:
-    """Let a block draw the numbers of a seed, on the host and on a device, and leave no trace."""
+    """Seed the CPU and `device` RNGs for the enclosed block, and restore their previous states on exit."""
     restore = remember(device)
     try:
         seed_cpu(seed)
@@ -64,40 +64,38 @@ def seeded(seed: int, device: torch.device) -> Iterator[None]:
 
 
 def comparable_states(device: torch.device) -> tuple[Any, Any]:
-    """Return values that change with each draw: one for Python and NumPy, and one for torch on the CPU and a device."""
-    of_numpy: Any = np.random.get_state()
-    of_torch = [torch.get_rng_state()]
+    """Return (Python and NumPy, torch) RNG states in a form that supports `==`, to detect random draws."""
+    numpy_state: Any = np.random.get_state()
+    torch_state = [torch.get_rng_state()]
     if device.type != "cpu":
-        of_torch.append(torch.get_device_module(device).get_rng_state(device))
-    return (random.getstate(), of_numpy[1].tobytes(), of_numpy[2]), [one.numpy().tobytes() for one in of_torch]
+        torch_state.append(torch.get_device_module(device).get_rng_state(device))
+    return (random.getstate(), numpy_state[1].tobytes(), numpy_state[2]), [
+        state.numpy().tobytes() for state in torch_state
+    ]
 
 
 def state_of_all(device: torch.device) -> dict[str, Any]:
-    """States of all generators in types that a checkpoint can hold.
-
-    Args:
-        device: of the worker; its generator is included.
-    """
-    version, words, gauss = random.getstate()
+    """Return the CPU and `device` RNG states, using only types that a checkpoint can store."""
+    version, internal_state, gauss = random.getstate()
     numpy_state: Any = np.random.get_state()
-    kind, keys, position, has_gauss, cached = numpy_state
+    algorithm, keys, position, has_gauss, cached = numpy_state
     return {
         "generator": torch.get_rng_state(),
         "device": device.type,
         "device_generator": torch.get_device_module(device).get_rng_state(device) if device.type != "cpu" else None,
-        "python_generator": (version, torch.tensor(words), gauss),
-        "numpy_generator": (kind, torch.from_numpy(keys.astype(np.int64)), position, has_gauss, cached),
+        "python_generator": (version, torch.tensor(internal_state), gauss),
+        "numpy_generator": (algorithm, torch.from_numpy(keys.astype(np.int64)), position, has_gauss, cached),
     }
 
 
 def restore_all(state: dict[str, Any], device: torch.device) -> None:
-    """Restore the result of `state_of_all`; generators that it does not contain keep their state."""
+    """Restore the result of `state_of_all`. RNGs that are missing from `state` are left unchanged."""
     torch.set_rng_state(state["generator"])
     if device.type == state.get("device", "cuda") and state.get("device_generator") is not None:
         torch.get_device_module(device).set_rng_state(state["device_generator"], device)
     if "python_generator" in state:
-        version, words, gauss = state["python_generator"]
-        random.setstate((version, tuple(words.tolist()), gauss))
+        version, internal_state, gauss = state["python_generator"]
+        random.setstate((version, tuple(internal_state.tolist()), gauss))
     if "numpy_generator" in state:
-        kind, keys, *rest = state["numpy_generator"]
-        np.random.set_state((kind, keys.numpy().astype(np.uint32), *rest))
+        algorithm, keys, *rest = state["numpy_generator"]
+        np.random.set_state((algorithm, keys.numpy().astype(np.uint32), *rest))
