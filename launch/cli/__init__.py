@@ -1,1 +1,1 @@
-"""Command line `gosgd`."""
+"""The `gosgd` command-line interface."""

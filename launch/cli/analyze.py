@@ -43,7 +43,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Measure the layers and write results and plots."""
     from gosgd.launch.tools import layer_analysis
 
     return layer_analysis.run(given)

@@ -60,7 +60,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Run the job without and with faults and compare."""
     from gosgd.launch.tools.chaos import comparison
 
     return comparison.run(given)

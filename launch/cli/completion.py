@@ -29,7 +29,7 @@ _FUNCTIONS = {
     "key=value": "_gosgd_key",
     "auto|never|DIR": "_gosgd_resume",
 }
-"""Functions in completion.bash, completion.zsh and completion.fish by the metavar of an argument."""
+"""Maps an argument's metavar to its completion function in completion.bash, completion.zsh and completion.fish."""
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -39,17 +39,14 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Print the script."""
     print(script(given.whole, given.shell))
     return 0
 
 
 def script(parser: ArgumentParser, shell: str) -> str:
-    """The completion script, which does not start Python while the user types.
+    """Generate a static completion script, so that tab completion does not need to start Python.
 
-    Args:
-        parser: of the whole command line; receives the attributes that shtab reads.
-        shell: bash, zsh or fish.
+    This sets shtab's `complete` attribute on the actions of `parser` and its subparsers.
     """
     from gosgd.trainers.config import RunConfig
 
@@ -72,5 +69,5 @@ def _actions(parser: ArgumentParser) -> Iterator[Action]:
     for action in parser._actions:
         yield action
         if isinstance(action, _SubParsersAction):
-            for inner in action.choices.values():
-                yield from _actions(inner)
+            for subparser in action.choices.values():
+                yield from _actions(subparser)

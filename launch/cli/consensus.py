@@ -44,10 +44,10 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_value(parser, "--workers", 8, "M", "number of workers")
     add_value(parser, "--dim", 1000, "D", "number of model parameters per worker")
     add_value(parser, "--steps", 1000, "N", "number of rounds or ticks to simulate, depending on --clock")
-    who = "round: all workers update in each step; tick: one random worker does"
-    add_value(parser, "--clock", "round", None, who, choices=["round", "tick"])
-    when = "whether messages are merged immediately or at the next step"
-    add_value(parser, "--delivery", "instant", None, when, choices=["instant", "queued"])
+    clock_help = "round: all workers update in each step; tick: one random worker does"
+    add_value(parser, "--clock", "round", None, clock_help, choices=["round", "tick"])
+    delivery_help = "whether messages are merged immediately or at the next step"
+    add_value(parser, "--delivery", "instant", None, delivery_help, choices=["instant", "queued"])
     add_value(parser, "--variance", 1.0, "V", "variance of the random local updates")
     parser.add_argument("--alpha", type=float, metavar="A", help="EASGD moving rate (default: 0.9 / number of workers)")
     add_value(parser, "--slow", 1, "N", "make worker 1 a straggler that is N times slower than the others")
@@ -63,7 +63,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Simulate the methods and print a table."""
     from gosgd.launch.consensus import study
 
     return study.run(given)

@@ -16,13 +16,12 @@ from gosgd.launch.argument_parser import add_value, duration
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    limit = "timeout of the two-process communication test, such as 30s or 2m"
-    add_value(parser, "--timeout", "90s", "T", limit, type=duration)
+    timeout_help = "timeout of the two-process communication test, such as 30s or 2m"
+    add_value(parser, "--timeout", "90s", "T", timeout_help, type=duration)
     parser.add_argument("--json", action="store_true", help="print the findings as JSON")
 
 
 def run(given: Namespace) -> int:
-    """Check the machine."""
     from gosgd.launch.tools.doctor import summary
 
     return summary.run(given.timeout, given.json)

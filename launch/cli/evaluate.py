@@ -54,7 +54,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Print the metrics beside those of the run's summary, and the per-class results of a classifier.
+    """Print the new metrics next to those stored with the run, and a classifier's per-class results.
 
     Raises:
         UserError: the run has no final model, or the data cannot be read or does not fit the model.
@@ -70,7 +70,7 @@ def run(given: Namespace) -> int:
     if given.confusion is not None:
         check_writable(given.confusion)
     add_working_directory_to_path()
-    with contextlib.redirect_stdout(sys.stderr):  # the user's components may print
+    with contextlib.redirect_stdout(sys.stderr):  # keep prints from user code out of the JSON output
         trained = TrainedModel(RunDirectory(given.run_dir), given.best, given.worker)
         result = evaluate_final_model(trained, given.overrides)
     if given.confusion is not None:
@@ -104,6 +104,6 @@ def run(given: Namespace) -> int:
 
 def _confusion_rows(matrix: ConfusionMatrix) -> Iterator[Row]:
     yield ["class", "samples", "accuracy", *(f"predicted_{name}" for name in matrix.classes)]
-    for true, name in enumerate(matrix.classes):
-        counts = [matrix.counts[true, predicted] for predicted in range(len(matrix.classes))]
-        yield [name, sum(counts), counts[true] / sum(counts) if any(counts) else None, *counts]
+    for true_label, name in enumerate(matrix.classes):
+        counts = [matrix.counts[true_label, predicted] for predicted in range(len(matrix.classes))]
+        yield [name, sum(counts), counts[true_label] / sum(counts) if any(counts) else None, *counts]

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from gosgd.trainers.config import RunConfig
 
 _WHOLE = 9
-"""Size up to which all rows of a matrix are printed."""
+"""Larger matrices are abbreviated when printed."""
 _CORNER = 4
 _BANDWIDTH = re.compile(r"(\d+\.?\d*|\.\d+) ?([kMG]?)(bit|bit/s|bps|B/s)")
 _PREFIXES = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9}
@@ -38,7 +38,7 @@ _STEP_S = 1.0
 
 
 def _bandwidth(text: str) -> float:
-    """Bytes per second of a bandwidth such as `100Mbit/s` or `12.5MB/s`."""
+    """Convert a bandwidth such as `100Mbit/s` or `12.5MB/s` to bytes per second."""
     match = _BANDWIDTH.fullmatch(text)
     if match is None or not float(match[1]):
         raise ArgumentTypeError(f"got {text!r}, expected a bandwidth above 0 such as 100Mbit/s, 1Gbit/s or 12.5MB/s")
@@ -74,10 +74,10 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Print the communication matrix, the costs and the expected consensus error.
+    """Print the mixing matrix, the communication and memory costs, and the expected consensus error.
 
     Raises:
-        UserError: the configuration is invalid, or it names a user-defined method without a schedule.
+        UserError: the configuration is invalid, or a custom method declares no communication schedule.
     """
     from gosgd.gossip.communication_matrices import (
         as_one_rule,
@@ -95,20 +95,20 @@ def run(given: Namespace) -> int:
         check_plot_file(given.plot)
     loaded = read(given.config, given.overrides, given.workers)
     job = loaded.config
-    count = job.run.workers
+    num_workers = job.run.workers
     _check_link(given, job)
     method, exchange = exchange_options(loaded)
     exchange = exchange.with_seed(job.seed)
     with locate_errors(loaded, "exchange"):
-        schedule = exchange.exchanges(count)
-        event, matrix = first_exchange(schedule, count)
-        exchanges = as_one_rule(schedule, count).exchanges if is_sequence_of_matrices(schedule) else None
-    warnings = exchange.warnings(count)
-    code = code_without_theory(method, exchange)
+        schedule = exchange.exchanges(num_workers)
+        event, matrix = first_exchange(schedule, num_workers)
+        exchanges = as_one_rule(schedule, num_workers).exchanges if is_sequence_of_matrices(schedule) else None
+    warnings = exchange.warnings(num_workers)
+    custom_code = code_without_theory(method, exchange)
     assumption = exchange.assumption()
-    if code:
+    if custom_code:
         assumption = (
-            f"gosgd explain cannot analyze {code}. The memory, matrix and spectral gap below ignore this code.\n"
+            f"gosgd explain cannot analyze {custom_code}. The memory, matrix and spectral gap below ignore this code.\n"
             "Its traffic and consensus error are unknown; measure them with gosgd consensus, which executes it."
         )
     elif custom := custom_class(method):
@@ -118,19 +118,19 @@ def run(given: Namespace) -> int:
         assumption = f"{declared} {assumption}".strip()
     for warning in warnings:
         print_message(f"warning: {warning}")
-    flat, memory, unknown = _weights(job, exchange)
+    flat, memory, load_error = _weights(job, exchange)
     simulate = _simulate_section(given, job)
     with locate_errors(loaded, "simulate"):
-        cluster = simulate and cluster_view.figures_of(job, None if code else exchange, simulate, flat)
-    link = _link(given.bandwidth, given.hosts, cluster, unknown) if cluster and given.bandwidth else None
-    if code:
+        cluster = simulate and cluster_view.figures_of(job, None if custom_code else exchange, simulate, flat)
+    link = _link(given.bandwidth, given.hosts, cluster, load_error) if cluster and given.bandwidth else None
+    if custom_code:
         rows = [{"exchange": named(exchange), **dict.fromkeys(("messages", "bytes", "error", "sem", "grows"))}]
     else:
-        rows = [_row(named(exchange), exchange, count, flat)]
-        rows += [_row(name, other, count, flat) for name, other in alternatives(exchange, count)]
-    figures: dict[str, Any] = {
+        rows = [_row(named(exchange), exchange, num_workers, flat)]
+        rows += [_row(name, other, num_workers, flat) for name, other in alternatives(exchange, num_workers)]
+    results: dict[str, Any] = {
         "name": job.name,
-        "workers": count,
+        "workers": num_workers,
         "vector_bytes": memory.get("weights"),
         "memory": memory,
         "processes": job.train.shard,
@@ -138,17 +138,17 @@ def run(given: Namespace) -> int:
         "event": event,
         "exchange": matrix.tolist(),
         "spectral_gap": spectral_gap(matrix),
-        "spectral_gap_step": spectral_gap(expected_matrix(schedule, count)),
-        "schedule": exchanges and schedule_view.figures_of(exchanges, count),
+        "spectral_gap_step": spectral_gap(expected_matrix(schedule, num_workers)),
+        "schedule": exchanges and schedule_view.figures_of(exchanges, num_workers),
         "warnings": warnings,
         "this": rows[0],
         "others": rows[1:],
         "cluster": cluster,
         "link": link,
     }
-    print(json.dumps(figures, indent=2) if given.json else describe(figures, unknown))
+    print(json.dumps(results, indent=2) if given.json else describe(results, load_error))
     if given.plot is not None:
-        matrices = [move.matrix for move in exchanges.moves] if exchanges and exchanges.moves else [matrix]
+        matrices = [op.matrix for op in exchanges.moves] if exchanges and exchanges.moves else [matrix]
         with complete_or_removed(given.plot):
             schedule_view.draw(given.plot, named(exchange) if exchanges else f"{named(exchange)}\n{event}", matrices)
     return DONE
@@ -167,7 +167,7 @@ def _check_link(args: Namespace, job: RunConfig) -> None:
 
 
 def _simulate_section(args: Namespace, job: RunConfig) -> SimulateConfig | None:
-    """Return the job's `simulate` section as the options change it, or None if neither describes a cluster."""
+    """Apply the command-line options to the job's `simulate` section. Return None if neither describes a cluster."""
     from gosgd.gossip.simulation.options import SimulateConfig
 
     changes: dict[str, Any] = {}
@@ -182,19 +182,19 @@ def _simulate_section(args: Namespace, job: RunConfig) -> SimulateConfig | None:
     return (job.simulate or SimulateConfig(step_time=_STEP_S)).model_copy(update=changes) if changes else job.simulate
 
 
-def _link(bytes_per_s: float, hosts: int | None, figures: dict[str, Any], unknown: str) -> dict[str, Any]:
-    """What the link carries, and the advice for it. `figures` are those of `cluster_view`."""
-    if figures["model_bytes"] is None:
-        raise UserError(f"--bandwidth needs the size of the weights, which is unknown: {unknown}")
-    step_s = figures["compute_s"]
-    copies_per_step = bytes_per_s * step_s / figures["model_bytes"]
-    cluster = Cluster(hosts or figures["nodes"], figures["gpus_per_node"], copies_per_step)
+def _link(bytes_per_s: float, hosts: int | None, estimates: dict[str, Any], load_error: str) -> dict[str, Any]:
+    """Return the network capacity in model copies per step, and the methods recommended for that capacity."""
+    if estimates["model_bytes"] is None:
+        raise UserError(f"--bandwidth needs the size of the weights, which is unknown: {load_error}")
+    step_s = estimates["compute_s"]
+    copies_per_step = bytes_per_s * step_s / estimates["model_bytes"]
+    cluster = Cluster(hosts or estimates["nodes"], estimates["gpus_per_node"], copies_per_step)
     advice = [{"situation": rule.situation, "choice": rule.choice} for rule in advice_for(cluster)]
     return {"bytes_per_s": bytes_per_s, "step_s": step_s, **cluster._asdict(), "advice": advice}
 
 
 def _weights(job: RunConfig, exchange: MethodConfig) -> tuple[FlatParameters | None, dict[str, int], str]:
-    """The weights and the bytes of a worker by component, or the reason why they are unknown."""
+    """Return the flat parameters, a worker's memory use by component, and an error message if they are unavailable."""
     from gosgd.launch.jobs.load_config import exchanged_weights
     from gosgd.launch.jobs.memory_check import memory_per_worker, with_replicas
     from gosgd.trainers.run_data import data_of_run
@@ -212,54 +212,53 @@ def _row(name: str, config: MethodConfig, workers: int, flat: FlatParameters | N
     from gosgd.gossip.communication_matrices import messages
 
     sent = messages(config.exchanges(workers), workers)
-    level = stationary(config, workers)
+    stationary_error = stationary(config, workers)
     return {
         "exchange": name,
         "messages": sent,
         "bytes": None if flat is None else sent * config.message_bytes(flat.dimension, flat.vector.dtype),
-        "error": None if level is None or math.isinf(level.value) else level.value,
-        "sem": None if level is None else level.sem,
-        "grows": level is not None and math.isinf(level.value),
+        "error": None if stationary_error is None or math.isinf(stationary_error.value) else stationary_error.value,
+        "sem": None if stationary_error is None else stationary_error.sem,
+        "grows": stationary_error is not None and math.isinf(stationary_error.value),
     }
 
 
-def describe(figures: dict[str, Any], unknown: str) -> str:
-    """The text that the command prints."""
+def describe(results: dict[str, Any], load_error: str) -> str:
     from gosgd.launch.tools import cluster_view
 
-    size = figures["vector_bytes"]
-    vector = f"weights of {format_size(size)} each" if size else f"weights of unknown size ({unknown})"
-    rows = [figures["this"], *figures["others"]]
+    size = results["vector_bytes"]
+    vector = f"weights of {format_size(size)} each" if size else f"weights of unknown size ({load_error})"
+    rows = [results["this"], *results["others"]]
     width = max(50, *(len(row["exchange"]) for row in rows))
     lines = [
-        f"{figures['name']}: {figures['workers']} workers, {vector}",
-        *_memory_lines(figures["memory"], figures["processes"]),
-        *([figures["assumption"]] if figures["assumption"] else []),
+        f"{results['name']}: {results['workers']} workers, {vector}",
+        *_memory_lines(results["memory"], results["processes"]),
+        *([results["assumption"]] if results["assumption"] else []),
         "",
-        f"K of {figures['event']}",
-        *format_matrix(figures["exchange"]),
+        f"K of {results['event']}",
+        *format_matrix(results["exchange"]),
         "",
-        *_rate_lines(figures),
+        *_rate_lines(results),
         "",
         f"{'per worker and step':<{width}}    vectors       bytes   consensus error / (D s^2)",
         *(_line(row, width) for row in rows),
         "",
         "Consensus error: long-run mean of sum_m ||w_m - mean||^2 for workers of equal speed and messages merged at",
         "once; D elements, s^2 the variance of one local update of a coordinate. Simulated where no formula is known.",
-        *(cluster_view.describe(figures["cluster"]) if figures.get("cluster") else []),
-        *_link_lines(figures["link"]),
+        *(cluster_view.describe(results["cluster"]) if results.get("cluster") else []),
+        *_link_lines(results["link"]),
     ]
     return "\n".join(lines)
 
 
-def _rate_lines(figures: dict[str, Any]) -> list[str]:
+def _rate_lines(results: dict[str, Any]) -> list[str]:
     from gosgd.launch.tools import schedule_view
 
-    if figures["schedule"]:
-        return schedule_view.describe(figures["schedule"])
+    if results["schedule"]:
+        return schedule_view.describe(results["schedule"])
     return [
-        f"spectral gap of this exchange {figures['spectral_gap']:.4g},"
-        f" of the expected matrix of one step of every worker {figures['spectral_gap_step']:.4g}"
+        f"spectral gap of this exchange {results['spectral_gap']:.4g},"
+        f" of the expected matrix of one step of every worker {results['spectral_gap_step']:.4g}"
     ]
 
 
@@ -280,9 +279,11 @@ def _memory_lines(memory: dict[str, int], processes: int) -> list[str]:
     if not memory:
         return []
     parts = ", ".join(f"{name} {format_size(count)}" for name, count in memory.items() if count)
-    whole = sum(memory.values())
-    each = f"; {format_size(whole / processes)} in each of its {processes} processes" if processes > 1 else ""
-    return [f"memory of a worker without activations and data: {format_size(whole)} ({parts}){each}"]
+    total_bytes = sum(memory.values())
+    per_process = (
+        f"; {format_size(total_bytes / processes)} in each of its {processes} processes" if processes > 1 else ""
+    )
+    return [f"memory of a worker without activations and data: {format_size(total_bytes)} ({parts}){per_process}"]
 
 
 def _line(row: dict[str, Any], width: int) -> str:
@@ -295,18 +296,18 @@ def _line(row: dict[str, Any], width: int) -> str:
 
 
 def format_matrix(matrix: list[list[float]]) -> list[str]:
-    """Lines of text with a matrix and the names of its rows and columns; of a large one only the corners."""
+    """Format a mixing matrix with row and column labels. The middle of a large matrix is elided."""
     size = len(matrix)
-    kept = [*range(size)] if size <= _WHOLE else [*range(_CORNER), size - 1]
+    indices = [*range(size)] if size <= _WHOLE else [*range(_CORNER), size - 1]
     names = ["w~", *(f"w{worker}" for worker in range(1, size))]
-    gap = ["..."] if size > _WHOLE else []
+    ellipsis = ["..."] if size > _WHOLE else []
 
-    def spread(cells: list[str]) -> str:
-        return " ".join(f"{cell:>6}" for cell in [*cells[:-1], *gap, cells[-1]])
+    def format_row(cells: list[str]) -> str:
+        return " ".join(f"{cell:>6}" for cell in [*cells[:-1], *ellipsis, cells[-1]])
 
-    lines = [f"  {'':>4} {spread([names[column] for column in kept])}"]
-    lines += [f"  {names[row]:>4} {spread([_entry(matrix[row][column]) for column in kept])}" for row in kept]
-    if gap:
+    lines = [f"  {'':>4} {format_row([names[column] for column in indices])}"]
+    lines += [f"  {names[row]:>4} {format_row([_entry(matrix[row][column]) for column in indices])}" for row in indices]
+    if ellipsis:
         lines.insert(-1, f"  {'...':>4}")
     return lines
 

@@ -18,17 +18,17 @@ from gosgd.launch.cli.slurm_options import add_slurm_options
 
 
 class _TargetParser(Parser):
-    """Gives the words after `--` to the script, if one stands before it."""
+    """Treats the arguments after `--` as script arguments if a script or module precedes the `--`."""
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        words, script_arguments = list(args), []
-        if "--" in words:
-            end = words.index("--")
-            if any(word == "-m" or (word.endswith(".py") and "=" not in word) for word in words[:end]):
-                words, script_arguments = words[:end], words[end + 1 :]
-        given, rest = super().parse_known_args(words, namespace)
-        given.script_arguments = script_arguments
-        return given, rest
+        argv, script_arguments = list(args), []
+        if "--" in argv:
+            end = argv.index("--")
+            if any(arg == "-m" or (arg.endswith(".py") and "=" not in arg) for arg in argv[:end]):
+                argv, script_arguments = argv[:end], argv[end + 1 :]
+        parsed, rest = super().parse_known_args(argv, namespace)
+        parsed.script_arguments = script_arguments
+        return parsed, rest
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -45,11 +45,13 @@ def add_arguments(parser: ArgumentParser) -> None:
             "overrides", nargs="*", default=[], metavar="key=value", help="override a configuration key in CONFIG"
         )
         options.add_argument("--nodes", type=int, required=True, metavar="N", help=f"number of {node}s")
-        each = options.add_mutually_exclusive_group(required=True)
-        each.add_argument(
+        per_node = options.add_mutually_exclusive_group(required=True)
+        per_node.add_argument(
             "--gpus-per-node", type=int, metavar="G", help=f"GPUs per {node}; one worker runs on each GPU"
         )
-        each.add_argument("--workers-per-node", type=int, metavar="W", help=f"workers per {node}, for training on CPUs")
+        per_node.add_argument(
+            "--workers-per-node", type=int, metavar="W", help=f"workers per {node}, for training on CPUs"
+        )
         options.add_argument("--elastic", action="store_true", help=f"let {node}s join and leave the running job")
         add_options(options)
         _add_script(options)
@@ -146,7 +148,6 @@ def _add_kubernetes(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Write the files; submit them if `--submit` is given."""
     if given.target == "slurm":
         from gosgd.launch.cluster import slurm
 

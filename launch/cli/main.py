@@ -32,7 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run one subcommand; returns the exit code."""
     if arguments is None:
         ensure_utf8_mode()
-        atexit.register(gc.freeze)  # otherwise the interpreter searches all of torch for garbage before it exits
+        atexit.register(gc.freeze)  # skips the slow garbage collection of torch's objects at exit
     restore_standard_streams()
     try:
         code = _run(arguments)
@@ -40,7 +40,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         code = exit_code(end)
     try:
         sys.stdout.flush()
-    except BrokenPipeError:  # the reader of the output has ended, such as `head`
+    except BrokenPipeError:  # stdout was piped to a program that has exited, such as `head`
         _discard_output()
     except OSError as error:
         _discard_output()
@@ -53,14 +53,14 @@ def _run(arguments: Sequence[str] | None) -> int:
     try:
         from gosgd.launch.cli.parser import parse
 
-        given = parse(arguments)
+        args = parse(arguments)
         with deprecations_in_one_line(), convert_path_errors():
-            return int(given.function(given))
+            return int(args.function(args))
     except KeyboardInterrupt:
         print_message("interrupted")
         return 128 + signal.SIGINT
     except BrokenPipeError as error:
-        if not _reader_has_ended():  # a pipe of the user's code
+        if not _reader_has_ended():  # the broken pipe belongs to user code
             return report(error)
         _discard_output()
         return DONE
@@ -76,14 +76,14 @@ def _run(arguments: Sequence[str] | None) -> int:
 
 
 def _reader_has_ended() -> bool:
-    """Whether the program that reads the standard output has ended, such as `head`."""
-    watched = select.poll()
-    watched.register(1, 0)
-    return any(event & (select.POLLERR | select.POLLHUP) for _, event in watched.poll(0))
+    """Return whether stdout is a pipe whose reader, such as `head`, has exited."""
+    poller = select.poll()
+    poller.register(1, 0)
+    return any(event & (select.POLLERR | select.POLLHUP) for _, event in poller.poll(0))
 
 
 def _discard_output() -> None:
     """Discard buffered output, which the interpreter would fail to write when it exits."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, sys.stdout.fileno())
-    os.close(nowhere)
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, sys.stdout.fileno())
+    os.close(devnull)

@@ -1,4 +1,4 @@
-"""Parser of the command line, built from the modules of all commands."""
+"""Builds the command-line parser from the subcommand modules."""
 
 from __future__ import annotations
 
@@ -63,13 +63,12 @@ def _command_name(module: ModuleType) -> str:
 
 
 def parser() -> Parser:
-    """The parser of the whole command line."""
-    whole = Parser(
+    root_parser = Parser(
         prog="gosgd",
         description="Decentralized multi-GPU training for PyTorch: local SGD, gossip and custom topologies.",
         formatter_class=_GroupedHelp,
     )
-    whole.epilog = (
+    root_parser.epilog = (
         "examples:\n"
         "  gosgd train digits --workers 4     train with GoSGD on a bundled dataset\n"
         "  gosgd report runs/digits           write an HTML report of that run\n"
@@ -78,28 +77,28 @@ def parser() -> Parser:
         "`gosgd COMMAND --help` shows options and examples of a command.\n"
         "Exit codes: 0 done, 1 failed, 2 invalid input, 128 + N ended by signal N."
     )
-    whole.add_argument("--version", action="version", version=f"gosgd {__version__}")
-    parsers = whole.add_subparsers(title="commands", dest="command", required=True, metavar="command")
+    root_parser.add_argument("--version", action="version", version=f"gosgd {__version__}")
+    parsers = root_parser.add_subparsers(title="commands", dest="command", required=True, metavar="command")
     for module in chain.from_iterable(COMMANDS.values()):
-        first, _, epilog = str(module.__doc__).partition("\n\n")
-        summary = first.partition(": ")[2]
+        first_paragraph, _, epilog = str(module.__doc__).partition("\n\n")
+        summary = first_paragraph.partition(": ")[2]
         command = parsers.add_parser(
             _command_name(module),
             help=summary.rstrip("."),
             description=f"{summary[0].upper()}{summary[1:]}",
             epilog=epilog.rstrip(),
         )
-        command.set_defaults(function=module.run, parser=command, whole=whole)
+        command.set_defaults(function=module.run, parser=command, whole=root_parser)
         module.add_arguments(command)
-    return whole
+    return root_parser
 
 
 def parse(arguments: Sequence[str] | None) -> Namespace:
     """Parse a command line; exits if it is invalid."""
-    given, rest = parser().parse_known_args(arguments)
+    args, rest = parser().parse_known_args(arguments)
     # argparse does not accept positional arguments after an option: `gosgd train digits --workers 4 run.dir=here`.
-    if hasattr(given, "overrides") and all("=" in word and not word.startswith("-") for word in rest):
-        given.overrides += rest
+    if hasattr(args, "overrides") and all("=" in arg and not arg.startswith("-") for arg in rest):
+        args.overrides += rest
     elif rest:
-        given.parser.unknown(rest)
-    return given
+        args.parser.unknown(rest)
+    return args

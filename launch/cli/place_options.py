@@ -11,7 +11,7 @@ from gosgd.utils.errors import UserError
 
 
 def add_join_and_listen(parser: ArgumentParser, join_note: str) -> None:
-    """Add the two options. `join_note` says what the command leaves out with `--join`."""
+    """Add `--join` and `--listen`. `join_note` is appended to the help text of `--join`."""
     parser.add_argument(
         "--join",
         metavar="RUN_DIR|HOST:PORT",
@@ -25,10 +25,10 @@ def add_join_and_listen(parser: ArgumentParser, join_note: str) -> None:
 
 
 def given_place(given: Namespace) -> LaunchTarget:
-    """Return the place that `--listen` and `--join` name.
+    """Return the launch target selected by `--listen` or `--join`.
 
     Raises:
-        UserError: both options are given, the address is invalid, or no worker is to join.
+        UserError: both options are given, the address is invalid, or `--join` is used with `--workers` below 1.
     """
     if given.listen is not None and given.join is not None:
         raise UserError(

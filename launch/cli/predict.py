@@ -46,22 +46,22 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Write the predictions, and then the warnings about the input.
+    """Write the predictions, then print any warnings about the input.
 
     Raises:
-        UserError: the run has no model, or the input cannot be read or does not fit it.
+        UserError: the run has no model, or the input is unreadable or incompatible with the model.
     """
     from gosgd.trainers.data.summary_line import counted
     from gosgd.trainers.evaluation.prediction import Prediction
     from gosgd.trainers.evaluation.trained_model import TrainedModel
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
-    overrides = [word for word in given.inputs if _OVERRIDE.match(word) and not Path(word).exists()]
-    paths = [Path(word).expanduser() for word in given.inputs if word not in overrides]
+    overrides = [arg for arg in given.inputs if _OVERRIDE.match(arg) and not Path(arg).exists()]
+    paths = [Path(arg).expanduser() for arg in given.inputs if arg not in overrides]
     _check_paths(paths, given.out)
     add_working_directory_to_path()
     stdout = sys.stdout
-    with contextlib.redirect_stdout(sys.stderr):  # the user's components may print
+    with contextlib.redirect_stdout(sys.stderr):  # keep prints from user code out of the CSV output
         trained = TrainedModel(RunDirectory(given.run_dir), given.best, given.worker)
         prediction = Prediction(trained, [*overrides, *given.overrides], given.probabilities)
         if given.out in (None, Path("-")):

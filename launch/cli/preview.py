@@ -50,7 +50,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Print the samples, and after them what was read and the warnings of the reader.
+    """Print the samples, followed by a dataset summary and any data warnings.
 
     Raises:
         UserError: the configuration is invalid, or the data cannot be read.
@@ -62,18 +62,18 @@ def run(given: Namespace) -> int:
 
     if given.samples < 1:
         raise UserError(f"--samples: got {given.samples}, expected 1 or more")
-    coloured = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
-    with contextlib.redirect_stdout(sys.stderr):  # what the user's code prints must not become a part of the JSON
+    use_color = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
+    with contextlib.redirect_stdout(sys.stderr):  # keep prints from user code out of the JSON output
         loaded = read(given.config, given.overrides, given.workers)
         with locate_errors(loaded, "data"):
             data = _read(loaded.config, given.all)
             coding = choose_coding(given.tokenizer, _tokenizer(loaded.config, data), data.bytes_per_token == 1)
-            found = preview(data, given.samples, coding.decode, coloured)
+            result = preview(data, given.samples, coding.decode, use_color)
             shards = describe_shards(loaded.config, data)
     if given.json:
-        print(json.dumps([dataclasses.asdict(sample) for sample in found.samples], indent=2), flush=True)
+        print(json.dumps([dataclasses.asdict(sample) for sample in result.samples], indent=2), flush=True)
     else:
-        print(found.page, end="\n\n", flush=True)
+        print(result.page, end="\n\n", flush=True)
     if shards is not None:
         print(shards, end="\n\n", file=sys.stderr if given.json else sys.stdout, flush=True)
     if data.summary is not None:
@@ -83,23 +83,23 @@ def run(given: Namespace) -> int:
     return DONE
 
 
-def _read(run: RunConfig, is_whole: bool) -> Data:
-    """Read the data so that the values of a table can be recognized, and without keeping all images in memory."""
+def _read(run: RunConfig, read_all: bool) -> Data:
+    """Load the data without normalization, so table values stay recognizable, and avoid caching images in memory."""
     from gosgd.trainers.data.text import TextConfig, text_preview
     from gosgd.trainers.run_data import data_of_run
 
     config = run.data
-    if isinstance(config, TextConfig) and config.name == "text" and not is_whole and config.partition is None:
+    if isinstance(config, TextConfig) and config.name == "text" and not read_all and config.partition is None:
         return text_preview(config)
-    # Decoding all images removes the damaged ones, which changes the shards.
-    skipped = ("normalize", "in_memory") if config.partition is None else ("normalize",)
-    changes = {name: False for name in skipped if name in type(config).model_fields}
-    train = run.train.model_copy(update={"keep_encoding": False})  # its statistics would normalize the values
+    # With a partition, keep `in_memory`: preloading drops corrupt images, which changes the data shards.
+    disabled_options = ("normalize", "in_memory") if config.partition is None else ("normalize",)
+    changes = {name: False for name in disabled_options if name in type(config).model_fields}
+    train = run.train.model_copy(update={"keep_encoding": False})  # a saved encoding would normalize the values
     return data_of_run(run.model_copy(update={"data": config.model_copy(update=changes), "train": train}))
 
 
 def _tokenizer(run: RunConfig, data: Data) -> Tokenizer | None:
-    """Return the tokenizer of the data. For ids of unknown origin, return the one that a pretrained model expects."""
+    """Return the dataset's tokenizer. For pre-tokenized data without one, use the pretrained model's tokenizer."""
     from gosgd.trainers.hub.tokenizer import load_tokenizer
     from gosgd.trainers.models.pretrained import PretrainedConfig
 

@@ -43,7 +43,6 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """List recipes or copy one."""
     if given.action == "list":
         files = {name: recipe_path(name) for name in recipes()} | bundled_sweeps()
         print(table([(name, _first_sentence(file.read_text())) for name, file in files.items()], left=2))

@@ -20,7 +20,7 @@ from gosgd.utils.atomic_files import to_json
 from gosgd.utils.errors import UserError
 
 TOLERANCE = 1e-5
-"""Largest relative deviation of a correct replay, in float32."""
+"""Maximum relative difference between the replayed and the recorded weights that float32 rounding explains."""
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -37,7 +37,7 @@ def run(given: Namespace) -> int:
     """Replay a run and compare the result with its final weights.
 
     Raises:
-        UserError: the run has no traces, or they do not fit together.
+        UserError: the run has no traces, or the workers' traces are inconsistent.
         RunFailedError: the results differ.
     """
     import numpy as np
@@ -65,14 +65,14 @@ def run(given: Namespace) -> int:
             f"{path}: no worker of this run ended normally, so there are no final weights to compare the replay"
             " with; expected a finished run"
         )
-    largest = float(np.max([one.relative for one in replayed.deviations]))  # unlike `max`, returns any NaN
-    figures: dict[str, Any] = {
+    largest = float(np.max([worker.relative for worker in replayed.deviations]))  # unlike `max`, propagates NaN
+    results: dict[str, Any] = {
         "moves": dict(replayed.moves),
-        "workers": [dataclasses.asdict(one) for one in replayed.deviations],
+        "workers": [dataclasses.asdict(worker) for worker in replayed.deviations],
         "largest_relative": largest,
         "tolerance": TOLERANCE,
     }
-    print(to_json(figures, indent=2) if given.json else describe(figures))
+    print(to_json(results, indent=2) if given.json else describe(results))
     if math.isnan(largest):
         raise RunFailedError(f"{path}: the replay cannot be compared with the run, because the weights contain NaN")
     if largest > TOLERANCE:
@@ -83,10 +83,13 @@ def run(given: Namespace) -> int:
     return DONE
 
 
-def describe(figures: dict[str, Any]) -> str:
-    """The table that the command prints."""
-    moves = ", ".join(f"{count:,} {name}" for name, count in figures["moves"].items() if name not in ("place", "end"))
+def describe(results: dict[str, Any]) -> str:
+    op_counts = ", ".join(
+        f"{count:,} {name}" for name, count in results["moves"].items() if name not in ("place", "end")
+    )
     rows = [["worker", "largest deviation", "relative"]]
-    rows += [[one["member"], f"{one['largest']:.2e}", f"{one['relative']:.1e}"] for one in figures["workers"]]
-    largest = f"largest relative deviation {figures['largest_relative']:.1e}, tolerance {figures['tolerance']:g}"
-    return f"replayed {moves}\n{table(rows)}\n{largest}"
+    rows += [
+        [worker["member"], f"{worker['largest']:.2e}", f"{worker['relative']:.1e}"] for worker in results["workers"]
+    ]
+    largest = f"largest relative deviation {results['largest_relative']:.1e}, tolerance {results['tolerance']:g}"
+    return f"replayed {op_counts}\n{table(rows)}\n{largest}"

@@ -40,7 +40,6 @@ def add_target(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Write the page."""
     from gosgd.launch.report.page import write_report
     from gosgd.launch.report.target import Target
     from gosgd.launch.sweep.comparison import read_runs
@@ -48,6 +47,6 @@ def run(given: Namespace) -> int:
     target = None if given.target is None else Target.parse(given.target)
     runs = read_runs(given.runs, target, given.ignore_changed_files)
     if target is not None:
-        target.check(line for one in runs for line in one.all_evaluations)
+        target.check(line for run_data in runs for line in run_data.all_evaluations)
     first_folder = next(path for path in given.runs if path.is_dir())
     return write_report(runs, given.out or first_folder / "report.html")

@@ -64,15 +64,14 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Check and run the job."""
     if given.script[:1] == ["--"]:
         del given.script[0]
     if not given.script and given.join is None:
         given.parser.error("the following arguments are required: SCRIPT")
-    of_torchrun = TorchrunOptions(given)
-    of_torchrun.translate(given)
-    place = given_place(given)
-    if given.join is not None and ((given.script and place.address is None) or given.resume != NOT_RESUMED):
+    torchrun_options = TorchrunOptions(given)
+    torchrun_options.translate(given)
+    target = given_place(given)
+    if given.join is not None and ((given.script and target.address is None) or given.resume != NOT_RESUMED):
         raise UserError(
             "got --join with SCRIPT or --resume, expected --join alone: the script comes from the running job"
         )
@@ -85,36 +84,36 @@ def run(given: Namespace) -> int:
         raise UserError(f"got --workers {given.workers}, expected 1 or more")
     if is_child_of_torchrun():
         workers = int(os.environ["WORLD_SIZE"])
-        if place != LaunchTarget() or given.workers not in (None, workers):
+        if target != LaunchTarget() or given.workers not in (None, workers):
             raise UserError(
                 f"--join, --listen and --workers cannot be used under torchrun, which started {workers} workers"
                 " already; remove them"
             )
         given.workers = workers
-        place = LaunchTarget(torchrun=True)
-    elif of_torchrun.need_torchrun:
-        return of_torchrun.start_torchrun(given.workers, given.grace, _command_under_torchrun(given))
-    return launch(lambda: _program(given, _rendezvous(place) | of_torchrun.variables()), place)
+        target = LaunchTarget(torchrun=True)
+    elif torchrun_options.need_torchrun:
+        return torchrun_options.start_torchrun(given.workers, given.grace, _command_under_torchrun(given))
+    return launch(lambda: _program(given, _rendezvous(target) | torchrun_options.variables()), target)
 
 
-def _rendezvous(place: LaunchTarget) -> dict[str, str]:
-    """Return where the processes of a script on one host can meet by themselves, unless the environment says so."""
-    if place.torchrun or place.address is not None:
+def _rendezvous(target: LaunchTarget) -> dict[str, str]:
+    """Return MASTER_ADDR and a free MASTER_PORT for a single-host job. Existing environment variables take priority."""
+    if target.torchrun or target.address is not None:
         return {}
     with socket.socket() as probe:
         probe.bind(("", 0))
-        free = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(probe.getsockname()[1])}
-    return {name: os.environ.get(name, value) for name, value in free.items()}
+        defaults = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(probe.getsockname()[1])}
+    return {name: os.environ.get(name, value) for name, value in defaults.items()}
 
 
 def _command_under_torchrun(args: Namespace) -> list[str]:
-    """Return this command without the options that say where it runs."""
+    """Rebuild the `gosgd run` arguments for torchrun's child processes, without the node and worker-count options."""
     options = [
         ("--run-dir", args.run_dir),
         ("--resume", args.resume),
         ("--steps", args.steps),
         ("--group-size", args.group_size),
-        *(("--exchange", word) for word in args.exchange or ()),
+        *(("--exchange", setting) for setting in args.exchange or ()),
         ("--restarts", args.restarts),
         ("--max-workers", args.max_workers),
         ("--grace", f"{args.grace:f}"),
@@ -122,8 +121,8 @@ def _command_under_torchrun(args: Namespace) -> list[str]:
         ("--log-every", args.log_every),
         ("--wait-for-restart", None if args.wait_for_restart_s is None else f"{args.wait_for_restart_s:f}"),
     ]
-    words = [f"{name}={value}" for name, value in options if value is not None]
-    return ["run", *words, *(["-m"] if args.is_module else []), "--", *args.script]
+    flags = [f"{name}={value}" for name, value in options if value is not None]
+    return ["run", *flags, *(["-m"] if args.is_module else []), "--", *args.script]
 
 
 def _program(args: Namespace, environment: Mapping[str, str]) -> ScriptProgram:

@@ -56,7 +56,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Print the text and its continuation.
+    """Print the prompt with its generated continuation, or the reply to a chat message.
 
     Raises:
         UserError: an option is invalid, or the directory contains no finished language model.
@@ -75,7 +75,7 @@ def run(given: Namespace) -> int:
     loaded = folder.load()
     inputs = loaded.inputs
     is_chat = _is_chat(given, loaded)
-    ends: list[int] = []
+    stop_token_ids: list[int] = []
     stop_strings: list[str] = []
     if given.tokenizer is None and loaded.tokenizer is not None:
         coding = Coding(
@@ -83,27 +83,30 @@ def run(given: Namespace) -> int:
             partial(loaded.tokenizer.decode, skip_special_tokens=True),
         )
         markers = stop_markers(loaded.tokenizer)
-        special = [marker for marker in markers if marker in added_tokens(loaded.tokenizer)]
-        ends = [*end_ids(loaded.tokenizer, loaded.model), *loaded.tokenizer.convert_tokens_to_ids(special)]
-        stop_strings = [marker for marker in markers if is_chat and marker not in special]
+        special_tokens = [marker for marker in markers if marker in added_tokens(loaded.tokenizer)]
+        stop_token_ids = [
+            *end_ids(loaded.tokenizer, loaded.model),
+            *loaded.tokenizer.convert_tokens_to_ids(special_tokens),
+        ]
+        stop_strings = [marker for marker in markers if is_chat and marker not in special_tokens]
     else:
         coding = choose_coding(given.tokenizer, None, inputs.is_bytes)
     tokens = coding.encode(given.prompt)
-    most = inputs.classes - 1 if inputs.classes else math.inf
-    if not tokens or min(tokens) < 0 or max(tokens) > most:
-        raise UserError(f"TEXT: got token ids {tokens[:5]}, expected at least one, each from 0 to {most}")
+    max_token_id = inputs.classes - 1 if inputs.classes else math.inf
+    if not tokens or min(tokens) < 0 or max(tokens) > max_token_id:
+        raise UserError(f"TEXT: got token ids {tokens[:5]}, expected at least one, each from 0 to {max_token_id}")
     if folder.run is None or folder.run.run.device != "cpu":
         move_to_gpu(loaded.model)
-    options = given.length, inputs.context, given.temperature, given.seed, inputs.classes or None, ends
+    options = given.length, inputs.context, given.temperature, given.seed, inputs.classes or None, stop_token_ids
 
-    def is_complete(added: list[int]) -> bool:
-        return any(marker in coding.decode(added) for marker in stop_strings)
+    def is_complete(new_tokens: list[int]) -> bool:
+        return any(marker in coding.decode(new_tokens) for marker in stop_strings)
 
-    # Some kernels for GPUs accept only 16 bits.
+    # Some GPU kernels support only half precision.
     device = next(loaded.model.parameters()).device
     with Precision(inputs.precision, device).forward() if device.type != "cpu" else contextlib.nullcontext():
-        added = generate(loaded.model, tokens, *options, is_complete)
-    text = coding.decode(added if is_chat else [*tokens, *added])
+        new_tokens = generate(loaded.model, tokens, *options, is_complete)
+    text = coding.decode(new_tokens if is_chat else [*tokens, *new_tokens])
     for marker in stop_strings:
         text = text.partition(marker)[0]
     print(text)
@@ -120,7 +123,7 @@ def _check_options(args: Namespace) -> None:
 
 
 def _is_chat(args: Namespace, loaded: TextModel) -> bool:
-    """Return whether the text is a user's message."""
+    """Return whether to treat the prompt as a chat message rather than as plain text."""
     if args.text_as == "message" and getattr(loaded.tokenizer, "chat_template", None) is None:
         raise UserError(
             "`--as message` needs a chat template, which this model does not have; use --as beginning to continue TEXT"

@@ -23,7 +23,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Serve torch's store until a stop signal. The records in it are encrypted, so this machine needs no secret."""
+    """Run a `TCPStore` server until interrupted. Clients encrypt the records, so this host needs no job secret."""
     from gosgd.launch.rendezvous.address import Address
     from gosgd.launch.rendezvous.tcp_store import serve
     from gosgd.launch.supervisor.interruption import Interruption

@@ -16,8 +16,8 @@ def add_slurm_options(parser: argparse._ActionsContainer) -> None:
     parser.add_argument("--account", metavar="NAME", help="account to charge")
     parser.add_argument("--cpus-per-task", type=int, metavar="N", help="CPUs per node (default: estimated)")
     parser.add_argument("--mem", metavar="SIZE", help="memory per node, such as 64G (default: estimated)")
-    early = "how long before the time limit to save a checkpoint, such as 90s or 5m (default: %(default)s)"
-    parser.add_argument("--signal-before", type=_whole_seconds, default="2m", metavar="T", help=early)
+    signal_help = "how long before the time limit to save a checkpoint, such as 90s or 5m (default: %(default)s)"
+    parser.add_argument("--signal-before", type=_whole_seconds, default="2m", metavar="T", help=signal_help)
     parser.add_argument(
         "--setup",
         action="append",
@@ -37,7 +37,7 @@ def add_slurm_options(parser: argparse._ActionsContainer) -> None:
 
 
 def given_slurm_options(given: argparse.Namespace) -> list[str]:
-    """Return the names of those options that differ from their defaults."""
+    """Return the SLURM flags whose values differ from their defaults."""
     parser = argparse.ArgumentParser()
     add_slurm_options(parser)
     defaults = vars(parser.parse_args([]))

@@ -28,7 +28,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Print the status. The exit code is 0 whatever the state of the job is."""
+    """Print the job's status. The exit code is 0 even if the job has failed."""
     from gosgd.launch.rendezvous.tcp_store import StoreLostError
     from gosgd.launch.tools.status.of_address import status_of_address
     from gosgd.launch.tools.status.of_directory import status_of_directory

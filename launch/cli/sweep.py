@@ -55,7 +55,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Train the runs that have no result yet, and compare all."""
+    """Train the runs that have no result yet, then compare all runs."""
     for option, value in (("--parallel", given.parallel), ("--gpus-per-run", given.gpus_per_run)):
         if value is not None and value < 1:
             raise UserError(f"{option}: got {value}, expected 1 or more")
@@ -82,13 +82,15 @@ def _write_array(args: Namespace) -> int:
         slurm.check_options(args, max(entry.loaded.config.run.grace_s for entry in entries), "run.grace_s")
         return check_runs(entries, args.gpus_per_run or 0, on_this_host=False)
 
-    def write(place: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> None:
-        task = ["-m", attempt.__name__, str(place.path.absolute())]
-        script = write_array(args, place.path, place.path / JOBS, task, {run.name: needs for run, needs in runs})
+    def write(destination: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> None:
+        task = ["-m", attempt.__name__, str(destination.path.absolute())]
+        script = write_array(
+            args, destination.path, destination.path / JOBS, task, {run.name: needs for run, needs in runs}
+        )
         print(script)
         if args.submit:
             slurm.submit(script)
 
-    folder, wanted = command.plan(args)
+    folder, combinations = command.plan(args)
     refuse_control_characters("--out", folder.path)
-    return command.run_sweep(folder, wanted, check, write, args.dry_run)
+    return command.run_sweep(folder, combinations, check, write, args.dry_run)

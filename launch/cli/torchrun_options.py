@@ -1,6 +1,6 @@
-"""The options of torchrun in `gosgd run`, so that only the first word of a command changes.
+"""Accepts torchrun's options, so that `gosgd run` is a drop-in replacement for `torchrun`.
 
-On one node they become options of gosgd. A command for several nodes becomes `torchrun ... -m gosgd run ...`.
+On a single node they are translated to gosgd options. A multi-node command runs as `torchrun ... -m gosgd run ...`.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from gosgd.launch.process_setup import is_child_of_torchrun
 from gosgd.utils.errors import UserError
 
 _TRANSLATED = ("nproc_per_node", "max_restarts", "shutdown_timeout", "module", "no_python", "run_path")
-"""Options that say what runs, and become those of gosgd."""
+"""torchrun options that are translated to their gosgd equivalents."""
 _OF_NODES = ("nnodes", "standalone", "master_addr", "master_port", "role")
-"""Options that torchrun gets if it is started, and that gosgd follows itself otherwise."""
+"""Options that are forwarded to torchrun if torchrun is used, and handled by gosgd otherwise."""
 _NEED_TORCHRUN = ("numa_binding", "virtual_local_rank")
-"""Options for which torchrun is started even on one node. Each worker gets the CPUs and GPUs of one of its children."""
+"""Options that require torchrun even on one node. Each worker gets the CPUs and GPUs of one torchrun child process."""
 _ONLY_WITH_TORCHRUN = (
     "node_rank",
     "rdzv_backend",
@@ -50,14 +50,14 @@ _PASSED_ON = (*_OF_NODES, *_NEED_TORCHRUN, *_ONLY_WITH_TORCHRUN)
 _ALL = (*_TRANSLATED, *_PASSED_ON, *_WITHOUT_EFFECT)
 _SWITCHES = ("standalone", "module", "no_python", "run_path", "virtual_local_rank")
 _SHORT = {"redirects": ["-r"], "tee": ["-t"], "nnodes": ["--nnode"], "nproc_per_node": ["--nproc"]}
-"""torchrun's short options, and the abbreviations that are common in its commands."""
+"""torchrun's short flags and commonly used abbreviations."""
 _VARIABLES = {"master_addr": "MASTER_ADDR", "master_port": "MASTER_PORT", "role": "ROLE_NAME"}
 _LEAVE_S = 5
-"""Time that a supervisor needs to end after its workers."""
+"""Seconds that the supervisor needs to exit after its workers have exited."""
 
 
 def add_torchrun_options(parser: ArgumentParser) -> None:
-    """Add the options in both spellings. The help has one line for all of them."""
+    """Add torchrun's options, spelled with both dashes and underscores. `--help` summarizes them in one line."""
     group = parser.add_argument_group(
         "options of torchrun", "--nproc-per-node, --standalone, --nnodes, --node-rank, --rdzv-endpoint and all others"
     )
@@ -74,38 +74,38 @@ def _flag(name: str) -> str:
 
 
 class TorchrunOptions:
-    """The options of torchrun that a command has, on its line or in variables such as PET_NNODES.
+    """The torchrun options given on the command line or in environment variables such as PET_NNODES.
 
     Attributes:
         need_torchrun: whether the job has to start under torchrun.
 
     Raises:
-        UserError: a value is invalid, or the options contradict each other or the place of the job.
+        UserError: a value is invalid, or the options conflict with each other, `--listen` or `--join`.
     """
 
     def __init__(self, given: Namespace) -> None:
         self._values: dict[str, str] = {name: value for name in _ALL if (value := getattr(given, name)) is not None}
-        has_place = given.join is not None or given.listen is not None
+        joins_or_listens = given.join is not None or given.listen is not None
         if is_child_of_torchrun():
             for name in self._values.keys() - {"module"}:
                 raise UserError(f"{_flag(name)} is an option of torchrun; move it before `-m gosgd`")
-        elif not has_place and given.workers is None:  # a cluster may set the variables for every command
+        elif not joins_or_listens and given.workers is None:  # a cluster may set PET_* for every command
             self._values = _from_environment() | self._values
-        has_nodes = self._most_nodes() > 1
-        self.need_torchrun = has_nodes or any(name in self._values for name in _NEED_TORCHRUN)
-        if has_nodes and "standalone" in self._values:
+        is_multi_node = self._most_nodes() > 1
+        self.need_torchrun = is_multi_node or any(name in self._values for name in _NEED_TORCHRUN)
+        if is_multi_node and "standalone" in self._values:
             raise UserError(
                 f"--standalone runs on one node, but got --nnodes {self._values['nnodes']}; remove one of the two"
                 " options"
             )
-        if self.need_torchrun and has_place:
-            name = "nnodes" if has_nodes else next(name for name in _NEED_TORCHRUN if name in self._values)
+        if self.need_torchrun and joins_or_listens:
+            name = "nnodes" if is_multi_node else next(name for name in _NEED_TORCHRUN if name in self._values)
             raise UserError(
                 f"{_flag(name)} cannot be combined with --listen or --join; use either torchrun's options or gosgd's"
                 " to connect the hosts"
             )
         self._number("master_port", highest=65535)
-        if self._number("node_rank") and not has_nodes:
+        if self._number("node_rank") and not is_multi_node:
             raise UserError(
                 f"got --node-rank {self._values['node_rank']} with one node, expected 0; for a multi-node job, add"
                 " --nnodes N"
@@ -126,7 +126,7 @@ class TorchrunOptions:
         return None if text is None else int(text)
 
     def translate(self, given: Namespace) -> None:
-        """Set the options of gosgd that mean the same. Say which ones have no effect."""
+        """Set the equivalent gosgd options in the parsed arguments, and report torchrun options that are ignored."""
         values = self._values
         if "nproc_per_node" in values:
             if given.workers is not None:
@@ -149,16 +149,16 @@ class TorchrunOptions:
             print_message(f"these torchrun options have no effect here: {', '.join(map(_flag, names))}{logs}")
 
     def variables(self) -> dict[str, str]:
-        """Return the variables of the script that the command sets. Port 0 asks for a free one."""
-        args = {variable: self._values.get(name) for name, variable in _VARIABLES.items()}
-        return {name: value for name, value in args.items() if value and (name, value) != ("MASTER_PORT", "0")}
+        """Return the environment variables to set for the script. Port 0 is omitted, so that a free port is chosen."""
+        env = {variable: self._values.get(name) for name, variable in _VARIABLES.items()}
+        return {name: value for name, value in env.items() if value and (name, value) != ("MASTER_PORT", "0")}
 
     def start_torchrun(self, workers: int, grace_s: float, command: Sequence[str]) -> int:
         """Run torchrun in this process, with `gosgd COMMAND` in each of its children. Return the exit code.
 
         Raises:
-            UserError: torchrun refuses an option.
-            RunFailedError: the nodes have not found each other.
+            UserError: torchrun rejects an option.
+            RunFailedError: the rendezvous failed.
         """
         from torch.distributed import DistError, run
         from torch.distributed.elastic.multiprocessing import SignalException
@@ -167,18 +167,18 @@ class TorchrunOptions:
 
         from gosgd.launch.rendezvous.missing_nodes import naming_missing_nodes
 
-        words = [f"--nproc-per-node={workers}"]
+        argv = [f"--nproc-per-node={workers}"]
         for name, value in self._values.items():
             if name in (*_PASSED_ON, "max_restarts"):
-                words.append(_flag(name) if name in _SWITCHES else f"{_flag(name)}={value}")
-        for name in ("no_python", "run_path", "shutdown_timeout", *_WITHOUT_EFFECT):  # they would apply to gosgd
+                argv.append(_flag(name) if name in _SWITCHES else f"{_flag(name)}={value}")
+        for name in ("no_python", "run_path", "shutdown_timeout", *_WITHOUT_EFFECT):  # not meant for `-m gosgd`
             os.environ.pop(f"PET_{name.upper()}", None)
         os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(grace_s) + _LEAVE_S))
         try:
-            options = run.parse_args([*words, "-m", "gosgd", *command])  # type: ignore[no-untyped-call]
+            options = run.parse_args([*argv, "-m", "gosgd", *command])  # type: ignore[no-untyped-call]
             with naming_missing_nodes(options):
                 run.run(options)  # type: ignore[no-untyped-call]
-        except ChildFailedError as error:  # the child has said why
+        except ChildFailedError as error:  # the child process has already printed its error
             return max(FAILED, *(failure.exitcode for failure in error.failures.values()))
         except SignalException as error:
             return 128 + int(error.sigval)
@@ -196,7 +196,7 @@ def _from_environment() -> dict[str, str]:
 
 
 def _workers(processes: str, group_size: int) -> int:
-    """Return the workers of a node on which the script has as many ranks as under torchrun."""
+    """Convert `--nproc-per-node` to a worker count, where each worker has `group_size` processes."""
     if processes.isdecimal():
         count = int(processes)
     else:
@@ -214,7 +214,7 @@ def _workers(processes: str, group_size: int) -> int:
 
 
 def _python_program(command: str) -> str:
-    """Return the file of a command that is written in Python, such as one that pip has installed."""
+    """Return the path of an executable Python script on PATH, such as a console script installed by pip."""
     if path := shutil.which(command):
         with Path(path).open("rb") as file:
             if re.match(rb"#!.*python", file.readline(4096)):

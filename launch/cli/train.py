@@ -52,13 +52,12 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Check and run the job."""
     if given.config is None and given.join is None:
         given.parser.error("the following arguments are required: CONFIG")
-    place = given_place(given)
-    if place.address is not None:
+    target = given_place(given)
+    if target.address is not None:
         _check_options_with_address(given)
-        return launch(lambda: _program(given, place), place)
+        return launch(lambda: _program(given, target), target)
     if given.join is not None and (given.config is not None or given.overrides or given.resume != NOT_RESUMED):
         raise UserError(
             "got --join with CONFIG, key=value or --resume, expected --join RUN_DIR alone: the configuration comes"
@@ -75,7 +74,7 @@ def run(given: Namespace) -> int:
 
         return host_list.run(given.hosts, given.config, given.overrides, given.workers, given.resume, given.run)
     if given.print_config or given.dry_run:
-        return _show(given, place)
+        return _show(given, target)
     if is_worker():
         if given.join is not None or str(given.workers or os.environ["WORLD_SIZE"]) != os.environ["WORLD_SIZE"]:
             raise UserError(
@@ -83,13 +82,13 @@ def run(given: Namespace) -> int:
                 " already; pass only CONFIG, key=value and --resume"
             )
         given.workers = int(os.environ["WORLD_SIZE"])
-        place = LaunchTarget(torchrun=True)
+        target = LaunchTarget(torchrun=True)
     background = None
-    if given.detach and not place.torchrun:
+    if given.detach and not target.torchrun:
         from gosgd.launch.supervisor.detach import Background
 
-        background = Background()  # it forks, so it comes before the fork server
-    return launch(lambda: _program(given, place, background), place)
+        background = Background()  # this forks, so it must happen before the fork server starts
+    return launch(lambda: _program(given, target, background), target)
 
 
 def _check_options_with_address(args: Namespace) -> None:
@@ -100,7 +99,7 @@ def _check_options_with_address(args: Namespace) -> None:
         )
     if args.listen is not None:
         return
-    if args.config is not None:  # argparse takes the first setting for CONFIG
+    if args.config is not None:  # argparse parses the first key=value override as CONFIG
         args.overrides = [args.config, *args.overrides]
         args.config = None
     if args.resume != NOT_RESUMED or not all("=" in override for override in args.overrides):
@@ -110,27 +109,26 @@ def _check_options_with_address(args: Namespace) -> None:
         )
 
 
-def _program(args: Namespace, place: LaunchTarget, callback: SupervisorCallback | None = None) -> YamlJobDefinition:
+def _program(args: Namespace, target: LaunchTarget, callback: SupervisorCallback | None = None) -> YamlJobDefinition:
     from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
     from gosgd.launch.supervisor.log_echo import LogEcho
 
-    if place.torchrun:
-        callback = LogEcho(everything=True)  # as if torchrun had started the workers
+    if target.torchrun:
+        callback = LogEcho(everything=True)  # show all worker output, as torchrun does
     return YamlJobDefinition(
         config=args.config, overrides=args.overrides, workers=args.workers, resume=args.resume, callback=callback
     )
 
 
-def _show(args: Namespace, place: LaunchTarget) -> int:
-    """Print the configuration or the plan of the job."""
+def _show(args: Namespace, target: LaunchTarget) -> int:
     from gosgd.launch.jobs.yaml_plan import YamlPlan
     from gosgd.launch.rendezvous.same_host import plan_on_this_host
 
-    program = _program(args, place)
+    definition = _program(args, target)
     if args.print_config and args.join is None:
-        print(dump(program.read().config), end="")
+        print(dump(definition.read().config), end="")
         return 0
-    plan, _ = plan_on_this_host(program, place.running_in)
+    plan, _ = plan_on_this_host(definition, target.running_in)
     assert isinstance(plan, YamlPlan)
     print(dump(plan.run) if args.print_config else f"{plan.describe()}\n", end="")
     return 0

@@ -26,7 +26,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(given: Namespace) -> int:
-    """Check the job, and list the layers of the regularizers."""
+    """Validate the configuration, and list the layers that each regularizer applies to."""
     from gosgd.configs import ConfigError
     from gosgd.launch.jobs.load_config import read
     from gosgd.launch.jobs.validation import validate
