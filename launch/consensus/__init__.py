@@ -1,1 +1,1 @@
-"""Consensus error of methods, simulated and live: `gosgd consensus`."""
+"""`gosgd consensus`: measures the consensus error of methods in simulation and on real worker processes."""

@@ -1,4 +1,4 @@
-"""Methods and rates that `gosgd consensus` compares."""
+"""Builds the combinations of method and communication rate that `gosgd consensus` compares."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class PairwiseConfig(MethodConfig):
     rho: float = Field(default=0.1, ge=0, le=1)
 
     def exchanges(self, workers: int) -> Schedule:
-        """A worker and a random other worker take their mean."""
+        """Each worker averages its weights with a random peer, with probability `rho`."""
         rule = PeerMixing("a mean of workers 1 and 2", lambda worker, peer: Average([worker, peer]), self.rho)
         return [rule] if workers > 1 else []
 
@@ -47,14 +47,14 @@ class PairwiseConfig(MethodConfig):
 
 @dataclass(frozen=True)
 class Case:
-    """A method at one rate.
+    """An exchange method at one communication rate.
 
     Attributes:
-        method: name on the command line.
-        live: name of the exchange of live workers; None if the method can only be simulated.
-        rho: rate; None for a method without an adjustable rate.
-        messages: sent vectors per worker and step; None with `code`.
-        code: the rule or class that no simulation describes, so that live workers must execute it; or empty.
+        method: the method's name on the command line.
+        live: registered method to run on real worker processes; None if the method can only be simulated.
+        rho: communication rate; None if the method has no adjustable rate.
+        messages: model copies sent per worker and step; None if `code` is set.
+        code: name of an update rule or class that cannot be simulated and must run on real workers; otherwise empty.
     """
 
     method: str
@@ -65,7 +65,7 @@ class Case:
     code: str = ""
 
     def note(self) -> str:
-        """Return how the results of a user's code were obtained, or "" for a built-in method."""
+        """Return a footnote on how a custom method or rule was measured, or "" for a built-in method."""
         if self.code:
             return f"{self.code} was executed on real worker processes, in one run with a learning rate of 1"
         if self.live and (custom := custom_class(METHODS.get(self.live))):
@@ -73,29 +73,24 @@ class Case:
         return ""
 
     def method_traits(self) -> MethodTraits:
-        """Return how the processes of the live workers are started."""
         assert self.live is not None
         return METHODS.get(self.live).variant(self.config).supervision(self.method, self.config)
 
 
 def cases(given: argparse.Namespace) -> list[Case]:
-    """The cases that `--methods`, `--option`, `--rhos` and `--alpha` select.
-
-    Raises:
-        UserError: one of them is wrong.
-    """
+    """Build the cases from `--methods`, `--option`, `--rhos` and `--alpha`. Raise `UserError` for invalid values."""
     names = _words(given.methods, "--methods", "gosgd,persyn")
-    rates = {word: _rate(word) for word in _words(given.rhos, "--rhos", "0.01,0.1,0.4")}
+    rates = {item: _rate(item) for item in _words(given.rhos, "--rhos", "0.01,0.1,0.4")}
     selected = _with_options({name: _variant(name) for name in names}, given.option, given.workers)
-    found = []
+    all_cases = []
     for name, variant in selected.items():
-        given_alpha = {"alpha": given.alpha} if "alpha" in variant.config.model_fields else {}
-        # The simulation has the moves of a method without compensation, so live workers must make the same ones.
-        plain = {"compensate": False} if "compensate" in variant.config.model_fields else {}
-        for word, rho in rates.items() if variant.config.at_rate(1.0) else [("", None)]:
-            automatic = variant.config.automatic() if word == AUTO else {}
+        alpha_option = {"alpha": given.alpha} if "alpha" in variant.config.model_fields else {}
+        # The simulator does not model the `compensate` option, so disable it to keep real workers comparable.
+        no_compensation = {"compensate": False} if "compensate" in variant.config.model_fields else {}
+        for item, rho in rates.items() if variant.config.at_rate(1.0) else [("", None)]:
+            automatic = variant.config.automatic() if item == AUTO else {}
             try:
-                config = variant.at(rho or 0.0, **given_alpha, **plain, **automatic).with_seed(given.seed)
+                config = variant.at(rho or 0.0, **alpha_option, **no_compensation, **automatic).with_seed(given.seed)
             except ZeroDivisionError:
                 raise UserError(
                     f"got --rhos {rho:g} for a method that communicates every round(1/rho) steps ({name}),"
@@ -104,13 +99,13 @@ def cases(given: argparse.Namespace) -> list[Case]:
             config.check(given.workers)
             code = code_without_theory(METHODS.get(variant.method), config) if variant.method else ""
             sent = None if code else messages(config.exchanges(given.workers), given.workers)
-            found.append(Case(name, variant.method, rho, config, sent, code))
-    if given.alpha is not None and not any("alpha" in type(case.config).model_fields for case in found):
+            all_cases.append(Case(name, variant.method, rho, config, sent, code))
+    if given.alpha is not None and not any("alpha" in type(case.config).model_fields for case in all_cases):
         raise UserError(
             f"--alpha {given.alpha:g} applies only to easgd, but --methods has {', '.join(names)}; add easgd or remove"
             " --alpha"
         )
-    return found
+    return all_cases
 
 
 def _variant(name: str) -> Variant:
@@ -133,9 +128,11 @@ def _variant(name: str) -> Variant:
 
 
 def _with_options(selected: dict[str, Variant], options: list[str], workers: int) -> dict[str, Variant]:
-    """Give each `KEY=VALUE` to the functions with this parameter. Each `rule` and `overlap_steps` adds cases."""
-    schedules = {name: sources.find(name, workers) for name, one in selected.items() if one.config is MatrixConfig}
-    compared: dict[str, list[Any]] = {"rule": [], "overlap_steps": []}
+    """Pass each `KEY=VALUE` to the topology functions that accept it. `rule` and `overlap_steps` create variants."""
+    schedules = {
+        name: sources.find(name, workers) for name, variant in selected.items() if variant.config is MatrixConfig
+    }
+    swept_values: dict[str, list[Any]] = {"rule": [], "overlap_steps": []}
     for option in options:
         key, equals, text = option.partition("=")
         if not equals or key in ("method", "schedule", "tau", "trace"):
@@ -144,35 +141,35 @@ def _with_options(selected: dict[str, Variant], options: list[str], workers: int
                 " (--rhos sets tau)"
             )
         value = parse(text, lambda _: "--option", (key,)).data
-        takers = [name for name, found in schedules.items() if sources.takes_option(found, key)]
-        is_option = key in compared and any(key in one.config.model_fields for one in selected.values())
-        if is_option and (not takers or names_rule(value)):
-            compared[key].append(value)
+        accepting_variants = [name for name, topology in schedules.items() if sources.takes_option(topology, key)]
+        is_option = key in swept_values and any(key in variant.config.model_fields for variant in selected.values())
+        if is_option and (not accepting_variants or names_rule(value)):
+            swept_values[key].append(value)
             continue
-        if not takers and key in compared:
+        if not accepting_variants and key in swept_values:
             raise UserError(
                 f"--option {key}: got --methods {','.join(selected)}, expected {'gosgd' if key == 'rule' else 'persyn'}"
                 " or a topology such as ring; add one of them, or remove the option"
             )
-        if not takers:
+        if not accepting_variants:
             raise UserError(
                 f"--option: no function in --methods has the parameter {key}; options are passed to custom topology"
                 " functions, and a built-in topology such as ring accepts only overlap_steps=N, rule=module:Class or"
                 " 'rule={name: module:Class, option: value}'"
             )
-        for name in takers:
+        for name in accepting_variants:
             selected[name] = selected[name]._replace(options={**selected[name].options, key: value})
-    for key, values in compared.items():
+    for key, values in swept_values.items():
         selected = _with_each(selected, key, values)
     return selected
 
 
 def _with_each(selected: dict[str, Variant], key: str, values: list[Any]) -> dict[str, Variant]:
-    """Replace each variant that has an option by one variant for each of its values."""
+    """Expand each variant that accepts the option `key` into one variant per value."""
     combined = {}
     for name, variant in selected.items():
-        own_values = [value for value in values if value is None or name in _takers(selected, key, value)]
-        for value in own_values or [None]:
+        applicable_values = [value for value in values if value is None or name in _takers(selected, key, value)]
+        for value in applicable_values or [None]:
             if value is None:
                 combined[name] = variant
             else:
@@ -182,12 +179,12 @@ def _with_each(selected: dict[str, Variant], key: str, values: list[Any]) -> dic
 
 
 def _takers(selected: dict[str, Variant], key: str, value: Any) -> list[str]:
-    """Return the variants that have an option. If there is a choice, a rule goes to the method that it is for."""
+    """Return the variants that accept `key`. An update rule prefers gosgd if it has a merge hook, else topologies."""
     names = [name for name, variant in selected.items() if key in variant.config.model_fields]
     if key != "rule":
         return names
-    wanted = GoSGDConfig if has_merge_hook(value) else MatrixConfig
-    return [name for name in names if selected[name].config is wanted] or names
+    preferred_config = GoSGDConfig if has_merge_hook(value) else MatrixConfig
+    return [name for name in names if selected[name].config is preferred_config] or names
 
 
 def _label(rule: Any) -> str:
@@ -197,20 +194,20 @@ def _label(rule: Any) -> str:
 
 
 def _words(text: str, option: str, example: str) -> list[str]:
-    words = [word.strip() for word in text.split(",")]
-    if not all(words):
+    items = [item.strip() for item in text.split(",")]
+    if not all(items):
         raise UserError(f"{option}: got {text!r}, expected a list such as {example}")
-    return list(dict.fromkeys(words))
+    return list(dict.fromkeys(items))
 
 
-def _rate(word: str) -> float:
-    """Return the rate in a word of `--rhos`. For `auto` it is the rate with which such a job begins."""
-    if word == AUTO:
+def _rate(item: str) -> float:
+    """Parse one entry of `--rhos`. `auto` maps to the initial rate of `rho: auto`."""
+    if item == AUTO:
         return FIRST_RHO
     try:
-        rate = float(word)
+        rate = float(item)
     except ValueError:
         rate = math.nan
     if not 0 <= rate <= 1:
-        raise UserError(f"--rhos: got {word}, expected numbers from 0 to 1 such as 0.01,0.1,0.4, or auto")
+        raise UserError(f"--rhos: got {item}, expected numbers from 0 to 1 such as 0.01,0.1,0.4, or auto")
     return rate

@@ -14,25 +14,25 @@ _ROUNDING_ERROR = 1e-6
 
 
 def has_converged(curve: Curve, settings: ConsensusSimConfig) -> bool:
-    """Return whether the error is as large at the end as in the middle, within the tolerance or its noise."""
+    """Return whether the error is stationary over the second half of the run, up to the tolerance or the noise."""
     if curve.level < _ROUNDING_ERROR * settings.dimension * settings.variance:
         return True
-    late = curve.steps >= since(settings)
-    steps = curve.steps[late]
-    errors = (curve.mean if curve.theory is None else curve.theory)[late]
+    second_half = curve.steps >= since(settings)
+    steps = curve.steps[second_half]
+    errors = (curve.mean if curve.theory is None else curve.theory)[second_half]
     period = (settings.workers if settings.clock == "tick" else 1) / (curve.case.rho or 1)
     periods = int(settings.steps / 4 / period)
     if periods == 0:
         return False
-    # The error is a sawtooth, so compare whole periods. The Hann window suppresses a topology's own period too.
+    # The error is a sawtooth, so compare whole periods. The Hann window also smooths out a periodic topology.
     length = max(1, round(periods * period / (steps[1] - steps[0])))
     window = np.hanning(length + 1)[:-1] if min(periods, length) > 1 else None
     change = np.average(errors[-length:], weights=window) - np.average(errors[:length], weights=window)
-    # A random topology is the same in all repeats and in the theory, so its noise shows only over time.
+    # All repeats and the theoretical curve share one random topology sequence, so estimate its noise over time.
     smoothing = np.hanning(min(length, round(4 * period)) + 2)[1:-1]
     noise = _scatter(np.convolve(errors, smoothing / smoothing.sum(), "valid"))
     if curve.theory is None:
-        noise = max(noise, _scatter(errors) if curve.sem is None else curve.sem[late].mean())
+        noise = max(noise, _scatter(errors) if curve.sem is None else curve.sem[second_half].mean())
     return bool(abs(change) <= max(_TOLERANCE * errors.mean(), 2 * noise))
 
 

@@ -1,4 +1,4 @@
-"""The consensus error of one method and rate over time."""
+"""The consensus error over time for one method and communication rate."""
 
 from __future__ import annotations
 
@@ -16,15 +16,14 @@ class Curve:
     """Consensus error of one case over time.
 
     Attributes:
-        case: method and rate.
-        steps: [T], numbers of steps after which the error was measured.
+        steps: [T], the steps at which the error was measured.
         mean: [T], consensus error, mean over the repeats.
         sem: [T], standard error of the mean; None with a single repeat.
         theory: [T], exact expectation; None if it is unknown.
         level: mean error over the last half of the steps.
-        level_sem: standard error of the level; None with a single repeat.
-        messages: vectors that were sent per local step; None if a live method does not count them.
-        effective: effective number of workers, 1 / sum lambda_m^2, over the last half of the steps.
+        level_sem: standard error of `level`; None with a single repeat.
+        messages: model copies sent per local step; None if real workers ran a method that does not count them.
+        effective: effective number of workers, 1 / sum(push-sum weight^2), over the last half of the steps.
     """
 
     case: Case
@@ -39,10 +38,10 @@ class Curve:
 
     @property
     def reported_messages(self) -> float | None:
-        """Vectors per worker and step: those of the schedule, or the measured ones of a user's code."""
+        """Model copies sent per worker and step: measured for custom code, otherwise derived from the schedule."""
         return self.messages if self.case.code else self.case.messages
 
 
 def since(settings: ConsensusSimConfig) -> int:
-    """First step of the last half, over which levels are computed."""
+    """Return the first step of the run's second half, over which the stationary error is averaged."""
     return settings.steps // 2 + 1

@@ -1,7 +1,7 @@
-"""Consensus error of live worker processes with random gradients: `gosgd consensus --real`.
+"""Measures the consensus error of real worker processes with random gradients (`gosgd consensus --real`).
 
-All workers make each step at the same time, as with the clock `round` of the simulation. Within a step, only the method
-itself can wait.
+The workers step in lockstep, like the simulator with `--clock round`. Within a step, they synchronize only if the
+exchange method does.
 """
 
 from __future__ import annotations
@@ -27,25 +27,24 @@ _MOST_WORKERS = 64
 
 
 class RandomModel(nn.Module):
-    """A model with D weights whose gradient is the input."""
+    """A linear model whose gradient equals its input, so that random inputs give random updates."""
 
     def __init__(self, dimension: int) -> None:
         super().__init__()
         self.weight = nn.Parameter(torch.zeros(dimension))
 
     def forward(self, update: Tensor) -> Tensor:
-        """w . update [D]."""
         return (self.weight * update).sum()
 
 
 class LiveWorker:
-    """A worker process that runs one case after another."""
+    """A worker process that is reused to measure several methods in turn."""
 
     def __init__(self, rank: int, settings: ConsensusSimConfig) -> None:
         self._rank, self._settings = rank, settings
 
     def build(self, case: Case, directory: ShmDirectory) -> None:
-        """Start a method with all weights 0."""
+        """Build and start the case's exchange method on a zero-initialized model."""
         settings = self._settings
         job = Job(self._rank, settings.workers, self._rank, directory, supervised=True)
         options = case.config.model_dump(exclude={"method"}, exclude_none=True) | (case.config.model_extra or {})
@@ -55,17 +54,17 @@ class LiveWorker:
         self._wrapped = self._exchange.wrap(self._model)
         self._generator = np.random.default_rng([settings.seed, self._rank])
         self._optimizer: torch.optim.SGD | None = None
-        if case.code:  # which may change the gradient in a hook of the optimizer
+        if case.code:  # custom code may modify the gradient in an optimizer hook
             self._optimizer = torch.optim.SGD(self._model.parameters(), lr=1.0)
             self._exchange.overlap(self._optimizer)
         self._exchange.start()
 
     def step(self, number: int) -> tuple[bytes, float]:
-        """Make a random update and exchange, unless the slow worker rests; returns the weights and the mass."""
+        """Take a random step and return the weights and push-sum mass. The straggler (rank 0) skips some steps."""
         if self._rank or number % self._settings.slow == 0:
             self._update()
         exchange = self._exchange
-        mass = exchange.mass if exchange.kind.has_mass else 1 / exchange.lr_factor  # the latter is that of push-sum
+        mass = exchange.mass if exchange.kind.has_mass else 1 / exchange.lr_factor  # lr_factor is 1 / push-sum weight
         return bytes(self._model.weight.detach().numpy()), mass
 
     def _update(self) -> None:
@@ -82,25 +81,22 @@ class LiveWorker:
         self._exchange.step()
 
     def close(self) -> float | None:
-        """Leave the job; returns the number of messages sent until then, if the method counts them."""
+        """Close the exchange and return the number of messages sent, or None if the method does not count them."""
         stats = self._exchange.stats()
         sent = stats.get("sent")
         if self._optimizer is not None and (sent_bytes := stats.get("sent_bytes")) is not None:
             # GoSGD also sends the padding of its flat vector.
-            whole = self._exchange.flat.vector if self._exchange.kind.has_mass else self._model.weight
-            sent = sent_bytes / whole.nbytes  # a compressed message counts as a part of a vector
+            full_vector = self._exchange.flat.vector if self._exchange.kind.has_mass else self._model.weight
+            sent = sent_bytes / full_vector.nbytes  # a compressed message counts as a fraction of a model copy
         self._exchange.close()
         return sent
 
 
 def check(cases: Sequence[Case], settings: ConsensusSimConfig, reason: str = "--real") -> None:
-    """Check that live processes support the methods, the clock and the number of workers.
+    """Raise a `UserError` if real worker processes do not support the methods, the clock or the worker count.
 
     Args:
-        reason: why live workers are needed, for the message.
-
-    Raises:
-        UserError: they do not.
+        reason: why real workers are needed; used as the prefix of the error message.
     """
     for case in cases:
         if case.live is None:
@@ -121,7 +117,7 @@ def check(cases: Sequence[Case], settings: ConsensusSimConfig, reason: str = "--
 
 
 def measure(cases: Sequence[Case], settings: ConsensusSimConfig) -> list[Curve]:
-    """One live run of each case, with the consensus error after every step."""
+    """Run each case once on real worker processes, recording the consensus error after every step."""
     with sigterm_raises(), WorkerPool(settings.workers, LiveWorker, settings) as pool:
         return [_measure(pool, case, settings) for case in cases]
 
@@ -131,21 +127,31 @@ def _measure(pool: WorkerPool, case: Case, settings: ConsensusSimConfig) -> Curv
     try:
         case.method_traits().serve_in_this_process(directory)
         pool.call("build", case, directory)
-        made = [_error_and_workers(pool.call("step", step)) for step in range(settings.steps)]
+        measurements = [_error_and_workers(pool.call("step", step)) for step in range(settings.steps)]
         sent = pool.call("close")
     finally:
         directory.remove()
     steps: NDArray[np.int64] = np.arange(1, settings.steps + 1)
-    errors, effective = np.array(made).T
-    late = slice(settings.steps // 2, None)
+    errors, effective_workers = np.array(measurements).T
+    second_half = slice(settings.steps // 2, None)
     local_steps = settings.steps * (settings.workers - 1) + math.ceil(settings.steps / settings.slow)
     messages = None if None in sent else sum(sent) / local_steps
-    return Curve(case, steps, errors, None, None, errors[late].mean(), None, messages, effective[late].mean())
+    return Curve(
+        case,
+        steps,
+        errors,
+        None,
+        None,
+        errors[second_half].mean(),
+        None,
+        messages,
+        effective_workers[second_half].mean(),
+    )
 
 
-def _error_and_workers(found: list[tuple[bytes, float]]) -> tuple[float, float]:
-    """The consensus error, and the effective number of workers; methods without mass weigh all alike."""
-    w = np.stack([np.frombuffer(weights, np.float32) for weights, _ in found]).astype(np.float64)
-    masses = np.array([mass for _, mass in found], np.float64)
-    effective = masses.sum() ** 2 / (masses**2).sum() if masses.any() else len(found)
-    return float(((w - w.mean(0)) ** 2).sum()), float(effective)
+def _error_and_workers(worker_states: list[tuple[bytes, float]]) -> tuple[float, float]:
+    """Return the consensus error and the effective worker count. Without push-sum mass, workers count equally."""
+    w = np.stack([np.frombuffer(weights, np.float32) for weights, _ in worker_states]).astype(np.float64)
+    masses = np.array([mass for _, mass in worker_states], np.float64)
+    effective_workers = masses.sum() ** 2 / (masses**2).sum() if masses.any() else len(worker_states)
+    return float(((w - w.mean(0)) ** 2).sum()), float(effective_workers)

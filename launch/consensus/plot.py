@@ -1,4 +1,4 @@
-"""Plot of `gosgd consensus`: one panel for each rate."""
+"""Plots the results of `gosgd consensus`, with one panel per communication rate."""
 
 from __future__ import annotations
 
@@ -16,19 +16,13 @@ from gosgd.launch.output import load_pyplot
 
 _PANELS_A_ROW = 3
 _MOST_DROPS = 30
-"""Number of drops above which a curve is smoothed."""
+"""A sawtooth curve with more teeth than this is drawn as a moving average."""
 _DOTS = 100
 _THEORY_COLOR = "0.8"
 
 
 def draw(path: Path, curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig) -> None:
-    """Draw means with a band of two standard errors, theory in grey behind them, and live runs as dots.
-
-    Args:
-        path: of the plot; its suffix selects the format.
-        live: of live workers; may be empty.
-        settings: of both.
-    """
+    """Plot mean errors with a band of two standard errors, theoretical curves in grey, and real runs as dots."""
     pyplot = load_pyplot("--plot")
     names = list(dict.fromkeys(curve.case.method for curve in curves))
     colors = {name: f"C{number}" for number, name in enumerate(names)}
@@ -41,7 +35,7 @@ def draw(path: Path, curves: list[Curve], live: list[Curve], settings: Consensus
     figure, axes = pyplot.subplots(
         rows, columns, figsize=size, sharex=True, sharey=True, squeeze=False, constrained_layout=True
     )
-    # The axis and the legend share the unit of the printed table.
+    # Normalize the errors in the same way as the printed table.
     scale = settings.dimension * settings.variance
     floor, top = (limit / scale for limit in _limits(curves + live))
     title = describe_experiment(settings).capitalize()
@@ -77,25 +71,25 @@ def _simulated(axis: Any, curve: Curve, floor: float, scale: float, color: str, 
     label = f"{curve.case.method}{'' if converged else ' (not converged)'}: level {curve.level / scale:.4g}"
     window = np.ones(1)
     if curve.theory is not None and np.count_nonzero(curve.theory[1:] < 0.99 * curve.theory[:-1]) > _MOST_DROPS:
-        # A dense sawtooth would hide its neighbours, so it is drawn faintly behind its moving average.
+        # A dense sawtooth would hide the other curves, so draw it faintly behind its moving average.
         axis.plot(curve.steps, np.maximum(curve.mean / scale, floor), color=color, lw=0.5, alpha=0.2)
         window = np.hanning(min(len(curve.steps) // 8, max(20, round(2 / (curve.case.rho or 1)))) + 1)
     window /= window.sum()
     steps = np.convolve(curve.steps, window, "valid")
 
-    def shown(errors: NDArray[np.float64]) -> NDArray[np.float64]:
+    def smooth(errors: NDArray[np.float64]) -> NDArray[np.float64]:
         return np.maximum(np.convolve(errors, window, "valid") / scale, floor)
 
-    axis.plot(steps, shown(curve.mean), color=color, lw=1.5, label=label)
+    axis.plot(steps, smooth(curve.mean), color=color, lw=1.5, label=label)
     if curve.sem is not None:
-        low, high = shown(curve.mean - 2 * curve.sem), shown(curve.mean + 2 * curve.sem)
+        low, high = smooth(curve.mean - 2 * curve.sem), smooth(curve.mean + 2 * curve.sem)
         axis.fill_between(steps, low, high, color=color, alpha=0.25, lw=0)
     if curve.theory is not None:
-        axis.plot(steps, shown(curve.theory), color=_THEORY_COLOR, lw=4, zorder=0.5)
+        axis.plot(steps, smooth(curve.theory), color=_THEORY_COLOR, lw=4, zorder=0.5)
 
 
 def _live(axis: Any, curve: Curve, floor: float, scale: float, color: str) -> None:
-    """Draw a live run as dots: a noisy line would hide the means behind it."""
+    """Draw a run on real workers as dots, because a noisy line would hide the simulated curves."""
     label = f"{curve.case.method}, real processes: level {curve.level / scale:.4g}"
     stride = max(1, len(curve.steps) // _DOTS) | 1
     steps, errors = curve.steps[::stride], np.maximum(curve.mean[::stride] / scale, floor)
@@ -103,7 +97,7 @@ def _live(axis: Any, curve: Curve, floor: float, scale: float, color: str) -> No
 
 
 def _limits(curves: list[Curve]) -> tuple[float, float]:
-    """The value at which errors of 0 are drawn on the log axis, below all others, and the largest error."""
+    """Return the limits of the logarithmic y-axis. Errors of 0 are drawn at the lower limit."""
     values: NDArray[np.float64] = np.concatenate([curve.mean for curve in curves])
-    seen = values[values > 1e-6 * values.max()]
-    return (float(seen.min() / 2), float(seen.max())) if len(seen) else (1e-12, 1e-11)
+    nonzero = values[values > 1e-6 * values.max()]
+    return (float(nonzero.min() / 2), float(nonzero.max())) if len(nonzero) else (1e-12, 1e-11)

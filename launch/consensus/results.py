@@ -23,7 +23,7 @@ def describe_experiment(settings: ConsensusSimConfig) -> str:
 
 
 def convergence_warning(curves: list[Curve], settings: ConsensusSimConfig) -> str | None:
-    """Name the levels that depend on `--steps`. Without communication, more steps would not help."""
+    """Return a warning about curves that have not converged. Skip methods that never communicate, as they cannot."""
     cases = [curve.case for curve in curves if curve.reported_messages != 0 and not has_converged(curve, settings)]
     if not cases:
         return None
@@ -35,7 +35,6 @@ def convergence_warning(curves: list[Curve], settings: ConsensusSimConfig) -> st
 
 
 def document(curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig) -> dict[str, Any]:
-    """The results for `--json`."""
     return {
         "runs": [_run(curve, settings, 1 if curve.case.code else settings.repeats) for curve in curves],
         **({"live": [_run(curve, settings, 1) for curve in live]} if live else {}),
@@ -80,13 +79,13 @@ def _rounded(value: float, digits: int = 4) -> str:
 
 
 def report(curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig) -> str:
-    """The table that the command prints; levels are divided by dimension and variance."""
+    """Format the results as a table. Errors are normalized by the parameter count and the update variance."""
     scale = settings.dimension * settings.variance
-    measured = {id(curve.case): curve for curve in live}
+    live_by_case = {id(curve.case): curve for curve in live}
     header = ["method", "rho", "messages", "level", "+-", "theory", "effective workers"]
     rows = [[*header, *(["live level", "messages", "effective workers"] if live else [])]]
     for curve in curves:
-        late = curve.steps >= since(settings)
+        second_half = curve.steps >= since(settings)
         rows.append(
             [
                 curve.case.method,
@@ -94,14 +93,14 @@ def report(curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig)
                 "-" if curve.reported_messages is None else f"{curve.reported_messages:.4g}",
                 _rounded(curve.level / scale),
                 "" if curve.level_sem is None else _rounded(curve.level_sem / scale, 2),
-                "-" if curve.theory is None else _rounded(curve.theory[late].mean() / scale),
+                "-" if curve.theory is None else _rounded(curve.theory[second_half].mean() / scale),
                 f"{curve.effective:.2f}",
             ]
         )
         if live:
-            one = measured[id(curve.case)]
-            sent = "-" if one.messages is None else f"{one.messages:.4g}"
-            rows[-1] += [_rounded(one.level / scale), sent, f"{one.effective:.2f}"]
+            live_curve = live_by_case[id(curve.case)]
+            sent = "-" if live_curve.messages is None else f"{live_curve.messages:.4g}"
+            rows[-1] += [_rounded(live_curve.level / scale), sent, f"{live_curve.effective:.2f}"]
     marks = ["", *("" if has_converged(curve, settings) else "  not converged" for curve in curves)]
     unit = "steps per worker" if settings.clock == "round" else "steps of one random worker each"
     runs = 1 if all(curve.case.code for curve in curves) else settings.repeats

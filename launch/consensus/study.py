@@ -22,43 +22,43 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.usable_memory import available_memory
 
 _POINTS = 2000
-"""Largest number of measurements: one takes as long as a round."""
+"""Measuring the error costs as much as simulating a round, so long runs are subsampled to this many points."""
 _PRIMES = [2, 3, 5, 7, 11, 13]
 _VARIANCES = (1e-20, 1e20)
 
 
 def run(given: argparse.Namespace) -> int:
-    """Simulate, print the table, write figures and plot.
+    """Run the simulation, print the results, and write the JSON file and the plot if requested.
 
     Raises:
         UserError: an argument is wrong, a file cannot be written, or matplotlib is missing.
-        RunFailedError: a live process failed.
+        RunFailedError: a worker process failed.
     """
     add_working_directory_to_path()
     settings = _settings(given)
-    chosen = cases(given)
+    selected_cases = cases(given)
     if given.slow > 1:
-        for case in chosen:
+        for case in selected_cases:
             if case.live:
                 case.method_traits().check_unequal_speeds()
     if given.plot is not None:
         check_plot_file(Path(given.plot))
     if given.json not in (None, "-"):
         check_writable(Path(given.json))
-    executed = [case for case in chosen if given.real or case.code]
-    if executed:
+    live_cases = [case for case in selected_cases if given.real or case.code]
+    if live_cases:
         live_workers.check(
-            executed, settings, "--real" if given.real else f"{executed[0].code} needs real worker processes"
+            live_cases, settings, "--real" if given.real else f"{live_cases[0].code} needs real worker processes"
         )
-    _check_memory(settings, len(chosen))
-    for case in {case.method: case for case in chosen}.values():
-        unapplied = case.config.option_warnings() if isinstance(case.config, MatrixConfig) else []
-        for warning in [*unapplied, *case.config.warnings(settings.workers)]:
+    _check_memory(settings, len(selected_cases))
+    for case in {case.method: case for case in selected_cases}.values():
+        option_warnings = case.config.option_warnings() if isinstance(case.config, MatrixConfig) else []
+        for warning in [*option_warnings, *case.config.warnings(settings.workers)]:
             print_message(f"warning: {warning}")
-    simulated = iter(_simulated([case for case in chosen if not case.code], settings))
-    measured = live_workers.measure(executed, settings) if executed else []
-    of_code = (curve for curve in measured if curve.case.code)
-    curves = [next(of_code if case.code else simulated) for case in chosen]
+    simulated = iter(_simulated([case for case in selected_cases if not case.code], settings))
+    measured = live_workers.measure(live_cases, settings) if live_cases else []
+    custom_code_curves = (curve for curve in measured if curve.case.code)
+    curves = [next(custom_code_curves if case.code else simulated) for case in selected_cases]
     live = measured if given.real else []
     print(report(curves, live, settings), file=sys.stderr if given.json == "-" else sys.stdout, flush=True)
     if unconverged := convergence_warning(curves, settings):
@@ -101,21 +101,21 @@ def _settings(args: argparse.Namespace) -> ConsensusSimConfig:
 
 
 def _check_memory(settings: ConsensusSimConfig, methods: int) -> None:
-    # Updates; for each method the weights, the messages and the measurement.
+    # Count the float32 buffers for the random updates, the error measurement, and each method's weights and messages.
     needed = 4 * settings.repeats * settings.workers * settings.dimension * (3 + 2 * methods)
-    there = available_memory()
-    if needed > 0.8 * there:
+    ram_size = available_memory()
+    if needed > 0.8 * ram_size:
         raise UserError(
             f"the simulation needs {size(needed)} for {settings.repeats} repeats of {settings.workers} workers with"
-            f" {settings.dimension} weights each, which is more than 80% of the available RAM ({size(there)}); lower"
+            f" {settings.dimension} weights each, which is more than 80% of the available RAM ({size(ram_size)}); lower"
             " --repeats or --dim"
         )
 
 
-def _measured(chosen: list[Case], settings: ConsensusSimConfig) -> range:
-    """Every step, or with many steps every p-th, where the prime p divides no method's period."""
+def _measured(selected_cases: list[Case], settings: ConsensusSimConfig) -> range:
+    """Return the steps at which to measure. To avoid aliasing, the stride divides no method's communication period."""
     stride = settings.steps // _POINTS + 1
-    periods = [settings.workers, *(round(1 / case.rho) for case in chosen if case.rho)]
+    periods = [settings.workers, *(round(1 / case.rho) for case in selected_cases if case.rho)]
     while stride > 1 and (
         any(stride % prime == 0 for prime in _PRIMES if prime < stride)
         or any(period % stride == 0 for period in periods)
@@ -124,13 +124,13 @@ def _measured(chosen: list[Case], settings: ConsensusSimConfig) -> range:
     return range(settings.steps, 0, -stride)[::-1]
 
 
-def _simulated(chosen: list[Case], settings: ConsensusSimConfig) -> list[Curve]:
-    if not chosen:
+def _simulated(selected_cases: list[Case], settings: ConsensusSimConfig) -> list[Curve]:
+    if not selected_cases:
         return []
-    measured = _measured(chosen, settings)
-    results = compare([case.config for case in chosen], settings, measured)
+    measurement_steps = _measured(selected_cases, settings)
+    results = compare([case.config for case in selected_cases], settings, measurement_steps)
     curves = []
-    for case, result in zip(chosen, results, strict=True):
+    for case, result in zip(selected_cases, results, strict=True):
         exact = None
         if settings.slow == 1:
             exact = expected_error.expected(
