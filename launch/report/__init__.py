@@ -1,1 +1,1 @@
-"""Report page of runs: `gosgd report`."""
+"""`gosgd report`: generates an HTML report of one or more runs."""

@@ -1,4 +1,4 @@
-"""Panels, scales and legends that the plots of a report share. No legend lies inside a panel."""
+"""Matplotlib layout, scale and legend helpers for the report. Legends are always placed outside the axes."""
 
 from __future__ import annotations
 
@@ -19,32 +19,32 @@ TIME = "seconds of training"
 SIMULATED_TIME = "simulated seconds"
 _WIDTH = 11
 _COLUMN_WIDTH = 3.25
-"""Inches of one column in a two-column paper."""
+"""Width in inches of one column of a two-column paper."""
 _LOG_FROM = 20
-"""Ratio of the largest value to the smallest from which an axis is logarithmic."""
+"""An axis is logarithmic if the ratio of its largest to its smallest positive value exceeds this."""
 _LEGEND_ROWS = 11
 _MOST_TICKS = 6
 
 
 def panels(rows: int, columns: int, height: float, **options: Any) -> tuple[Figure, Any]:
-    """Return a figure whose rows have this height in inches, and its axes [rows, columns]."""
+    """Return a figure and its grid of axes, shape [rows, columns]. `height` is per row, in inches."""
     figure = matplotlib.figure.Figure(figsize=(_WIDTH, 0.5 + rows * height))
     return figure, figure.subplots(rows, columns, squeeze=False, **options)
 
 
 def single_panel(height: float = 2.1) -> tuple[Figure, Axes]:
-    """Return a figure that is as wide as a column of a paper, and its only panel."""
+    """Return a figure with a single subplot, sized to fit one column of a paper."""
     figure = matplotlib.figure.Figure(figsize=(_COLUMN_WIDTH, height))
     return figure, figure.subplots()
 
 
 def wrapped(text: str, width: int) -> str:
-    """Break a name into a few lines, so that it leaves room for the panels."""
+    """Wrap a long label to at most four lines, so that it does not squeeze the subplots."""
     return textwrap.fill(text.encode(errors="backslashreplace").decode(), width, max_lines=4, placeholder="…")
 
 
 def legend_beside(axis: Axes) -> None:
-    """Put the legend of a panel on its right."""
+    """Place the legend to the right of the subplot."""
     if labels := axis.get_legend_handles_labels()[1]:
         axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.02), ncols=-(-len(labels) // _LEGEND_ROWS))
 
@@ -57,7 +57,7 @@ def mark_failures(axis: Axes, run: RunData, color: str = "#c0392b") -> None:
 
 
 def scale_for(axis: Axes, name: str, values: Iterable[Any]) -> None:
-    """Choose the vertical scale for arrays of a metric. Accuracies are in percent."""
+    """Set the y-axis scale for a metric: percent for accuracies, logarithmic for a wide range of values."""
     if name.endswith("accuracy"):
         axis.yaxis.set_major_formatter(PercentFormatter(1.0))
     elif use_log_scale(axis, "y", values):
@@ -65,17 +65,17 @@ def scale_for(axis: Axes, name: str, values: Iterable[Any]) -> None:
 
 
 def use_log_scale(axis: Axes, direction: str, values: Iterable[Any]) -> bool:
-    """Make the axis `x` or `y` logarithmic if these arrays have a wide range, and return whether they have.
+    """Make the x- or y-axis logarithmic if the values span a wide range. Return whether the scale was changed.
 
-    If they contain 0, the axis is linear near 0, so that no curve disappears.
+    If the values include 0, the scale is symlog, so that no curve disappears.
     """
-    found = np.concatenate([[], *values])
-    positive = found[found > 0]
-    if not len(positive) or (found < 0).any() or positive.max() <= _LOG_FROM * positive.min():
+    all_values = np.concatenate([[], *values])
+    positive = all_values[all_values > 0]
+    if not len(positive) or (all_values < 0).any() or positive.max() <= _LOG_FROM * positive.min():
         return False
     set_scale, ticks = (axis.set_xscale, axis.xaxis) if direction == "x" else (axis.set_yscale, axis.yaxis)
     highest = 2 * positive.max()
-    if (found == 0).any():
+    if (all_values == 0).any():
         powers = 10 ** np.arange(np.floor(np.log10(positive.min())), np.log10(highest))
         set_scale("symlog", linthresh=powers[0], linscale=len(powers) / 5)
         ticks.set_ticks([0, *powers[:: -(-len(powers) // _MOST_TICKS)]])

@@ -27,7 +27,7 @@ _STYLE: Any = {
     "grid.alpha": 0.25,
     "legend.fontsize": 9,
     "legend.frameon": False,
-    "pdf.fonttype": 42,  # publishers refuse the default, Type 3
+    "pdf.fonttype": 42,  # TrueType, because publishers reject the default Type 3 fonts
     "text.usetex": False,
     "text.parse_math": False,
 }
@@ -45,32 +45,32 @@ _CHARTS: dict[str, Callable[[Sequence[SeedGroup]], Iterable[Figure]]] = {
 
 
 class Picture(NamedTuple):
-    """The files of one figure."""
+    """A figure rendered as PNG and PDF."""
 
     png: bytes
     pdf: bytes
 
 
 def figures(name: str, groups: Sequence[SeedGroup]) -> list[Figure]:
-    """Draw a plot, which has no figure if the runs lack its data, and several if there are many groups."""
+    """Draw the named chart. Return no figure if the runs lack the data, and several if there are many groups."""
     with matplotlib.rc_context(_STYLE):
-        drawn = list(_CHARTS[name](groups))
-    for line in (line for figure in drawn for axis in figure.axes for line in axis.get_lines()):
+        chart_figures = list(_CHARTS[name](groups))
+    for line in (line for figure in chart_figures for axis in figure.axes for line in axis.get_lines()):
         if len(line.get_xdata()) == 1 and line.get_marker() == "None":
             line.set(marker="o", markersize=2.5)  # a line of one point is invisible
-    return drawn
+    return chart_figures
 
 
 def pictures(runs: Sequence[RunData]) -> Iterator[tuple[str, list[Picture]]]:
-    """Yield the name and the files of each plot for which the runs have data; page.html explains them."""
+    """Yield the name and the rendered figures of each chart that has data. The captions are in page.html."""
     groups = group_runs(runs)
     for name in _CHARTS:
-        if drawn := figures(name, groups):
-            yield name, [Picture(*_save(figure, _STYLE, "png", "pdf")) for figure in drawn]
+        if chart_figures := figures(name, groups):
+            yield name, [Picture(*_save(figure, _STYLE, "png", "pdf")) for figure in chart_figures]
 
 
 def paper_figures(groups: Sequence[SeedGroup]) -> dict[str, bytes]:
-    """Return each panel that compares the groups as a PDF, by its file name."""
+    """Render each comparison subplot as a separate PDF for use in a paper, keyed by file name."""
     files = {}
     counts: Counter[str] = Counter()
     with matplotlib.rc_context(_PAPER_STYLE):
@@ -85,8 +85,8 @@ def paper_figures(groups: Sequence[SeedGroup]) -> dict[str, bytes]:
 def _save(figure: Figure, style: Any, *formats: str) -> list[bytes]:
     files = {name: io.BytesIO() for name in formats}
     with matplotlib.rc_context(style), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Glyph .* missing")  # the table has the same name beside its colour
-        # The layout takes most of the time. With an engine, each file would compute it again in an extra pass.
+        warnings.filterwarnings("ignore", "Glyph .* missing")  # the HTML table still shows the label correctly
+        # Layout dominates the rendering time, so compute it once and disable the layout engine for `savefig`.
         figure.get_layout_engine().execute(figure)
         with matplotlib.rc_context({"figure.constrained_layout.use": False, "figure.autolayout": False}):
             figure.set_layout_engine(None)

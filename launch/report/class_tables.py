@@ -13,10 +13,10 @@ _MAX_CLASSES = 20
 
 
 class ClassTable(NamedTuple):
-    """A caption, and rows of which the first is the header.
+    """A table of per-class results. The first row is the header.
 
     Attributes:
-        shares: each cell of the confusion matrix as a fraction of its row; empty if the rows omit the matrix.
+        shares: the row-normalized confusion matrix; empty if the table omits the matrix.
     """
 
     caption: str
@@ -25,11 +25,15 @@ class ClassTable(NamedTuple):
 
 
 def pooled(matrices: Sequence[ConfusionMatrix | None]) -> ConfusionMatrix | None:
-    """Add up the matrices of several runs; None unless all have one with the same classes."""
-    found = [matrix for matrix in matrices if matrix is not None]
-    if not found or len(found) < len(matrices) or any(matrix.classes != found[0].classes for matrix in found):
+    """Sum the confusion matrices of several runs. Return None if a matrix is missing or the classes differ."""
+    available = [matrix for matrix in matrices if matrix is not None]
+    if (
+        not available
+        or len(available) < len(matrices)
+        or any(matrix.classes != available[0].classes for matrix in available)
+    ):
         return None
-    return ConfusionMatrix(found[0].classes, sum((matrix.counts for matrix in found), Counter()))
+    return ConfusionMatrix(available[0].classes, sum((matrix.counts for matrix in available), Counter()))
 
 
 def class_table(matrix: ConfusionMatrix) -> ClassTable:
@@ -42,13 +46,13 @@ def class_table(matrix: ConfusionMatrix) -> ClassTable:
     samples = [row.total() for row in predictions]
     accuracies = {label: predictions[label][label] / samples[label] for label in labels if samples[label]}
     header = ["class", "samples", "accuracy"]
-    rows = [[names[at], f"{samples[at]:,}", f"{accuracies[at]:.2%}" if samples[at] else "-"] for at in labels]
+    rows = [[names[i], f"{samples[i]:,}", f"{accuracies[i]:.2%}" if samples[i] else "-"] for i in labels]
 
     if len(names) <= _MAX_CLASSES:
         rows = [[*rows[true], *(f"{predictions[true][other]:,}" for other in labels)] for true in labels]
-        shares = [[predictions[true][other] / max(1, samples[true]) for other in labels] for true in labels]
+        fractions = [[predictions[true][other] / max(1, samples[true]) for other in labels] for true in labels]
         caption = "Per-class accuracy and confusion matrix (rows: true class, columns: predicted class)"
-        return ClassTable(caption, [header + names, *rows], shares)
+        return ClassTable(caption, [header + names, *rows], fractions)
     worst = sorted(accuracies, key=accuracies.__getitem__)[:_MAX_CLASSES]
     for true in worst:
         mistakes = (f"{names[other]} ({count:,})" for other, count in predictions[true].most_common() if other != true)

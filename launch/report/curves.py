@@ -1,4 +1,4 @@
-"""Metrics over steps, seconds and sent bytes, and their mean and deviation over the runs of a group."""
+"""Learning curves over steps, time and bytes sent, and their mean and standard deviation across seeds."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Array = NDArray[np.float64]
 
 
 class Curve(NamedTuple):
-    """Values [n] in the order of their steps, with the seconds and the bytes per worker until then. NaN is unknown."""
+    """A metric over steps, with the elapsed time and cumulative bytes sent per worker. NaN marks unknown values."""
 
     steps: Array
     seconds: Array
@@ -25,47 +25,47 @@ class Curve(NamedTuple):
 
 
 class Band(NamedTuple):
-    """The mean of curves, and the sample standard deviation [n] of their values; None for a single curve."""
+    """The mean of several curves and their sample standard deviation, which is None for a single curve."""
 
     mean: Curve
     deviation: Array | None
 
 
 def lines_by_step(run: RunData, lines: Sequence[MetricsLine]) -> dict[int, MetricsLine]:
-    """Sort lines by their step. Of a step that was repeated after a restart, the last line counts."""
-    # In simulated time a step repeats only if a straggler of `none` takes over the evaluations, much later.
+    """Index metrics records by global step, in order. If a restart repeated a step, keep the last record."""
+    # Simulated runs keep the first record: a duplicate comes from a straggler that evaluates late with method `none`.
     ordered = reversed(lines) if run.is_simulated else lines
     return dict(sorted({job_step(line): line for line in ordered}.items()))
 
 
 def curve_of(run: RunData, lines: Sequence[MetricsLine], key: str) -> Curve | None:
-    """Return a value of lines."""
+    """Return the curve of the metric `key`, or None if the records have no finite value for it."""
     by_step = lines_by_step(run, [line for line in lines if key in line])
-    kept = list(by_step.values())
-    values = np.array([line[key] for line in kept], float)
+    records = list(by_step.values())
+    values = np.array([line[key] for line in records], float)
     if not np.isfinite(values).any():
         return None
     steps = np.array(list(by_step), float)
-    return Curve(steps, np.array(run.seconds(kept)), sent_until(run, steps), values)
+    return Curve(steps, np.array(run.seconds(records)), sent_until(run, steps), values)
 
 
 def evaluation_curve(run: RunData, key: str) -> Curve | None:
-    """Return a value of the evaluations of the consensus model or of the local models."""
+    """Return the curve of an evaluation metric of the consensus model or the local models."""
     return curve_of(run, run.all_evaluations, key)
 
 
 def worker_curve(run: RunData, key: str) -> Curve | None:
-    """Return the mean of the workers' lines in each interval of `run.log_every` steps of the job."""
-    every = run.config.get("run.log_every", 1)
+    """Return the curve of a training metric, averaged over the workers in bins of `run.log_every` global steps."""
+    log_every = run.config.get("run.log_every", 1)
     intervals = defaultdict(list)
     for line in run.worker_lines:
         if key in line:
-            intervals[-(-job_step(line) // every)].append(line)
-    clock = SIMULATED if run.is_simulated else "time"
+            intervals[-(-job_step(line) // log_every)].append(line)
+    time_key = SIMULATED if run.is_simulated else "time"
     means = [
         {
             "step": fmean(map(job_step, lines)),
-            clock: fmean(line[clock] for line in lines),
+            time_key: fmean(line[time_key] for line in lines),
             key: fmean(np.nan if line[key] is None else line[key] for line in lines),
         }
         for lines in intervals.values()
@@ -74,31 +74,31 @@ def worker_curve(run: RunData, key: str) -> Curve | None:
 
 
 def cost_to_target(run: RunData) -> tuple[float, float | None] | None:
-    """Return the seconds and the bytes per worker until the first evaluation that reaches the run's target."""
-    reached = None if run.target is None else run.target.first_reaching(run.all_evaluations)
-    if reached is None:
+    """Return the time and the bytes sent per worker to reach the target metric, or None if it was not reached."""
+    evaluation = None if run.target is None else run.target.first_reaching(run.all_evaluations)
+    if evaluation is None:
         return None
-    (sent,) = sent_until(run, np.array([reached["step"]], float))
-    return max(0.0, *run.seconds([reached])), None if run.sent_bytes is None else float(sent)
+    (sent,) = sent_until(run, np.array([evaluation["step"]], float))
+    return max(0.0, *run.seconds([evaluation])), None if run.sent_bytes is None else float(sent)
 
 
 def sent_until(run: RunData, steps: Array) -> Array:
-    """Return the mean of the workers' bytes at steps of the job, interpolated between their lines."""
+    """Return the cumulative bytes sent per worker at the given global steps, interpolated between logged steps."""
     if run.sent_bytes is None:
         return np.full_like(steps, np.nan)
     total = np.zeros_like(steps)
     for lines in run.workers.values():
-        reached = np.maximum.accumulate([0, *map(job_step, lines)])  # a restart may go back to a checkpoint
-        total += np.interp(steps, reached, np.cumsum([0, *(line["new_sent_bytes"] for line in lines)]))
+        logged_steps = np.maximum.accumulate([0, *map(job_step, lines)])  # a restart may go back to a checkpoint
+        total += np.interp(steps, logged_steps, np.cumsum([0, *(line["new_sent_bytes"] for line in lines)]))
     return total / len(run.workers)
 
 
 def band_of(curves: Sequence[Curve], are_complete: bool) -> Band:
-    """Average curves at equal steps, in the range that all of them cover.
+    """Average curves step by step, over the range of steps that all of them cover.
 
     Args:
-        are_complete: whether the runs have finished. Their last points then belong together, although asynchronous jobs
-            end at slightly different steps.
+        are_complete: whether the runs have finished. If so, their final points are averaged together, even though
+            asynchronous jobs end at slightly different steps.
     """
     if len(curves) == 1:
         return Band(curves[0], None)
@@ -108,7 +108,7 @@ def band_of(curves: Sequence[Curve], are_complete: bool) -> Band:
     steps = steps[steps >= max(curve.steps[0] for curve in curves)]
     aligned = []
     for curve in curves:
-        own_steps = np.append(steps, curve.steps[-1]) if are_complete else steps
-        aligned.append([np.interp(own_steps, curve.steps, quantity) for quantity in curve])
+        curve_steps = np.append(steps, curve.steps[-1]) if are_complete else steps
+        aligned.append([np.interp(curve_steps, curve.steps, quantity) for quantity in curve])
     stacked = np.array(aligned)  # [runs, fields of Curve, n]
     return Band(Curve(*stacked.mean(0)), stacked[:, -1].std(0, ddof=1))

@@ -1,4 +1,4 @@
-"""Keeps runs apart that have trained with different versions of the user's code or data."""
+"""Distinguishes runs that were trained with different versions of the user's code or data."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from gosgd.launch.jobs.file_digests import CHANGED_TO
 from gosgd.launch.report.run_reader import RunData
 
 FILES = "changed files"
-"""The setting that tells such runs apart."""
+"""Synthetic configuration key that holds the versions of a run's code and data files."""
 
 
 def changed_files(runs: Sequence[RunData]) -> dict[str, list[str]]:
-    """Return the digests of each file of which the runs have used several versions, oldest first."""
+    """Map each file that changed between or during the runs to its digests, oldest first."""
     versions: defaultdict[str, list[str]] = defaultdict(list)
     for run in sorted(runs, key=lambda run: run.began):
         for name, digests in run.files.items():
@@ -23,7 +23,7 @@ def changed_files(runs: Sequence[RunData]) -> dict[str, list[str]]:
 
 
 def with_file_versions(runs: Sequence[RunData]) -> list[RunData]:
-    """Add a setting such as `model.py v2`, with which the versions form groups of their own."""
+    """Add a label such as `model.py v2` to each run's configuration, so that versions are grouped separately."""
     changed = changed_files(runs)
 
     def version(run: RunData, name: str) -> str:

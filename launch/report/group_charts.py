@@ -1,4 +1,4 @@
-"""The plots that compare groups: their final results, and their curves with bands."""
+"""Plots that compare seed groups: final metrics, and learning curves with error bands."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from gosgd.launch.report.run_reader import RunData
 
 _CHARACTER_EM = 0.62
 _MARKERS = "os^vDP<>X*"
-"""They tell the groups apart in greyscale print."""
+"""Markers keep the groups distinguishable in greyscale print."""
 _MOST_MARKERS = 30
 
 
 class _Column(NamedTuple):
-    """A column of panels: the field of `Curve` on its horizontal axis, and the numbers of its groups."""
+    """A column of subplots, defined by the `Curve` field on the x-axis and the indices of the groups to plot."""
 
     field: str
     title: str
@@ -34,20 +34,20 @@ class _Column(NamedTuple):
 
 
 def _columns(groups: Sequence[SeedGroup]) -> list[_Column]:
-    """Return the columns, with bytes last. Simulated and wall-clock time never share an axis."""
-    every = {group.number for group in groups}
+    """Return one column per x-axis: steps, time, then bytes. Simulated and wall-clock time get separate columns."""
+    all_groups = {group.number for group in groups}
     simulated = {group.number for group in groups if group.is_simulated}
     columns = [
-        _Column("steps", axes.STEPS, every),
+        _Column("steps", axes.STEPS, all_groups),
         _Column("seconds", axes.SIMULATED_TIME, simulated),
-        _Column("seconds", "wall-clock seconds" if simulated else axes.TIME, every - simulated),
-        _Column("sent_bytes", "bytes sent per worker", every),
+        _Column("seconds", "wall-clock seconds" if simulated else axes.TIME, all_groups - simulated),
+        _Column("sent_bytes", "bytes sent per worker", all_groups),
     ]
     return [column for column in columns if column.groups]
 
 
 class _Row(NamedTuple):
-    """A row of panels, with the band of each group that has the metric, by the group's number."""
+    """A row of subplots for one metric. `bands` maps a group's index to its mean curve and error band."""
 
     key: str
     title: str
@@ -56,7 +56,7 @@ class _Row(NamedTuple):
 
 
 def final_results(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
-    """Draw the metrics of the final models: each run, and the mean and deviation of each group."""
+    """Plot the final metrics, with a dot per run and an error bar (mean and standard deviation) per group."""
     if columns := _final_columns(groups):
         labels, height = _group_ticks(groups, 50)
         figure, (row,) = axes.panels(1, len(columns), height, sharey=True)
@@ -66,23 +66,23 @@ def final_results(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
 
 
 def consensus_model(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
-    """Draw the evaluations on held-out data."""
+    """Plot the consensus model's metrics on held-out data."""
     return _figures(groups, _held_out_rows(groups, "", tables.CONSENSUS_MODEL))
 
 
 def local_models(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
-    """Draw the mean over the local models on held-out data."""
+    """Plot the held-out metrics averaged over the workers' local models."""
     return _figures(groups, _held_out_rows(groups, LOCAL, tables.LOCAL_MODELS))
 
 
 def losses(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Draw the training loss and the held-out loss in one panel, in which overfitting shows as a growing gap."""
     rows = _loss_rows(groups)
-    for shown in _in_tens(groups, rows[:1]):
+    for shown_groups in _in_tens(groups, rows[:1]):
         figure, ((axis,),) = axes.panels(1, 1, 3.5)
-        _draw_losses(axis, rows, shown)
+        _draw_losses(axis, rows, shown_groups)
         axes.legend_beside(axis)
-        _legend_below(figure, shown)
+        _legend_below(figure, shown_groups)
         yield figure
 
 
@@ -103,27 +103,27 @@ def consensus_error(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
 
 
 def single_panels(groups: Sequence[SeedGroup]) -> Iterator[tuple[str, Figure]]:
-    """Yield each panel of the plots above as a figure for a paper. A name repeats for every ten groups."""
+    """Yield each comparison subplot as a titled figure for a paper. With over ten groups, titles repeat."""
     for result in _final_columns(groups):
         labels, height = _group_ticks(groups, 20)
         figure, axis = axes.single_panel(height)
         _draw_final(axis, groups, labels, result)
         yield f"final {result.title}", figure
     rows = _loss_rows(groups)
-    for shown in _in_tens(groups, rows[:1]):
+    for shown_groups in _in_tens(groups, rows[:1]):
         figure, axis = axes.single_panel(2.4)
-        _draw_losses(axis, rows, shown)
+        _draw_losses(axis, rows, shown_groups)
         axis.legend(loc="lower center", bbox_to_anchor=(0.5, 1))
-        _legend_below(figure, shown)
+        _legend_below(figure, shown_groups)
         yield "losses", figure
     rows = [*_held_out_rows(groups, "", tables.CONSENSUS_MODEL), *_held_out_rows(groups, LOCAL, tables.LOCAL_MODELS)]
     for row in [*rows, *_training_rows(groups), *_error_rows(groups)]:
         for column in _columns_with_data(groups, [row]):
-            for shown in _in_tens([group for group in groups if group.number in column.groups], [row]):
+            for shown_groups in _in_tens([group for group in groups if group.number in column.groups], [row]):
                 figure, axis = axes.single_panel()
-                _draw_row([axis], [column], row, shown)
+                _draw_row([axis], [column], row, shown_groups)
                 _label_column(axis, column, [row])
-                _legend_below(figure, shown)
+                _legend_below(figure, shown_groups)
                 yield f"{row.title} by {column.title}", figure
 
 
@@ -132,7 +132,7 @@ def _final_columns(groups: Sequence[SeedGroup]) -> list[tables.Column]:
 
 
 def _group_ticks(groups: Sequence[SeedGroup], width: int) -> tuple[list[str], float]:
-    """Return the labels of a vertical axis of groups, and the inches that its panel needs."""
+    """Return the groups' y-axis tick labels and the subplot height in inches that they need."""
     labels = [axes.wrapped(_legend_label(group), width) for group in groups]
     lines = 1 + max(label.count("\n") for label in labels)
     return labels, 0.6 + (0.08 + 0.16 * lines) * len(groups)
@@ -140,11 +140,11 @@ def _group_ticks(groups: Sequence[SeedGroup], width: int) -> tuple[list[str], fl
 
 def _draw_final(axis: Axes, groups: Sequence[SeedGroup], labels: Sequence[str], column: tables.Column) -> None:
     values = [tables.values(group, column.key) for group in groups]
-    for group, own in zip(groups, values, strict=True):
+    for group, run_values in zip(groups, values, strict=True):
         mean, std, count = tables.statistic(group, column.key)
         if count:
             color = color_of(group.number)
-            axis.plot(own, [group.number] * count, "o", color=color, alpha=0.35, markersize=4)
+            axis.plot(run_values, [group.number] * count, "o", color=color, alpha=0.35, markersize=4)
             axis.errorbar(mean, group.number, xerr=std, marker="D", markersize=5, capsize=3, color=color)
     axis.set_xlabel(_on_two_lines(column.title))
     axis.locator_params("x", nbins=4)
@@ -156,10 +156,10 @@ def _draw_final(axis: Axes, groups: Sequence[SeedGroup], labels: Sequence[str], 
     axis.set_ylim(len(groups) - 0.4, -0.6)
 
 
-def _draw_losses(axis: Axes, rows: Sequence[_Row], shown: Sequence[SeedGroup]) -> None:
+def _draw_losses(axis: Axes, rows: Sequence[_Row], shown_groups: Sequence[SeedGroup]) -> None:
     for row, linestyle in zip(rows, ("-", "--"), strict=True):
         axis.plot([], [], color="#5b6675", label=row.title, linestyle=linestyle)
-        for group in shown:
+        for group in shown_groups:
             if band := row.bands.get(group.number):
                 steps = band.mean.steps
                 axis.plot(steps, band.mean.values, linestyle=linestyle, **_style(group.number, len(steps)))
@@ -168,8 +168,13 @@ def _draw_losses(axis: Axes, rows: Sequence[_Row], shown: Sequence[SeedGroup]) -
 
 
 def _style(number: int, points: int = 1) -> dict[str, Any]:
-    every = 1 + points // _MOST_MARKERS
-    return {"color": color_of(number), "marker": _MARKERS[number % DISTINCT], "markersize": 2.5, "markevery": every}
+    marker_stride = 1 + points // _MOST_MARKERS
+    return {
+        "color": color_of(number),
+        "marker": _MARKERS[number % DISTINCT],
+        "markersize": 2.5,
+        "markevery": marker_stride,
+    }
 
 
 def _on_two_lines(title: str) -> str:
@@ -194,47 +199,47 @@ def _training_rows(groups: Sequence[SeedGroup]) -> list[_Row]:
 
 
 def _error_rows(groups: Sequence[SeedGroup]) -> list[_Row]:
-    def read(run: RunData, key: str) -> Curve | None:
+    def get_curve(run: RunData, key: str) -> Curve | None:
         return curve_of(run, [line for line in run.evaluations if line["step"]], key)
 
-    after = _row(groups, "consensus error: after the exchange", read, "consensus_error_after_exchange")
+    after = _row(groups, "consensus error: after the exchange", get_curve, "consensus_error_after_exchange")
     if not any((band.mean.values > 0).any() for band in after.bands.values()):
-        return [_row(groups, "consensus error", read, "consensus_error")]
-    # The last local step dominates the error before an exchange, so only the error after it ranks graphs.
-    return [_row(groups, "consensus error: before the exchange", read, "consensus_error"), after]
+        return [_row(groups, "consensus error", get_curve, "consensus_error")]
+    # The error before an exchange is dominated by the last local step. Only the error after it compares topologies.
+    return [_row(groups, "consensus error: before the exchange", get_curve, "consensus_error"), after]
 
 
-def _row(groups: Sequence[SeedGroup], title: str, read: Callable[[RunData, str], Curve | None], key: str) -> _Row:
+def _row(groups: Sequence[SeedGroup], title: str, get_curve: Callable[[RunData, str], Curve | None], key: str) -> _Row:
     bands = {}
     has_results = any(group.finished for group in groups)
     for group in groups:
         # The values of a diverged run would flatten all other curves.
         runs = [run for run in group.plotted if not (has_results and run.state == "diverged")]
-        if curves := [curve for run in runs if (curve := read(run, key)) is not None]:
+        if curves := [curve for run in runs if (curve := get_curve(run, key)) is not None]:
             bands[group.number] = band_of(curves, are_complete=bool(group.finished))
     target = groups[0].runs[0].target
     return _Row(key, title, bands, target.value if target and target.key == key else None)
 
 
 def _figures(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator[Figure]:
-    """Yield a figure for every ten groups. Each has the others in grey."""
+    """Yield one figure per ten groups, with the remaining groups greyed out."""
     rows = [row for row in rows if row.bands]
     columns = _columns_with_data(groups, rows)
-    for shown in _in_tens(groups, rows):
+    for shown_groups in _in_tens(groups, rows):
         figure, grid = axes.panels(len(rows), len(columns), 3.0, sharex="col", sharey="row")
         for panels, row in zip(grid, rows, strict=True):
-            _draw_row(panels, columns, row, shown)
+            _draw_row(panels, columns, row, shown_groups)
         for axis, column in zip(grid[-1], columns, strict=True):
             _label_column(axis, column, rows)
-        _legend_below(figure, shown)
+        _legend_below(figure, shown_groups)
         yield figure
 
 
 def _in_tens(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator[list[SeedGroup]]:
-    """Yield the groups that have curves, in sets with distinct colours."""
+    """Split the groups that have data into chunks of at most ten, so that colours are unique within a chunk."""
     with_curves = [group for group in groups if any(group.number in row.bands for row in rows)]
-    for _, shown in itertools.groupby(with_curves, lambda group: group.number // DISTINCT):
-        yield list(shown)
+    for _, shown_groups in itertools.groupby(with_curves, lambda group: group.number // DISTINCT):
+        yield list(shown_groups)
 
 
 def _columns_with_data(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> list[_Column]:
@@ -251,15 +256,15 @@ def _label_column(axis: Axes, column: _Column, rows: Sequence[_Row]) -> None:
         axis.xaxis.set_major_formatter(EngFormatter(sep=""))
 
 
-def _draw_row(panels: Sequence[Axes], columns: Sequence[_Column], row: _Row, shown: Sequence[SeedGroup]) -> None:
-    numbers = {group.number for group in shown}
-    opacity = min(0.18, 0.7 / len(shown))  # bands that overlap must not hide the curves
+def _draw_row(panels: Sequence[Axes], columns: Sequence[_Column], row: _Row, shown_groups: Sequence[SeedGroup]) -> None:
+    shown_indices = {group.number for group in shown_groups}
+    opacity = min(0.18, 0.7 / len(shown_groups))  # bands that overlap must not hide the curves
     for axis, column in zip(panels, columns, strict=True):
         for number, (mean, deviation) in row.bands.items():
             if number not in column.groups:
                 continue
             x, y = getattr(mean, column.field), mean.values
-            if number not in numbers:
+            if number not in shown_indices:
                 axis.plot(x, y, color="#dde1e6", linewidth=0.7, zorder=0.5)
                 continue
             color = color_of(number)
@@ -271,7 +276,7 @@ def _draw_row(panels: Sequence[Axes], columns: Sequence[_Column], row: _Row, sho
         if row.target is not None:
             axis.axhline(row.target, color="#5b6675", linestyle=":", linewidth=1)
             axis.text(0.01, row.target, "target", transform=axis.get_yaxis_transform(), va="bottom", fontsize=8)
-        for group in shown:
+        for group in shown_groups:
             if column.field == "seconds" and group.number in column.groups:
                 for run in group.plotted:
                     axes.mark_failures(axis, run, color_of(group.number))

@@ -1,4 +1,4 @@
-"""Groups of runs that differ only in their seed, and the keys that tell the groups apart."""
+"""Groups runs that differ only in their seed, and labels each group by its distinguishing configuration keys."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from gosgd.launch.report.run_reader import FINISHED, RunData
 Config = dict[str, Any]
 _OF_ONE_RUN = ("seed", "name", "run.dir")
 _SELECTORS = ("name", "method")
-"""Keys that select the component of their section."""
+"""Keys that choose a component, as in `model.name` or `exchange.method`."""
 _NAMES = (*_SELECTORS, "schedule", "variant", "first run", FILES)
-"""Keys whose values are understood without the key."""
+"""Keys with self-explanatory values, which labels show without the `key=` prefix."""
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class SeedGroup:
     Attributes:
         number: position in the report, from 0, which determines the colour.
         label: unique name in legends.
-        settings: the values that tell the groups apart. All groups have the same keys, with None for a missing one.
+        settings: the configuration values that differ between groups; None for a key that this group lacks.
     """
 
     number: int
@@ -37,61 +37,59 @@ class SeedGroup:
 
     @property
     def is_simulated(self) -> bool:
-        """Whether the runs use simulated time."""
         return self.runs[0].is_simulated
 
     @property
     def finished(self) -> list[RunData]:
-        """The runs that have a result."""
         return [run for run in self.runs if run.state == FINISHED]
 
     @property
     def plotted(self) -> list[RunData]:
-        """The runs of the group's curves: those of its row in the table, or all with metrics if none has finished."""
+        """The runs to plot: the finished runs or, if there are none, all runs that have logged metrics."""
         return self.finished or [run for run in self.runs if run.workers]
 
 
 def group_runs(runs: Sequence[RunData]) -> list[SeedGroup]:
-    """Return the groups in the order of their first runs."""
-    members: dict[tuple[str, int], list[RunData]] = defaultdict(list)
+    """Group runs that differ only in their seed, in order of first appearance."""
+    runs_by_group: dict[tuple[str, int], list[RunData]] = defaultdict(list)
     seen: Counter[tuple[str, str]] = Counter()
     for run in runs:
-        identity = as_text([run.variant, sorted(_shared_config(run).items())])
-        # Somebody who repeats a seed has changed something else, such as code or machine, and wants to see its effect.
-        with_seed = identity, as_text(run.config.get("seed"))
-        members[identity, seen[with_seed]].append(run)
-        seen[with_seed] += 1
-    firsts = [group[0] for group in members.values()]
-    settings = _settings(firsts)
-    if len(firsts) == len(runs) and runs[0].planned is None:  # the user has chosen these names
+        config_key = as_text([run.variant, sorted(_shared_config(run).items())])
+        # A repeated seed starts a new group, because the user is probably comparing a change of code or hardware.
+        seed_key = config_key, as_text(run.config.get("seed"))
+        runs_by_group[config_key, seen[seed_key]].append(run)
+        seen[seed_key] += 1
+    first_runs = [group[0] for group in runs_by_group.values()]
+    settings = _settings(first_runs)
+    if len(first_runs) == len(runs) and runs[0].planned is None:  # outside a sweep, the user chose the run names
         labels = [run.name for run in runs]
     else:
-        labels = _labels(firsts, settings)
-    if len({run.split for run in firsts}) > 1:  # no heading can name the split
-        labels = [f"{label} ({run.split})" for label, run in zip(labels, firsts, strict=True)]
-    return list(map(SeedGroup, range(len(firsts)), labels, settings, members.values()))
+        labels = _labels(first_runs, settings)
+    if len({run.split for run in first_runs}) > 1:  # the evaluation split differs, so show it in each label
+        labels = [f"{label} ({run.split})" for label, run in zip(labels, first_runs, strict=True)]
+    return list(map(SeedGroup, range(len(first_runs)), labels, settings, runs_by_group.values()))
 
 
 def split_of(groups: Sequence[SeedGroup]) -> str:
-    """Return the data on which all groups were evaluated, or `held-out` if they differ."""
+    """Return the name of the evaluation split, or `held-out` if the groups used different splits."""
     first, *others = {group.runs[0].split for group in groups}
     return "held-out" if others else first
 
 
 def differing_keys(runs: Sequence[RunData]) -> list[str]:
-    """Return the keys in which runs differ, without the options that merely come with another component."""
+    """Return the configuration keys that differ between runs, ignoring keys that a run's component does not have."""
     configs = list(map(_shared_config, runs))
     keys = dict.fromkeys(key for config in configs for key in config)
     return [key for key in keys if _differs(key, configs)]
 
 
 def as_text(value: Any) -> str:
-    """Return a value of a configuration as the user would write it."""
+    """Format a configuration value as the user would write it."""
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str)
 
 
 def _shared_config(run: RunData) -> Config:
-    """Return the keys that have a value, except those that differ within a group."""
+    """Return the run's configuration without None values and without per-run keys such as the seed."""
     return {key: value for key, value in run.config.items() if key not in _OF_ONE_RUN and value is not None}
 
 
@@ -100,54 +98,54 @@ def _differs(key: str, configs: Sequence[Config]) -> bool:
     if len(values) > 1:
         return True
     if values <= {"[]", "{}"} and any(other.startswith(f"{key}.") for config in configs for other in config):
-        return False  # the keys of the entries show this difference
-    having = {_components_around(key, config) for config in configs if key in config}
-    return any(_components_around(key, config) in having for config in configs if key not in config)
+        return False  # an empty container; the nested keys already show the difference
+    components_with_key = {_components_around(key, config) for config in configs if key in config}
+    return any(_components_around(key, config) in components_with_key for config in configs if key not in config)
 
 
 def _components_around(key: str, config: Config) -> str:
-    """Return the names of the components to which a key belongs."""
+    """Return the `name` and `method` values of the configuration sections that enclose `key`."""
     parts = key.split(".")
     selectors = [".".join([*parts[:end], name]) for end in range(1, len(parts)) for name in _SELECTORS]
     return as_text([config.get(selector) for selector in selectors if selector != key])
 
 
-def _settings(firsts: Sequence[RunData]) -> list[Config]:
-    # Methods that each have their own learning rate must be named by the method.
-    keys = sorted(differing_keys(firsts), key=lambda key: key.rpartition(".")[2] not in _NAMES)
-    # A tuned value is a result, so it must not name a group.
-    tuned = tuple(f"{key}." for run in firsts for key in run.tuning.values)
+def _settings(first_runs: Sequence[RunData]) -> list[Config]:
+    # Sort component names first, so that a group is labelled by its method rather than by its learning rate.
+    keys = sorted(differing_keys(first_runs), key=lambda key: key.rpartition(".")[2] not in _NAMES)
+    # Sort tuned keys last, because a tuned value is a result and makes a poor label.
+    tuned = tuple(f"{key}." for run in first_runs for key in run.tuning.values)
     keys.sort(key=lambda key: f"{key}.".startswith(tuned))
-    settings = [{key: run.config.get(key) for key in keys} for run in firsts]
-    if any(run.variant for run in firsts):
-        settings = [{"variant": run.variant} | one for run, one in zip(firsts, settings, strict=True)]
+    settings = [{key: run.config.get(key) for key in keys} for run in first_runs]
+    if any(run.variant for run in first_runs):
+        settings = [{"variant": run.variant} | values for run, values in zip(first_runs, settings, strict=True)]
     if len(set(map(as_text, settings))) < len(settings) or not settings[0]:
-        settings = [one | {"first run": run.name} for run, one in zip(firsts, settings, strict=True)]
+        settings = [values | {"first run": run.name} for run, values in zip(first_runs, settings, strict=True)]
     return settings
 
 
-def _labels(firsts: Sequence[RunData], settings: Sequence[Config]) -> list[str]:
-    """Name each group by as few of its settings as tell it from the others."""
-    if len(firsts) == 1:
-        return [firsts[0].variant or firsts[0].method]
-    endings = Counter(key.rpartition(".")[2] for key in settings[0])
+def _labels(first_runs: Sequence[RunData], settings: Sequence[Config]) -> list[str]:
+    """Label each group with only the settings that are needed to distinguish it from the other groups."""
+    if len(first_runs) == 1:
+        return [first_runs[0].variant or first_runs[0].method]
+    leaf_counts = Counter(key.rpartition(".")[2] for key in settings[0])
     labels = []
-    for own in settings:
-        words = []
-        alike = list(settings)
-        for key, value in own.items():
-            remaining = [other for other in alike if as_text(other[key]) == as_text(value)]
-            if len(remaining) < len(alike):
-                words.append(_describe(key, value, is_ambiguous=endings[key.rpartition(".")[2]] > 1))
-            alike = remaining
-        labels.append(", ".join(words))
+    for group_settings in settings:
+        parts = []
+        ambiguous = list(settings)
+        for key, value in group_settings.items():
+            remaining = [other for other in ambiguous if as_text(other[key]) == as_text(value)]
+            if len(remaining) < len(ambiguous):
+                parts.append(_describe(key, value, is_ambiguous=leaf_counts[key.rpartition(".")[2]] > 1))
+            ambiguous = remaining
+        labels.append(", ".join(parts))
     return labels
 
 
 def _describe(key: str, value: Any, is_ambiguous: bool) -> str:
-    section, _, ending = key.rpartition(".")
+    section, _, leaf = key.rpartition(".")
     if value is None:
-        return f"no {section.removesuffix('.0') if ending in _SELECTORS else key}"
-    if ending in _NAMES:
+        return f"no {section.removesuffix('.0') if leaf in _SELECTORS else key}"
+    if leaf in _NAMES:
         return as_text(value).removeprefix(f"{stored_objects.MODULE}:")
-    return f"{key if is_ambiguous else ending}={as_text(value)}"
+    return f"{key if is_ambiguous else leaf}={as_text(value)}"

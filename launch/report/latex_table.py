@@ -1,4 +1,4 @@
-"""The comparison of the groups as a LaTeX table."""
+"""Formats the comparison of seed groups as a LaTeX table."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gosgd.launch.report.groups import SeedGroup
 from gosgd.launch.report.notes import notes
 
 _MOST_COLUMNS = 7
-"""As many as fit across a page. A wider table keeps only the first metric and that of the target."""
+"""Number of columns that fit on a page. A wider table keeps only the first metric and the target metric."""
 # pdfLaTeX cannot typeset Greek letters in text, and names such as "ρ=0.1" are common.
 _GREEK = {
     letter: unicodedata.name(letter).split()[-1].replace("LAMDA", "LAMBDA")
@@ -33,12 +33,12 @@ _ESCAPES = {
 
 
 def escape(text: str) -> str:
-    """Return LaTeX that prints a text literally."""
+    """Escape LaTeX's special characters."""
     return "".join(_ESCAPES.get(character, character) for character in text)
 
 
 def latex_table(groups: Sequence[SeedGroup]) -> bytes:
-    """Return the table of the terminal as a `tabular`, with its notes as comments for the caption."""
+    """Return the summary table as a LaTeX `tabular`, with the footnotes as comments."""
     headings, titles, *rows = tables.summary_rows(groups)
     if len(titles) > _MOST_COLUMNS:
         headings, titles, *rows = tables.summary_rows(groups, metrics=1)

@@ -16,12 +16,12 @@ _FINAL = math.inf
 
 
 class LocalEvaluations(NamedTuple):
-    """The mean over all local models at the evaluations of the consensus model.
+    """Evaluation metrics averaged over the workers' local models, at the consensus model's evaluation steps.
 
     Attributes:
-        lines: with the step, the time at which the slowest worker got there, and `test_local_NAME` for each metric.
-        final: `local_NAME` before the final average; None unless all workers have reported it.
-        incomplete: the number of evaluations that are left out because a worker is missing.
+        lines: one record per evaluation, with the step, the slowest worker's time, and `test_local_NAME` per metric.
+        final: the `local_NAME` metrics before the final weight averaging; None unless all workers reported them.
+        incomplete: the number of evaluations that were skipped because a worker's result is missing.
     """
 
     lines: Sequence[MetricsLine] = ()
@@ -37,7 +37,7 @@ def average_local_models(
     summary: MetricsLine,
     events: Sequence[MetricsLine],
 ) -> LocalEvaluations:
-    """Match the workers' lines with the evaluations of the consensus model. The arguments are those of `RunData`."""
+    """Average the workers' local metrics at each evaluation step. See `RunData` for the arguments."""
     by_step: dict[float, dict[int, MetricsLine]] = defaultdict(dict)
     for rank, lines in workers.items():
         evaluated = [line for line in lines if "test_loss" in line]
@@ -45,24 +45,24 @@ def average_local_models(
             is_final = line is evaluated[-1] and _ends_training(line, config, environment, summary)
             by_step[_FINAL if is_final else _evaluation_step(line, config)][rank] = line
     if not events and not environment.get("job"):
-        # A worker evaluates at the end of the step in which an evaluation falls due. One slow step can span several.
-        for later, step in itertools.pairwise(sorted(by_step, reverse=True)):
-            by_step[step] = by_step[later] | by_step[step]
+        # One step of a slow worker can span several evaluation points, so fill the gaps with its next evaluation.
+        for next_step, step in itertools.pairwise(sorted(by_step, reverse=True)):
+            by_step[step] = by_step[next_step] | by_step[step]
 
     consensus = {line["step"]: line for line in evaluations}
     if evaluations and summary and not summary.get("interrupted"):
         consensus[_FINAL] = consensus.pop(evaluations[-1]["step"])
-    founders = set(range(environment.get("workers", len(workers))))
+    initial_ranks = set(range(environment.get("workers", len(workers))))
     matched = [step for step in consensus if step in by_step]
-    means = {step: _mean(list(by_step[step].values())) for step in matched if founders <= by_step[step].keys()}
+    means = {step: _mean(list(by_step[step].values())) for step in matched if initial_ranks <= by_step[step].keys()}
     averaged = []
     for step, mean in means.items():
-        parts = [consensus[step], *by_step[step].values()]
+        records = [consensus[step], *by_step[step].values()]
         times: MetricsLine = {
-            key: max(part[key] for part in parts) for key in ("time", "simulated_seconds") if key in parts[0]
+            key: max(record[key] for record in records) for key in ("time", "simulated_seconds") if key in records[0]
         }
         metrics = {f"test_{name}": value for name, value in mean.items()}
-        averaged.append({"step": parts[0]["step"]} | times | metrics)
+        averaged.append({"step": records[0]["step"]} | times | metrics)
     return LocalEvaluations(averaged, means.get(_FINAL), len(matched) - len(means))
 
 
@@ -74,13 +74,13 @@ def _ends_training(line: MetricsLine, config: MetricsLine, environment: MetricsL
 
 
 def _evaluation_step(line: MetricsLine, config: MetricsLine) -> int:
-    """Return `eval_step`, which run directories before version 9 lack."""
-    every = config.get("run.eval_every") or 1
-    return int(line.get("eval_step", line["job_step"] // every * every))
+    """Return the record's `eval_step`, or infer it for run directories older than format version 9."""
+    eval_every = config.get("run.eval_every") or 1
+    return int(line.get("eval_step", line["job_step"] // eval_every * eval_every))
 
 
 def _mean(lines: Sequence[MetricsLine]) -> MetricsLine:
-    """Weight the workers by their held-out samples. A metric is None if it is not finite for one of them."""
+    """Average metrics, weighted by each worker's sample count. A metric is None if any worker's is not finite."""
     counts = [line.get("eval_count", 1) for line in lines]
     mean = {}
     for key in lines[0]:

@@ -1,4 +1,4 @@
-"""The notes below the tables of a report."""
+"""Footnotes for the tables of a report."""
 
 from __future__ import annotations
 
@@ -14,16 +14,18 @@ EDGE_MARK = "*"
 
 
 def notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
-    """Yield what a reader must know about the numbers of the tables."""
+    """Yield the footnotes and warnings that are needed to interpret the result tables."""
     runs = [run for group in groups for run in group.runs]
     if (target := runs[0].target) is not None:
         yield f"target: the first evaluation with {target} on {split_of(groups)} data"
         if not any(target.key in line for run in runs for line in run.all_evaluations):
             yield f"no run has evaluated the metric {target.metric}"
-        if rarely := [run.name for run in runs if run.state == FINISHED and not run.config.get("run.eval_every")]:
+        if final_eval_only := [
+            run.name for run in runs if run.state == FINISHED and not run.config.get("run.eval_every")
+        ]:
             yield (
                 "these runs were evaluated only at the end; set run.eval_every to measure their time to the target:"
-                f" {listed(rarely)}"
+                f" {listed(final_eval_only)}"
             )
     yield from _tuning_notes(groups)
     yield from _missing_workers(runs)
@@ -34,11 +36,11 @@ def notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
     if stopped := [f"{run.name} at step {run.summary['steps']:,}" for run in runs if run.summary.get("stopped_early")]:
         yield f"stopped early: {listed(stopped)}"
     if changed := list(changed_files(runs)):
-        are_apart = any(FILES in run.config for run in runs)
-        effect = "they are not averaged unless you give" if are_apart else "they are averaged because of"
+        grouped_by_version = any(FILES in run.config for run in runs)
+        effect = "they are not averaged unless you give" if grouped_by_version else "they are averaged because of"
         yield f"warning: the runs used different versions of {listed(changed)}; {effect} --ignore-changed-files"
-    if disturbed := [run.name for run in runs if run.is_simulated and run.summary.get("deviations")]:
-        yield f"may not be reproducible, because of a failure or a resume: {listed(disturbed)}"
+    if irreproducible := [run.name for run in runs if run.is_simulated and run.summary.get("deviations")]:
+        yield f"may not be reproducible, because of a failure or a resume: {listed(irreproducible)}"
 
 
 def _tuning_notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
@@ -55,8 +57,8 @@ def _tuning_notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
 
 
 def _missing_workers(runs: Sequence[RunData]) -> Iterator[str]:
-    for key, what in (("eval_local", "local models"), ("pooled_sets", "held-out data")):
+    for key, description in (("eval_local", "local models"), ("pooled_sets", "held-out data")):
         if partial := [run.name for run in runs if (run.summary.get(key) or {}).get("missing")]:
-            yield f"warning: the final results lack the {what} of some workers: {listed(partial)}"
+            yield f"warning: the final results lack the {description} of some workers: {listed(partial)}"
     if gaps := [f"{run.local.incomplete} in {run.name}" for run in runs if run.local.incomplete]:
         yield f"local models: curves and targets skip the evaluations that lack a worker: {listed(gaps)}"

@@ -1,6 +1,6 @@
-"""Results of runs as one self-contained HTML page, with its tables and plots as files beside it.
+"""Writes the report as a self-contained HTML page, and exports its tables and plots as separate files.
 
-The page includes its plots, has no scripts, and its content policy forbids external content.
+The page embeds its plots and has no scripts. Its Content Security Policy blocks external content.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _CAUSES = (("signal", "signal"), ("exit code", "exit_code"))
 
 
 def write_report(runs: Sequence[RunData], page: Path) -> int:
-    """Write the files of `gosgd report`, and print the table of the groups.
+    """Write the files of `gosgd report`, and print the comparison table.
 
     Raises:
         UserError: the page cannot be written, or matplotlib is missing.
@@ -47,7 +47,7 @@ def write_report(runs: Sequence[RunData], page: Path) -> int:
 
 
 def write_comparison(runs: Sequence[RunData], folder: Path, plots: bool = True) -> str:
-    """Write report.html, the tables and the plots of a sweep, and return the table of its groups.
+    """Write a sweep's report.html, tables and plots, and return the comparison table as text.
 
     Raises:
         UserError: the files cannot be written.
@@ -63,7 +63,7 @@ def write_comparison(runs: Sequence[RunData], folder: Path, plots: bool = True) 
 
 
 def _write_files(runs: Sequence[RunData], page: Path, table_prefix: str, why_no_plots: str) -> int:
-    """Write the tables, which take no time, and then the plots and the page. Return the number of figures."""
+    """Write the tables first, because plotting is slow, then the plots and the page. Return the number of plots."""
 
     def write(name: str, content: bytes) -> None:
         try:
@@ -83,7 +83,7 @@ def _write_files(runs: Sequence[RunData], page: Path, table_prefix: str, why_no_
         plots = dict(pictures(runs))
         if len(runs) > 1 or runs[0].planned:
             folder = page.with_name(page.stem + FIGURES)
-            if folder.is_symlink() or folder.is_file():  # the run may belong to another user
+            if folder.is_symlink() or folder.is_file():  # do not follow a link that another user may have planted
                 raise UserError(f"--out: got {folder}, which is a link or a file; expected a folder for the figures")
             folder.mkdir(exist_ok=True)
             for name, content in paper_figures(groups).items():
@@ -98,7 +98,6 @@ def _write_files(runs: Sequence[RunData], page: Path, table_prefix: str, why_no_
 
 
 def render(runs: Sequence[RunData], plots: Iterable[tuple[str, list[Picture]]], why_no_plots: str = "") -> str:
-    """Return the page as HTML."""
     groups = group_runs(runs)
     matrices = [(group, pooled([run.confusion for run in group.finished])) for group in groups]
     return fill_template(
@@ -112,7 +111,7 @@ def render(runs: Sequence[RunData], plots: Iterable[tuple[str, list[Picture]]], 
         group_colors=[color_of(group.number) for group in groups],
         run_rows=tables.run_rows(groups),
         run_colors=[color_of(group.number) for group in groups for _ in group.runs],
-        pictures={name: [base64.b64encode(one.png).decode() for one in figures] for name, figures in plots},
+        pictures={name: [base64.b64encode(image.png).decode() for image in figures] for name, figures in plots},
         class_tables=[(group, class_table(matrix)) for group, matrix in matrices if matrix is not None],
         why_no_plots=why_no_plots,
         events=[_event(run, event) for run in runs for event in run.events],
@@ -134,7 +133,6 @@ def _subject(run: RunData) -> str:
 
 
 def _event(run: RunData, event: MetricsLine) -> list[str]:
-    """Row of the table of events."""
     process = f"worker {event['worker']}" if "worker" in event else "server"
     cause = "".join(f"{name} {event[key]}" for name, key in _CAUSES if key in event)
     kind, attempt = event["event"].replace("_", " "), str(event.get("attempt", ""))

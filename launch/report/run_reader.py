@@ -29,19 +29,19 @@ MetricsLine = dict[str, Any]
 FINISHED = "finished"
 SIMULATED = "simulated_seconds"
 FIGURES = "-figures"
-"""Ending of the folder beside a page that has its single-panel figures."""
+"""Name suffix of the directory next to the HTML page that holds the single-panel figures."""
 _FAULTS = ("failure", "restart", "restart_all", "leave")
 _SHORTEST_PAUSE_S = 0.2
-"""No job starts faster. Shorter gaps come from the time in which a line is written."""
+"""A resume takes longer than this, so shorter gaps between metrics records are just logging overhead."""
 
 
 @dataclass(frozen=True)
 class Tuning:
-    """The values that `tune` has selected for a run.
+    """The hyperparameter values that a sweep's `tune` section selected for a run.
 
     Attributes:
         edges: the keys whose value is the smallest or the largest of their grid.
-        criterion: what the selection was based on, in words.
+        criterion: human-readable description of the selection criterion.
     """
 
     values: dict[str, Any] = field(default_factory=dict)
@@ -57,10 +57,10 @@ class PlannedRun:
         config: the resolved configuration, nested.
         settings: the value of each swept key.
         variant: the name that the user has given to these settings.
-        state: why the run has no result, such as `failed`; None if its directory tells its state.
+        state: why the run has no result, such as `failed`; None to read the state from the run directory.
         files: the digests of the user's code and data.
         best_on_test: the test metrics of a best model that was selected on validation data.
-        notes: about the whole sweep.
+        notes: footnotes that apply to the whole sweep.
     """
 
     path: Path
@@ -76,23 +76,23 @@ class PlannedRun:
 
 @dataclass(frozen=True)
 class RunData:
-    """The files of one run. In the times of a resumed run, each job begins where the previous one ended.
+    """The parsed contents of a run directory. Timestamps exclude the downtime before each resume.
 
     Attributes:
         name: unique name on the page.
         config: the resolved configuration, by dotted key.
         environment: content of env.json.
-        evaluations: of the consensus model, sorted by time.
-        workers: lines of each worker's metrics.
-        events: failures, restarts, departures.
-        summary: of the final model; empty before the end.
+        evaluations: evaluation records of the consensus model, sorted by time.
+        workers: the metrics records of each rank.
+        events: worker failures, restarts and departures.
+        summary: results of the final model; empty until the run ends.
         shards: content of shards.json; empty without `data.partition`.
-        began: start of the training, as `time.time`.
-        planned: what a sweep knows about the run.
-        confusion: of the final model, if it is a classifier.
+        began: Unix time at which training started.
+        planned: the sweep's metadata for this run; None outside a sweep.
+        confusion: confusion matrix of the final model, if it is a classifier.
         timelines: for each rank of a simulated run, the start and end times of its first steps and messages.
-        target: the quality for which the report gives time and bytes.
-        local: the mean over the local models at the evaluations.
+        target: the metric value for which time-to-target and bytes-to-target are reported.
+        local: evaluation metrics averaged over the workers' local models.
     """
 
     name: str
@@ -112,32 +112,29 @@ class RunData:
 
     @property
     def split(self) -> str:
-        """The data on which the run was evaluated. A script chooses its own."""
+        """Name of the evaluation split. It is `held-out` for a user script, whose split is unknown."""
         return str(self.config.get("data.held_out") or ("held-out" if "script.path" in self.config else "test"))
 
     @property
     def tuning(self) -> Tuning:
-        """What a sweep has selected for this run; empty without `tune`."""
         return Tuning() if self.planned is None else self.planned.tuning
 
     @property
     def all_evaluations(self) -> list[MetricsLine]:
-        """The evaluations of the consensus model, followed by those of the local models, which have other keys."""
+        """The evaluation records of the consensus model, then the averaged records of the local models."""
         return [*self.evaluations, *self.local.lines]
 
     @property
     def files(self) -> dict[str, str]:
-        """The digests of the user's code and data with which the run has trained."""
+        """Digests of the user's code and data files that the run was trained with."""
         return dict(self.environment.get("files", {})) if self.planned is None else self.planned.files
 
     @property
     def is_simulated(self) -> bool:
-        """Whether the run uses simulated time."""
         return "simulate.step_time" in self.config
 
     @property
     def method(self) -> str:
-        """Name of the exchange method."""
         return str(self.config.get("exchange.method", "gosgd" if "script.path" in self.config else "?"))
 
     @property
@@ -156,15 +153,15 @@ class RunData:
 
     @property
     def elapsed(self) -> float | None:
-        """Seconds from the start of the training to the last line."""
+        """Seconds from the start of training to the last metrics record."""
         return _end(self.workers) - self.began if self.workers else None
 
     @property
     def figures(self) -> MetricsLine:
-        """Figures of the task for the final model, or from the last evaluation if the run has not ended."""
+        """Task metrics of the final model, or of the latest evaluation if the run has not ended."""
         if self.summary:
-            found = task_figures(self.summary)
-            return {name: value for name, value in found.items() if isinstance(value, int | float | None)}
+            metrics = task_figures(self.summary)
+            return {name: value for name, value in metrics.items() if isinstance(value, int | float | None)}
         newest = self.evaluations[-1] if self.evaluations else {}
         return {name.removeprefix("test_"): value for name, value in newest.items() if name.startswith("test_")}
 
@@ -175,56 +172,58 @@ class RunData:
 
     @property
     def worker_lines(self) -> list[MetricsLine]:
-        """The lines of all workers."""
+        """The metrics records of all workers, as one list."""
         return [line for lines in self.workers.values() for line in lines]
 
     @property
     def sent_bytes(self) -> float | None:
-        """Mean of the bytes that the workers have sent in all jobs; None unless every job has counted them."""
+        """Mean bytes sent per worker, summed across resumes; None if any record lacks the count."""
         counts = [line.get("new_sent_bytes") for line in self.worker_lines]
         return None if not counts or None in counts else sum(filter(None, counts)) / len(self.workers)
 
     def seconds(self, lines: Iterable[MetricsLine]) -> list[float]:
-        """Times of lines in seconds since the start of the training, which are simulated ones in a simulated run."""
+        """Return each record's time in seconds since training started, using simulated time in a simulated run."""
         return [line[SIMULATED] if self.is_simulated else line["time"] - self.began for line in lines]
 
 
 def value_of(line: MetricsLine, key: str) -> Any:
-    """Return a value of a line by its key, or by `section.key`; None if there is none."""
+    """Look up `key` or a nested `section.key` in a metrics record. Return None if it is missing."""
     section, _, name = key.rpartition(".")
     return line[key] if key in line else (line.get(section) or {}).get(name)
 
 
 def job_step(line: MetricsLine) -> Any:
-    """Return the step of the job, which evaluations have as `step`."""
+    """Return a record's global step, which is stored as `job_step` by workers and as `step` by evaluations."""
     return line.get("job_step", line["step"])
 
 
 def read_all(paths: Sequence[Path]) -> list[RunData]:
-    """Read runs, and give them unique names. A folder stands for all runs below it.
+    """Read all runs found recursively under `paths`, and give them unique names.
 
     Raises:
         UserError: a path has no run, or no run has metrics yet.
     """
     # A pattern such as runs/* also matches the files of an earlier report.
     folders = [path for path in paths if not path.is_file() and not _has_figures(path)] or paths
-    found = [run for folder in folders for run in _find_runs(folder)]
-    if len({path.resolve() for path in found}) < len(found):
+    run_dirs = [run for folder in folders for run in _find_runs(folder)]
+    if len({path.resolve() for path in run_dirs}) < len(run_dirs):
         raise UserError("got the same RUN_DIR twice, expected different ones")
-    runs = list(map(_read, found, _unique_names(found)))
+    runs = list(map(_read, run_dirs, _unique_names(run_dirs)))
     if not any(run.workers for run in runs):
-        raise UserError(f"got {found[0]}, which has no metrics yet; expected a run with at least one line of metrics")
+        raise UserError(
+            f"got {run_dirs[0]}, which has no metrics yet; expected a run with at least one line of metrics"
+        )
     return runs
 
 
 def read_planned(planned: Sequence[PlannedRun]) -> list[RunData]:
-    """Read the runs of a sweep. One that cannot be read has no result, and does not keep the others from the report."""
+    """Read the runs of a sweep. An unreadable run is returned without results instead of failing the report."""
     runs = []
-    for one, name in zip(planned, _unique_names([one.path for one in planned]), strict=True):
+    for entry, name in zip(planned, _unique_names([entry.path for entry in planned]), strict=True):
         run = RunData(name, {})
         with contextlib.suppress(UserError, OSError):
-            run = _read(one.path, name)
-        runs.append(replace(run, config=flatten(one.config), planned=one))
+            run = _read(entry.path, name)
+        runs.append(replace(run, config=flatten(entry.config), planned=entry))
     return runs
 
 
@@ -233,17 +232,17 @@ def _has_figures(folder: Path) -> bool:
 
 
 def _find_runs(folder: Path) -> list[Path]:
-    found = []
-    for path, inner, files in os.walk(folder):
-        inner[:] = sorted((name for name in inner if not name.startswith(".")), key=_natural_order)
+    run_dirs = []
+    for path, subdirs, files in os.walk(folder):
+        subdirs[:] = sorted((name for name in subdirs if not name.startswith(".")), key=_natural_order)
         if RESOLVED in files:
-            found.append(Path(path))
-            inner.clear()
-    if not found:
+            run_dirs.append(Path(path))
+            subdirs.clear()
+    if not run_dirs:
         raise UserError(
             f"got {folder}, which contains no {RESOLVED}; expected a run directory or a folder of run directories"
         )
-    return found
+    return run_dirs
 
 
 def _natural_order(name: str) -> list[str | float]:
@@ -274,7 +273,9 @@ def _read(path: Path, name: str) -> RunData:
         summary=directory.summary_of_last_job(),
         shards=read_object(path / "shards.json"),
         confusion=stored_confusion(directory.final),
-        timelines={rank: found for rank in workers if (found := read_object(directory.timeline(rank))).get("compute")},
+        timelines={
+            rank: timeline for rank in workers if (timeline := read_object(directory.timeline(rank))).get("compute")
+        },
     )
     if run.is_simulated:
         _follow_simulated_time(run)
@@ -285,29 +286,29 @@ def _read(path: Path, name: str) -> RunData:
     if "hosts" in environment and run.summary:  # the job may have begun before this host joined it
         start_time = min(start_time, _end(workers) - run.summary["seconds"])
     local = average_local_models(run.evaluations, workers, config, environment, run.summary, run.events)
-    if local.final and f"{LOCAL}loss" not in run.summary:  # a run directory before version 9
+    if local.final and f"{LOCAL}loss" not in run.summary:  # run directories before format version 9
         run.summary.update(local.final)
     return replace(run, began=start_time, local=local)
 
 
 def _follow_simulated_time(run: RunData) -> None:
-    """Give the events simulated times, and remove the lines that a restart has undone by setting the clock back."""
-    known = sorted((line["time"], line[SIMULATED]) for line in run.worker_lines) or [(0.0, 0.0)]
-    times, simulated_times = np.array(known).T
+    """Add simulated timestamps to the events, and drop metrics records that a restart rolled back."""
+    time_pairs = sorted((line["time"], line[SIMULATED]) for line in run.worker_lines) or [(0.0, 0.0)]
+    times, simulated_times = np.array(time_pairs).T
     for event in run.events:
         event[SIMULATED] = float(np.interp(event["time"], times, simulated_times))
     for lines in (run.evaluations, *run.workers.values()):
-        following = math.inf, math.inf
+        next_position = math.inf, math.inf
         for index in reversed(range(len(lines))):
             position = lines[index][SIMULATED], lines[index]["step"]
-            if position < following:
-                following = position
+            if position < next_position:
+                next_position = position
             else:
                 del lines[index]
 
 
 def _remove_pauses(run: RunData) -> None:
-    """Remove the time between the jobs of a resumed run from its lines. The time that a restart takes stays."""
+    """Shift timestamps to exclude the downtime before each resume. Time spent on automatic restarts still counts."""
     lines = run.worker_lines
     if not run.environment.get("job") or not all("seconds" in line for line in lines):
         return
@@ -316,7 +317,7 @@ def _remove_pauses(run: RunData) -> None:
     pauses = []
     trained_until = intervals[0][0]
     for start, end in intervals:
-        if start - trained_until > _SHORTEST_PAUSE_S and not any(trained_until < at < start for at in restarts):
+        if start - trained_until > _SHORTEST_PAUSE_S and not any(trained_until < t < start for t in restarts):
             pauses.append((trained_until, start))
         trained_until = max(trained_until, end)
     for line in lines + run.evaluations + run.events:
@@ -330,7 +331,7 @@ def _end(workers: dict[int, list[MetricsLine]]) -> float:
 def _complete_version_1(
     config: dict[str, Any], environment: dict[str, Any], workers: dict[int, list[MetricsLine]]
 ) -> None:
-    """Add the fields that the first version of the run directory lacks."""
+    """Fill in the fields that version 1 of the run directory format lacks."""
     environment["samples_per_step"] = config.get("data.batch_size", 1) * config.get("train.grad_accum_steps", 1)
     for lines in workers.values():
         for line in lines:
@@ -338,7 +339,7 @@ def _complete_version_1(
 
 
 def _start(first_lines: list[MetricsLine], config: dict[str, Any], environment: dict[str, Any]) -> float:
-    """Start of the interval of the workers' first lines. If they lack its length, it follows from their speed."""
+    """Return when training started, from the duration of the first logging interval or else from the throughput."""
     if all("seconds" in line for line in first_lines):
         return float(min(line["time"] - line["seconds"] for line in first_lines))
 
@@ -350,7 +351,7 @@ def _start(first_lines: list[MetricsLine], config: dict[str, Any], environment: 
     first = min(first_lines, key=lambda line: line["time"])
     if "part" not in first.get("exchange", {}):
         return min(start(line, samples, line.get("samples_per_second")) for line in first_lines)
-    # Of a divided batch only the samples of all workers together are known.
-    together = [line for line in first_lines if line["step"] == first["step"]]
-    whole = sum(line["exchange"]["part"] for line in together)
-    return start(first, whole, sum(line["samples_per_second"] for line in together))
+    # With load balancing, local batch sizes vary, so use the global batch size and the total throughput.
+    first_step_lines = [line for line in first_lines if line["step"] == first["step"]]
+    global_batch_size = sum(line["exchange"]["part"] for line in first_step_lines)
+    return start(first, global_batch_size, sum(line["samples_per_second"] for line in first_step_lines))

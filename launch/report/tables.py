@@ -1,4 +1,4 @@
-"""The results of runs and of their groups, as rows for the page and the terminal, and as CSV."""
+"""Builds per-run and per-group result tables for the HTML page, the terminal and CSV files."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from gosgd.utils.byte_sizes import size
 
 
 class Column(NamedTuple):
-    """An entry of `results`, with its title and its format. Columns share the part of a title before a colon."""
+    """A table column: result key, title and formatter. The title's text before a colon is a shared heading."""
 
     key: str
     title: str
@@ -31,7 +31,7 @@ class Column(NamedTuple):
 
 
 class Statistic(NamedTuple):
-    """Mean and sample standard deviation of `runs` values. A single value has no deviation."""
+    """Mean and sample standard deviation over runs. `std` is None with fewer than two runs."""
 
     mean: float | None
     std: float | None
@@ -49,7 +49,7 @@ _TIME_TO_TARGET = {
     False: Column("seconds_to_target", "to target: wall-clock seconds", "{:,.1f}".format),
     True: Column("simulated_seconds_to_target", "to target: simulated seconds", "{:,.2f}".format),
 }
-"""By whether time is simulated, because the two must never share a column."""
+"""Keyed by `is_simulated`, because simulated and wall-clock times must not share a column."""
 _BYTES_TO_TARGET = Column("bytes_to_target", "to target: sent/worker", size)
 _NOT_REACHED = "not reached"
 _LOST = Column("mass_lost", "mass lost", "{:.4g}".format)
@@ -57,17 +57,17 @@ _BEST_STEP = Column("best_step", "best model: step", "{:,.0f}".format)
 
 
 def results(run: RunData) -> dict[str, Any]:
-    """Return the summary of a run, with its time and traffic. A summary has only the seconds of the last job."""
-    is_one_job = run.summary and not run.summary.get("job")
-    seconds = run.summary.get("seconds") if is_one_job else run.elapsed
+    """Return a run's summary, plus its total time and traffic across resumes, best model and time to target."""
+    never_resumed = run.summary and not run.summary.get("job")
+    seconds = run.summary.get("seconds") if never_resumed else run.elapsed
     return run.summary | {_SECONDS.key: seconds, _BYTES.key: run.sent_bytes} | _best_results(run) | _target_results(run)
 
 
 def _best_results(run: RunData) -> dict[str, Any]:
     if not run.best:
         return {}
-    on_test = run.planned.best_on_test if run.planned else {}
-    metrics = run.best["metrics"] | {f"test_{name}": value for name, value in on_test.items()}
+    test_metrics = run.planned.best_on_test if run.planned else {}
+    metrics = run.best["metrics"] | {f"test_{name}": value for name, value in test_metrics.items()}
     return {f"best_{name}": value for name, value in metrics.items()} | {_BEST_STEP.key: run.best["step"]}
 
 
@@ -79,38 +79,38 @@ def _target_results(run: RunData) -> dict[str, float | str | None]:
 
 
 def values(group: SeedGroup, key: str) -> list[float]:
-    """Return an entry of `results` for each finished run that has it."""
+    """Return the finite values of the result `key` from the group's finished runs."""
     return list(_by_name(group.finished, key).values())
 
 
 def _by_name(runs: Sequence[RunData], key: str) -> dict[str, float]:
-    found = {run.name: results(run).get(key) for run in runs}
-    return {name: value for name, value in found.items() if isinstance(value, int | float) and math.isfinite(value)}
+    by_run = {run.name: results(run).get(key) for run in runs}
+    return {name: value for name, value in by_run.items() if isinstance(value, int | float) and math.isfinite(value)}
 
 
 def statistic(group: SeedGroup, key: str) -> Statistic:
-    """Return mean, deviation and count of `values`."""
-    found = values(group, key)
-    mean = statistics.fmean(found) if found else None
-    return Statistic(mean, statistics.stdev(found) if len(found) > 1 else None, len(found))
+    """Return the mean, standard deviation and count of the result `key` over the group's finished runs."""
+    run_values = values(group, key)
+    mean = statistics.fmean(run_values) if run_values else None
+    return Statistic(mean, statistics.stdev(run_values) if len(run_values) > 1 else None, len(run_values))
 
 
 def metric_names(groups: Sequence[SeedGroup], most: int | None = None) -> list[str]:
-    """Return the first metrics of the task, such as accuracy and loss, and that of the target."""
-    found = dict.fromkeys(name for group in groups for run in group.runs for name in run.figures)
-    names = [name for name in found if not (name.startswith(LOCAL) and name.removeprefix(LOCAL) in found)]
+    """Return the names of the first `most` task metrics (all by default), plus the target metric."""
+    available = dict.fromkeys(name for group in groups for run in group.runs for name in run.figures)
+    names = [name for name in available if not (name.startswith(LOCAL) and name.removeprefix(LOCAL) in available)]
     target = groups[0].runs[0].target
     return [name for name in names if name in names[:most] or (target and target.metric in (name, LOCAL + name))]
 
 
 def task_columns(groups: Sequence[SeedGroup], most: int | None = None) -> list[Column]:
-    """Return the columns of `metric_names` for the consensus model, and for the local models if they were evaluated."""
-    found = {name for group in groups for run in group.runs for name in run.figures}
+    """Return the metric columns of the consensus model, and of the local models if they were evaluated."""
+    available = {name for group in groups for run in group.runs for name in run.figures}
     return [
         _metric_column(prefix, name, model, split_of(groups))
         for prefix, model in (("", CONSENSUS_MODEL), (LOCAL, LOCAL_MODELS))
         for name in metric_names(groups, most)
-        if prefix + name in found
+        if prefix + name in available
     ]
 
 
@@ -120,13 +120,15 @@ def _metric_column(prefix: str, name: str, model: str, split: str) -> Column:
 
 def _best_columns(groups: Sequence[SeedGroup], only_monitored: bool = False) -> list[Column]:
     """Return the columns for the models that `train.monitor` selected."""
-    bests = [run.best for group in groups for run in group.runs if run.best]
-    names = dict.fromkeys(name for best in bests for name in ([best["metric"]] if only_monitored else best["metrics"]))
+    best_models = [run.best for group in groups for run in group.runs if run.best]
+    names = dict.fromkeys(
+        name for best in best_models for name in ([best["metric"]] if only_monitored else best["metrics"])
+    )
     columns = [_metric_column("best_", name, "best model", split_of(groups)) for name in names]
     for name in dict.fromkeys([*metric_names(groups, 2), *names]):
         if any(values(group, f"best_test_{name}") for group in groups):
             columns.append(_metric_column("best_test_", name, "best model", "test"))
-    return [*columns, _BEST_STEP] if bests else []
+    return [*columns, _BEST_STEP] if best_models else []
 
 
 def _model_columns(groups: Sequence[SeedGroup]) -> list[Column]:
@@ -145,7 +147,7 @@ def _target_columns(groups: Sequence[SeedGroup]) -> list[Column]:
     return [*dict.fromkeys(_TIME_TO_TARGET[group.is_simulated] for group in groups), _BYTES_TO_TARGET]
 
 
-# ---- for readers
+# ---- Human-readable tables
 
 
 def group_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
@@ -167,19 +169,19 @@ def summary_rows(groups: Sequence[SeedGroup], metrics: int = 2) -> list[list[str
     best = _best_columns(groups, only_monitored=True)
     columns = [*task_columns(groups, metrics), *best, *(_target_columns(groups) or simulated)]
     tuned = _tuned_keys(groups)
-    endings = [key.rpartition(".")[2] for key in tuned]
-    names = endings if len(set(endings)) == len(tuned) else tuned
+    leaf_names = [key.rpartition(".")[2] for key in tuned]
+    names = leaf_names if len(set(leaf_names)) == len(tuned) else tuned
     titles = ["mean ± deviation", "runs", *(f"tuned: {name}" for name in names), *(column.title for column in columns)]
     headings, _, subtitles = zip(*(title.rpartition(": ") for title in titles), strict=True)
     rows = [list(headings), list(subtitles)]
     for group in groups:
-        cells = [*(_tuned_cell(group, key) for key in tuned), *(_mean_and_deviation(group, one) for one in columns)]
+        cells = [*(_tuned_cell(group, key) for key in tuned), *(_mean_and_deviation(group, col) for col in columns)]
         rows.append([printable(group.label), _count(group), *cells])
     return rows
 
 
 def terminal_table(groups: Sequence[SeedGroup]) -> str:
-    """Return a narrow table of the groups, and lines with the best of them."""
+    """Format the summary table for the terminal, followed by the footnotes and the best groups."""
     return "\n".join([table(summary_rows(groups)), *map(printable, [*notes(groups), *_best_groups(groups)])])
 
 
@@ -195,23 +197,23 @@ def _tuned_cell(group: SeedGroup, key: str) -> str:
 
 
 def _best_groups(groups: Sequence[SeedGroup]) -> Iterator[str]:
-    """Yield the group with the best mean for each metric whose direction is known, which excludes a user's own."""
+    """Yield lines that report the groups with the best accuracy and loss. Custom metrics have no known direction."""
     if len({group.runs[0].split for group in groups}) > 1:
         return
     for word, name, choose in (("highest", "accuracy", max), ("lowest", "loss", min)):
-        is_tested = any(values(group, f"best_test_{name}") for group in groups)
-        # The last model of a monitored run is usually past its optimum.
-        monitored = {"best_test_": "best model"} if is_tested else {"best_": "best model", "": CONSENSUS_MODEL}
+        has_test_metrics = any(values(group, f"best_test_{name}") for group in groups)
+        # With `train.monitor`, prefer the best checkpoint, because the final model is usually past its optimum.
+        monitored = {"best_test_": "best model"} if has_test_metrics else {"best_": "best model", "": CONSENSUS_MODEL}
         winners = []
-        for models in [monitored] if is_tested else [monitored, {LOCAL: LOCAL_MODELS}]:
+        for models in [monitored] if has_test_metrics else [monitored, {LOCAL: LOCAL_MODELS}]:
             if means := [mean for group in groups if (mean := _first_mean(group, name, models))]:
                 winners.append(choose(means, key=lambda mean: mean[0])[1])
         if winners:
-            yield f"{word} mean {'test' if is_tested else split_of(groups)} {name}: {', '.join(winners)}"
+            yield f"{word} mean {'test' if has_test_metrics else split_of(groups)} {name}: {', '.join(winners)}"
 
 
 def _first_mean(group: SeedGroup, name: str, models: dict[str, str]) -> tuple[float, str] | None:
-    """Return and describe the mean of a metric for the first of the models, given by prefix, that a group has."""
+    """Return a metric's mean and a description, using the first key prefix in `models` that has results."""
     for prefix, model in models.items():
         mean, _, count = statistic(group, prefix + name)
         if mean is not None:
@@ -231,12 +233,12 @@ def run_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
     columns = [*_SIZE, *_model_columns(groups), *costs, _ERROR, _LOST]
     rows = [["run", "method", *(column.title for column in columns), "failures"]]
     for run in (run for group in groups for run in group.runs):
-        known = _latest(run) | results(run)
+        fields = _latest(run) | results(run)
         state = "stopped early" if run.state == FINISHED and run.summary.get("stopped_early") else run.state
         name = run.name if state == FINISHED else f"{run.name} ({state})"
         if run.split != split_of(groups):
             name += f" ({run.split})"
-        cells = [_shown(known.get(column.key), column) for column in columns]
+        cells = [_shown(fields.get(column.key), column) for column in columns]
         failures = sum(event["event"] == "failure" for event in run.events)
         rows.append([name, run.method, *cells, str(failures)])
     return rows
@@ -247,7 +249,7 @@ def _shown(value: float | str | None, column: Column) -> str:
 
 
 def _latest(run: RunData) -> dict[str, Any]:
-    """Return what is known of a run that has not ended."""
+    """Return the latest logged values, as a fallback for a run that has no summary yet."""
     newest = run.evaluations[-1] if run.evaluations else {}
     return run.figures | {
         "workers": run.environment.get("workers"),
@@ -263,8 +265,8 @@ def _left_out(group: SeedGroup) -> str:
 
 
 def _count(group: SeedGroup) -> str:
-    left_out = _left_out(group)
-    return f"{len(group.finished)} of {len(group.runs)} ({left_out})" if left_out else str(len(group.runs))
+    excluded = _left_out(group)
+    return f"{len(group.finished)} of {len(group.runs)} ({excluded})" if excluded else str(len(group.runs))
 
 
 def _mean_and_deviation(group: SeedGroup, column: Column) -> str:
@@ -279,7 +281,7 @@ def _mean_and_deviation(group: SeedGroup, column: Column) -> str:
     return text if count == len(group.finished) else f"{text} (n = {count})"
 
 
-# ---- for programs and spreadsheets
+# ---- CSV export
 
 
 def _identifying_cells(runs: Sequence[RunData]) -> Iterator[dict[str, Any]]:
@@ -288,15 +290,15 @@ def _identifying_cells(runs: Sequence[RunData]) -> Iterator[dict[str, Any]]:
     keys = [*(swept or differing_keys(runs)), *(key for run in runs for key in run.tuning.values), "seed"]
     has_variants = any(run.variant for run in runs)
     for run in runs:
-        known = run.config | (run.planned.settings if run.planned else {}) | run.tuning.values
+        fields = run.config | (run.planned.settings if run.planned else {}) | run.tuning.values
         row: dict[str, Any] = {"run": run.name, "state": run.state}
         if has_variants:
             row["variant"] = run.variant
-        yield row | {key: known.get(key) for key in keys} | {"held_out": run.split}
+        yield row | {key: fields.get(key) for key in keys} | {"held_out": run.split}
 
 
 def runs_csv(runs: Sequence[RunData]) -> bytes:
-    """Return a row for each run with its state, its settings and its `results`."""
+    """Return a CSV file with the state, settings and results of each run."""
     rows = []
     for run, row in zip(runs, _identifying_cells(runs), strict=True):
         rows.append(row | {key: value for key, value in results(run).items() if key not in row})
@@ -304,26 +306,26 @@ def runs_csv(runs: Sequence[RunData]) -> bytes:
 
 
 def curves_csv(runs: Sequence[RunData]) -> bytes:
-    """Return a row for each run and evaluation."""
+    """Return a CSV file with one row per run and evaluation."""
     rows = []
     for run, cells in zip(runs, _identifying_cells(runs), strict=True):
-        clock = SIMULATED if run.is_simulated else "seconds"
+        time_key = SIMULATED if run.is_simulated else "seconds"
         evaluations, local = lines_by_step(run, run.evaluations), lines_by_step(run, run.local.lines)
         sent = sent_until(run, np.array(list(evaluations), float)).tolist()
         for (step, line), sent_bytes in zip(evaluations.items(), sent, strict=True):
-            row = cells | {"step": step, clock: run.seconds([line])[0]}
+            row = cells | {"step": step, time_key: run.seconds([line])[0]}
             row[_BYTES.key] = None if math.isnan(sent_bytes) else sent_bytes
             for key, value in (line | local.get(step, {})).items():
                 if key.startswith(("test_", _ERROR.key)):
                     row.setdefault(key.removeprefix("test_"), value)
             if step in local:
-                row[f"{clock}_of_local_models"] = run.seconds([local[step]])[0]
+                row[f"{time_key}_of_local_models"] = run.seconds([local[step]])[0]
             rows.append(row)
     return _csv(rows, first_keys=("run", "variant", "seed", "step"))
 
 
 def groups_csv(groups: Sequence[SeedGroup]) -> bytes:
-    """Return a row for each group with its settings, and mean, deviation and count of its results."""
+    """Return a CSV file with each group's settings and the mean, standard deviation and count of its results."""
     rows = []
     columns = [*_model_columns(groups), _ERROR, *_time_columns(groups), _BYTES, _SPEED, *_target_columns(groups)]
     for group in groups:
@@ -347,7 +349,7 @@ def _csv(rows: Sequence[dict[str, Any]], first_keys: Sequence[str] = ()) -> byte
     writer.writerow(map(_cell, keys))
     writer.writerows([_cell(row.get(key)) for key in keys] for row in rows)
     text = buffer.getvalue()
-    # Excel needs a byte order mark to read UTF-8, but Python's csv takes it for a part of the first name.
+    # Excel needs a BOM to read UTF-8, but Python's csv reads it into the first column name, so omit it for ASCII.
     return text.encode("ascii" if text.isascii() else "utf-8-sig", errors="backslashreplace")
 
 

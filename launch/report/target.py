@@ -1,4 +1,4 @@
-"""The quality that `--target` asks for, and the first evaluation of a run that reaches it."""
+"""Parses the `--target` metric value and finds the first evaluation that reaches it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Target(NamedTuple):
         """Read `accuracy=0.9`, `accuracy=90%`, `loss=0.3`, or `METRIC>=VALUE` and `METRIC<=VALUE` for any metric.
 
         Raises:
-            UserError: the text has another form, or the better direction of the metric is unknown.
+            UserError: the text is malformed, or it is unknown whether the metric is maximized or minimized.
         """
         match = _FORM.fullmatch(text)
         try:
@@ -53,7 +53,7 @@ class Target(NamedTuple):
 
     @property
     def key(self) -> str:
-        """The name of the metric in an evaluation."""
+        """The metric's key in an evaluation record."""
         return f"test_{self.metric}"
 
     def first_reaching(self, evaluations: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
@@ -65,7 +65,7 @@ class Target(NamedTuple):
         return value is not None and (value >= self.value if self.is_maximized else value <= self.value)
 
     def check(self, evaluations: Iterable[Mapping[str, Any]]) -> None:
-        """Raise a `UserError` if there are evaluations, and none has the metric."""
+        """Raise a `UserError` if evaluations exist but none of them contains the target metric."""
         known = {key.removeprefix("test_") for line in evaluations for key in line if key.startswith("test_")}
         if known and self.metric not in known:
             is_local = self.metric.removeprefix(LOCAL) in known

@@ -13,7 +13,7 @@ _COMPUTING, _WAITING, _SENDING = "#4c8cbf", "#dde1e6", "#e8871e"
 
 
 def draw_timeline(run: RunData, axis: Axes) -> None:
-    """Draw a row for each worker. Sending has its own lane, because it can overlap with computing."""
+    """Draw one row per worker. Sends get a separate bar, because they can overlap with computation."""
     for index, (rank, activity) in enumerate(run.timelines.items()):
         last = max(end for spans in activity.values() for _, end in spans)
         bars = [
@@ -21,16 +21,16 @@ def draw_timeline(run: RunData, axis: Axes) -> None:
             ("computing", activity["compute"], (rank - 0.42, 0.56), _COMPUTING, "white"),
             ("sending", activity["send"], (rank + 0.18, 0.22), _SENDING, _SENDING),
         ]
-        for label, spans, lane, color, edge in bars:
+        for label, spans, y_range, color, edge in bars:
             widths = [(start, end - start) for start, end in spans]
-            axis.broken_barh(widths, lane, facecolor=color, edgecolor=edge, lw=0.6, label=None if index else label)
+            axis.broken_barh(widths, y_range, facecolor=color, edgecolor=edge, lw=0.6, label=None if index else label)
     axis.set(xlabel=axes.SIMULATED_TIME, ylabel="worker", xlim=(0, _end(run)), ylim=(max(run.timelines) + 0.6, -0.6))
     axis.yaxis.set_major_locator(MaxNLocator(8, integer=True, min_n_ticks=1))
     axis.grid(False)
 
 
 def _end(run: RunData) -> float:
-    """Return the time of the first steps without waits, which methods have in common. It includes a first message."""
+    """Return the x-axis limit: the method-independent compute time of the first steps, extended to show a message."""
     timelines = run.timelines.values()
     recorded = min(activity["compute"][-1][1] for activity in timelines)
     first_steps = min(sum(end - start for start, end in activity["compute"][:_STEPS]) for activity in timelines)

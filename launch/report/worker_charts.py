@@ -1,4 +1,4 @@
-"""The plots of single workers. Each function draws one run into a row of panels."""
+"""Per-worker plots. Each chart draws one run into a row of subplots."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from gosgd.launch.report.timeline_chart import draw_timeline
 
 _MOST_RUNS = 6
 _MOST_NAMES = 20
-"""Workers in a legend, and classes on an axis."""
+"""Maximum number of workers labelled in a legend, or of classes labelled on an axis."""
 _EVENT_STYLES = {
     "failure": ("x", "#c0392b"),
     "restart": ("^", "#1e8449"),
@@ -30,19 +30,21 @@ _EVENT_STYLES = {
 
 
 class WorkerChart(NamedTuple):
-    """A plot with a row of panels for each run that has its data."""
+    """A chart with one row of subplots for each run that logged the required data."""
 
     draw: Callable[..., None]
     has_data: Callable[[RunData], object]
     columns: int = 1
 
     def figures(self, groups: Sequence[SeedGroup]) -> list[Figure]:
-        """Draw all runs. Of many runs, draw the first one of the first groups."""
+        """Draw one row per run. If there are too many runs, draw only the first run of each group, up to the limit."""
         by_group = [[run for run in group.runs if self.has_data(run)] for group in groups]
-        runs = [run for own in by_group for run in own]
+        runs = [run for group_runs in by_group for run in group_runs]
         if not runs:
             return []
-        shown = runs if len(runs) <= _MOST_RUNS else [own[0] for own in by_group if own][:_MOST_RUNS]
+        shown = (
+            runs if len(runs) <= _MOST_RUNS else [group_runs[0] for group_runs in by_group if group_runs][:_MOST_RUNS]
+        )
         figure, grid = axes.panels(len(shown), self.columns, 2.7)
         if len(shown) < len(runs):
             figure.suptitle(f"{len(shown)} of {len(runs)} runs; gosgd report RUN_DIR shows any other", fontsize=10)
@@ -53,37 +55,39 @@ class WorkerChart(NamedTuple):
         return [figure]
 
 
-def _shards(run: RunData, classes: Axes, shares: Axes) -> None:
+def _shards(run: RunData, class_ax: Axes, fraction_ax: Axes) -> None:
     shards = run.shards["shards"]
-    _draw_classes(classes, [shard.get("classes") or [] for shard in shards], run.shards.get("class_names", []))
+    _draw_classes(class_ax, [shard.get("classes") or [] for shard in shards], run.shards.get("class_names", []))
     samples = np.array([shard.get("samples") for shard in shards], float)
     if not np.isnan(samples).any():
-        shares.bar(np.arange(len(shards)) - 0.2, samples / samples.sum(), 0.4, color="#b4bcc6", label="of the samples")
+        fraction_ax.bar(
+            np.arange(len(shards)) - 0.2, samples / samples.sum(), 0.4, color="#b4bcc6", label="of the samples"
+        )
     if steps := next((line["step_shares"] for line in reversed(run.evaluations) if line.get("step_shares")), None):
-        shares.bar(np.arange(len(steps)) + 0.2, steps, 0.4, color="#44505f", label="of the steps")
-    shares.set_ylabel("share")
-    shares.yaxis.set_major_formatter(PercentFormatter(1.0))
-    for axis in (classes, shares):
+        fraction_ax.bar(np.arange(len(steps)) + 0.2, steps, 0.4, color="#44505f", label="of the steps")
+    fraction_ax.set_ylabel("share")
+    fraction_ax.yaxis.set_major_formatter(PercentFormatter(1.0))
+    for axis in (class_ax, fraction_ax):
         axis.set(xlabel="worker", xlim=(-0.5, len(shards) - 0.5))
         axis.xaxis.set_major_locator(MaxNLocator(10, integer=True, min_n_ticks=1))
 
 
 def _draw_classes(axis: Axes, counts: Sequence[Sequence[int]], names: Sequence[str]) -> None:
-    classes = max(map(len, counts))
-    if not classes:
+    num_classes = max(map(len, counts))
+    if not num_classes:
         axis.text(0.5, 0.5, "The classes of the shards are unknown.", ha="center", transform=axis.transAxes)
         axis.set_axis_off()
         return
-    table = np.full((classes, len(counts)), np.nan)
-    for rank, own in enumerate(counts):
-        table[: len(own), rank] = own
+    table = np.full((num_classes, len(counts)), np.nan)
+    for rank, class_counts in enumerate(counts):
+        table[: len(class_counts), rank] = class_counts
     image = axis.imshow(table, aspect="auto", cmap="Blues", vmin=0, interpolation="nearest")
     axis.figure.colorbar(image, label="samples")
     axis.grid(False)
     axis.set_ylabel("class")
-    if classes <= _MOST_NAMES:
-        labels = names if len(names) == classes else range(classes)
-        axis.set_yticks(range(classes), [axes.wrapped(str(label)[:20], 20) for label in labels], fontsize=8)
+    if num_classes <= _MOST_NAMES:
+        labels = names if len(names) == num_classes else range(num_classes)
+        axis.set_yticks(range(num_classes), [axes.wrapped(str(label)[:20], 20) for label in labels], fontsize=8)
 
 
 def _own_models(run: RunData, axis: Axes) -> None:
@@ -97,43 +101,45 @@ def _own_models(run: RunData, axis: Axes) -> None:
     axes.scale_for(axis, name, [line.get_ydata() for line in axis.get_lines()])
 
 
-def _split(run: RunData, parts: Axes, speeds: Axes, waits: Axes) -> None:
-    _stack_parts(parts, run)
-    _by_time(parts, run, "samples per step")
-    _plot_workers(speeds, run, "exchange.speed")
-    _by_time(speeds, run, "samples/s while computing")
-    speeds.set_ylim(bottom=0)
-    if run.is_simulated:  # `waited_s` is wall-clock time, and the timeline has the simulated waits
-        waits.set_axis_off()
-        axes.legend_beside(speeds)
+def _split(run: RunData, batch_ax: Axes, speed_ax: Axes, wait_ax: Axes) -> None:
+    _stack_parts(batch_ax, run)
+    _by_time(batch_ax, run, "samples per step")
+    _plot_workers(speed_ax, run, "exchange.speed")
+    _by_time(speed_ax, run, "samples/s while computing")
+    speed_ax.set_ylim(bottom=0)
+    if run.is_simulated:  # `waited_s` is wall-clock time; the timeline chart shows simulated waiting
+        wait_ax.set_axis_off()
+        axes.legend_beside(speed_ax)
         return
     for rank, lines in run.workers.items():
-        waits.plot(run.seconds(lines[1:]), [*map(_waiting_share, lines, lines[1:])], **_style(run, rank))
-    _by_time(waits, run, "time spent waiting")
-    waits.set_ylim(0, 1)
-    waits.yaxis.set_major_formatter(PercentFormatter(1.0))
+        wait_ax.plot(run.seconds(lines[1:]), [*map(_waiting_share, lines, lines[1:])], **_style(run, rank))
+    _by_time(wait_ax, run, "time spent waiting")
+    wait_ax.set_ylim(0, 1)
+    wait_ax.yaxis.set_major_formatter(PercentFormatter(1.0))
 
 
 def _stack_parts(axis: Axes, run: RunData) -> None:
-    """Stack the parts of the steps that have lines of metrics. A worker without a line took no part in that step."""
+    """Draw the workers' local batch sizes as a stacked area plot. A worker that did not log a step counts as 0."""
     steps: dict[int, dict[int, MetricsLine]] = defaultdict(dict)
     for rank, lines in run.workers.items():
         for line in lines:
             if value_of(line, "exchange.part") is not None:
                 steps[line["step"]][rank] = line
-    # The last line of a worker that leaves lies between those of the others.
+    # Use only regular logging steps, because a departing worker logs one extra record on its own.
     regular = [lines for step, lines in steps.items() if step % run.config.get("run.log_every", 1) == 0]
     shown = sorted(regular or steps.values(), key=lambda lines: min(run.seconds(lines.values())))
     times = [0.0, *(min(run.seconds(lines.values())) for lines in shown)]
-    parts = [
+    batch_sizes = [
         [lines[rank]["exchange"]["part"] if rank in lines else 0 for lines in [shown[0], *shown]]
         for rank in run.workers
     ]
-    axis.stackplot(times, parts, colors=[_style(run, rank)["color"] for rank in run.workers], alpha=0.7, step="pre")
+    axis.stackplot(
+        times, batch_sizes, colors=[_style(run, rank)["color"] for rank in run.workers], alpha=0.7, step="pre"
+    )
 
 
 def _waiting_share(before: MetricsLine, after: MetricsLine) -> float:
-    """The fraction of the time between two lines in which a worker waited for sums; NaN across a restart."""
+    """Return the fraction of a logging interval spent waiting for the gradient all-reduce; NaN across a restart."""
     waited = [value_of(line, "exchange.waited_s") for line in (before, after)]
     if None in waited or waited[1] < waited[0] or after["time"] == before["time"]:
         return math.nan
@@ -167,13 +173,13 @@ def _staleness(run: RunData, axis: Axes) -> None:
     _by_time(axis, run, "staleness (steps)")
 
 
-def _pace(run: RunData, speeds: Axes, exchanges: Axes) -> None:
-    _plot_workers(speeds, run, "samples_per_second")
-    speeds.set_ylim(bottom=0)
-    _by_time(speeds, run, "samples/s of a worker")
-    _plot_workers(exchanges, run, "exchange.longest_ms")
-    axes.scale_for(exchanges, "time", [line.get_ydata() for line in exchanges.get_lines()])
-    _by_time(exchanges, run, "longest exchange (ms)")
+def _pace(run: RunData, speed_ax: Axes, exchange_ax: Axes) -> None:
+    _plot_workers(speed_ax, run, "samples_per_second")
+    speed_ax.set_ylim(bottom=0)
+    _by_time(speed_ax, run, "samples/s of a worker")
+    _plot_workers(exchange_ax, run, "exchange.longest_ms")
+    axes.scale_for(exchange_ax, "time", [line.get_ydata() for line in exchange_ax.get_lines()])
+    _by_time(exchange_ax, run, "longest exchange (ms)")
 
 
 def _faults(run: RunData, axis: Axes) -> None:
@@ -195,23 +201,23 @@ def _by_time(axis: Axes, run: RunData, label: str) -> None:
 
 
 def _style(run: RunData, rank: int) -> dict[str, Any]:
-    """Return the colour and label of a worker. No two workers have one colour, and none has that of a group."""
+    """Return a worker's line colour and legend label. The colours are unique and differ from the group palette."""
     index, count = list(run.workers).index(rank), len(run.workers)
-    few = matplotlib.colormaps["Dark2"]
-    color = few(index) if count <= few.N else matplotlib.colormaps["turbo"]((index + 1) / count)
-    is_named = index % math.ceil(count / _MOST_NAMES) == 0
-    return {"color": color, "label": f"worker {rank}" if is_named else None}
+    palette = matplotlib.colormaps["Dark2"]
+    color = palette(index) if count <= palette.N else matplotlib.colormaps["turbo"]((index + 1) / count)
+    in_legend = index % math.ceil(count / _MOST_NAMES) == 0
+    return {"color": color, "label": f"worker {rank}" if in_legend else None}
 
 
 def _plot_workers(axis: Axes, run: RunData, key: str, **style: Any) -> None:
-    """Draw a value of each worker by time."""
+    """Plot the metric `key` over time, with one line per worker."""
     for rank, lines in run.workers.items():
-        kept = [line for line in lines if value_of(line, key) is not None]
-        axis.plot(run.seconds(kept), [value_of(line, key) for line in kept], **_style(run, rank) | style)
+        records = [line for line in lines if value_of(line, key) is not None]
+        axis.plot(run.seconds(records), [value_of(line, key) for line in records], **_style(run, rank) | style)
 
 
 def _having(key: str) -> Callable[[RunData], bool]:
-    """Return the test whether the metrics of a run's workers contain a key."""
+    """Return a predicate that checks whether any worker of a run logged `key`."""
     return lambda run: any(value_of(line, key) is not None for line in run.worker_lines)
 
 
