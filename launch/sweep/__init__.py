@@ -1,1 +1,1 @@
-"""`gosgd sweep`: the runs of all combinations of some settings, in one folder."""
+"""`gosgd sweep`: runs a hyperparameter grid and collects the results in one directory."""

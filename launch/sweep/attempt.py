@@ -1,7 +1,7 @@
-"""The process that trains one run of a sweep, as `gosgd train` does, and records how that has ended.
+"""Subprocess that trains one run of a sweep, like `gosgd train`, and records the outcome.
 
-Its arguments are the folder, the name of the run, and the process id of the sweep. A task of a job array has no such
-process, and updates the comparison itself.
+The arguments are the sweep directory, the run name and the PID of the parent sweep process. A SLURM array task has no
+such parent, so it omits the PID and updates the sweep's report itself.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ def main(arguments: Sequence[str]) -> int:
     restore_python_path()
     run = SweepRun(Path(folder), name)
     if sweep_pid:
-        prctl(PR_SET_PDEATHSIG, signal.SIGTERM)  # the workers save and end if the sweep is killed
+        prctl(PR_SET_PDEATHSIG, signal.SIGTERM)  # shut down gracefully if the sweep process is killed
         if os.getppid() != int(sweep_pid[0]):
             return os.EX_TEMPFAIL
         _append_output_to(run.log)
     with locked(run.lock):
-        while run.directory.locked() or run.directory.running() is not None:  # a job of an earlier command
+        while run.directory.locked() or run.directory.running() is not None:  # still running from an earlier sweep
             time.sleep(_POLL_S)
         if not run.state().is_final:
             _train(run)

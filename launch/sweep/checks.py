@@ -1,4 +1,4 @@
-"""Checks all runs of a sweep before the first one starts, and finds what each of them needs."""
+"""Validates all runs of a sweep before any of them starts, and estimates their resource requirements."""
 
 from __future__ import annotations
 
@@ -20,46 +20,46 @@ from gosgd.utils.errors import UserError
 
 
 class CheckedRun(NamedTuple):
-    """A run that has yet to be trained."""
+    """A validated run that still needs training, with its resource requirements."""
 
     run: SweepRun
     needs: Resources
 
 
-def check_runs(entries: Sequence[SweepEntry], most_gpus: int, on_this_host: bool = True) -> list[CheckedRun]:
-    """Build the data and the model of each run that has no result.
+def check_runs(entries: Sequence[SweepEntry], max_gpus: int, on_this_host: bool = True) -> list[CheckedRun]:
+    """Validate each unfinished run by building its data and model.
 
     Args:
-        most_gpus: that one run may use.
+        max_gpus: maximum number of GPUs per run.
         on_this_host: whether the runs must also fit into this machine.
 
     Raises:
         UserError: a run cannot start.
     """
-    needs: dict[str, Resources] = {}
+    resources: dict[str, Resources] = {}
     checked: dict[str, CheckedRun] = {}
     printed: set[str] = set()
     for entry in entries:
         if entry.run.state().is_final:
             continue
-        job = _checked_settings(entry.loaded.config)
-        if job not in needs:
+        cache_key = _checked_settings(entry.loaded.config)
+        if cache_key not in resources:
             with errors_of_run(entry.run.name):
-                needs[job] = _check(entry, most_gpus, on_this_host, printed)
-        checked[entry.run.name] = CheckedRun(entry.run, needs[job])
+                resources[cache_key] = _check(entry, max_gpus, on_this_host, printed)
+        checked[entry.run.name] = CheckedRun(entry.run, resources[cache_key])
     return list(checked.values())
 
 
 def _checked_settings(run: RunConfig) -> str:
-    """Return what the check depends on. The seed matters only if it divides the data, where a shard can be empty."""
+    """Return a cache key for validation. The seed matters only with `data.partition`, where it may empty a shard."""
     if getattr(run.data, "partition", None) is None:
         run = run.model_copy(update={"seed": 0})
     return identity(run)
 
 
-def _check(entry: SweepEntry, most_gpus: int, on_this_host: bool, printed: set[str]) -> Resources:
+def _check(entry: SweepEntry, max_gpus: int, on_this_host: bool, printed: set[str]) -> Resources:
     run = entry.loaded.config
-    gpus = _gpus_of(run, most_gpus)
+    gpus = _gpus_of(run, max_gpus)
     import_custom_components(entry.loaded)
     components = build_components(entry.loaded, accelerators=gpus > 0, stored=stored_config(entry.run.directory))
     if on_this_host:
@@ -70,24 +70,24 @@ def _check(entry: SweepEntry, most_gpus: int, on_this_host: bool, printed: set[s
     return Resources(cpus, memory_of(run, components, workers, gpus > 0), gpus)
 
 
-def _gpus_of(run: RunConfig, most: int) -> int:
-    if run.run.device == "cpu" or not most:
+def _gpus_of(run: RunConfig, max_gpus: int) -> int:
+    if run.run.device == "cpu" or not max_gpus:
         return 0
     processes = run.run.workers * run.train.processes
     if run.run.workers_per_device == "auto":
-        return min(processes, most)
+        return min(processes, max_gpus)
     gpus = math.ceil(processes / run.run.workers_per_device)
-    if gpus > most:
+    if gpus > max_gpus:
         raise UserError(
-            f"run.workers_per_device: got {run.run.workers_per_device} for {processes} processes on {most} GPUs,"
-            f" expected at least {math.ceil(processes / most)} or auto"
+            f"run.workers_per_device: got {run.run.workers_per_device} for {processes} processes on {max_gpus} GPUs,"
+            f" expected at least {math.ceil(processes / max_gpus)} or auto"
         )
     return gpus
 
 
 @contextlib.contextmanager
 def _without_repeated_lines(printed: set[str]) -> Iterator[None]:
-    """Print only new messages: most runs read the same data, and would repeat its description."""
+    """Deduplicate stderr lines, because most runs load the same dataset and would print the same summary."""
     with contextlib.redirect_stderr(io.StringIO()) as output:
         yield
     for line in output.getvalue().splitlines():

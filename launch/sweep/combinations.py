@@ -1,8 +1,8 @@
 """Expands a YAML file and a command line to the configurations of a sweep.
 
-The file is that of a job, with five additional keys. `base` names a job that the file changes, `variants` has named
-changes, and `sweep` has a list of values for each key. They apply in this order, and the command line comes last.
-`target` is the default of `--target`. `tune`, in the file or in a variant, has the values to search on validation data.
+A sweep file is a job configuration with five extra keys. `base` is the configuration to inherit from, `variants` holds
+named overrides, and `sweep` lists the values of each swept key. They apply in this order, before the command line.
+`target` is the default for `--target`. `tune`, at the top level or in a variant, is a grid searched on validation data.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ class Combination:
     """The configuration of one run.
 
     Attributes:
-        name: proposed for its run directory.
+        name: proposed name of the run directory.
         settings: the swept keys with their values.
-        target: of the command line or the file.
-        lacks_eval_every: whether the sweep may choose `run.eval_every`.
-        tests_best_model: whether the sweep evaluates the model of `train.monitor` on test data after the training.
-        search: for the values of `tune`. Until it has ended, `loaded` has the first ones.
-        alternatives: the configuration with each candidate of the search.
-        tuning: the result of the search.
+        target: the target metric from the command line or the sweep file.
+        lacks_eval_every: whether `run.eval_every` is unset, so that the sweep may choose it.
+        tests_best_model: whether to evaluate the best model (see `train.monitor`) on test data after training.
+        search: the `tune` grid search. Until it has finished, `loaded` uses the first candidate's values.
+        alternatives: one configuration per candidate of the grid search.
+        tuning: the result of the grid search.
     """
 
     name: str
@@ -78,7 +78,7 @@ class Candidate(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Search:
-    """The grid search that all seeds of a variant share. Each combination of other swept values has its own."""
+    """A grid search for one variant and one combination of swept values, shared by all seeds."""
 
     name: str
     candidates: list[Candidate]
@@ -89,14 +89,14 @@ def combinations(config: str, words: Sequence[str], target: Target | None = None
 
     Args:
         config: a YAML file or the name of a recipe.
-        words: `key=a,b` each.
-        target: replaces that of the file.
+        words: command-line overrides of the form `key=a,b`.
+        target: overrides the sweep file's `target`.
 
     Raises:
-        UserError: the file, a word or a combination is invalid, or two combinations are equal.
+        UserError: the file, an override or a combination is invalid, or two combinations are equal.
     """
     add_working_directory_to_path()
-    seed_all(0)  # an override imports the component that it names
+    seed_all(0)  # applying an override may import user code that draws random numbers
     file = _SweepFile(config, target)
     by_key = file.axes() | _axes_of(words)
     if "run.dir" in by_key:
@@ -107,9 +107,9 @@ def combinations(config: str, words: Sequence[str], target: Target | None = None
     count = sum(math.prod(len(axis.values) for axis in [*axes, *grids[variant]]) for variant in variants)
     if count > MOST_RUNS:
         raise UserError(f"got {count:,} combinations, expected at most {MOST_RUNS:,}; sweep over fewer keys or values")
-    found = [one for variant in variants for one in _of_variant(file, variant, axes, grids[variant])]
-    _check_distinct(found)
-    return found
+    runs = [run for variant in variants for run in _of_variant(file, variant, axes, grids[variant])]
+    _check_distinct(runs)
+    return runs
 
 
 def _points(axes: Sequence[Axis]) -> list[_Point]:
@@ -133,27 +133,29 @@ def _of_variant(
         shared = [(axis, value) for axis, value in point if axis.key != _SEED]
         if repr(shared) not in searches:
             candidates = []
-            for own in _points(tuned):
-                trials = [file.combination(variant, _with_tuned(shared, own + seed), is_trial=True) for seed in seeds]
-                candidates.append(Candidate(_swept(own), trials))
+            for tuned_point in _points(tuned):
+                trials = [
+                    file.combination(variant, _with_tuned(shared, tuned_point + seed), is_trial=True) for seed in seeds
+                ]
+                candidates.append(Candidate(_swept(tuned_point), trials))
             _check_distinct([trial for candidate in candidates for trial in candidate.trials])
             searches[repr(shared)] = Search(_name(variant, _swept(shared)), candidates)
-        unnamed = _points([axis._replace(swept=False) for axis in tuned])
-        runs = [file.combination(variant, _with_tuned(point, own)) for own in unnamed]
+        tuned_points = _points([axis._replace(swept=False) for axis in tuned])
+        runs = [file.combination(variant, _with_tuned(point, tuned_point)) for tuned_point in tuned_points]
         yield replace(runs[0], search=searches[repr(shared)], alternatives=[run.loaded for run in runs])
 
 
 def _with_tuned(point: _Point, tuned: _Point) -> _Point:
-    """Add tuned values so that a whole section never replaces a value inside it."""
+    """Merge in the tuned values. Keys nested in a tuned section come last, so that they are not overwritten."""
     sections = tuple(f"{axis.key}." for axis, _ in tuned)
     return sorted([*point, *tuned], key=lambda setting: setting[0].key.startswith(sections))
 
 
 def _check_distinct(runs: Sequence[Combination]) -> None:
-    found: dict[tuple[str, ...], Combination] = {}
+    seen: dict[tuple[str, ...], Combination] = {}
     for combination in runs:
         configs = tuple(loaded.config.model_dump_json() for loaded in combination.alternatives or [combination.loaded])
-        first = found.setdefault(configs, combination)
+        first = seen.setdefault(configs, combination)
         if first is not combination:
             raise UserError(
                 f"got the same configuration for the runs {first.name} and {combination.name}, expected different"
@@ -163,16 +165,16 @@ def _check_distinct(runs: Sequence[Combination]) -> None:
 
 @contextlib.contextmanager
 def errors_of_run(name: str) -> Iterator[None]:
-    """Add the name of a run to the message of a mistake."""
+    """Prefix the message of any `UserError` with the run's name."""
     try:
         yield
     except UserError as error:
         raise UserError(f"run {name}: {error}") from error
 
 
-def _axes_of(words: Sequence[str]) -> dict[str, Axis]:
+def _axes_of(overrides: Sequence[str]) -> dict[str, Axis]:
     axes: dict[str, Axis] = {}
-    for axis in map(parse_axis, words):
+    for axis in map(parse_axis, overrides):
         earlier = axes.pop(axis.key, None)
         if earlier is not None and earlier.swept:
             raise UserError(f"got {axis.key} twice, expected all its values in one list: {axis.key}=a,b,c")
@@ -181,29 +183,29 @@ def _axes_of(words: Sequence[str]) -> dict[str, Axis]:
 
 
 class _SweepFile:
-    """The YAML file or the recipe of a sweep."""
+    """A parsed sweep definition, from a YAML file or a bundled recipe."""
 
     def __init__(self, source: str, target: Target | None) -> None:
         file = source if Path(source).is_file() else bundled_sweeps().get(source, source)
         self._path, self._text, self._document = read_document(file, RunConfig)
         self._target = target or self._read_target()
         self._job = self._base()
-        own = {key: value for key, value in self._document.data.items() if key not in _SWEEP_KEYS}
-        for key in own:
+        job_settings = {key: value for key, value in self._document.data.items() if key not in _SWEEP_KEYS}
+        for key in job_settings:
             if key.partition(".")[0] not in RunConfig.model_fields:
                 known = [*_SWEEP_KEYS, *RunConfig.model_fields]
                 hint = suggestion(key, known) or f", expected one of {', '.join(known)}"
                 raise ConfigError(f"{self._place((key,))}: {key}: got an unknown key{hint}")
-        self._change(self._job, own, ())
+        self._change(self._job, job_settings, ())
         self._tunes = any(self.grid(variant, {}) for variant in self.variants(None))
 
     def axes(self) -> dict[str, Axis]:
-        """Return the lists under `sweep`."""
+        """Return the swept keys and values of the `sweep` section."""
         lists = self._mapping(("sweep",), "a list for each key, as in seed: [0, 1]")
         return {key: self._axis(("sweep",), key, values, "seed: [0, 1]") for key, values in lists.items()}
 
     def grid(self, variant: str | None, given: dict[str, Axis]) -> list[Axis]:
-        """Return the lists under `tune` for a variant, except the keys that the command line sets.
+        """Return a variant's `tune` grid, without the keys that are set on the command line.
 
         Args:
             given: the axes of the section `sweep` and of the command line.
@@ -235,23 +237,23 @@ class _SweepFile:
         return self._mapping(("variants", name), "settings, as in {optimizer.lr: 0.01}")
 
     def variants(self, chosen: Axis | None) -> Sequence[str | None]:
-        """Return the names of all variants or of the chosen ones. A file without variants has one without a name."""
+        """Return the selected variant names (all by default), or `[None]` if the file defines no variants."""
         names = list(self._mapping(("variants",), "overrides for each variant name, as in slow: {optimizer.lr: 0.01}"))
         if chosen is None:
             return names if names else [None]
-        wanted = [value.strip("'\"") for value in chosen.values]
-        for name in wanted:
+        requested = [value.strip("'\"") for value in chosen.values]
+        for name in requested:
             if name not in names:
                 expected = f"one of {', '.join(names)}" if names else "a file with `variants`"
                 raise ConfigError(f"{_VARIANT}: got {describe(name)}, expected {expected}")
-        return wanted
+        return requested
 
     def combination(self, variant: str | None, values: _Point, is_trial: bool = False) -> Combination:
-        """Return the job with the change of a variant and one value for each key."""
+        """Build one run's configuration by applying the variant's overrides and then the swept values."""
         job = _copy(self._job)
         if variant is not None:
-            change = {key: value for key, value in self._variant(variant).items() if key != _TUNE}
-            self._change(job, change, ("variants", variant))
+            overrides = {key: value for key, value in self._variant(variant).items() if key != _TUNE}
+            self._change(job, overrides, ("variants", variant))
         for axis, value in values:
             _assign(job, axis.key, value, axis.place)
         settings = _swept(values)
@@ -275,7 +277,7 @@ class _SweepFile:
 
     def _implied_by_target(self, run: RunConfig, is_trial: bool) -> dict[str, str]:
         if self._target is None or not self._target.metric.startswith(LOCAL):
-            # Evaluating every local model can cost more than the training, and cannot change the selection.
+            # Skip local evaluation in trials: it can cost more than training and does not affect which trial wins.
             return {"run.eval_local": "null"} if is_trial and run.run.eval_local else {}
         if evaluates_local_models(run):
             return {}
@@ -296,22 +298,22 @@ class _SweepFile:
             return Document({})
         if not isinstance(base, str):
             raise self._error(("base",), base, "a YAML file or the name of a recipe")
-        beside = self._path.parent / base
+        sibling_path = self._path.parent / base
         try:
-            return read_document(beside if beside.is_file() else base, RunConfig)[2]
+            return read_document(sibling_path if sibling_path.is_file() else base, RunConfig)[2]
         except ConfigError as error:
             raise ConfigError(f"{self._place(('base',))}: base: {error}") from None
 
-    def _change(self, job: Document, change: Settings, at: KeyPath) -> None:
-        """Apply the change that stands at a path of this file. Keys with dots work as on the command line."""
-        sections = {key: value for key, value in change.items() if "." not in key}
+    def _change(self, job: Document, overrides: Settings, key_path: KeyPath) -> None:
+        """Merge overrides into `job`, keeping their source lines. Dotted keys work as on the command line."""
+        sections = {key: value for key, value in overrides.items() if "." not in key}
         job.data = merged(job.data, copy.deepcopy(sections))
-        for path, place in self._document.places.items():
-            if path[: len(at)] == at:
-                job.set_place(path[len(at) :], place)
-        for key, value in change.items():
+        for path, location in self._document.places.items():
+            if path[: len(key_path)] == key_path:
+                job.set_place(path[len(key_path) :], location)
+        for key, value in overrides.items():
             if key not in sections:
-                _assign(job, key, dump_value(value), self._place((*at, key)))
+                _assign(job, key, dump_value(value), self._place((*key_path, key)))
 
     def _mapping(self, path: KeyPath, expected: str) -> Settings:
         value = self._document.data
@@ -330,13 +332,13 @@ class _SweepFile:
 
 def _copy(document: Document) -> Document:
     copied = Document(copy.deepcopy(document.data))
-    for path, place in document.places.items():
-        copied.set_place(path, place)
+    for path, location in document.places.items():
+        copied.set_place(path, location)
     return copied
 
 
 def _assign(job: Document, key: str, value: str, place: str | None) -> None:
-    """Apply an override. If it comes from a file, errors name its line."""
+    """Apply an override, and record its source location for error messages."""
     before = dict(job.places)
     override(job, f"{key}={value}", RunConfig)
     if place is not None:
@@ -345,12 +347,12 @@ def _assign(job: Document, key: str, value: str, place: str | None) -> None:
 
 
 def _name(variant: str | None, settings: Settings) -> str:
-    """Return a name such as `persyn_lr-0.1_seed-0`. Only values that do not begin with a word need their key."""
+    """Return a run name such as `persyn_lr-0.1_seed-0`. String values appear without their key."""
     parts = [variant] if variant else []
     for key, value in settings.items():
         leaves = list(flatten(value).values())
         if not isinstance(leaves[0], str):
             leaves.insert(0, key.rpartition(".")[2])
         parts.append("-".join(map(str, leaves)).replace("e+", "e"))  # 1e+30 must not become 1e-30
-    words = [re.sub(r"[^\w.]+", "-", part, flags=re.ASCII)[:_LONGEST_PART].strip("-.") for part in parts]
-    return "_".join(filter(None, words))[:_LONGEST_NAME] or "base"
+    sanitized = [re.sub(r"[^\w.]+", "-", part, flags=re.ASCII)[:_LONGEST_PART].strip("-.") for part in parts]
+    return "_".join(filter(None, sanitized))[:_LONGEST_NAME] or "base"

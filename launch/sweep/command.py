@@ -1,4 +1,4 @@
-"""The steps of `gosgd sweep`, and its messages."""
+"""Top-level flow of `gosgd sweep`: plan, validate, tune, train and compare the runs."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from gosgd.utils.errors import UserError
 
 Check = Callable[[Sequence[SweepEntry]], list[CheckedRun]]
 Train = Callable[[SweepFolder, Sequence[SweepEntry], Sequence[CheckedRun]], int | None]
-"""Trains runs and returns the signal that has interrupted them or 0. It returns None if it leaves them to SLURM."""
+"""Trains runs. Returns the interrupting signal's number, 0 if not interrupted, or None if SLURM will train them."""
 
 
 def run_here(given: Namespace) -> int:
-    """Check and train the runs that have no result, compare all, and return the exit code."""
+    """Run the sweep on this machine, skipping runs that already have a result. Return the exit code."""
     with ForkServer() as fork_server:
-        folder, wanted = plan(given)
+        folder, planned = plan(given)
         machine = Machine.here()
         gpus = given.gpus_per_run or len(machine.gpus)
         if gpus > len(machine.gpus):
@@ -38,51 +38,51 @@ def run_here(given: Namespace) -> int:
                 f"--gpus-per-run: got {gpus}, expected at most {len(machine.gpus)}, the number of GPUs on this machine"
             )
 
-        def train(place: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> int:
-            print_message(_describe(place, entries))
+        def train(destination: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> int:
+            print_message(_describe(destination, entries))
             return Scheduler(fork_server, machine, given.parallel).train(runs, len(entries))
 
-        return run_sweep(folder, wanted, lambda entries: check_runs(entries, gpus), train, given.dry_run)
+        return run_sweep(folder, planned, lambda entries: check_runs(entries, gpus), train, given.dry_run)
 
 
 def plan(given: Namespace) -> tuple[SweepFolder, list[Combination]]:
-    """Return the folder and the combinations of a command line."""
+    """Return the sweep directory and the run configurations that the command line specifies."""
     workers = [] if given.workers is None else [f"run.workers={given.workers}"]
     target = None if given.target is None else Target.parse(given.target)
-    wanted = combinations(given.config, [*given.overrides, *workers], target)
+    planned = combinations(given.config, [*given.overrides, *workers], target)
     folder = SweepFolder(given.out or Path("runs", f"{Path(given.config).stem}-sweep"))
-    folder.target = wanted[0].target
+    folder.target = planned[0].target
     folder.ignore_changed_files = given.ignore_changed_files
     folder.tuning_failures = []
-    return folder, wanted
+    return folder, planned
 
 
 def run_sweep(folder: SweepFolder, wanted: Sequence[Combination], check: Check, train: Train, dry_run: bool) -> int:
-    """Train the trials of `tune` if there are any, then the runs of the comparison. Return the exit code."""
+    """Train the tuning trials, if any, and then the final runs. Return the exit code."""
     if trials := trials_of(wanted):
-        tuning = folder.of_trials()
-        entries = tuning.assign(trials, folder.ignore_changed_files)
-        if runs := check(entries):  # a mistake in the later runs must not wait for the trials
+        tuning_folder = folder.of_trials()
+        entries = tuning_folder.assign(trials, folder.ignore_changed_files)
+        if runs := check(entries):  # also validate the final runs now, to fail before tuning starts
             check(folder.assign(wanted, ignore_changed_files=True))
-        following = f"{counted(len(wanted), 'run')} with the selected values"
+        final_runs = f"{counted(len(wanted), 'run')} with the selected values"
         if dry_run:
-            list_runs(tuning, entries)
-            print(f"after these trials: {following}")
+            list_runs(tuning_folder, entries)
+            print(f"after these trials: {final_runs}")
             return DONE
         folder.create()
-        with tuning.prepared(entries):
-            interrupted = train(tuning, entries, runs) if runs else 0
+        with tuning_folder.prepared(entries):
+            interrupted = train(tuning_folder, entries, runs) if runs else 0
             if interrupted is None:
                 print_message(
-                    f"these are the trials of tune; when they have ended, run the same command again for {following}"
+                    f"these are the trials of tune; when they have ended, run the same command again for {final_runs}"
                 )
                 return DONE
-            update_comparison(tuning.path, plots=False)
+            update_comparison(tuning_folder.path, plots=False)
             if interrupted:
                 print_message("run the same command again to continue the sweep")
                 return 128 + interrupted
-            wanted, folder.tuning_failures = select(wanted, read_runs([tuning.path]))
-        print_message(_describe(tuning, entries))
+            wanted, folder.tuning_failures = select(wanted, read_runs([tuning_folder.path]))
+        print_message(_describe(tuning_folder, entries))
         for failure in folder.tuning_failures:
             print_message(failure)
         if not wanted:
@@ -93,9 +93,9 @@ def run_sweep(folder: SweepFolder, wanted: Sequence[Combination], check: Check, 
 
 
 def _train_and_compare(
-    folder: SweepFolder, wanted: Sequence[Combination], check: Check, train: Train, dry_run: bool
+    folder: SweepFolder, planned: Sequence[Combination], check: Check, train: Train, dry_run: bool
 ) -> int:
-    entries = folder.assign(wanted, folder.ignore_changed_files)
+    entries = folder.assign(planned, folder.ignore_changed_files)
     runs = check(entries)
     if dry_run:
         return list_runs(folder, entries)
@@ -128,10 +128,10 @@ def compare(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
     files = [folder.path / name for name in ("runs.csv", "curves.csv", "table.tex", "report-figures", "report.html")]
     print("", _describe(folder, entries), *filter(Path.exists, files), sep="\n", flush=True)
     states = {entry.run.name: entry.run.state() for entry in entries}
-    if others := [run.name for run in folder.runs() if run.name not in states and run.has_begun]:
+    if old_runs := [run.name for run in folder.runs() if run.name not in states and run.has_begun]:
         print_message(
-            f"the comparison leaves out {counted(len(others), 'run')} that an earlier sweep command started in this"
-            f" directory ({listed(others)})"
+            f"the comparison leaves out {counted(len(old_runs), 'run')} that an earlier sweep command started in this"
+            f" directory ({listed(old_runs)})"
         )
     for state in (State.DIVERGED, State.FAILED):
         if names := [name for name in states if states[name] is state]:

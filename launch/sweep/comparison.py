@@ -1,4 +1,4 @@
-"""Writes the tables and the page that compare the runs of a sweep."""
+"""Writes the tables and the HTML report that compare the runs of a sweep."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ from gosgd.launch.sweep.runs import JOBS, State, locked
 
 
 def update_comparison(path: Path, plots: bool = True) -> str:
-    """Write the comparison of the runs of the last command, and return its table.
+    """Write the report for the runs of the latest sweep command, and return the comparison table.
 
     Plots take seconds, so they are drawn only when all runs have ended.
     """
     with locked(path / JOBS / "comparison-lock"):  # tasks of a job array may end at the same time
         listed = SweepFolder(path).listed_runs()
-        has_ended = not any(one.run.state() in (State.UNFINISHED, State.PENDING) for one in listed)
+        has_ended = not any(entry.run.state() in (State.UNFINISHED, State.PENDING) for entry in listed)
         return write_comparison(read_runs([path]), path, plots=plots and has_ended)
 
 
 def read_runs(paths: Sequence[Path], target: Target | None = None, ignore_changed_files: bool = False) -> list[RunData]:
-    """Read the runs for `gosgd report`. A sweep alone stands for its last command, with variants and failures."""
+    """Read runs for `gosgd report`. For a single sweep directory, read its latest planned runs, even failed ones."""
     if len(paths) == 1 and is_sweep(paths[0]):
         folder = SweepFolder(paths[0])
         runs = read_planned([_planned(listed, folder.tuning_failures) for listed in folder.listed_runs()])
         target = target or folder.target
         ignore_changed_files |= folder.ignore_changed_files
-    else:  # the pattern DIR/* also matches the folder of a sweep's logs
+    else:  # the glob DIR/* also matches a sweep's jobs/ directory, which holds no runs
         runs = read_all([path for path in paths if not (path.name == JOBS and is_sweep(path.parent))] or paths)
     if not ignore_changed_files:
         runs = with_file_versions(runs)
@@ -41,13 +41,13 @@ def read_runs(paths: Sequence[Path], target: Target | None = None, ignore_change
 
 def _planned(listed: ListedRun, failures: Sequence[str]) -> PlannedRun:
     state = listed.run.state()
-    known_only_here = None if state in (State.FINISHED, State.UNFINISHED) else state.value
+    state_override = None if state in (State.FINISHED, State.UNFINISHED) else state.value
     return PlannedRun(
         listed.run.directory.path,
         listed.config,
         listed.settings,
         listed.variant,
-        known_only_here,
+        state_override,
         listed.run.files(),
         listed.tuning,
         listed.run.best_on_test(),

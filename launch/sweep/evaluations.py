@@ -1,4 +1,4 @@
-"""The evaluations that a sweep adds to its runs: for learning curves, and of monitored models on test data."""
+"""Extra evaluations in a sweep: periodic evaluation for learning curves, and testing of each run's best model."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ _EVALUATIONS = 20
 
 
 def with_learning_curves(combinations: Sequence[Combination]) -> list[Combination]:
-    """Give `run.eval_every` a value in the combinations that lack one."""
+    """Set a default `run.eval_every` where it is unset, so that every run has a learning curve."""
     steps: dict[str, int] = {}
-    completed = []
-    for one in combinations:
-        if not one.lacks_eval_every:
-            completed.append(one)
+    updated = []
+    for combo in combinations:
+        if not combo.lacks_eval_every:
+            updated.append(combo)
             continue
-        run = one.loaded.config
-        duration = run.model_dump_json(include={"data": True, "train": True, "run": {"workers"}})
-        if duration not in steps:
-            with errors_of_run(one.name):
-                steps[duration] = run.train.steps or _steps_of_epochs(one.loaded)
-        options = run.run.model_copy(update={"eval_every": max(1, steps[duration] // _EVALUATIONS)})
-        completed.append(replace(one, loaded=replace(one.loaded, config=run.model_copy(update={"run": options}))))
-    return completed
+        run = combo.loaded.config
+        cache_key = run.model_dump_json(include={"data": True, "train": True, "run": {"workers"}})
+        if cache_key not in steps:
+            with errors_of_run(combo.name):
+                steps[cache_key] = run.train.steps or _steps_of_epochs(combo.loaded)
+        options = run.run.model_copy(update={"eval_every": max(1, steps[cache_key] // _EVALUATIONS)})
+        updated.append(replace(combo, loaded=replace(combo.loaded, config=run.model_copy(update={"run": options}))))
+    return updated
 
 
 def _steps_of_epochs(loaded: LoadedConfig[RunConfig]) -> int:
@@ -46,7 +46,7 @@ def _steps_of_epochs(loaded: LoadedConfig[RunConfig]) -> int:
 
 
 def evaluate_best_on_test(run: SweepRun) -> None:
-    """Record the test metrics of the model that `train.monitor` has selected, unless they are known."""
+    """Evaluate the best model (see `train.monitor`) on test data, unless the result is already recorded."""
     if run.state() is not State.FINISHED or not run.directory.stored_summary().get("best") or run.best_on_test():
         return
     with errors_of_run(run.name):

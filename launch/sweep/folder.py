@@ -1,11 +1,11 @@
-"""The folder of a sweep, in which runs are found by their configuration and never by their name.
+"""The output directory of a sweep. Existing runs are matched by configuration, never by name.
 
 sweep.json                        the format version, and the last command's runs, swept keys and report options
 NAME/                             a run directory
-jobs/NAME.yaml  jobs/NAME.log     its configuration, and the output of its attempts
+jobs/NAME.yaml  jobs/NAME.log     the run's configuration, and the output of all attempts
 jobs/NAME.json                    the failure of the last attempt, and the test metrics of a best model
-*.csv  table.tex  report*         the comparison
-tuning/                           the trials of `tune`, as a sweep of their own
+*.csv  table.tex  report*         the comparison report
+tuning/                           the tuning trials, as a nested sweep
 """
 
 from __future__ import annotations
@@ -42,11 +42,7 @@ _RESERVED = (_INDEX, JOBS, RESOLVED, _TRIALS, *_COMPARISON, "slurm.sh")
 
 
 class SweepEntry(NamedTuple):
-    """A combination with its run.
-
-    Attributes:
-        loaded: the configuration with its run directory and its checkpoints.
-    """
+    """A sweep combination and its assigned run. `loaded` adds the run directory and periodic checkpointing."""
 
     combination: Combination
     run: SweepRun
@@ -54,7 +50,7 @@ class SweepEntry(NamedTuple):
 
 
 class ListedRun(NamedTuple):
-    """A run as `sweep.json` lists it."""
+    """An entry of the run list in `sweep.json`."""
 
     run: SweepRun
     config: Settings
@@ -64,14 +60,14 @@ class ListedRun(NamedTuple):
 
 
 class SweepFolder:
-    """The runs of all commands that have used a folder.
+    """A sweep's output directory, which accumulates runs across invocations of `gosgd sweep`.
 
     Attributes:
-        target, ignore_changed_files: the options of the last command, until a new command sets its own.
-        tuning_failures: why the last command has left out variants.
+        target, ignore_changed_files: report options, initially those saved by the previous invocation.
+        tuning_failures: a message for each variant that was skipped because tuning failed.
 
     Raises:
-        UserError: the folder has other files that a sweep would replace, or a later release wrote it.
+        UserError: the sweep would overwrite unrelated files, or a newer gosgd version wrote the directory.
     """
 
     def __init__(self, path: Path) -> None:
@@ -79,11 +75,11 @@ class SweepFolder:
         self._index = path / _INDEX
         if path.exists() and not path.is_dir():
             raise UserError(f"--out: got {path}, which is a file; expected a directory")
-        # The lock comes before the list of the runs.
-        is_ours = is_sweep(path) or any((folder / JOBS / "lock").exists() for folder in (path, path / _TRIALS))
-        if not is_ours and (taken := [name for name in _RESERVED if (path / name).exists()]):
+        # The lock file is created before sweep.json, so it also identifies a sweep directory.
+        is_sweep_dir = is_sweep(path) or any((folder / JOBS / "lock").exists() for folder in (path, path / _TRIALS))
+        if not is_sweep_dir and (conflicts := [name for name in _RESERVED if (path / name).exists()]):
             raise UserError(
-                f"--out: got {path}, which already contains {taken[0]} but is not a sweep directory; expected a new"
+                f"--out: got {path}, which already contains {conflicts[0]} but is not a sweep directory; expected a new"
                 " directory"
             )
         stored = read_object(self._index)
@@ -92,7 +88,7 @@ class SweepFolder:
         self.tuning_failures: list[str] = stored.get("tuning_failures", [])
 
     def of_trials(self) -> SweepFolder:
-        """Return the folder for the trials of `tune`, with the options of this one."""
+        """Return the subdirectory for tuning trials, which inherits this sweep's report options."""
         trials = SweepFolder(self.path / _TRIALS)
         trials.target, trials.ignore_changed_files = self.target, self.ignore_changed_files
         return trials
@@ -102,19 +98,21 @@ class SweepFolder:
         RunDirectory(private_folder(self.path)).check_owner()
 
     def runs(self) -> list[SweepRun]:
-        """Return all runs, including those of earlier commands."""
+        """Return all runs in the directory, including runs from earlier invocations."""
         names = {path.parent.name for path in self.path.glob(f"*/{RESOLVED}")}
         names |= {path.stem for path in self.path.glob(f"{JOBS}/*.yaml")}
         return [SweepRun(self.path, name) for name in sorted(names)]
 
     def assign(self, combinations: Sequence[Combination], ignore_changed_files: bool = False) -> list[SweepEntry]:
-        """Give each combination the run that has its configuration, or else a new one. Nothing is written."""
+        """Match each combination to an existing run with the same configuration, or to a new run. Writes no files."""
         stored = self._runs_by_identity()
-        # Before format 3 there was no default for `run.eval_every`. Such a sweep continues as it began.
-        as_given = (with_periodic_checkpoints(one.loaded.config) for one in combinations if one.lacks_eval_every)
-        if not any(identity(config) in stored for config in as_given):
+        # Sweeps older than format 3 had no default `run.eval_every`. Do not add it, so that their runs still match.
+        legacy_configs = (
+            with_periodic_checkpoints(combo.loaded.config) for combo in combinations if combo.lacks_eval_every
+        )
+        if not any(identity(config) in stored for config in legacy_configs):
             combinations = with_learning_curves(combinations)
-        taken = {*_RESERVED, *(run.name for run in self.runs()), *(path.name for path in self.path.glob("*"))}
+        used_names = {*_RESERVED, *(run.name for run in self.runs()), *(path.name for path in self.path.glob("*"))}
         entries = []
         outdated: list[list[str]] = []
         for combination in combinations:
@@ -129,8 +127,8 @@ class SweepFolder:
             else:
                 if candidates:
                     outdated.append(candidates[-1].changed_files(digests))
-                run = SweepRun(self.path, _free_name(combination.name, taken))
-                taken.add(run.name)
+                run = SweepRun(self.path, _free_name(combination.name, used_names))
+                used_names.add(run.name)
                 candidates.append(run)
             config = with_directory(config, str(run.directory.path.absolute()))
             entries.append(SweepEntry(combination, run, dataclasses.replace(combination.loaded, config=config)))
@@ -143,25 +141,25 @@ class SweepFolder:
         return entries
 
     def _runs_by_identity(self) -> dict[str, list[SweepRun]]:
-        found: dict[str, list[SweepRun]] = {}
+        runs_by_key: dict[str, list[SweepRun]] = {}
         for run in self.runs():
             try:
                 if not run.may_have_changed_midway():
-                    found.setdefault(identity(run.config()), []).append(run)
+                    runs_by_key.setdefault(identity(run.config()), []).append(run)
             except ConfigError as error:
                 print_message(f"warning: cannot reuse the earlier run {run.name}: {error}")
-        return found
+        return runs_by_key
 
     @contextlib.contextmanager
     def prepared(self, entries: Sequence[SweepEntry]) -> Iterator[None]:
-        """Write the configurations and the list of the runs, and keep other sweeps out until the end of the block.
+        """Lock the directory for the duration of the context, and write the run configurations and sweep.json.
 
         Raises:
             UserError: another sweep uses the folder, or it belongs to another user.
         """
         self.create()
-        with locked(private_folder(self.path / JOBS) / "lock", wait=False) as is_ours:
-            if not is_ours or any(map(_has_lost_its_name, entries)):
+        with locked(private_folder(self.path / JOBS) / "lock", wait=False) as acquired:
+            if not acquired or any(map(_has_lost_its_name, entries)):
                 raise UserError(
                     f"--out: got {self.path}, which another sweep is using; use a different directory, or wait for"
                     " that sweep to end"
@@ -180,7 +178,7 @@ class SweepFolder:
             yield
 
     def listed_runs(self) -> list[ListedRun]:
-        """Return the runs of the last command."""
+        """Return the runs that the latest invocation listed in sweep.json."""
         return [
             ListedRun(
                 SweepRun(self.path, run["name"]),
@@ -194,21 +192,21 @@ class SweepFolder:
 
 
 def is_sweep(path: Path) -> bool:
-    """Return whether a sweep has listed its runs in a folder.
+    """Return whether `path` contains a sweep.json written by `gosgd sweep`.
 
     Raises:
-        NewerFormatError: a later release wrote it.
+        NewerFormatError: a newer gosgd version wrote the file.
     """
     return SWEEP.check_object(path / _INDEX, read_object(path / _INDEX)) is not None
 
 
-def _free_name(name: str, taken: set[str]) -> str:
+def _free_name(name: str, used_names: set[str]) -> str:
     numbered = (f"{name}_v{number}" for number in itertools.count(2))
-    return next(one for one in itertools.chain([name], numbered) if one not in taken)
+    return next(candidate for candidate in itertools.chain([name], numbered) if candidate not in used_names)
 
 
 def _has_lost_its_name(entry: SweepEntry) -> bool:
-    """Return whether another command has used the name of a new run while this one checked its configurations."""
+    """Return whether a concurrent sweep has claimed this run's name for a different configuration."""
     return entry.run.job_file.exists() and identity(entry.run.config()) != identity(entry.loaded.config)
 
 

@@ -1,4 +1,4 @@
-"""Shows the progress of a sweep: a line for each run that has ended, and a bar with the steps of the others."""
+"""Displays sweep progress: one line per completed run, and a progress bar with the step of each active run."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _SHOWN_FIGURES = 2
 
 
 class SweepProgress:
-    """Without a terminal, there is a line at each start and every minute in place of the bar."""
+    """Progress bar of a sweep. Without a terminal, it instead prints a line when a run starts and once a minute."""
 
     def __init__(self, ended: int, total: int) -> None:
         self._ended = ended
@@ -40,14 +40,13 @@ class SweepProgress:
         )
 
     def started(self, run: SweepRun, gpus: Sequence[str]) -> None:
-        """Add a run to those whose steps are shown."""
         self._running.append(run)
         if self._bar.disable:
-            where = f" on GPU {', '.join(gpus)}" if gpus else ""
-            self._say(f"{run.name}: {'continues' if run.has_begun else 'starts'}{where}")
+            gpu_text = f" on GPU {', '.join(gpus)}" if gpus else ""
+            self._say(f"{run.name}: {'continues' if run.has_begun else 'starts'}{gpu_text}")
 
     def ended(self, run: SweepRun) -> None:
-        """Print the result of a run, and the warnings of its workers that no other run has had."""
+        """Print a run's result and any worker warnings that have not been shown for another run."""
         self._running.remove(run)
         for log in sorted(run.directory.logs.glob("worker-*/attempt-*/stderr.log")):
             for line in self._warnings.select(GrowingLog(log).new_lines(), log):
@@ -60,7 +59,7 @@ class SweepProgress:
         self._say(f"[{self._ended}/{self._total}] {run.name}: {_result(run)}")
 
     def update(self) -> None:
-        """Show the steps of the running jobs if the display is older than its period."""
+        """Refresh the step counts of the active runs, at most once per refresh interval."""
         period_s = _LINE_PERIOD_S if self._bar.disable else _BAR_PERIOD_S
         if not self._running or time.monotonic() - self._shown_at < period_s:
             return
@@ -97,8 +96,8 @@ def _result(run: SweepRun) -> str:
     if state is State.DIVERGED:
         return "diverged"
     summary = run.directory.stored_summary()
-    figures = list(task_figures(summary).items())[:_SHOWN_FIGURES]
-    text = ", ".join(f"{name} {number(value, figure_format(name))}" for name, value in figures)
+    metrics = list(task_figures(summary).items())[:_SHOWN_FIGURES]
+    text = ", ".join(f"{name} {number(value, figure_format(name))}" for name, value in metrics)
     if best := summary.get("best"):
         name = best["metric"]
         text += f"; best {name} {number(best['metrics'][name], figure_format(name))} at step {best['step']:,}"

@@ -22,7 +22,7 @@ JOBS = "jobs"
 
 
 class State(Enum):
-    """How far a run has come. `UNFINISHED` is a run that has been interrupted or is still running."""
+    """State of a sweep run. `UNFINISHED` means interrupted or still running."""
 
     FINISHED = "finished"
     DIVERGED = "diverged"
@@ -32,7 +32,7 @@ class State(Enum):
 
     @property
     def is_final(self) -> bool:
-        """Whether a further attempt would not change the result."""
+        """Whether the run has a result that retrying would not change."""
         return self in (State.FINISHED, State.DIVERGED)
 
 
@@ -42,7 +42,7 @@ class SweepRun:
     Attributes:
         job_file: the configuration for `gosgd train`.
         log: the output of all attempts.
-        lock: is held during an attempt.
+        lock: lock file that is held while the run trains.
     """
 
     def __init__(self, folder: Path, name: str) -> None:
@@ -56,19 +56,19 @@ class SweepRun:
 
     @property
     def has_begun(self) -> bool:
-        """Whether a job has used the run directory."""
+        """Whether the run has been launched at least once."""
         return self.directory.resolved.is_file()
 
     def config(self) -> RunConfig:
-        """Return the configuration with which the run has trained, or will train.
+        """Return the configuration stored in the run directory, or the planned one if the run has not started.
 
         Raises:
-            UserError: it is invalid, or a later release wrote the run.
+            UserError: the configuration is invalid, or a newer gosgd version wrote the run.
         """
         return stored_config(self.directory) or load(self.job_file, [], RunConfig).config
 
     def may_have_changed_midway(self) -> bool:
-        """Return whether `gosgd train` may have resumed the run with other settings. It then stands for neither."""
+        """Return whether the run may have been resumed manually with other settings, so that it cannot be reused."""
         if not self.has_begun:
             return False
         if not self.job_file.is_file():
@@ -76,7 +76,7 @@ class SweepRun:
         planned, stored = (
             identity(load(path, [], RunConfig).config) for path in (self.job_file, self.directory.resolved)
         )
-        # Only `config` gives the keys that an earlier release lacked their values of that time.
+        # Also compare with `config()`, which fills in legacy defaults for keys that older versions did not store.
         return planned != stored and planned != identity(self.config())
 
     def state(self) -> State:
@@ -89,7 +89,7 @@ class SweepRun:
         return State.UNFINISHED if self.has_begun else State.PENDING
 
     def reason(self) -> str:
-        """Return the error that has ended the last attempt, or an empty text."""
+        """Return the error message of the last attempt, or "" if it did not fail."""
         return str(self._failure().get("reason", ""))
 
     def _failure(self) -> dict[str, Any]:
@@ -98,25 +98,24 @@ class SweepRun:
         return failure if failure.get("job") == self.directory.job_number() else {}
 
     def files(self) -> dict[str, str]:
-        """Return the digests of the user's files with which the run has trained. Format 1 has them in the record."""
+        """Return the digests of the user files used for training. Sweep format 1 stored them in jobs/NAME.json."""
         if not self._has_trained():
             return {}
         return with_changes(read_object(self._record).get("files", {}), recorded_digests(self.directory))
 
-    def changed_files(self, present: dict[str, str]) -> list[str]:
-        """Return the user's files whose digests differ from those with which the run has trained."""
-        return sorted(name for name, digest in self.files().items() if present.get(name, digest) != digest)
+    def changed_files(self, current_digests: dict[str, str]) -> list[str]:
+        """Return the user's code and data files that have changed since the run was trained."""
+        return sorted(name for name, digest in self.files().items() if current_digests.get(name, digest) != digest)
 
     def _has_trained(self) -> bool:
         return self.state().is_final or any(self.directory.checkpoints.glob("*/step-*"))
 
     def record_start(self) -> None:
-        """Forget the last failure, and the digests of format 1 if the training starts from the beginning."""
-        kept = read_object(self._record) if self._has_trained() else {}
-        write_text(self._record, to_json(kept | {"failure": None}, indent=2) + "\n")
+        """Clear the recorded failure. When training from scratch, also clear any legacy file digests."""
+        record = read_object(self._record) if self._has_trained() else {}
+        write_text(self._record, to_json(record | {"failure": None}, indent=2) + "\n")
 
     def record_failure(self, reason: str, diverged: bool = False) -> None:
-        """Record why an attempt has ended without a result."""
         self._update(failure={"reason": reason, "diverged": diverged, "job": self.directory.job_number()})
 
     def best_on_test(self) -> dict[str, float | None]:
@@ -124,7 +123,6 @@ class SweepRun:
         return dict(read_object(self._record).get("best_on_test", {}))
 
     def record_best_on_test(self, metrics: dict[str, float]) -> None:
-        """Record the test metrics of the best model."""
         self._update(best_on_test=metrics)
 
     def _update(self, **entries: Any) -> None:
@@ -132,18 +130,18 @@ class SweepRun:
 
 
 def identity(config: RunConfig) -> str:
-    """Return a text that is equal for equal configurations. The folder may have been moved."""
+    """Return a key for comparing configurations. It excludes `run.dir`, because the sweep may have been moved."""
     return json.dumps(config.model_dump(mode="json", exclude={"run": {"dir"}}), sort_keys=True)
 
 
 def write_text(path: Path, text: str) -> None:
     """Replace a file atomically."""
-    write_atomically(path, lambda draft: draft.write_text(text))
+    write_atomically(path, lambda temp_path: temp_path.write_text(text))
 
 
 @contextlib.contextmanager
 def locked(path: Path, wait: bool = True) -> Iterator[bool]:
-    """Hold the lock of a file, which forked children do not inherit. Yield False if another process has it."""
+    """Hold a file lock that forked children do not inherit. Without `wait`, yield False if it is already held."""
     descriptor = open_to_append(path)
     try:
         yield _lock(descriptor, wait)
@@ -154,6 +152,6 @@ def locked(path: Path, wait: bool = True) -> Iterator[bool]:
 def _lock(descriptor: int, wait: bool) -> bool:
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:  # other errors come from file systems without locks, of which each run warns
+    except OSError as error:  # proceed if the file system does not support locks; each run warns about that
         return not isinstance(error, BlockingIOError | PermissionError)
     return True

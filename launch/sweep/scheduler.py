@@ -1,4 +1,4 @@
-"""Trains the runs of a sweep on this machine, side by side as far as its GPUs, CPUs and memory allow."""
+"""Trains the runs of a sweep on this machine, as many in parallel as its GPUs, CPUs and memory allow."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ _VISIBLE = "CUDA_VISIBLE_DEVICES"
 
 
 class Machine(NamedTuple):
-    """What the runs share.
+    """The hardware resources available to a sweep.
 
     Attributes:
-        gpus: as CUDA_VISIBLE_DEVICES names them.
-        divisible: False for other accelerators, all of which every run sees.
+        gpus: device identifiers, as used in CUDA_VISIBLE_DEVICES.
+        divisible: whether the devices can be partitioned among runs; False for non-CUDA accelerators.
     """
 
     cpus: int
@@ -41,14 +41,14 @@ class Machine(NamedTuple):
 
     @classmethod
     def here(cls) -> Machine:
-        """Describe this machine. This initialises CUDA, so the fork server must exist already."""
-        found = find_accelerators()
-        visible = os.environ.get(_VISIBLE) if found.kind == "cuda" else None
-        gpus = [visible.split(",")[index].strip() if visible else str(index) for index in found.names]
-        return cls(usable_processors(), free_memory(), gpus, divisible=found.kind in ("cpu", "cuda"))
+        """Detect this machine's resources. This initializes CUDA, so start the fork server first."""
+        accelerators = find_accelerators()
+        visible = os.environ.get(_VISIBLE) if accelerators.kind == "cuda" else None
+        gpus = [visible.split(",")[index].strip() if visible else str(index) for index in accelerators.names]
+        return cls(usable_processors(), free_memory(), gpus, divisible=accelerators.kind in ("cpu", "cuda"))
 
     def has_room_for(self, runs: Sequence[Resources]) -> bool:
-        """Return whether runs can train at the same time. A GPU counts as one CPU, so that it is rarely left idle."""
+        """Return whether the runs fit concurrently. GPU runs reserve only one CPU per GPU, to keep the GPUs busy."""
         return (
             self.divisible
             and sum(run.gpus for run in runs) <= len(self.gpus)
@@ -56,10 +56,10 @@ class Machine(NamedTuple):
             and sum(run.memory for run in runs) <= self.memory
         )
 
-    def cpu_share(self, needs: Resources, most_runs: int) -> int:
-        """Return the CPUs of a run if the machine is filled with up to `most_runs` runs of its size."""
+    def cpu_share(self, needs: Resources, max_runs: int) -> int:
+        """Return the CPUs per run when the machine is filled with up to `max_runs` runs with these requirements."""
         runs = 1
-        while runs < most_runs and self.has_room_for([needs] * (runs + 1)):
+        while runs < max_runs and self.has_room_for([needs] * (runs + 1)):
             runs += 1
         return self.cpus // runs
 
@@ -71,11 +71,11 @@ class _Running(NamedTuple):
 
 
 class Scheduler:
-    """Starts each run as a process of its own.
+    """Runs each sweep run in a separate process.
 
     Args:
-        fork_server: saves each run the imports. It must be older than the first import of the user's code.
-        parallel: the largest number of runs at a time, or None for as many as fit.
+        fork_server: avoids repeating imports for each run. It must be started before any user code is imported.
+        parallel: maximum number of concurrent runs, or None for as many as fit.
     """
 
     def __init__(self, fork_server: ForkServer, machine: Machine, parallel: int | None = None) -> None:
@@ -84,21 +84,21 @@ class Scheduler:
         self._parallel = parallel
         self._running: dict[int, _Running] = {}
         if machine.gpus:
-            fork_server.close()  # drivers do not survive a fork
+            fork_server.close()  # GPU drivers are not fork-safe
 
     def train(self, runs: Sequence[CheckedRun], total: int) -> int:
-        """Make one attempt at each run. Return the signal that has interrupted this, or 0.
+        """Train each run, without retries. Return the number of the interrupting signal, or 0.
 
         Args:
             total: number of runs in the sweep, including those that have a result.
         """
         waiting = deque(runs)
-        most_runs = min(len(runs), self._parallel or len(runs))
+        max_runs = min(len(runs), self._parallel or len(runs))
         with Interruption() as interruption, SweepProgress(total - len(runs), total) as progress:
             try:
                 while (waiting or self._running) and not interruption.signal:
                     while waiting and self._can_start(waiting[0].needs):
-                        self._start(waiting.popleft(), most_runs, progress)
+                        self._start(waiting.popleft(), max_runs, progress)
                     time.sleep(_POLL_S)
                     self._collect(progress, interruption)
                     progress.update()
@@ -109,19 +109,19 @@ class Scheduler:
     def _can_start(self, needs: Resources) -> bool:
         if not self._fork_server.ready or len(self._running) == self._parallel:
             return False
-        others = [running.needs for running in self._running.values()]
-        return not others or self._machine.has_room_for([*others, needs])
+        in_use = [running.needs for running in self._running.values()]
+        return not in_use or self._machine.has_room_for([*in_use, needs])
 
-    def _start(self, checked: CheckedRun, most_runs: int, progress: SweepProgress) -> None:
+    def _start(self, checked: CheckedRun, max_runs: int, progress: SweepProgress) -> None:
         run, needs = checked
         used = {gpu for running in self._running.values() for gpu in running.gpus}
         gpus = [gpu for gpu in self._machine.gpus if gpu not in used][: needs.gpus]
         environment = {_VISIBLE: ",".join(gpus)} if gpus else {}
-        environment[CPUS] = str(self._machine.cpu_share(needs, most_runs))
+        environment[CPUS] = str(self._machine.cpu_share(needs, max_runs))
         arguments = [str(run.folder.absolute()), run.name, str(os.getpid())]
-        nowhere = Path(os.devnull)  # the process appends to its log
+        devnull = Path(os.devnull)  # the child redirects its output to the run's log file itself
         progress.started(run, gpus)
-        spec = ProcessSpec("gosgd-train", attempt.__name__, arguments, environment, nowhere, nowhere)
+        spec = ProcessSpec("gosgd-train", attempt.__name__, arguments, environment, devnull, devnull)
         self._running[self._fork_server.start(spec)] = _Running(run, needs, gpus)
 
     def _collect(self, progress: SweepProgress, interruption: Interruption) -> None:
@@ -137,13 +137,13 @@ class Scheduler:
             progress.ended(run)
 
     def _stop(self, progress: SweepProgress, interruption: Interruption) -> None:
-        """Let the runs save and end. A further signal is passed on too, and ends their workers at once."""
-        passed_on = None
+        """Shut down the active runs gracefully. A second signal is also forwarded, and kills their workers."""
+        last_forwarded = None
         while self._running:
-            if passed_on != interruption.repeated:
-                passed_on = interruption.repeated
+            if last_forwarded != interruption.repeated:
+                last_forwarded = interruption.repeated
                 for pid in self._running:
                     os.kill(pid, signal.SIGTERM)
-                    os.kill(pid, signal.SIGCONT)  # a stopped process handles no signal
+                    os.kill(pid, signal.SIGCONT)  # a suspended process cannot handle SIGTERM
             time.sleep(_POLL_S)
             self._collect(progress, interruption)

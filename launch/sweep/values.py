@@ -1,4 +1,4 @@
-"""The values of a key on the command line, in the notation of Hydra: `a,b`, `choice(a,b)` and `range(0,3)`."""
+"""Parses swept values on the command line in Hydra's syntax: `a,b`, `choice(a,b)` and `range(0,3)`."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from gosgd.utils.errors import ConfigError, clip
 MOST_RUNS = 10_000
 _FUNCTION = re.compile(r"(choice|range|glob|interval|shuffle|sort|tag)\((.*)\)", re.DOTALL)
 _NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d{1,2})?")
-# A quote after a letter is an apostrophe.
+# A quote that follows a letter is an apostrophe and does not start a quoted string.
 _TOKEN = re.compile(r"""(?<!\w)'[^']*'|(?<!\w)"(?:\\.|[^"\\])*"|\\,|.""", re.DOTALL)
 
 
 class Axis(NamedTuple):
-    """A key with its values.
+    """One dimension of the sweep grid: a configuration key and its values.
 
     Attributes:
-        values: YAML text each.
+        values: the values as YAML strings.
         swept: False for a plain override, which all runs share.
         place: file and line, or None for the command line.
     """
@@ -31,17 +31,17 @@ class Axis(NamedTuple):
     place: str | None = None
 
 
-def parse_axis(word: str) -> Axis:
+def parse_axis(argument: str) -> Axis:
     """Parse `key=a,b`. Commas in brackets or quotes, or after a backslash, belong to a value.
 
     Raises:
-        ConfigError: the word has no key, a value is missing, or a function is invalid.
+        ConfigError: the key or a value is missing, or a function is invalid.
     """
-    place = f"override {clip(word, 80)!r}"
-    key, equals, text = word.partition("=")
-    key = key.strip().lstrip("+")  # Hydra needs the sign for a key that the file lacks
+    location = f"override {clip(argument, 80)!r}"
+    key, equals, text = argument.partition("=")
+    key = key.strip().lstrip("+")  # accept Hydra's `+key=value` syntax for adding a key
     if not equals or not key:
-        raise ConfigError(f"{place}: expected KEY=VALUES without spaces, such as a.b.c=first,second")
+        raise ConfigError(f"{location}: expected KEY=VALUES without spaces, such as a.b.c=first,second")
     values = _split(text)
     function = _FUNCTION.fullmatch(text.strip())
     if function is None and len(values) == 1:
@@ -49,11 +49,11 @@ def parse_axis(word: str) -> Axis:
     if function is not None:
         values = _split(function[2])
         if function[1] == "range":
-            values = _range(values, place)
+            values = _range(values, location)
         elif function[1] != "choice":
-            raise ConfigError(f"{place}: got {function[1]}(), expected a,b or choice(a,b) or range(start,stop,step)")
+            raise ConfigError(f"{location}: got {function[1]}(), expected a,b or choice(a,b) or range(start,stop,step)")
     if not all(values):
-        raise ConfigError(f"{place}: got an empty value, expected one on each side of a comma; write null for none")
+        raise ConfigError(f"{location}: got an empty value, expected one on each side of a comma; write null for none")
     return Axis(key, values)
 
 
@@ -72,17 +72,17 @@ def _split(text: str) -> list[str]:
     return [value.strip() for value in values]
 
 
-def _range(arguments: list[str], place: str) -> list[str]:
+def _range(arguments: list[str], location: str) -> list[str]:
     """Return the values of Python's `range`, also for fractions. Decimal arithmetic keeps 3 * 0.1 at 0.3."""
     if len(arguments) > 3 or not all(map(_NUMBER.fullmatch, arguments)):
-        raise ConfigError(f"{place}: got invalid arguments for range(start,stop,step), expected 1 to 3 numbers")
+        raise ConfigError(f"{location}: got invalid arguments for range(start,stop,step), expected 1 to 3 numbers")
     if len(arguments) == 1:
         arguments = ["0", *arguments]
     start, stop, step = map(Decimal, [*arguments, "1"][:3])
     count = max(0, math.ceil((stop - start) / step)) if step else 0
     if not 1 <= count <= MOST_RUNS:
         raise ConfigError(
-            f"{place}: got {count:,} values from range(start,stop,step), expected 1 to {MOST_RUNS:,}; change the"
+            f"{location}: got {count:,} values from range(start,stop,step), expected 1 to {MOST_RUNS:,}; change the"
             " range (as in Python, it excludes stop)"
         )
     return [format(start + index * step, "f") for index in range(count)]
