@@ -1,1 +1,1 @@
-"""Commands that inspect or measure: chaos, consensus, doctor, report, status and analyze."""
+"""Implementations of the diagnostic commands: analyze, chaos, doctor, explain, preview and status."""

@@ -1,4 +1,4 @@
-"""What `gosgd explain` shows of a cluster: inter-node bytes and time per step, for the job and for DDP."""
+"""Predicted inter-node traffic and step time of a job compared with DDP, for `gosgd explain`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from gosgd.utils.errors import UserError
 def figures_of(
     run: RunConfig, exchange: MethodConfig | None, options: SimulateConfig, flat: FlatParameters | None
 ) -> dict[str, Any]:
-    """Return the entry `cluster` of `gosgd explain --json`. `exchange` is None for a method with custom code."""
+    """Return the `cluster` section of `gosgd explain --json`. `exchange` is None for a method with custom code."""
     workers = run.run.workers
     cluster = SimulatedCluster(options, workers, run.train.processes)
     times = StepTimes(options.model_copy(update={"jitter": 0.0}), workers, run.seed)
@@ -43,34 +43,33 @@ def figures_of(
             "step_s": prediction.step_s if has_time else None,
         }
 
-    own = None
+    job_prediction = None
     try:
-        own = None if exchange is None else predict(run, exchange, options, flat)
+        job_prediction = None if exchange is None else predict(run, exchange, options, flat)
     except UserError as error:
         notes.append(f"no prediction for this job: {error}")
-    if own is not None and own.skipped and has_time:
-        notes.append(f"the links are saturated: GoSGD skips {own.skipped:.0%} of its messages between nodes")
+    if job_prediction is not None and job_prediction.skipped and has_time:
+        notes.append(f"the links are saturated: GoSGD skips {job_prediction.skipped:.0%} of its messages between nodes")
     return {
         "nodes": cluster.nodes,
         "gpus_per_node": cluster.workers_per_node * cluster.processes,
         "model_bytes": model_bytes,
         "compute_s": statistics.mean(times.of(rank, 0) for rank in range(workers)),
-        "this": dict.fromkeys(row(ddp)) if own is None else row(own),
+        "this": dict.fromkeys(row(ddp)) if job_prediction is None else row(job_prediction),
         "ddp": row(ddp),
         "notes": notes,
     }
 
 
-def describe(figures: dict[str, Any]) -> list[str]:
-    """Return the lines for the result of `figures_of`."""
-    title = f"nodes: {figures['nodes']}, GPUs per node: {figures['gpus_per_node']}"
-    if figures["model_bytes"]:
-        title += f", weights: {size(figures['model_bytes'])}"
-    if figures["ddp"]["step_s"] is not None:
-        title += f", computation: {figures['compute_s']:.3g} s per step"
+def describe(estimates: dict[str, Any]) -> list[str]:
+    title = f"nodes: {estimates['nodes']}, GPUs per node: {estimates['gpus_per_node']}"
+    if estimates["model_bytes"]:
+        title += f", weights: {size(estimates['model_bytes'])}"
+    if estimates["ddp"]["step_s"] is not None:
+        title += f", computation: {estimates['compute_s']:.3g} s per step"
     rows = [["predicted per step", "inter-node bytes per node", "relative to DDP", "seconds"]]
-    for name, row in (("this job", figures["this"]), ("DDP", figures["ddp"])):
+    for name, row in (("this job", estimates["this"]), ("DDP", estimates["ddp"])):
         nbytes, *numbers = row.values()
         cells = ["-" if number is None else f"{number:.3g}" for number in numbers]
         rows.append([f"  {name}", "-" if nbytes is None else size(nbytes), *cells])
-    return ["", title, table(rows), *figures["notes"]]
+    return ["", title, table(rows), *estimates["notes"]]

@@ -33,9 +33,9 @@ from gosgd.utils.errors import UserError
 PARTS = ("scores", "modes", "binary", "information")
 GROUPS = 8
 ROWS = 5_000
-"""Samples of a layer for its modes; each position of a convolution is a sample."""
+"""Number of activation samples to collect per layer. Each spatial position of a convolution counts as a sample."""
 APART = 2.0
-"""Smallest separation of two modes that counts as apart."""
+"""A neuron counts as bimodal if the separation of its two modes (Ashman's D) exceeds this."""
 
 Figures = dict[str, Any]
 Batch = tuple[Tensor, Tensor]
@@ -47,11 +47,11 @@ def run(given: Namespace) -> int:
     Raises:
         UserError: an option is invalid, or the directory contains no finished run.
     """
-    parts = selected_parts(given.only)
-    for name, least in (("samples", 4), ("steps", 1)):
-        if getattr(given, name) < least:
-            raise UserError(f"--{name}: got {getattr(given, name)}, expected {least} or more")
-    if {"modes", "information"} & set(parts):
+    analyses = selected_parts(given.only)
+    for name, minimum in (("samples", 4), ("steps", 1)):
+        if getattr(given, name) < minimum:
+            raise UserError(f"--{name}: got {getattr(given, name)}, expected {minimum} or more")
+    if {"modes", "information"} & set(analyses):
         load_pyplot("--only modes,information")
     add_working_directory_to_path()
     torch.manual_seed(0)
@@ -68,53 +68,53 @@ def run(given: Namespace) -> int:
     batches = list(first_batches(finished.data.test_batches(given.samples), given.samples))
     folder = directory.path / "analysis"
     folder.mkdir(exist_ok=True)
-    found: Figures = {
+    results: Figures = {
         "run": finished.run.name,
         "steps": finished.steps,
         "samples": sum(len(y) for _, y in batches),
         "accuracy": evaluate(finished.task, finished.model, batches)["accuracy"],
         "layers": {},
     }
-    if {"scores", "modes"} & set(parts):
+    if {"scores", "modes"} & set(analyses):
         values = collect(finished.model, layers, batches, ROWS)
         if (z := projected_inputs(finished.model, batches)) is not None:
             values["Z"] = z
-        found["layers"] = {name: layer_measures(own) for name, own in values.items()}
-        if "modes" in parts:
+        results["layers"] = {name: layer_measures(activations) for name, activations in values.items()}
+        if "modes" in analyses:
             picture = BytesIO()
             plot_modes(dict(reversed(values.items())), picture, f"{finished.run.name}: ")
             write_here(folder / "modes.png", picture.getvalue())
-    if "binary" in parts:
-        found["binary"] = binary_accuracies(finished, batches, given.steps)
-    if "information" in parts:
+    if "binary" in analyses:
+        results["binary"] = binary_accuracies(finished, batches, given.steps)
+    if "information" in analyses:
         plane = information_plane(finished, directory, layers, batches, given.steps)
-        found["information"] = [point._asdict() for point in plane.points]
+        results["information"] = [point._asdict() for point in plane.points]
         picture = BytesIO()
         plot_plane(plane.points, picture, finished.data.classes)
         write_here(folder / "information.png", picture.getvalue())
-    text = to_json(found, indent=2) + "\n"
+    text = to_json(results, indent=2) + "\n"
     write_atomically(folder / "analysis.json", lambda path: path.write_text(text))
-    print(text if given.json else describe(found, folder), end="")
+    print(text if given.json else describe(results, folder), end="")
     return DONE
 
 
 def selected_parts(names: str | None) -> list[str]:
-    """The selected parts of the analysis."""
-    parts = list(PARTS) if names is None else [name.strip() for name in names.split(",")]
-    if unknown := [name for name in parts if name not in PARTS]:
+    """Parse `--only` into the names of the analyses to run."""
+    analyses = list(PARTS) if names is None else [name.strip() for name in names.split(",")]
+    if unknown := [name for name in analyses if name not in PARTS]:
         raise UserError(f"--only: got {unknown[0]!r}, expected some of {','.join(PARTS)}")
-    return parts
+    return analyses
 
 
 def selected_layers(model: nn.Module, patterns: str | None) -> Layers:
-    """The selected layers; by default those that compute pre-activations."""
+    """Return the layers that match `--layers`, or by default all layers that compute pre-activations."""
     if patterns is not None:
         return named_layers(model, [pattern.strip() for pattern in patterns.split(",")])
     return preactivation_layers(model)
 
 
 def first_batches(batches: Iterator[Batch] | Any, samples: int) -> Iterator[Batch]:
-    """Batches that together contain the first `samples` samples."""
+    """Yield batches until `samples` samples are reached, truncating the last batch."""
     for x, y in batches:
         yield x[:samples], y[:samples]
         samples -= len(y)
@@ -123,7 +123,7 @@ def first_batches(batches: Iterator[Batch] | Any, samples: int) -> Iterator[Batc
 
 
 def projected_inputs(model: nn.Module, batches: Sequence[Batch]) -> Tensor | None:
-    """Z: the inputs of the last linear layer, projected onto the row space of its weights; None without one."""
+    """Return REVE's Z, the classifier's inputs projected onto its row space; None if the classifier is not linear."""
     layers = linear_layers(model)
     name = next(reversed(layers), "")
     head = layers.get(name)
@@ -135,13 +135,13 @@ def projected_inputs(model: nn.Module, batches: Sequence[Batch]) -> Tensor | Non
 
 
 def layer_measures(values: Tensor) -> Figures:
-    """VECA, EDM and the modes of one layer's activations [N, D]."""
+    """Compute the decorrelation scores (VECA, EDM) and the bimodality of one layer's activations [N, D]."""
     groups = min(GROUPS, values.shape[1])
-    alive = values[:, values.std(0) > 0]
-    separation = fit_modes(alive).separation if alive.shape[1] else torch.zeros(1)
+    non_constant = values[:, values.std(0) > 0]
+    separation = fit_modes(non_constant).separation if non_constant.shape[1] else torch.zeros(1)
     return {
         "units": values.shape[1],
-        "constant_units": values.shape[1] - alive.shape[1],
+        "constant_units": values.shape[1] - non_constant.shape[1],
         "veca": float(veca(values.double())),
         "edm": float(edm_loss(group_means(values.double(), groups))) if groups > 1 else None,
         "edm_groups": groups,
@@ -151,13 +151,13 @@ def layer_measures(values: Tensor) -> Figures:
 
 
 def binary_accuracies(finished: CompletedRun, batches: Sequence[Batch], steps: int) -> list[Figures]:
-    """Accuracy with one ReLU at a time replaced by a step function, before and after tuning (thesis, table 4.2)."""
+    """Measure the accuracy with each ReLU binarized in turn, before and after fine-tuning (thesis, table 4.2)."""
     try:
         calls = probe(finished.model, {**relus(finished.model)}, batches[0][0][:2])
     except UserError as error:
         print_message(f"binary activations are not analyzed: {error}")
         return []
-    names = [name for name, made in calls.items() if len({output.shape[1] for _, output in made}) == 1]
+    names = [name for name, layer_calls in calls.items() if len({output.shape[1] for _, output in layer_calls}) == 1]
     if shared := sorted(calls.keys() - names):
         print_message(
             f"cannot binarize the activation {', '.join(shared)}: layers of different widths use the same ReLU module,"
@@ -166,12 +166,14 @@ def binary_accuracies(finished: CompletedRun, batches: Sequence[Batch], steps: i
     rows = []
     for name in names:
         stream = finished.data.batches(rank=0, world_size=1, seed=finished.run.seed)
-        seen = list(islice(stream, max(2, min(steps, 2000 // finished.data.batch_size))))
-        changed, parameters = binarized(finished.model, name, seen)
-        row = {"layer": name, "accuracy_at_once": evaluate(finished.task, changed, batches)["accuracy"]}
+        calibration_batches = list(islice(stream, max(2, min(steps, 2000 // finished.data.batch_size))))
+        binary_model, parameters = binarized(finished.model, name, calibration_batches)
+        row = {"layer": name, "accuracy_at_once": evaluate(finished.task, binary_model, batches)["accuracy"]}
         if parameters:
-            tune(changed, parameters, islice(stream, steps))
-        rows.append(row | {"accuracy": evaluate(finished.task, changed, batches)["accuracy"], "tuned_steps": steps})
+            tune(binary_model, parameters, islice(stream, steps))
+        rows.append(
+            row | {"accuracy": evaluate(finished.task, binary_model, batches)["accuracy"], "tuned_steps": steps}
+        )
         stream.close()
     return rows
 
@@ -182,8 +184,8 @@ def information_plane(
     """The information plane of the initial weights, the existing checkpoints and the final model."""
     x, y = (torch.cat(part) for part in zip(*batches, strict=True))
     model = copy.deepcopy(finished.model)
-    own = {name: model.get_submodule(name) for name in layers}
-    plane = InformationPlane(model, own, x, y, classes=finished.data.classes, steps=steps)
+    copied_layers = {name: model.get_submodule(name) for name in layers}
+    plane = InformationPlane(model, copied_layers, x, y, classes=finished.data.classes, steps=steps)
     for step, state in earlier_weights(finished, directory):
         model.load_state_dict(state)
         plane.measure(step)
@@ -193,7 +195,6 @@ def information_plane(
 
 
 def describe(found: Figures, folder: Path) -> str:
-    """The tables that the command prints."""
     accuracy = f"{found['accuracy']:.2%} on {found['samples']} held-out samples"
     parts = [f"{found['run']}: {found['steps']} steps, accuracy {accuracy}"]
     if found["layers"]:

@@ -22,7 +22,7 @@ from gosgd.utils.errors import clip, one_line
 _MARKS = ("⟦", "⟧")
 _COLOURED_MARKS = ("\x1b[32m⟦", "⟧\x1b[0m")
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
-"""Characters with which a file could move the cursor of a terminal, and so hide a part of a sample."""
+"""Control characters, which are escaped because they could move the terminal cursor and hide part of a sample."""
 _FEATURES_SHOWN = 30
 _VALUES_SHOWN = 8
 _IMAGES_CHECKED = 10_000
@@ -33,8 +33,8 @@ class Sample:
     """An entry of `gosgd preview --json`.
 
     Attributes:
-        text: what the model gets.
-        trained: what it learns to predict: the spans of `text` that count in the loss, or a class.
+        text: the model's input, as text.
+        trained: the training targets: the spans of `text` that are included in the loss, or a class label.
     """
 
     text: str
@@ -42,18 +42,18 @@ class Sample:
 
 
 class Preview(NamedTuple):
-    """The same samples for programs and for a terminal."""
+    """A data preview, as structured samples for `--json` and as text for the terminal."""
 
     samples: list[Sample]
     page: str
 
 
 def preview(data: Data, count: int, decode: Callable[[list[int]], str], coloured: bool) -> Preview:
-    """Describe the first `count` training samples, or all classes of images.
+    """Preview the first `count` training samples or, for an image dataset, the sample count of each class.
 
     Args:
-        decode: returns the text of token ids.
-        coloured: whether the page may have the colours of a terminal.
+        decode: converts token IDs to text.
+        coloured: whether to use ANSI colours.
     """
     if data.task == "language_model":
         return _sequences(list(data.first_samples(count)), decode, _COLOURED_MARKS if coloured else _MARKS)
@@ -65,11 +65,11 @@ def preview(data: Data, count: int, decode: Callable[[list[int]], str], coloured
 
 
 def check_images(data: Data, is_whole: bool) -> list[str]:
-    """Decode the image files, of which training inspects only a few at its start, and return the warnings."""
+    """Decode the image files and return a warning for each unreadable file. Training checks only a few at startup."""
     splits = data.image_files() if isinstance(data, MapStyleData) else []
     total = sum(map(len, splits))
     stride = 1 if is_whole else -(-total // _IMAGES_CHECKED)
-    problems = [one for files in splits for one in files.find_unreadable(range(0, len(files), stride)).values()]
+    problems = [error for files in splits for error in files.find_unreadable(range(0, len(files), stride)).values()]
     warnings = [f"checked only 1 in {stride} of the {total:,} images; --all checks each"] if stride > 1 else []
     return warnings + [f"{problem}; training skips it or uses a grey image, so remove it" for problem in problems]
 
@@ -78,18 +78,20 @@ def _sequences(batches: list[Batch], decode: Callable[[list[int]], str], marks: 
     samples = []
     paragraphs = [f"The tokens between {_MARKS[0]} and {_MARKS[1]} count in the loss."]
     for number, batch in enumerate(batches, 1):
-        ids, in_loss = _tokens_of(batch)
-        spans = _spans(ids, in_loss, decode)
+        ids, loss_mask = _tokens_of(batch)
+        spans = _spans(ids, loss_mask, decode)
         samples.append(Sample("".join(text for text, _ in spans), [text for text, trained in spans if trained]))
         marked = "".join(_visible(text).join(marks) if trained else _visible(text) for text, trained in spans)
-        paragraphs.append(f"--- sample {number}: {counted(len(ids), 'token')}, {sum(in_loss):,} in the loss\n{marked}")
+        paragraphs.append(
+            f"--- sample {number}: {counted(len(ids), 'token')}, {sum(loss_mask):,} in the loss\n{marked}"
+        )
     return Preview(samples, "\n\n".join(paragraphs))
 
 
 def _tokens_of(batch: Batch) -> tuple[list[int], list[bool]]:
-    """Return the token ids of a batch of one sequence, and whether each is a target. The first one never is."""
+    """Return the token IDs and the loss mask of a single-sequence batch. The first token is never a target."""
     targets = targets_of(batch)[0].tolist()
-    if isinstance(batch, dict):  # as in transformers, whose models shift the labels
+    if isinstance(batch, dict):  # Hugging Face format, in which the model shifts the labels
         ids = batch["input_ids"][0].tolist()
         targets = targets[1:]
     else:
@@ -101,18 +103,18 @@ def _tokens_of(batch: Batch) -> tuple[list[int], list[bool]]:
     return ids, [False, *(target != IGNORED for target in targets)]
 
 
-def _spans(ids: list[int], in_loss: list[bool], decode: Callable[[list[int]], str]) -> list[tuple[str, bool]]:
-    """Cut the decoded text wherever the loss begins or ends.
+def _spans(ids: list[int], loss_mask: list[bool], decode: Callable[[list[int]], str]) -> list[tuple[str, bool]]:
+    """Split the decoded text into spans that are included in or excluded from the loss.
 
-    Decoding each span alone would give another text: tokenizers drop a leading space, and split characters.
+    Spans cannot be decoded separately, because tokenizers drop a leading space and split multi-byte characters.
     """
     text = decode(ids)
     spans = []
     tokens = 0
     start = 0
-    for trained, group in groupby(in_loss):
+    for trained, group in groupby(loss_mask):
         tokens += len(list(group))
-        common = os.path.commonprefix([text, decode(ids[:tokens])])  # noqa: RUF071 (these are no paths)
+        common = os.path.commonprefix([text, decode(ids[:tokens])])  # noqa: RUF071 (compares text, not paths)
         end = max(start, len(common))
         spans.append((text[start:end], trained))
         start = end
@@ -120,11 +122,11 @@ def _spans(ids: list[int], in_loss: list[bool], decode: Callable[[list[int]], st
 
 
 def _visible(text: str) -> str:
-    return _CONTROL.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
+    return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
 def _rows(data: Data, count: int) -> Preview:
-    """Show each sample as a column, because a table has more features than a terminal has room for."""
+    """Preview tabular data with one column per sample, because the features would not fit across a terminal."""
     samples = []
     heading = "class" if data.class_names else "target"
     columns = [["feature", *(clip(one_line(name), 40) for name in data.feature_names), heading]]
@@ -140,7 +142,7 @@ def _rows(data: Data, count: int) -> Preview:
 
 
 def _number(value: np.generic) -> str:
-    return str(value).removesuffix(".0")  # NumPy prints the digits that float32 has
+    return str(value).removesuffix(".0")  # NumPy prints only the significant digits of a float32
 
 
 def _classes(data: Data, training: list[int], held_out: list[int]) -> Preview:
@@ -163,14 +165,14 @@ def _tensors(batches: list[Batch]) -> Preview:
     return Preview(samples, "\n\n".join(paragraphs))
 
 
-def _described(part: Tensor | tuple[Tensor, ...] | dict[str, Tensor]) -> str:
-    """Return the type, the shape and the first values of the tensors in a batch of one sample."""
-    if isinstance(part, dict):
-        return "; ".join(f"{name} {_described(tensor)}" for name, tensor in part.items())
-    if isinstance(part, tuple):
-        return "; ".join(map(_described, part))
-    first = part.flatten()[:_VALUES_SHOWN].tolist()
+def _described(tensors: Tensor | tuple[Tensor, ...] | dict[str, Tensor]) -> str:
+    """Format the dtype, shape and first values of each tensor in a single-sample batch."""
+    if isinstance(tensors, dict):
+        return "; ".join(f"{name} {_described(tensor)}" for name, tensor in tensors.items())
+    if isinstance(tensors, tuple):
+        return "; ".join(map(_described, tensors))
+    first = tensors.flatten()[:_VALUES_SHOWN].tolist()
     values = [str(value) if isinstance(value, int) else f"{value:.4g}" for value in first]
-    if part.numel() > _VALUES_SHOWN:
+    if tensors.numel() > _VALUES_SHOWN:
         values.append("...")
-    return f"{str(part.dtype).removeprefix('torch.')} {list(part.shape[1:])}: {' '.join(values)}"
+    return f"{str(tensors.dtype).removeprefix('torch.')} {list(tensors.shape[1:])}: {' '.join(values)}"

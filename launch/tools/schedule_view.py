@@ -1,4 +1,4 @@
-"""What `gosgd explain` shows of a schedule of matrices: its period, its rate and a picture of its graphs."""
+"""Period, spectral gap and topology plots of a sequence of mixing matrices, for `gosgd explain`."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ _SOURCES = {
 
 
 def figures_of(exchanges: Exchanges[Mix], workers: int) -> dict[str, Any]:
-    """Return the entry `schedule` of `gosgd explain --json`."""
+    """Return the `schedule` section of `gosgd explain --json`."""
     rate = rate_of(exchanges)
     factor = rate.factor if workers > 1 else 0.0
     count = len(exchanges.moves)
-    peers = [int(np.bincount(move.messages[0]).max(initial=0)) for move in exchanges.moves]
+    max_in_degrees = [int(np.bincount(op.messages[0]).max(initial=0)) for op in exchanges.moves]
     return {
         "period": exchanges.steps if exchanges.is_periodic else None,
         "exchanges": count,
@@ -36,30 +36,29 @@ def figures_of(exchanges: Exchanges[Mix], workers: int) -> dict[str, Any]:
         "gap_per_step": 1 - factor ** (max(1, count) / exchanges.steps),
         "gap_source": rate.source,
         "exact_after": rate.exact_after,
-        "most_peers": max(peers, default=0),
-        "push_sum": any(isinstance(move, Push) for move in exchanges.moves),
+        "most_peers": max(max_in_degrees, default=0),
+        "push_sum": any(isinstance(op, Push) for op in exchanges.moves),
     }
 
 
-def describe(figures: dict[str, Any]) -> list[str]:
-    """Return the lines for the result of `figures_of`."""
-    exchanges, searched = _counted(figures["exchanges"], "exchange"), figures["searched_steps"]
-    if figures["period"] is None:
+def describe(stats: dict[str, Any]) -> list[str]:
+    exchanges, searched = _counted(stats["exchanges"], "exchange"), stats["searched_steps"]
+    if stats["period"] is None:
         lines = [
             f"the topology does not repeat in the first {searched:,} steps; all results refer to their {exchanges}"
         ]
     else:
-        seen = "" if searched is None else f" (holds for the first {searched:,} steps)"
-        lines = [f"period: {exchanges} in {_counted(figures['period'], 'step')}{seen}"]
-    if figures["exact_after"]:
-        lines.append(f"exact consensus after {_counted(figures['exact_after'], 'exchange')}: the spectral gap is 1")
-    elif figures["exchanges"]:
+        caveat = "" if searched is None else f" (holds for the first {searched:,} steps)"
+        lines = [f"period: {exchanges} in {_counted(stats['period'], 'step')}{caveat}"]
+    if stats["exact_after"]:
+        lines.append(f"exact consensus after {_counted(stats['exact_after'], 'exchange')}: the spectral gap is 1")
+    elif stats["exchanges"]:
         lines.append(
-            f"spectral gap {figures['gap_per_exchange']:.4g} per exchange and {figures['gap_per_step']:.4g} per step,"
-            f" {_SOURCES[figures['gap_source']]}"
+            f"spectral gap {stats['gap_per_exchange']:.4g} per exchange and {stats['gap_per_step']:.4g} per step,"
+            f" {_SOURCES[stats['gap_source']]}"
         )
-    lines.append(f"a worker receives at most {_counted(figures['most_peers'], 'vector')} in an exchange")
-    if figures["push_sum"]:
+    lines.append(f"a worker receives at most {_counted(stats['most_peers'], 'vector')} in an exchange")
+    if stats["push_sum"]:
         lines.append(
             "push-sum: the matrices are column-stochastic, so each worker's model is normalized by its push-sum weight"
         )
@@ -71,7 +70,7 @@ def _counted(count: int, noun: str) -> str:
 
 
 def draw(path: Path, title: str, matrices: Sequence[Matrix]) -> None:
-    """Draw the graphs of the first matrices [M + 1, M + 1], with the workers on a circle around w~."""
+    """Plot the first mixing matrices as graphs, with the workers on a circle around the central weights (row 0)."""
     pyplot = load_pyplot("--plot")
     shown = matrices[:_MOST_PANELS]
     columns = min(_PANELS_A_ROW, len(shown))
@@ -96,19 +95,19 @@ def draw(path: Path, title: str, matrices: Sequence[Matrix]) -> None:
 def _draw_graph(axis: Any, matrix: Matrix) -> None:
     workers = len(matrix) - 1
     angles = 2 * np.pi * np.arange(workers) / workers
-    places = np.vstack([[0, 0], np.column_stack([np.sin(angles), np.cos(angles)])])
+    positions = np.vstack([[0, 0], np.column_stack([np.sin(angles), np.cos(angles)])])
     radius = min(0.11, 1.6 / workers)
     targets, sources = np.nonzero(matrix - np.diag(matrix.diagonal()))
     if len(targets):
-        arrows = places[targets] - places[sources]
+        arrows = positions[targets] - positions[sources]
         margins = radius * arrows / np.linalg.norm(arrows, axis=1, keepdims=True)
         colors = np.zeros((len(arrows), 4))
         colors[:, 3] = np.clip(0.15 + np.abs(matrix[targets, sources]), 0, 1)
-        starts, lengths = places[sources] + margins, arrows - 2 * margins
+        starts, lengths = positions[sources] + margins, arrows - 2 * margins
         in_data_units = {"angles": "xy", "scale_units": "xy", "scale": 1}
         axis.quiver(*starts.T, *lengths.T, color=colors, width=0.005, headwidth=6, headlength=6, **in_data_units)
     circle = load_pyplot("--plot").Circle
     for row in range(0 if 0 in targets or 0 in sources else 1, workers + 1):
-        axis.add_patch(circle(places[row], radius, color="C0" if row else "C1"))
+        axis.add_patch(circle(positions[row], radius, color="C0" if row else "C1"))
         if workers <= _MOST_LABELS:
-            axis.text(*places[row], row or "w~", color="white", ha="center", va="center", fontsize=8)
+            axis.text(*positions[row], row or "w~", color="white", ha="center", va="center", fontsize=8)

@@ -1,4 +1,4 @@
-"""Shows the size and the classes of each worker's shard before a training."""
+"""Previews the size and the class distribution of each worker's data shard."""
 
 from __future__ import annotations
 

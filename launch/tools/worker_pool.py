@@ -1,4 +1,4 @@
-"""Pool of processes for measurements that call the same method in all of them."""
+"""A minimal RPC process pool for measurements, which calls the same method in every process."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl
 from gosgd.utils.errors import UserError
 
 _GRACE_S = 2.0
-_OF_WORKERS = {"OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1"}  # files in the working directory hide no module
+_OF_WORKERS = {"OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1"}  # keep local files from shadowing modules
 
 
 class WorkerPool:
-    """Worker processes that hold one object each; a context manager that ends them.
+    """A pool of processes that each host one object. Use it as a context manager to shut the processes down.
 
     Args:
         workers: number of processes.
@@ -36,23 +36,23 @@ class WorkerPool:
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(["gosgd.gossip"])
         # Workers inherit the blocked SIGINT, so that Ctrl-C does not interrupt their start.
-        resource_tracker.ensure_running()  # started before, because this unblocks SIGINT
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+        resource_tracker.ensure_running()  # this unblocks SIGINT, so it must come first
+        previous = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             with _environment(_OF_WORKERS):
                 forkserver.ensure_running()
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous)
         self._connections: list[Connection] = []
         self.processes: list[Any] = []
         try:
             for rank in range(workers):
-                ours, theirs = context.Pipe()
-                process = context.Process(target=_serve, args=(theirs, make, rank, *arguments), daemon=True)
+                parent_conn, child_conn = context.Pipe()
+                process = context.Process(target=_serve, args=(child_conn, make, rank, *arguments), daemon=True)
                 process.start()
-                theirs.close()
+                child_conn.close()
                 self.processes.append(process)
-                self._connections.append(ours)
+                self._connections.append(parent_conn)
         except BaseException:
             self.close(0.0)
             raise
@@ -62,7 +62,7 @@ class WorkerPool:
 
         Raises:
             RunFailedError: a process failed, died, or did not answer in time.
-            UserError: a process raised one.
+            UserError: re-raised from a worker process.
         """
         for rank, connection in enumerate(self._connections):
             try:
@@ -78,10 +78,10 @@ class WorkerPool:
                 raise RunFailedError(
                     f"the worker processes with ranks {[*pending.values()]} did not answer within {timeout_s:.0f} s"
                 )
-            for answered in ready:
-                rank = pending.pop(answered)
+            for ready_conn in ready:
+                rank = pending.pop(ready_conn)
                 try:
-                    succeeded, results[rank] = cast(Connection, answered).recv()
+                    succeeded, results[rank] = cast(Connection, ready_conn).recv()
                 except (EOFError, OSError):
                     raise RunFailedError(f"worker process {rank} died") from None
                 if not succeeded and isinstance(results[rank], UserError):
@@ -91,7 +91,7 @@ class WorkerPool:
         return [results[rank] for rank in sorted(results)]
 
     def close(self, grace_s: float = _GRACE_S) -> None:
-        """End all processes; those that do not end within `grace_s` seconds are killed."""
+        """Shut down all processes, killing any that have not exited after `grace_s` seconds."""
         for connection in self._connections:
             connection.close()
         deadline = time.monotonic() + grace_s
@@ -105,18 +105,18 @@ class WorkerPool:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        self.close(_GRACE_S if kind is None else 0.0)  # after an error or Ctrl-C nobody waits for their work
+        self.close(_GRACE_S if kind is None else 0.0)  # kill immediately after an error or Ctrl-C
 
 
 @contextmanager
 def _environment(variables: Mapping[str, str]) -> Iterator[None]:
-    """Environment variables that processes started in the block inherit."""
-    before = {name: os.environ.get(name) for name in variables}
+    """Temporarily set environment variables, so that child processes inherit them."""
+    previous = {name: os.environ.get(name) for name in variables}
     os.environ |= variables
     try:
         yield
     finally:
-        for name, value in before.items():
+        for name, value in previous.items():
             del os.environ[name]
             if value is not None:
                 os.environ[name] = value
@@ -124,33 +124,33 @@ def _environment(variables: Mapping[str, str]) -> Iterator[None]:
 
 @contextmanager
 def sigterm_raises() -> Iterator[None]:
-    """Let SIGTERM raise SystemExit, so that it cleans up as Ctrl-C does."""
+    """Make SIGTERM raise `SystemExit`, so that cleanup code runs as it does after Ctrl-C."""
 
-    def end(number: int, frame: FrameType | None) -> None:
+    def raise_exit(number: int, frame: FrameType | None) -> None:
         raise SystemExit(128 + number)
 
-    before = signal.signal(signal.SIGTERM, end)
+    previous = signal.signal(signal.SIGTERM, raise_exit)
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous)
 
 
 def _serve(connection: Connection, make: Callable[..., Any], rank: int, *arguments: Any) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles it and closes the pipe
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C by closing the pipe
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     try:
-        served = make(rank, *arguments)
+        instance = make(rank, *arguments)
         while True:
-            name, given = connection.recv()
-            connection.send((True, getattr(served, name)(*given)))
+            name, call_args = connection.recv()
+            connection.send((True, getattr(instance, name)(*call_args)))
     except (EOFError, BrokenPipeError):
         pass
     except UserError as error:
         connection.send((False, UserError(str(error))))
     except Exception as error:
-        where = traceback.extract_tb(error.__traceback__)[-1]
-        connection.send((False, f"{type(error).__name__}: {error} ({where.filename}:{where.lineno})"))
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        connection.send((False, f"{type(error).__name__}: {error} ({frame.filename}:{frame.lineno})"))
     finally:
-        os._exit(0)  # gloo's threads abort the process when the interpreter frees their objects
+        os._exit(0)  # skip interpreter shutdown, during which Gloo's threads can abort the process

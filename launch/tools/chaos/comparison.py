@@ -31,12 +31,12 @@ from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 
 _DISTURBED_SHARE = 0.9
-"""Share of the duration with faults; the rest shows whether the workers recover."""
+"""Fraction of the run during which faults are injected. The remainder shows whether the workers recover."""
 _MANY = 1_000_000
 
 
 def run(given: argparse.Namespace) -> int:
-    """Measure the pace of the job, run it without and with faults, print and write the results."""
+    """Measure the job's speed, run it without and with faults, and report the comparison."""
     with ForkServer() as fork_server:
         return _run(given, fork_server)
 
@@ -61,7 +61,7 @@ def _run(args: argparse.Namespace, fork_server: ForkServer) -> int:
         injector = FaultInjector(faults, last=bool(faults), seed=args.seed)
         supervisor = Supervisor(plan, fork_server, injector)
         code = supervisor.run()
-        if supervisor.interrupted:  # also by SIGTERM, which ends a job in good order, but not the comparison
+        if supervisor.interrupted:  # SIGTERM shuts the job down cleanly, but must also abort the comparison
             return 128 + supervisor.interrupted
         if code != DONE:
             return code
@@ -79,16 +79,16 @@ def _run(args: argparse.Namespace, fork_server: ForkServer) -> int:
         print_message(f"{name}: done, {len(injector.recoveries)} processes killed")
     if min(record.window() for record in records.values()) < 1:
         raise RunFailedError("a run trained for less than a second, which is too short for a comparison; raise --steps")
-    found = figures(records["undisturbed"], records["disturbed"]) | {"rates": dataclasses.asdict(rates)}
-    print(report(found, folder))
+    results = figures(records["undisturbed"], records["disturbed"]) | {"rates": dataclasses.asdict(rates)}
+    print(report(results, folder))
     with complete_or_removed(folder / "chaos.json"):
-        (folder / "chaos.json").write_text(json.dumps(found, indent=1) + "\n")
+        (folder / "chaos.json").write_text(json.dumps(results, indent=1) + "\n")
     if importlib.util.find_spec("matplotlib"):
         from gosgd.launch.tools.chaos.plot import draw
 
         with complete_or_removed(folder / "chaos.png"):
-            draw(folder / "chaos.png", records["undisturbed"], records["disturbed"], found)
-    return DONE if found["ledger_balanced"] is not False else FAILED
+            draw(folder / "chaos.png", records["undisturbed"], records["disturbed"], results)
+    return DONE if results["ledger_balanced"] is not False else FAILED
 
 
 def _check(args: argparse.Namespace, loaded: LoadedConfig[RunConfig]) -> None:
@@ -120,7 +120,7 @@ def _check(args: argparse.Namespace, loaded: LoadedConfig[RunConfig]) -> None:
 def changed(
     loaded: LoadedConfig[RunConfig], steps: int, folder: Path, restarts: int = _MANY
 ) -> LoadedConfig[RunConfig]:
-    """The job with another number of steps, its own directory and, by default, unlimited restarts."""
+    """Return the configuration with the given step count, run directory and restart limit (default: unlimited)."""
     run = loaded.config
     train = run.train.model_copy(update={"steps": steps, "epochs": None})
     options = run.run.model_copy(update={"dir": str(folder), "restarts": restarts})
@@ -130,9 +130,9 @@ def changed(
 class _Pace(FaultInjector):
     """Measures the steps per second of a worker, then ends the job."""
 
-    def __init__(self, for_s: float) -> None:
+    def __init__(self, measure_s: float) -> None:
         super().__init__([])
-        self._for_s = for_s
+        self._for_s = measure_s
         self.rate = 0.0
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:
@@ -144,22 +144,22 @@ class _Pace(FaultInjector):
 
 
 def _steps(loaded: LoadedConfig[RunConfig], duration_s: float, fork_server: ForkServer) -> int:
-    """The number of steps that a worker makes in this time without faults."""
-    for_s = min(10.0, max(2.0, 0.1 * duration_s))
-    print_message(f"measuring the speed of the job for {for_s:.0f} s")
+    """Run the job briefly to estimate how many steps a worker takes in `duration_s` without faults."""
+    measure_s = min(10.0, max(2.0, 0.1 * duration_s))
+    print_message(f"measuring the speed of the job for {measure_s:.0f} s")
     with tempfile.TemporaryDirectory(prefix="gosgd-pace-") as folder:
         job = changed(loaded, _MANY * 1000, Path(folder) / "run", loaded.config.run.restarts)
         plan: YamlPlan = make_plan(job, "never")
-        pace = _Pace(for_s)
-        supervisor = Supervisor(plan, fork_server, pace)
-        hidden = io.StringIO()
+        probe = _Pace(measure_s)
+        supervisor = Supervisor(plan, fork_server, probe)
+        captured = io.StringIO()
         try:
-            with contextlib.redirect_stderr(hidden):
+            with contextlib.redirect_stderr(captured):
                 supervisor.run()
         except RunFailedError:
-            sys.stderr.write(hidden.getvalue())  # with the end of the worker's log, which is removed with the folder
+            sys.stderr.write(captured.getvalue())  # includes the tail of the worker's log, which is about to be deleted
             raise
-    if not pace.rate:
+    if not probe.rate:
         print_message("interrupted")
         sys.exit(128 + supervisor.interrupted)
-    return max(1, round(pace.rate * duration_s))
+    return max(1, round(probe.rate * duration_s))

@@ -1,6 +1,6 @@
 """Injects scheduled faults into the workers of a supervised job and records their recovery.
 
-It runs at every poll of the supervisor and reads the workers' counters in shared memory.
+The injector runs each time the supervisor polls, and reads the workers' step counters from shared memory.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ _SNAPSHOT_PERIOD_S = 0.25
 
 
 class JobState(NamedTuple):
-    """State of the job at one time.
+    """A snapshot of the job's progress.
 
     Attributes:
-        time: of `time.time`.
-        steps: local steps of all workers; after a common restart, counted from the step at which they continue.
-        up: workers that are not dead, joining or stopped.
-        finished: workers that have made all their local steps.
+        time: Unix timestamp.
+        steps: local steps summed over all workers. A full restart rolls this back to the step at which they resume.
+        up: number of workers that are not dead, rejoining or suspended.
+        finished: number of workers that have completed all their steps.
     """
 
     time: float
@@ -42,14 +42,14 @@ class JobState(NamedTuple):
 
 @dataclass
 class WorkerRestart:
-    """Recovery of a killed worker. Times are those of `time.time`, None until they are reached.
+    """Recovery timeline of a killed worker. Times are Unix timestamps, or None until the event happens.
 
     Attributes:
-        killed: when it was killed.
-        generation: number of processes that had joined with this rank before.
-        joined: when its next process joined the job.
-        first_step: when it made its first local step.
-        killed_again: whether it was killed before its first step.
+        killed: when the worker was killed.
+        generation: restart count that the replacement process will have.
+        joined: when the replacement process joined the job.
+        first_step: when the replacement process took its first step.
+        killed_again: whether the replacement process was killed before its first step.
     """
 
     rank: int
@@ -61,20 +61,20 @@ class WorkerRestart:
 
 
 class FaultInjector(SupervisorCallback):
-    """Injects faults into the job of a supervisor; with an empty schedule it only records.
+    """Supervisor callback that injects faults. With an empty schedule, it only records the job's progress.
 
     Args:
-        schedule: sorted by time; its clock starts when every worker has made its first step.
-        prompt: start the clock when the first worker has joined.
-        last: also kill a random worker when the first one has made all its steps.
-        seed: for the choice of that worker.
+        schedule: faults sorted by time. The schedule starts once every worker has taken its first step.
+        prompt: start the schedule as soon as the first worker has joined.
+        last: also kill a random worker as soon as any worker finishes training.
+        seed: random seed for choosing that worker.
 
     Attributes:
-        began: when the clock started.
+        began: Unix time at which the schedule started.
         events: injected faults with their times and workers.
         snapshots: states of the job, several per second.
-        recoveries: of killed workers.
-        down: (rank, from, to) of the periods in which a worker was dead, joining or stopped.
+        recoveries: the recovery timeline of each killed worker.
+        down: (rank, start, end) of each interval in which a worker was dead, rejoining or suspended.
     """
 
     def __init__(self, schedule: Sequence[Fault], prompt: bool = False, last: bool = False, seed: int = 0) -> None:
@@ -95,11 +95,11 @@ class FaultInjector(SupervisorCallback):
         self._view: JobView | None = None
 
     def prepare(self, job: ShmDirectory) -> None:
-        """Observe a job; called before its workers start, and before all of them restart."""
+        """Attach to the job's shared memory. This is called before the workers start and before each full restart."""
         self._sides = make_partition(job)
         self._view = JobView.open(job)
-        for one in self.recoveries:
-            one.generation = 0
+        for recovery in self.recoveries:
+            recovery.generation = 0
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:
         """Record the state of the job and inject the faults that are due."""
@@ -108,7 +108,7 @@ class FaultInjector(SupervisorCallback):
         now = time.time()
         self._record(view, workers, now)
         if self.began is None:
-            steps = [view.status(member).process_steps for member in view.members()]
+            steps = [view.status(worker_id).process_steps for worker_id in view.members()]
             ready = bool(steps) if self._prompt else len(steps) == len(workers) and all(steps)
             if not ready:
                 return
@@ -126,7 +126,7 @@ class FaultInjector(SupervisorCallback):
             self._inject(Fault(0.0, "kill", (self._generator.randrange(len(workers)),)), workers, view, now)
 
     def finish(self) -> None:
-        """End all stops and partitions."""
+        """Resume all suspended workers and heal any network partition."""
         now = time.time()
         self._end_faults(now, everything=True)
         for rank in [*self._down_since]:
@@ -140,8 +140,8 @@ class FaultInjector(SupervisorCallback):
                 self._sides[isolated] = 1
             self._partition_ends = now + fault.for_s
             victims += fault.victims
-        for wanted in fault.victims if fault.kind != "partition" else ():
-            rank = self._find_victim(workers, wanted, victims)
+        for preferred_rank in fault.victims if fault.kind != "partition" else ():
+            rank = self._find_victim(workers, preferred_rank, victims)
             pid = None if rank is None else workers[rank].pid
             if rank is None or pid is None:
                 continue
@@ -152,8 +152,10 @@ class FaultInjector(SupervisorCallback):
                 self._stopped[rank] = (pid, now + fault.for_s)
             else:
                 self._signal(pid, signal.SIGKILL)
-                for one in self.recoveries:
-                    one.killed_again = one.killed_again or (one.rank == rank and one.first_step is None)
+                for recovery in self.recoveries:
+                    recovery.killed_again = recovery.killed_again or (
+                        recovery.rank == rank and recovery.first_step is None
+                    )
                 killed = view.newest(rank)
                 self.recoveries.append(WorkerRestart(rank, now, 0 if killed is None else killed.generation + 1))
             if fault.kind == "kill_again":
@@ -161,11 +163,11 @@ class FaultInjector(SupervisorCallback):
         if victims:
             self.events.append({"time": now, "event": fault.kind, "workers": victims})
 
-    def _find_victim(self, workers: Sequence[WorkerProcess], wanted: int, victims: list[int]) -> int | None:
-        """The wanted worker, or the next one whose process runs."""
-        ranks = [(wanted + turn) % len(workers) for turn in range(len(workers))]
-        free = [rank for rank in ranks if workers[rank].pid and rank not in self._stopped and rank not in victims]
-        return free[0] if free else None
+    def _find_victim(self, workers: Sequence[WorkerProcess], preferred_rank: int, victims: list[int]) -> int | None:
+        """Return the first rank, starting at `preferred_rank`, that is running and not already a victim."""
+        ranks = [(preferred_rank + offset) % len(workers) for offset in range(len(workers))]
+        candidates = [rank for rank in ranks if workers[rank].pid and rank not in self._stopped and rank not in victims]
+        return candidates[0] if candidates else None
 
     def _end_faults(self, now: float, everything: bool = False) -> None:
         for rank, (pid, until) in [*self._stopped.items()]:
@@ -180,34 +182,34 @@ class FaultInjector(SupervisorCallback):
                 self._sides[rank] = 0
             self.events.append({"time": now, "event": "heal", "workers": []})
 
-    def _signal(self, pid: int, number: int) -> None:
+    def _signal(self, pid: int, signum: int) -> None:
         with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, number)
+            os.kill(pid, signum)
 
     def _killed(self, rank: int) -> float:
-        return max(one.killed for one in self.recoveries if one.rank == rank)
+        return max(recovery.killed for recovery in self.recoveries if recovery.rank == rank)
 
     def _end_downtime(self, rank: int, now: float) -> None:
         if rank in self._down_since:
             self.down.append((rank, self._down_since.pop(rank), now))
 
     def _record(self, view: JobView, workers: Sequence[WorkerProcess], now: float) -> None:
-        for one in self.recoveries:
-            if one.first_step is None:
-                self._follow(one, view, workers[one.rank], now)
+        for recovery in self.recoveries:
+            if recovery.first_step is None:
+                self._follow(recovery, view, workers[recovery.rank], now)
         if not self.snapshots or now - self.snapshots[-1].time >= _SNAPSHOT_PERIOD_S:
             steps = view.position()
-            if self.snapshots and len(view.members()) < len(workers):  # all restart, and some have not joined yet
+            if self.snapshots and len(view.members()) < len(workers):  # during a full restart, some ranks are missing
                 steps = self.snapshots[-1].steps
-            finished = sum(view.status(member).finished for member in view.members())
+            finished = sum(view.status(worker_id).finished for worker_id in view.members())
             self.snapshots.append(JobState(now, steps, len(workers) - len(self._down_since), finished))
 
-    def _follow(self, one: WorkerRestart, view: JobView, worker: WorkerProcess, now: float) -> None:
-        member = view.newest(one.rank)
-        if worker.began <= one.killed or member is None or member.generation < one.generation:
+    def _follow(self, recovery: WorkerRestart, view: JobView, worker: WorkerProcess, now: float) -> None:
+        worker_id = view.newest(recovery.rank)
+        if worker.began <= recovery.killed or worker_id is None or worker_id.generation < recovery.generation:
             return
-        one.joined = one.joined or now
-        if view.status(member).process_steps:
-            one.first_step = now
-            if one.killed == self._killed(one.rank):
-                self._end_downtime(one.rank, now)
+        recovery.joined = recovery.joined or now
+        if view.status(worker_id).process_steps:
+            recovery.first_step = now
+            if recovery.killed == self._killed(recovery.rank):
+                self._end_downtime(recovery.rank, now)

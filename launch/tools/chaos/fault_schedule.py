@@ -1,4 +1,4 @@
-"""Random schedule of faults: kills, stops, losses of several workers at once and partitions."""
+"""Generates a random fault schedule: single and simultaneous worker kills, suspensions and network partitions."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ class Fault(NamedTuple):
 
     Attributes:
         at_s: seconds after the start of the schedule.
-        kind: `kill`: SIGKILL; `kill_again`: SIGKILL, also to the next process; `kill_several`: several workers at once;
-            `stop`: SIGSTOP, later SIGCONT; `partition`: victims and other workers do not reach each other.
-        for_s: length of a stop or a partition; for `kill_again` the age at which the next process is killed.
+        kind: `kill` sends SIGKILL, `kill_again` also kills the restarted process, `kill_several` kills several workers,
+            `stop` sends SIGSTOP and later SIGCONT, and `partition` cuts the victims off from the other workers.
+        for_s: duration of a suspension or partition; for `kill_again`, the delay from the restart to the second kill.
     """
 
     at_s: float
@@ -30,13 +30,12 @@ class Fault(NamedTuple):
 
 @dataclass(frozen=True)
 class FaultRates:
-    """Seconds between faults of each kind, 0 for none, and their length.
+    """Intervals between faults of each kind (0 disables the kind) and fault durations, in seconds.
 
     Attributes:
-        again: share of the kills after which the next process is also killed while it joins.
+        again: probability that a killed worker is killed a second time while it rejoins.
         several: number of workers that are killed at once every `several_every` seconds.
-        partition_share: share of the workers that a partition cuts off.
-        seed: of victims and times.
+        partition_share: fraction of the workers that a network partition isolates.
     """
 
     kill_every: float = 0.0
@@ -51,24 +50,24 @@ class FaultRates:
     seed: int = 0
 
     def schedule(self, workers: int, duration_s: float) -> list[Fault]:
-        """Faults in the order of time; each is shifted at random by up to 30 % of its period."""
+        """Return the faults sorted by time. Each time is randomly jittered by up to 30% of its interval."""
         generator = random.Random(repr((self.seed, workers, duration_s)))
-        found: list[Fault] = []
+        faults: list[Fault] = []
 
-        def turns(every: float) -> list[float]:
-            count = int(duration_s / every + 0.5) if every else 0
-            return [(turn + 0.5 + generator.uniform(-_JITTER, _JITTER)) * every for turn in range(count)]
+        def fault_times(interval: float) -> list[float]:
+            count = int(duration_s / interval + 0.5) if interval else 0
+            return [(index + 0.5 + generator.uniform(-_JITTER, _JITTER)) * interval for index in range(count)]
 
-        for at in turns(self.kill_every):
-            victim, again = (generator.randrange(workers),), generator.random() < self.again
+        for at_s in fault_times(self.kill_every):
+            victim, kill_again = (generator.randrange(workers),), generator.random() < self.again
             delay = generator.uniform(0, _START_S)
-            found.append(Fault(at, "kill_again", victim, delay) if again else Fault(at, "kill", victim))
-        for at in turns(self.stop_every):
-            found.append(Fault(at, "stop", (generator.randrange(workers),), self.stop_for))
-        for at in turns(self.several_every):
+            faults.append(Fault(at_s, "kill_again", victim, delay) if kill_again else Fault(at_s, "kill", victim))
+        for at_s in fault_times(self.stop_every):
+            faults.append(Fault(at_s, "stop", (generator.randrange(workers),), self.stop_for))
+        for at_s in fault_times(self.several_every):
             lost = generator.sample(range(workers), min(self.several, workers - 1))
-            found.append(Fault(at, "kill_several", tuple(sorted(lost))))
-        for at in turns(self.partition_every):
-            cut = generator.sample(range(workers), max(1, min(workers - 1, round(self.partition_share * workers))))
-            found.append(Fault(at, "partition", tuple(sorted(cut)), self.partition_for))
-        return sorted(fault for fault in found if fault.at_s <= duration_s)
+            faults.append(Fault(at_s, "kill_several", tuple(sorted(lost))))
+        for at_s in fault_times(self.partition_every):
+            isolated = generator.sample(range(workers), max(1, min(workers - 1, round(self.partition_share * workers))))
+            faults.append(Fault(at_s, "partition", tuple(sorted(isolated)), self.partition_for))
+        return sorted(fault for fault in faults if fault.at_s <= duration_s)

@@ -22,35 +22,37 @@ _COLORS = {
 def draw(path: Path, undisturbed: JobRecord, disturbed: JobRecord, found: dict[str, Any]) -> None:
     """Draw the steps per second of all workers, without and with faults, and the number of running workers."""
     pyplot = load_pyplot("gosgd chaos")
-    figure, (rates, workers) = pyplot.subplots(
+    figure, (throughput_ax, workers_ax) = pyplot.subplots(
         2, 1, figsize=(11, 6), sharex=True, height_ratios=[3, 1], constrained_layout=True
     )
     for record, color, name in ((undisturbed, "tab:gray", "undisturbed"), (disturbed, "tab:blue", "under faults")):
-        rates.plot(*_rates(record), color=color, label=name, linewidth=1.4, drawstyle="steps-post")
+        throughput_ax.plot(*_rates(record), color=color, label=name, linewidth=1.4, drawstyle="steps-post")
     seen: set[str] = set()
     for event in disturbed.events:
         if (kind := event["event"]) in _COLORS:
             label = None if kind in seen else kind.replace("_", " ")
             seen.add(kind)
-            rates.axvline(event["time"] - disturbed.began, color=_COLORS[kind], alpha=0.5, linewidth=0.9, label=label)
-    rates.set_ylim(bottom=0)
-    rates.set_ylabel("local steps per second, all workers")
-    rates.legend(loc="lower left", ncols=4, fontsize="small")
-    rates.set_title(
+            throughput_ax.axvline(
+                event["time"] - disturbed.began, color=_COLORS[kind], alpha=0.5, linewidth=0.9, label=label
+            )
+    throughput_ax.set_ylim(bottom=0)
+    throughput_ax.set_ylabel("local steps per second, all workers")
+    throughput_ax.legend(loc="lower left", ncols=4, fontsize="small")
+    throughput_ax.set_title(
         f"{found['workers']} workers, {found['killed']} processes killed\n"
         f"{found['kept']:.1%} of fault-free throughput, {found['kept_without_downtime']:.1%} excluding their downtime"
     )
-    workers.plot(
+    workers_ax.plot(
         [snapshot.time - disturbed.began for snapshot in disturbed.snapshots],
         [snapshot.up for snapshot in disturbed.snapshots],
         color="tab:blue",
         drawstyle="steps-post",
         linewidth=1.0,
     )
-    workers.set_ylim(0, disturbed.workers + 0.5)
-    workers.set_ylabel("workers up")
-    workers.set_xlabel("seconds")
-    workers.set_xlim(0, max(record.snapshots[-1].time - record.began for record in (undisturbed, disturbed)))
+    workers_ax.set_ylim(0, disturbed.workers + 0.5)
+    workers_ax.set_ylabel("workers up")
+    workers_ax.set_xlabel("seconds")
+    workers_ax.set_xlim(0, max(record.snapshots[-1].time - record.began for record in (undisturbed, disturbed)))
     figure.savefig(path, dpi=110)
     pyplot.close(figure)
 
@@ -58,5 +60,5 @@ def draw(path: Path, undisturbed: JobRecord, disturbed: JobRecord, found: dict[s
 def _rates(record: JobRecord) -> tuple[list[float], list[float]]:
     end = record.snapshots[-1].time - record.began
     width = end / _BINS
-    made = [record.steps_within(width * number) for number in range(_BINS + 1)]
-    return [width * number for number in range(_BINS)], [(after - before) / width for before, after in pairwise(made)]
+    steps = [record.steps_within(width * number) for number in range(_BINS + 1)]
+    return [width * number for number in range(_BINS)], [(after - before) / width for before, after in pairwise(steps)]

@@ -20,15 +20,14 @@ _MARGIN_S = 0.5
 
 @dataclass(frozen=True)
 class JobRecord:
-    """Records of one job, from its fault injector and its run directory.
+    """Measurements of one job, collected from the fault injector and the run directory.
 
     Attributes:
-        workers: M.
-        began: time of `time.time` at which every worker had made its first step.
+        began: Unix time at which every worker had taken its first step.
         snapshots, events, recoveries, down: see `FaultInjector`.
-        waits: (worker, from, to, milliseconds) of the longest exchange in each line of metrics.
-        ledgers: whether the mass balanced, at every evaluation; empty for methods without mass.
-        summary: of the final model.
+        waits: (rank, start, end, longest exchange in ms) for each logging interval.
+        ledgers: whether the push-sum mass was conserved, per evaluation; empty for methods without mass.
+        summary: the run's final results.
     """
 
     workers: int
@@ -43,7 +42,6 @@ class JobRecord:
 
     @classmethod
     def of(cls, directory: RunDirectory, injector: FaultInjector, workers: int) -> JobRecord:
-        """The records of a job that has ended."""
         summary, start_time = directory.read_summary(), injector.began
         assert summary is not None and start_time is not None
         waits = []
@@ -57,7 +55,7 @@ class JobRecord:
         return cls(workers, start_time, *observed, waits, ledgers, summary)
 
     def window(self) -> float:
-        """Seconds from the start until the first worker had made all its steps."""
+        """Return the seconds from the start of training until the first worker finished."""
         ended = [snapshot.time for snapshot in self.snapshots if snapshot.finished] or [self.snapshots[-1].time]
         return ended[0] - self.began
 
@@ -76,18 +74,22 @@ class JobRecord:
         return a.steps + (b.steps - a.steps) * (when - a.time) / (b.time - a.time)
 
     def downtime(self, seconds: float) -> float:
-        """Worker-seconds in the first `seconds` during which workers were dead, joining or stopped."""
+        """Return the workers' total downtime (dead, rejoining or suspended) within the first `seconds`."""
         end = self.began + seconds
         return sum(max(0.0, min(to, end) - max(at, self.began)) for _, at, to in self.down)
 
     def longest_pause(self) -> float:
-        """The most seconds in which no worker made a step, as far as the snapshots show them."""
-        during = [one for one in self.snapshots if self.began <= one.time <= self.began + self.window()]
-        pauses = [[one.time for one in same] for _, same in groupby(during, key=lambda one: one.steps)]
+        """Return the longest time in seconds in which no worker took a step, at the resolution of the snapshots."""
+        snapshots = [
+            snapshot for snapshot in self.snapshots if self.began <= snapshot.time <= self.began + self.window()
+        ]
+        pauses = [
+            [snapshot.time for snapshot in same] for _, same in groupby(snapshots, key=lambda snapshot: snapshot.steps)
+        ]
         return max((times[-1] - times[0] for times in pauses), default=0.0)
 
     def longest_wait(self) -> float:
-        """The longest exchange in milliseconds, without exchanges that overlap a fault of their worker."""
+        """Return the longest exchange time in ms, ignoring intervals in which the worker itself was down."""
         healthy = [
             wait
             for worker, since, until, wait in self.waits
@@ -99,16 +101,16 @@ class JobRecord:
 
 
 def figures(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]:
-    """Throughput, longest wait, recovery, mass, and the figures of the task.
+    """Compare throughput, exchange latency, recovery time, push-sum mass and task metrics of the two runs.
 
-    `kept` is the number of steps divided by that of the undisturbed job in the same time; `kept_without_downtime`
-    excludes the time that the victims were dead, joining or stopped.
+    `kept` is the throughput relative to the fault-free run. `kept_without_downtime` is the same ratio, excluding the
+    time in which the victims were dead, rejoining or suspended.
     """
     seconds = min(undisturbed.window(), disturbed.window())
-    steps, wanted = disturbed.steps_within(seconds), undisturbed.steps_within(seconds)
+    steps, baseline_steps = disturbed.steps_within(seconds), undisturbed.steps_within(seconds)
     down = disturbed.downtime(seconds)
-    kept = steps / max(wanted, 1e-9)
-    alone = [one for one in disturbed.recoveries if not one.killed_again]
+    relative_throughput = steps / max(baseline_steps, 1e-9)
+    restarts = [restart for restart in disturbed.recoveries if not restart.killed_again]
     ledgers = disturbed.ledgers
     return {
         "workers": disturbed.workers,
@@ -116,19 +118,23 @@ def figures(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]:
         "faults": Counter(event["event"] for event in disturbed.events),
         "killed": len(disturbed.recoveries),
         "steps": steps,
-        "steps_undisturbed": wanted,
-        "kept": kept,
+        "steps_undisturbed": baseline_steps,
+        "kept": relative_throughput,
         "downtime_s": down,
-        "kept_without_downtime": kept / (1 - down / (disturbed.workers * seconds)),
+        "kept_without_downtime": relative_throughput / (1 - down / (disturbed.workers * seconds)),
         "longest_wait_ms": disturbed.longest_wait(),
         "longest_wait_undisturbed_ms": undisturbed.longest_wait(),
         "longest_pause_s": disturbed.longest_pause(),
         "longest_pause_undisturbed_s": undisturbed.longest_pause(),
-        "recovery_s": _spread(one.first_step - one.killed for one in alone if one.first_step is not None),
-        "up_to_training_s": _spread(
-            one.first_step - one.joined for one in alone if one.first_step is not None and one.joined is not None
+        "recovery_s": _spread(
+            restart.first_step - restart.killed for restart in restarts if restart.first_step is not None
         ),
-        "not_recovered": sum(one.first_step is None for one in alone),
+        "up_to_training_s": _spread(
+            restart.first_step - restart.joined
+            for restart in restarts
+            if restart.first_step is not None and restart.joined is not None
+        ),
+        "not_recovered": sum(restart.first_step is None for restart in restarts),
         "ledger_audits": len(ledgers),
         "ledger_balanced": all(ledgers) if ledgers else None,
         "mass_total": disturbed.summary["mass_total"],
@@ -142,14 +148,13 @@ def figures(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]:
 
 
 def _spread(values: Iterable[float]) -> dict[str, float] | None:
-    found: Sequence[float] = sorted(values)
-    return {"median": statistics.median(found), "max": found[-1]} if found else None
+    ordered: Sequence[float] = sorted(values)
+    return {"median": statistics.median(ordered), "max": ordered[-1]} if ordered else None
 
 
 def report(found: dict[str, Any], folder: Path) -> str:
-    """The table that the command prints."""
 
-    def recovery(seconds: dict[str, float] | None) -> str:
+    def format_times(seconds: dict[str, float] | None) -> str:
         return "-" if seconds is None else f"median {seconds['median']:.2f} s, longest {seconds['max']:.2f} s"
 
     mass = None
@@ -171,8 +176,8 @@ def report(found: dict[str, Any], folder: Path) -> str:
         ("  without downtime", f"{found['kept_without_downtime']:.2%} ({found['downtime_s']:.0f} worker-seconds)"),
         ("longest exchange", f"{waits[0]:.1f} ms for a healthy worker, {waits[1]:.1f} ms without faults"),
         ("longest pause", f"{pauses[0]:.1f} s without a step of any worker, {pauses[1]:.1f} s without faults"),
-        ("recovery", f"{recovery(found['recovery_s'])} from a kill to the worker's next step"),
-        ("  after joining", recovery(found["up_to_training_s"])),
+        ("recovery", f"{format_times(found['recovery_s'])} from a kill to the worker's next step"),
+        ("  after joining", format_times(found["up_to_training_s"])),
         ("not recovered", f"{found['not_recovered']} (killed at the end)"),
         *([("mass", mass)] if mass else []),
         *(

@@ -1,1 +1,1 @@
-"""Checks of the machine: `gosgd doctor`."""
+"""`gosgd doctor`: checks the installation and the machine for problems."""

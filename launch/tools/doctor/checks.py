@@ -32,7 +32,7 @@ _EXTRAS = ("scikit-learn", "matplotlib", "pillow", "scipy", "nixl")
 _SMALL = 64 * 2**20
 """Default size of /dev/shm in Docker."""
 _FIRST_USER = 1000
-"""Lower user ids belong to root and to services, whose files systemd keeps."""
+"""Lower UIDs belong to root and system services, whose shared memory systemd does not delete at logout."""
 _SYSTEMD_S = 5.0
 _SETTINGS = (
     "OMP_NUM_THREADS",
@@ -47,18 +47,11 @@ _SETTINGS = (
     "UCX_NET_DEVICES",
     "UCX_TLS",
 )
-"""Reported environment variables; none contains a secret."""
+"""Environment variables to include in the report. None of them holds a secret."""
 
 
 class CheckResult(NamedTuple):
-    """Result of one check.
-
-    Attributes:
-        name: what was checked.
-        value: what was found.
-        broken: whether jobs fail or are slow because of it.
-        advice: how to fix it, if known.
-    """
+    """Result of one diagnostic check. `broken` marks a problem that makes jobs fail or run slowly."""
 
     name: str
     value: str
@@ -67,11 +60,7 @@ class CheckResult(NamedTuple):
 
 
 def check_everything(timeout_s: float) -> dict[str, list[CheckResult]]:
-    """All findings by section.
-
-    Args:
-        timeout_s: of each part of the exchange between two processes.
-    """
+    """Run all checks and return the results by section. `timeout_s` applies to each communication test."""
     sections: dict[str, Callable[[], Iterator[CheckResult]]] = {
         "versions": versions,
         "machine": machine,
@@ -91,34 +80,36 @@ def check_everything(timeout_s: float) -> dict[str, list[CheckResult]]:
 
 
 def versions() -> Iterator[CheckResult]:
-    """Versions of Python, of the required packages and of the optional ones."""
+    """Report the versions of Python and of the required and optional packages."""
     yield CheckResult("gosgd", __version__)
     yield CheckResult("python", f"{platform.python_version()} ({platform.python_implementation()})")
     for line in importlib.metadata.requires("gosgd") or []:
-        wanted = Requirement(line)
-        if wanted.marker is None or wanted.marker.evaluate({"extra": ""}):
-            yield _version(wanted)
+        required = Requirement(line)
+        if required.marker is None or required.marker.evaluate({"extra": ""}):
+            yield _version(required)
     for name in _EXTRAS:
-        found = installed_version(name)
-        yield CheckResult(name, found or "not installed (optional)")
+        installed = installed_version(name)
+        yield CheckResult(name, installed or "not installed (optional)")
 
 
-def _version(wanted: Requirement) -> CheckResult:
-    found = installed_version(wanted.name)
-    if found is None:
-        return CheckResult(wanted.name, "not installed", True, f"pip install '{wanted}'")
-    if not wanted.specifier.contains(found, prereleases=True):
-        return CheckResult(wanted.name, f"{found}, expected {wanted.specifier}", True, f"pip install '{wanted}'")
-    return CheckResult(wanted.name, found)
+def _version(required: Requirement) -> CheckResult:
+    installed = installed_version(required.name)
+    if installed is None:
+        return CheckResult(required.name, "not installed", True, f"pip install '{required}'")
+    if not required.specifier.contains(installed, prereleases=True):
+        return CheckResult(
+            required.name, f"{installed}, expected {required.specifier}", True, f"pip install '{required}'"
+        )
+    return CheckResult(required.name, installed)
 
 
 def machine() -> Iterator[CheckResult]:
-    """Operating system, processors, memory and limits."""
+    """Report the operating system, CPUs, memory and resource limits."""
     yield CheckResult("system", platform.platform())
     yield CheckResult("processors", f"{os.cpu_count()}, {usable_processors()} of them for this process")
     yield CheckResult("memory", size(available_memory()))
-    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    yield CheckResult("open files", f"up to {files:,} a process")
+    max_open_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    yield CheckResult("open files", f"up to {max_open_files:,} a process")
     try:
         load_fence()
         yield CheckResult("memory fence", f"{platform.machine()}: in order")
@@ -130,29 +121,31 @@ def machine() -> Iterator[CheckResult]:
 
 
 def devices() -> Iterator[CheckResult]:
-    """Accelerators, access to each other's memory, and communication libraries."""
+    """Report the GPUs, their peer-to-peer access and the available communication backends."""
     count = torch.cuda.device_count() if torch.cuda.is_available() else 0
     if torch.version.cuda is None:
         yield CheckResult("CUDA", "not in this build of torch: workers train on the CPU")
     elif not count:
-        hidden = Path("/proc/driver/nvidia/version").exists() and os.environ.get("CUDA_VISIBLE_DEVICES") != ""
+        has_driver = Path("/proc/driver/nvidia/version").exists() and os.environ.get("CUDA_VISIBLE_DEVICES") != ""
         advice = "a driver is installed: is it too old for this torch, or has the container no access to the device?"
-        yield CheckResult("CUDA", f"{torch.version.cuda}, no device found", hidden, advice if hidden else "")
+        yield CheckResult("CUDA", f"{torch.version.cuda}, no device found", has_driver, advice if has_driver else "")
     else:
         yield CheckResult("CUDA", f"{torch.version.cuda}, {count} device{'s' * (count > 1)}")
     for index in range(count):
-        about = torch.cuda.get_device_properties(index)
+        props = torch.cuda.get_device_properties(index)
         free, total = torch.cuda.mem_get_info(index)
-        shown = f"{about.name}, capability {about.major}.{about.minor}, {size(free)} of {size(total)} free"
-        yield CheckResult(f"device {index}", shown)
+        description = f"{props.name}, capability {props.major}.{props.minor}, {size(free)} of {size(total)} free"
+        yield CheckResult(f"device {index}", description)
     if count > 1:
-        apart = [
-            f"{one}-{other}"
-            for one in range(count)
-            for other in range(count)
-            if one != other and not torch.cuda.can_device_access_peer(one, other)
+        no_p2p_pairs = [
+            f"{src}-{dst}"
+            for src in range(count)
+            for dst in range(count)
+            if src != dst and not torch.cuda.can_device_access_peer(src, dst)
         ]
-        yield CheckResult("peer access", f"not between {', '.join(apart)}" if apart else "between all devices")
+        yield CheckResult(
+            "peer access", f"not between {', '.join(no_p2p_pairs)}" if no_p2p_pairs else "between all devices"
+        )
     gloo = dist.is_available() and dist.is_gloo_available()
     yield CheckResult("gloo", "in this build of torch" if gloo else "not in this build of torch", not gloo)
     if dist.is_nccl_available():
@@ -167,65 +160,69 @@ def _between_hosts() -> CheckResult:
     """Whether messages between hosts can use RDMA, which requires locked memory."""
     if not rdma():
         return CheckResult("RDMA", "no device is up: messages between hosts go over TCP")
-    most, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
-    if most == resource.RLIM_INFINITY:
+    memlock_limit, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    if memlock_limit == resource.RLIM_INFINITY:
         return CheckResult("RDMA", "a device is up")
-    return CheckResult("RDMA", f"a device is up, but only {size(most)} can be locked", True, "ulimit -l unlimited")
+    return CheckResult(
+        "RDMA", f"a device is up, but only {size(memlock_limit)} can be locked", True, "ulimit -l unlimited"
+    )
 
 
 def shared_memory() -> Iterator[CheckResult]:
-    """The directory for memory that the workers of a host share, and its free space."""
-    where = root()
-    kind = _file_system(where)
-    if not where.is_dir() or not os.access(where, os.W_OK | os.X_OK):
+    """Check the location, free space and file system of the shared-memory directory."""
+    shm_root = root()
+    fs_type = _file_system(shm_root)
+    if not shm_root.is_dir() or not os.access(shm_root, os.W_OK | os.X_OK):
         advice = "set GOSGD_SHM_DIR to a writable directory in memory"
-        yield CheckResult("where", f"{where}: not a writable directory", True, advice)
+        yield CheckResult("where", f"{shm_root}: not a writable directory", True, advice)
         return
-    yield CheckResult("where", f"{where} ({kind})")
-    usage = shutil.disk_usage(where)
-    few = usage.total <= _SMALL
-    advice = "docker run --shm-size=SIZE; a job that needs more reports the required SIZE" if few else ""
+    yield CheckResult("where", f"{shm_root} ({fs_type})")
+    usage = shutil.disk_usage(shm_root)
+    is_small = usage.total <= _SMALL
+    advice = "docker run --shm-size=SIZE; a job that needs more reports the required SIZE" if is_small else ""
     yield CheckResult("size", f"{size(usage.free)} of {size(usage.total)} free", False, advice)
-    if kind not in ("tmpfs", "ramfs", "hugetlbfs", "unknown"):
+    if fs_type not in ("tmpfs", "ramfs", "hugetlbfs", "unknown"):
         advice = "set GOSGD_SHM_DIR to a directory in memory (tmpfs): messages are written to a disk"
-        yield CheckResult("kind", f"{kind} is not a file system in memory", False, advice)
-    if _removed_at_logout(where):
+        yield CheckResult("kind", f"{fs_type} is not a file system in memory", False, advice)
+    if _removed_at_logout(shm_root):
         advice = "loginctl enable-linger, or RemoveIPC=no in /etc/systemd/logind.conf"
         yield CheckResult(
             "logout", "systemd deletes the files of running jobs when your last login here ends", False, advice
         )
-    mine = [path for path in where.glob(f"{PREFIX}*") if path.is_dir() and path.stat().st_uid == os.getuid()]
-    running = sum(map(in_use, mine))
-    yield CheckResult("jobs", f"{running} running, {len(mine) - running} left by killed processes")
+    user_dirs = [path for path in shm_root.glob(f"{PREFIX}*") if path.is_dir() and path.stat().st_uid == os.getuid()]
+    running = sum(map(in_use, user_dirs))
+    yield CheckResult("jobs", f"{running} running, {len(user_dirs) - running} left by killed processes")
 
 
-def _removed_at_logout(where: Path) -> bool:
+def _removed_at_logout(shm_root: Path) -> bool:
     """Whether systemd deletes this user's files in shared memory at the end of the last login session."""
-    if where != Path("/dev/shm") or os.getuid() < _FIRST_USER:
+    if shm_root != Path("/dev/shm") or os.getuid() < _FIRST_USER:
         return False
     manager = ("org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager")
-    # No systemd, or a container's user without a name.
+    # These errors occur without systemd, or in a container whose user has no passwd entry.
     with contextlib.suppress(KeyError, OSError, subprocess.SubprocessError):
         if Path(f"/var/lib/systemd/linger/{getpass.getuser()}").exists():
             return False
         command = ["busctl", "get-property", *manager, "RemoveIPC"]
-        answer = subprocess.run(command, capture_output=True, text=True, timeout=_SYSTEMD_S)
-        return answer.stdout.strip() == "b true"
+        result = subprocess.run(command, capture_output=True, text=True, timeout=_SYSTEMD_S)
+        return result.stdout.strip() == "b true"
     return False
 
 
-def _file_system(where: Path) -> str:
-    """The kind of file system of a folder."""
+def _file_system(shm_root: Path) -> str:
+    """Return the type of the file system that contains a directory, such as `tmpfs`."""
     try:
         mounts = [line.split()[1:3] for line in Path("/proc/mounts").read_text().splitlines()]
     except OSError:
         return "unknown"
-    path = where.resolve()
-    over = [(len(point), kind) for point, kind in mounts if path == Path(point) or Path(point) in path.parents]
-    return max(over)[1] if over else "unknown"
+    path = shm_root.resolve()
+    parent_mounts = [
+        (len(point), fs_type) for point, fs_type in mounts if path == Path(point) or Path(point) in path.parents
+    ]
+    return max(parent_mounts)[1] if parent_mounts else "unknown"
 
 
 def exchange(timeout_s: float) -> Iterator[CheckResult]:
-    """Whether two processes can exchange weights."""
-    for part, result, failed in exchange_test.run(timeout_s):
-        yield CheckResult(part, result, failed, exchange_test.ADVICE[part] if failed else "")
+    """Check that two processes can exchange weights."""
+    for test_name, result, failed in exchange_test.run(timeout_s):
+        yield CheckResult(test_name, result, failed, exchange_test.ADVICE[test_name] if failed else "")

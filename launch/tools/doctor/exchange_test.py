@@ -1,4 +1,4 @@
-"""Test of `gosgd doctor` in which two processes exchange weights through every transport."""
+"""The communication tests of `gosgd doctor`, in which two processes exchange weights over each transport."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ADVICE = {
     "balanced_sync": "it uses private parts of torch.distributed; install the version of torch in constraints.txt",
     "nixl": "only collective methods and servers will work between hosts; UCX_LOG_LEVEL=info UCX_TLS=tcp show more",
 }
-"""Parts of the test in their order, with advice for a failure."""
+"""The communication tests in execution order, each with the advice to show if it fails."""
 WORKERS = 2
 _SIDE = 300
 _STEPS = 300
@@ -39,11 +39,11 @@ _NUMBERS = 1000
 
 
 def run(timeout_s: float) -> Iterator[tuple[str, str, bool]]:
-    """The name of each part, its result, and whether it failed; parts after a failure are not tested."""
+    """Yield (name, result, failed) for each test. After a failure, the remaining tests are skipped."""
     failed = False
     with ExitStack() as stack:
         directories = []
-        for _ in range(3):  # one for each exchange: a worker can use its rank once
+        for _ in range(3):  # one directory per test, because a worker can register its rank only once in each
             try:
                 directories.append(ShmDirectory.create(WORKERS, WORKERS))
             except UserError as error:
@@ -51,31 +51,27 @@ def run(timeout_s: float) -> Iterator[tuple[str, str, bool]]:
                 return
             stack.callback(directories[-1].remove)
         pool = stack.enter_context(WorkerPool(WORKERS, ExchangeTester, directories))
-        for part in ADVICE:
+        for test_name in ADVICE:
             if failed:
-                yield part, "not tested, because the previous test failed", False
+                yield test_name, "not tested, because the previous test failed", False
                 continue
             try:
-                result = pool.call(part, timeout_s=timeout_s)[0]
+                result = pool.call(test_name, timeout_s=timeout_s)[0]
             except RunFailedError as error:
                 result, failed = str(error), True
-            yield part, result, failed
+            yield test_name, result, failed
 
 
 class ExchangeTester:
-    """One of the two processes; each method is a part of the test and returns a description of the result.
-
-    Args:
-        directories: one for each part that builds an exchange.
-    """
+    """One of the two test processes. Each method runs one test and returns a description of the result."""
 
     def __init__(self, rank: int, directories: Sequence[ShmDirectory]) -> None:
-        for stream in (1, 2):  # libraries print to these streams
+        for stream in (1, 2):  # silence the output of native libraries
             os.dup2(os.open(os.devnull, os.O_WRONLY), stream)
         self.jobs = [Job(rank, WORKERS, rank, directory, supervised=True) for directory in directories]
 
     def gossip(self) -> str:
-        """Push at every step; all elements of a vector are equal, which reveals torn messages."""
+        """Gossip at every step. All weights have the same value, so a torn message shows up as unequal elements."""
         model = nn.Linear(_SIDE, _SIDE).to(self.jobs[0].device())
         with torch.no_grad():
             for parameter in model.parameters():
@@ -85,16 +81,16 @@ class ExchangeTester:
         vector, times = exchange.flat.vector, []
         for _ in range(_STEPS):
             vector.add_(1.0)
-            before = time.perf_counter()
+            start_time = time.perf_counter()
             exchange.step()
-            times.append(time.perf_counter() - before)
+            times.append(time.perf_counter() - start_time)
             if vector.min() != vector.max():
                 raise RuntimeError("a message was corrupted")
             time.sleep(_PAUSE_S)
-        last = exchange.leave()
-        ledger = audit(exchange.transport, WORKERS) if last else None
+        is_last_worker = exchange.leave()
+        ledger = audit(exchange.transport, WORKERS) if is_last_worker else None
         received = int(exchange.stats()["received"] or 0)
-        exchange.release(last)
+        exchange.release(is_last_worker)
         if ledger is not None and (ledger.total != TOTAL or ledger.lost):
             raise RuntimeError(
                 f"the push-sum weights add up to {ledger.total / TOTAL:g}, of which {ledger.lost / TOTAL:g} was lost;"
@@ -109,13 +105,13 @@ class ExchangeTester:
         )
 
     def collective(self) -> str:
-        """Average once."""
+        """Average the two workers' weights once with `torch.distributed`, and check the result."""
         exchange = gossip.build("persyn", nn.Linear(_SIDE, _SIDE).to(self.jobs[1].device()), job=self.jobs[1], tau=1)
         exchange.start()
         exchange.flat.vector.fill_(float(self.jobs[1].rank))
-        before = time.perf_counter()
+        start_time = time.perf_counter()
         exchange.step()
-        seconds = time.perf_counter() - before
+        seconds = time.perf_counter() - start_time
         mean, backend = float(exchange.flat.vector.mean()), torch.distributed.get_backend()
         exchange.close()
         if mean != 0.5:
@@ -123,7 +119,7 @@ class ExchangeTester:
         return f"torch.distributed: one average over {backend} in {1e3 * seconds:.1f} ms"
 
     def balanced_sync(self) -> str:
-        """Sum the gradients of a batch that is divided unequally, in a process group of this method."""
+        """Split a batch unevenly between the workers, and check the gradient that `BalancedSync` all-reduces."""
         job = self.jobs[2]
         model = nn.Linear(1, 1, bias=False).to(job.device())
         inputs = torch.arange(1.0, 5.0, device=job.device()).unsqueeze(1)
@@ -135,27 +131,27 @@ class ExchangeTester:
         return f"one batch in parts of 3 and 1 ({inputs.device.type}), gradient exact"
 
     def nixl(self) -> str:
-        """Read a vector of the other process."""
+        """Read a tensor from the other process over NIXL, and check its contents."""
         try:
             check_installed()
         except ValueError:
             return f"between hosts: nixl is not installed (optional), {install_command('cluster')}"
         rank, store = self.jobs[0].rank, self.jobs[0].store("nixl")
         agent = Agent(f"doctor-{rank}")
-        mine, theirs = torch.full((_NUMBERS,), float(rank)), torch.full((_NUMBERS,), -1.0)
-        agent.register(mine, theirs)
-        store.set(f"address/{rank}", str(mine.data_ptr()))
+        local, received = torch.full((_NUMBERS,), float(rank)), torch.full((_NUMBERS,), -1.0)
+        agent.register(local, received)
+        store.set(f"address/{rank}", str(local.data_ptr()))
         store.set(f"metadata/{rank}", agent.metadata().hex())
         name = agent.connect(bytes.fromhex(store.get(f"metadata/{1 - rank}").decode()))
-        before = time.perf_counter()
-        handle: Any = agent.read(name, theirs, int(store.get(f"address/{1 - rank}")), 4 * _NUMBERS)
+        start_time = time.perf_counter()
+        handle: Any = agent.read(name, received, int(store.get(f"address/{1 - rank}")), 4 * _NUMBERS)
         while not agent.finished(handle):
             time.sleep(0)
-        seconds = time.perf_counter() - before
+        seconds = time.perf_counter() - start_time
         agent.release(handle)
         store.set(f"done/{rank}", "")
         while not store.check([f"done/{1 - rank}"]):
-            agent.messages()  # UCX answers the other process only in calls of this one
-        if not bool((theirs == 1 - rank).all()):
+            agent.messages()  # keep polling, or UCX makes no progress on the peer's read
+        if not bool((received == 1 - rank).all()):
             raise RuntimeError("the test tensor was corrupted in the transfer over NIXL")
         return f"between hosts: read {size(4 * _NUMBERS)} over NIXL (UCX) in {1e3 * seconds:.1f} ms"

@@ -1,4 +1,4 @@
-"""Text and JSON of `gosgd doctor`, without the names of user and host."""
+"""Formats the results of `gosgd doctor` as text or JSON, with the user name and host name redacted."""
 
 from __future__ import annotations
 
@@ -16,19 +16,14 @@ _WIDTH = 20
 
 
 def run(timeout_s: float, as_json: bool) -> int:
-    """Print the findings; returns exit code 1 if something is broken.
-
-    Args:
-        timeout_s: time limit of each part of the test with two processes.
-        as_json: print JSON instead of text.
-    """
+    """Run all checks and print the results. Return exit code 1 if a problem was found."""
     findings = {
-        section: [one._replace(value=anonymous(one.value), advice=anonymous(one.advice)) for one in ones]
-        for section, ones in check_everything(timeout_s).items()
+        section: [check._replace(value=anonymous(check.value), advice=anonymous(check.advice)) for check in checks]
+        for section, checks in check_everything(timeout_s).items()
     }
-    broken = any(one.broken for ones in findings.values() for one in ones)
+    broken = any(check.broken for checks in findings.values() for check in checks)
     if as_json:
-        rows = [{"section": section, **one._asdict()} for section, ones in findings.items() for one in ones]
+        rows = [{"section": section, **check._asdict()} for section, checks in findings.items() for check in checks]
         print(json.dumps({"in_order": not broken, "findings": rows}, indent=2))
     else:
         print(text(findings))
@@ -36,16 +31,15 @@ def run(timeout_s: float, as_json: bool) -> int:
 
 
 def text(findings: Mapping[str, Sequence[CheckResult]]) -> str:
-    """The findings for a bug report."""
     lines = []
-    for section, ones in findings.items():
+    for section, checks in findings.items():
         lines.append(section)
-        for one in ones:
-            lines.append(f"{'!' if one.broken else ' '} {one.name:<{_WIDTH}} {one.value}".rstrip())
-            if one.advice:
-                lines.append(f"  {'':<{_WIDTH}} -> {one.advice}")
+        for check in checks:
+            lines.append(f"{'!' if check.broken else ' '} {check.name:<{_WIDTH}} {check.value}".rstrip())
+            if check.advice:
+                lines.append(f"  {'':<{_WIDTH}} -> {check.advice}")
         lines.append("")
-    broken = [f"{section}: {one.name}" for section, ones in findings.items() for one in ones if one.broken]
+    broken = [f"{section}: {check.name}" for section, checks in findings.items() for check in checks if check.broken]
     return "\n".join([*lines, f"broken: {', '.join(broken)}" if broken else "no problems found"])
 
 
@@ -60,12 +54,12 @@ def anonymous(text: str) -> str:
 def _home() -> str:
     try:
         return str(Path.home())
-    except RuntimeError:  # a container's user without a home
+    except RuntimeError:  # in a container, the user may have no home directory
         return ""
 
 
 def _user() -> str:
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container's user without a name
+    except (KeyError, OSError):  # in a container, the user may have no passwd entry
         return ""

@@ -1,1 +1,1 @@
-"""`gosgd status`: the state of a job, from its address or its run directory."""
+"""`gosgd status`: reads the state of a job from its rendezvous store or its run directory."""

@@ -1,4 +1,4 @@
-"""What `gosgd status` tells about a job. These classes are the format of `--json`; None stands for unknown."""
+"""The data model of `gosgd status`, which is also its `--json` format. None means unknown."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ JobState = Literal["waiting", "starting", "running", "ending", "silent", "finish
 
 
 class WorkerRow(BaseModel):
-    """The newest process of a rank.
+    """Status of a worker's latest process.
 
     Attributes:
         state: see docs/reference/status.md.
-        steps: its local steps, or the step of the job if the workers divide one batch.
-        mass: the fraction of the job's mass that it holds.
-        messages_per_second: of the messages that it sends.
-        last_sign_s: seconds since it was last seen to make a step, send a message or change its state.
-        part: its samples in the last step, if the workers divide one batch.
+        steps: the worker's local step count, or the global step if the workers split a global batch.
+        mass: the worker's push-sum weight, as a fraction of the total.
+        messages_per_second: rate of outgoing messages.
+        last_sign_s: seconds since the worker last took a step, sent a message or changed state.
+        part: local batch size in the last step, if the workers split a global batch.
     """
 
     rank: int
@@ -35,12 +35,12 @@ class WorkerRow(BaseModel):
 
 
 class RankRow(BaseModel):
-    """Where the main thread of a rank is. A worker may have several ranks.
+    """The current activity and source location of a rank's main thread. A worker may have several ranks.
 
     Attributes:
         activity: see docs/reference/status.md.
-        operation: the one in which it waits.
-        place, text: `file:line` and the code of its innermost line of the user, or of its loader process.
+        operation: the operation that the rank is blocked in.
+        place, text: `file:line` and source text of the innermost user frame, in the rank or its DataLoader worker.
     """
 
     rank: int
@@ -54,8 +54,8 @@ class Host(BaseModel):
     """A host and its workers.
 
     Attributes:
-        name: None for workers that are known only from their files.
-        last_sign_s: seconds since the newest record of the host.
+        name: host name; None for workers that are known only from their metrics files.
+        last_sign_s: seconds since the host's last heartbeat.
     """
 
     name: str | None
@@ -65,15 +65,15 @@ class Host(BaseModel):
 
 
 class JobStatus(BaseModel):
-    """A job at one moment.
+    """A snapshot of a job's state and progress.
 
     Attributes:
-        job: its run directory or its address.
-        detail: what has become of a job that does not run, or why something is unknown.
-        steps: made by all workers together.
+        job: the job's run directory or rendezvous address.
+        detail: explains how the job ended, or why information is missing.
+        steps: steps summed over all workers.
         total_steps: the value of `steps` at which the job ends.
-        founders: number of workers with which the job began.
-        states: of the ranks that a supervisor watches, from which `ranks` follows.
+        founders: number of initial workers.
+        states: per-rank diagnostics from the supervisors, from which `ranks` is computed.
     """
 
     job: str
@@ -88,18 +88,17 @@ class JobStatus(BaseModel):
     @computed_field  # type: ignore[prop-decorator]
     @property
     def ranks(self) -> list[RankRow]:
-        """Where each rank is."""
         return [_rank_row(state) for state in sorted(self.states, key=lambda state: state.rank)]
 
     @property
     def divides_batches(self) -> bool:
-        """Whether the workers make every step together, each with a part of its batch."""
+        """Whether the workers train synchronously, each on a part of one global batch."""
         return any(worker.part is not None for host in self.hosts for worker in host.workers)
 
     @computed_field  # type: ignore[prop-decorator]
     @property
     def steps_per_second(self) -> float | None:
-        """The growth of `steps`. A common step counts once for each founder, however many workers make it."""
+        """Rate at which `steps` grows. A synchronous step counts once per initial worker, even after resizing."""
         rates = [worker.steps_per_second for host in self.hosts for worker in host.workers]
         known = [rate for rate in rates if rate is not None]
         if known and self.founders and self.divides_batches:
@@ -109,7 +108,7 @@ class JobStatus(BaseModel):
     @computed_field  # type: ignore[prop-decorator]
     @property
     def remaining_s(self) -> float | None:
-        """The time until the end at the present speed."""
+        """Estimated seconds until the job finishes at the current throughput."""
         if self.steps is None or self.total_steps is None or not self.steps_per_second:
             return None
         return max(0, self.total_steps - self.steps) / self.steps_per_second
@@ -119,13 +118,13 @@ def _rank_row(state: RankState) -> RankRow:
     row = RankRow(rank=state.rank, activity=state.activity.value)
     if state.wait is not None:
         row.operation = state.wait.operation or None
-    if (place := state.loader or state.place) is not None:
-        row.place, row.text = place.position, place.text
+    if (location := state.loader or state.place) is not None:
+        row.place, row.text = location.position, location.text
     return row
 
 
 def clear_outdated_parts(status: JobStatus) -> None:
-    """Set the part of each worker to 0 that stands still while others make steps, because these compute its samples."""
+    """Set the local batch size of stalled workers to 0, because the other workers have taken over their samples."""
     workers = [worker for host in status.hosts for worker in host.workers if worker.part]
     step = min((worker.steps for worker in workers if worker.steps_per_second), default=0)
     for worker in workers:
@@ -134,11 +133,11 @@ def clear_outdated_parts(status: JobStatus) -> None:
 
 
 def running_host(name: str, before: HostStatus | None, after: HostStatus) -> Host:
-    """Describe a host by two of its records. Only its own clock is used, so the clocks of hosts may differ."""
+    """Compute a host's status and rates from two heartbeats. Both use that host's clock, so clock skew is harmless."""
     earlier = {(worker.rank, worker.generation): worker for worker in before.workers} if before else {}
     seconds = after.time - before.time if before else 0.0
     workers = [_worker(earlier.get((worker.rank, worker.generation)), worker, seconds) for worker in after.workers]
-    if not any(worker.mass for worker in workers):  # the method has none
+    if not any(worker.mass for worker in workers):  # the method does not use push-sum weights
         for worker in workers:
             worker.mass = None
     return Host(name=name, state="running", last_sign_s=0.0, workers=workers)
@@ -154,6 +153,6 @@ def _worker(before: WorkerStatus | None, after: WorkerStatus, seconds: float) ->
         return worker
     worker.steps_per_second = (after.steps - before.steps) / seconds
     if after.part is None:
-        # A channel to a restarted worker counts from 0 again.
+        # The message count can decrease, because a channel's counter resets when the peer restarts.
         worker.messages_per_second = max(0, after.messages - before.messages) / seconds
     return worker

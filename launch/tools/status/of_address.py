@@ -1,4 +1,4 @@
-"""The status of a job that has an address, from the records that its hosts keep there."""
+"""Reads the status of a multi-host job from the heartbeats that its hosts write to the rendezvous store."""
 
 from __future__ import annotations
 
@@ -11,38 +11,38 @@ from gosgd.launch.rendezvous.tcp_store import StoreClient
 from gosgd.launch.tools.status.job_status import Host, JobStatus, WorkerRow, clear_outdated_parts, running_host
 
 _SILENT_S = 5.0
-"""Time without a new record after which a host counts as silent. A host writes one every 0.5 to 2 seconds."""
+"""A host is reported as silent after this many seconds without a heartbeat, which it sends every 0.5 to 2 s."""
 _POLL_S = 0.2
 
 
 def status_of_address(address: Address, over_s: float, secret: str | None = None) -> JobStatus:
-    """Read the records of a job twice, and compare them.
+    """Read the hosts' heartbeats twice, and derive liveness and throughput from the difference.
 
     Args:
         over_s: time between the two readings.
-        secret: of the job, if it is not the user's.
+        secret: the job's secret; by default the current user's.
 
     Raises:
-        UserError: there is no job, or it has another secret or another version.
+        UserError: no job exists at the address, or its secret or gosgd version does not match.
         StoreLostError: the store does not answer.
     """
-    place = JobAddress(StoreClient(address), secret)
-    job, host_table, before = place.read_hosts()
+    job_address = JobAddress(StoreClient(address), secret)
+    job, host_table, before = job_address.read_hosts()
     after = before
     start = time.monotonic()
     pause = over_s
     while host_table.hosts and not host_table.finished:
         time.sleep(pause)
-        job, host_table, after = place.read_hosts()
+        job, host_table, after = job_address.read_hosts()
         if all(_is_new(before.get(host), after.get(host)) for host in host_table.hosts):
             break
         if time.monotonic() - start > _SILENT_S:
             break
         pause = _POLL_S
 
-    length = job.steps or max((record.length for record in after.values()), default=0)
+    steps_per_worker = job.steps or max((record.length for record in after.values()), default=0)
     status = JobStatus(
-        job=str(address), state="running", total_steps=job.workers * length or None, founders=job.workers
+        job=str(address), state="running", total_steps=job.workers * steps_per_worker or None, founders=job.workers
     )
     if host_table.finished:
         status.state = "finished"
@@ -77,19 +77,19 @@ def _is_new(before: HostStatus | None, after: HostStatus | None) -> bool:
 
 
 def _silent_host(name: str, record: HostStatus | None) -> Host:
-    """Describe a host by its last record. Its age is as exact as the clocks of the two hosts agree."""
+    """Build an unresponsive host's status from its last heartbeat. The reported age is subject to clock skew."""
     if record is None:
         return Host(name=name, state="silent")
     age_s = max(_SILENT_S, time.time() - record.time)
     workers = [
         WorkerRow(
-            rank=one.rank,
+            rank=worker.rank,
             state="unknown",
-            steps=one.steps if one.part is None else one.step,
-            mass=one.mass or None,
-            last_sign_s=age_s + one.quiet_s,
-            part=one.part,
+            steps=worker.steps if worker.part is None else worker.step,
+            mass=worker.mass or None,
+            last_sign_s=age_s + worker.quiet_s,
+            part=worker.part,
         )
-        for one in record.workers
+        for worker in record.workers
     ]
     return Host(name=name, state="silent", last_sign_s=age_s, workers=workers)

@@ -1,4 +1,4 @@
-"""The status of the job of a run directory: from its address, from this host's shared memory, or from its files."""
+"""Reads a run's status from its rendezvous store, from this host's shared memory, or else from its files."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from gosgd.utils.errors import UserError
 
 
 def status_of_directory(directory: RunDirectory, over_s: float) -> JobStatus:
-    """Return the status of the last job of a run.
+    """Return the status of the most recent job launched in a run directory.
 
     Args:
         over_s: time over which the rates of a running job are measured.
 
     Raises:
-        UserError: this is not the directory of a run, or a later release wrote it.
+        UserError: this is not a run directory, or a newer gosgd version wrote it.
     """
     if not directory.resolved.is_file():
         if any((directory.path / name).is_file() for name in ("launch.yaml", "kubernetes.yaml")):
@@ -85,54 +85,54 @@ def _on_this_host(directory: RunDirectory, job: ShmDirectory, over_s: float) -> 
         time.sleep(over_s)
         after = read()
         steps = _completed_steps(view)
-        gossips = view.has_begun()
+        is_gossip = view.has_begun()
 
-    here = running_host(socket.gethostname(), before, after)
+    local_host = running_host(socket.gethostname(), before, after)
     recorded = recorded_workers(directory)
-    for worker in here.workers:
-        on_file = recorded.pop(worker.rank, None)
-        if worker.last_sign_s:  # it has not changed while it was watched, and may have been quiet long before
-            worker.last_sign_s = max(worker.last_sign_s, on_file.worker.last_sign_s or 0.0) if on_file else None
-        if not gossips:
+    for worker in local_host.workers:
+        logged = recorded.pop(worker.rank, None)
+        if worker.last_sign_s:  # idle during the measurement; its metrics file may show a longer idle time
+            worker.last_sign_s = max(worker.last_sign_s, logged.worker.last_sign_s or 0.0) if logged else None
+        if not is_gossip:
             worker.messages_per_second = None
     status = _job_status(directory, "running")
     status.steps = steps
-    status.hosts = [here]
-    status.states = [state for one in DiagnosisFiles(job).diagnoses().values() for state in one.states]
-    if recorded:  # other nodes of torchrun share the directory
-        status.hosts.append(Host(name=None, state="unknown", workers=[one.worker for one in recorded.values()]))
+    status.hosts = [local_host]
+    status.states = [state for entry in DiagnosisFiles(job).diagnoses().values() for state in entry.states]
+    if recorded:  # the remaining workers run on other torchrun nodes that share the run directory
+        status.hosts.append(Host(name=None, state="unknown", workers=[entry.worker for entry in recorded.values()]))
         status.steps = max(steps, _recorded_steps(directory, recorded))
     clear_outdated_parts(status)
     if after.ending:
         status.state = "ending"
-    elif not any(worker.steps for worker in here.workers):
+    elif not any(worker.steps for worker in local_host.workers):
         status.state = "starting"
     return status
 
 
 def _completed_steps(view: JobView) -> int:
-    """Return the steps of all workers together, including those of the job that this one resumes."""
+    """Return the steps summed over all workers, including steps taken before a resume."""
     if view.has_begun():
         return view.position()
-    return sum(view.status(member).step for member in view.members())  # workers of other methods count their own
+    return sum(view.status(worker_id).step for worker_id in view.members())  # no shared step counter
 
 
 def _job_status(directory: RunDirectory, state: JobState) -> JobStatus:
-    """Return a status with the size of the job."""
+    """Return a status with only the initial worker count and the total step count filled in."""
     environment = directory.read_environment()
     total_steps = environment.get("workers", 0) * environment.get("steps", 0) or None
     return JobStatus(job=str(directory.path), state=state, total_steps=total_steps, founders=environment.get("workers"))
 
 
 def _recorded_steps(directory: RunDirectory, recorded: dict[int, RecordedWorker]) -> int:
-    job_step = max((one.job_step for one in recorded.values()), default=0)
-    return job_step * int(directory.read_environment().get("workers", 0))
+    global_step = max((entry.job_step for entry in recorded.values()), default=0)
+    return global_step * int(directory.read_environment().get("workers", 0))
 
 
 def _from_files(directory: RunDirectory) -> JobStatus:
-    """Describe a job that has ended, or that runs under torchrun or on other hosts which share the directory."""
+    """Build the status from log files, for a job that has ended or that runs under torchrun or on other hosts."""
     recorded = recorded_workers(directory)
-    workers = [one.worker for one in recorded.values()]
+    workers = [entry.worker for entry in recorded.values()]
     status = _job_status(directory, "failed")
     status.steps = _recorded_steps(directory, recorded)
     if directory.locked():
@@ -145,7 +145,7 @@ def _from_files(directory: RunDirectory) -> JobStatus:
         worker.state = "ended"
         worker.steps_per_second = None
         worker.messages_per_second = None
-        worker.mass = None  # it was handed over or lost after the last line
+        worker.mass = None  # the last logged mass has since been handed to a peer or lost
     status.hosts = [Host(name=None, state="ended", workers=workers)] if workers else []
     _describe_end(status, directory)
     return status
@@ -161,12 +161,12 @@ def _describe_end(status: JobStatus, directory: RunDirectory) -> None:
         status.detail = "A signal has stopped the job before its end. Continue it with --resume auto."
     elif summary:
         status.state = "finished"
-        figures = [
+        metrics = [
             f"{name.replace('_', ' ')} {value:{figure_format(name)}}"
             for name, value in task_figures(summary).items()
             if isinstance(value, int | float)
         ]
-        status.detail = ", ".join([f"It took {summary['seconds']:.1f} s", *figures]) + f"; see {directory.summary}."
+        status.detail = ", ".join([f"It took {summary['seconds']:.1f} s", *metrics]) + f"; see {directory.summary}."
     elif address := directory.read_environment().get("hosts", {}).get("address"):
         status.state = "stopped"
         status.detail = f"This host has left without the final model. For the other hosts: gosgd status {address}"

@@ -1,4 +1,4 @@
-"""What the files of a run directory tell about workers that have ended, or that run on other hosts."""
+"""Reconstructs worker status from metrics files, for workers that have exited or that run on other hosts."""
 
 from __future__ import annotations
 
@@ -13,24 +13,20 @@ from gosgd.trainers.run_files.run_directory import RunDirectory, timed_objects
 
 _TAIL_BYTES = 1 << 16
 _LINES_MISSED = 3
-"""A worker counts as silent when this many lines of metrics are overdue, and `_PATIENCE_S` has passed."""
+"""A worker is reported as silent after this many logging intervals without metrics, but not before `_PATIENCE_S`."""
 _PATIENCE_S = 60.0
-"""A network file system may show the new lines of another host this late."""
+"""On a network file system, another host's writes can take this long to become visible."""
 
 
 class RecordedWorker(NamedTuple):
-    """A worker as of its last line of metrics.
-
-    Attributes:
-        job_step: the step of the job that it knew then.
-    """
+    """A worker's status and the global step, as of the worker's last metrics record."""
 
     worker: WorkerRow
     job_step: int
 
 
 def recorded_workers(directory: RunDirectory) -> dict[int, RecordedWorker]:
-    """Return the workers that have written metrics in the last job of a run, by their ranks."""
+    """Return, by rank, the workers that have logged metrics since the run was last started or resumed."""
     recorded = {}
     start = _start_of_job(directory)
     for path in directory.path.glob("workers/*/metrics.jsonl"):
@@ -43,7 +39,7 @@ def recorded_workers(directory: RunDirectory) -> dict[int, RecordedWorker]:
 
 
 def last_failure(directory: RunDirectory) -> str | None:
-    """Describe the last failure of a process in the last job of a run, if there was one."""
+    """Describe the most recent process failure since the run was last started or resumed, if any."""
     events = _last_lines(directory.path / "events.jsonl", _start_of_job(directory))
     for event in reversed(events):
         if event.get("event") == "failure":
@@ -67,10 +63,10 @@ def _worker(rank: int, lines: list[dict[str, Any]], has_process: bool) -> Worker
         worker.state = "silent"
         return worker
     worker.state = "active"
-    # The step of a worker that has joined a group in between has jumped.
+    # Skip the rates if the worker joined a new process group, because rejoining advances the step counter.
     if seconds > 0 and exchange.get("groups") == before.get("exchange", {}).get("groups"):
         worker.steps_per_second = max(0, last["step"] - before["step"]) / seconds
-        if "sent" in exchange:  # the count begins again after a restart
+        if "sent" in exchange:  # the counter resets after a restart
             worker.messages_per_second = max(0, exchange["sent"] - before["exchange"]["sent"]) / seconds
     return worker
 
@@ -81,7 +77,7 @@ def _start_of_job(directory: RunDirectory) -> float:
 
 
 def _last_lines(path: Path, since: float) -> list[dict[str, Any]]:
-    """Return the whole lines at the end of a JSON-lines file that were written after a time."""
+    """Return the complete records near the end of a JSON-lines file with a timestamp of at least `since`."""
     try:
         with path.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))

@@ -1,4 +1,4 @@
-"""The status of a job as text."""
+"""Formats a job's status for the terminal."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from gosgd.launch.tools.status.job_status import JobStatus, WorkerRow
 
 
 def format_status(status: JobStatus) -> str:
-    """Return a line about the job, its detail, and a table with a row for each host and each worker."""
+    """Format a summary line, any explanation, and a table with one row per host and worker."""
     lines = [f"{status.job}: {', '.join([status.state, *_progress(status)])}"]
     if status.detail:
         lines.append(status.detail)
-    of_method = ("part",) if status.divides_batches else ("mass", "messages/s")
-    header = ("host", "worker", "state", "steps", "steps/s", *of_method, "last sign")
+    method_columns = ("part",) if status.divides_batches else ("mass", "messages/s")
+    header = ("host", "worker", "state", "steps", "steps/s", *method_columns, "last sign")
     rows: list[dict[str, str]] = []
     for host in status.hosts:
         if host.name is not None:
@@ -44,7 +44,7 @@ def _cells(worker: WorkerRow) -> dict[str, str]:
 def _progress(status: JobStatus) -> list[str]:
     parts = []
     if status.steps is not None and status.total_steps:
-        steps = min(status.steps, status.total_steps)  # workers that never wait make a few steps too many
+        steps = min(status.steps, status.total_steps)  # asynchronous workers may overshoot by a few steps
         parts.append(f"{steps:,} of {status.total_steps:,} steps ({100 * steps // status.total_steps} %)")
     elif status.steps:
         parts.append(f"{status.steps:,} steps")
