@@ -1,4 +1,4 @@
-"""Base class of all regularizers: choice of layers, weighting, and the registry.
+"""The regularizer registry and base class, which handles layer selection and loss weighting.
 
 Each regularizer is one file: its options, a pure function, and a subclass of `Regularizer`. In the forward pass
 `observe` extracts the data for the loss from each call of a layer; `losses` then computes one scalar for each layer.
@@ -40,7 +40,7 @@ from gosgd.utils.errors import UserError
 At = Literal["activation", "layer"]
 _TRACED_SAMPLES = 2
 _CHECKED_EVERY = 50
-"""Calls between two checks that the loss is finite, on devices where the check forces a synchronization."""
+"""On accelerators, check that the loss is finite only once per this many calls, because the check synchronizes."""
 
 
 class RegularizerConfig(Config):
@@ -55,7 +55,7 @@ class RegularizerConfig(Config):
     """
 
     earlier_values: ClassVar[Mapping[str, Any]] = {"at": "layer"}
-    """Values of the options that a stored run lacks, because its release did not have them."""
+    """Values to assume for options that did not exist yet when an older run was saved."""
 
     weight: float = Field(default=1e-4, ge=0)
     layers: list[str] | None = Field(default=None, min_length=1)
@@ -78,7 +78,7 @@ _defaults: ContextVar[tuple[Any, At] | None] = ContextVar("defaults", default=No
 
 @contextlib.contextmanager
 def default_arguments(example_inputs: Any, at: At) -> Iterator[None]:
-    """Context in which `Regularizer` gets these arguments even if the constructor of a subclass does not take them."""
+    """Supply `example_inputs` and `at` to `Regularizer.__init__`, even if a subclass does not forward them."""
     token = _defaults.set((example_inputs, at))
     try:
         yield
@@ -91,8 +91,8 @@ class Regularizer(nn.Module):
 
     Args:
         model: the model to regularize. It gets forward hooks, and may be compiled or wrapped afterwards.
-        example_inputs: a batch of inputs [N, ...]: a tensor, a tuple or a dictionary. One pass in evaluation mode shows
-            where the activations are, and their shapes. Without it, that pass is made with the first training batch.
+        example_inputs: an input batch [N, ...], as a tensor, tuple or dictionary. It is traced in evaluation mode to
+            find the activations and their shapes. By default, the first training batch is traced.
         options: options of the regularizer, such as `weight` and `layers`.
 
     Attributes:
@@ -104,9 +104,9 @@ class Regularizer(nn.Module):
 
     Options: ClassVar[type[RegularizerConfig]]
     needs_classes: ClassVar[bool] = False
-    """Whether the targets must be classes [K]; otherwise only their device is used."""
+    """Whether the targets must be class labels of shape [batch]. Otherwise only their device is used."""
     _is_built_in: ClassVar[bool] = False
-    """Whether `observe` itself handles 16 bits, padding and later changes in place, which saves a copy."""
+    """Whether `observe` handles half precision, padding and later in-place ops itself, so its input is not copied."""
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
@@ -123,13 +123,13 @@ class Regularizer(nn.Module):
         self._calls = 0
         self._flow: Flow | None = None
         self._relative_length: Tensor | None = None
-        # Of the call that `observe` is given; see `Observation`.
+        # Layout and padding mask of the tensor that is currently being passed to `observe`.
         self._has_units_last = False
         self._token_mask: Tensor | None = None
         self._handles: list[RemovableHandle] = []
         self._recorder = Recorder(model, self._observe_safely)
         if self._follows and example_inputs is not None:
-            # A model may need its GPU, or a task's own way to call it. The first training batch has both.
+            # Tracing can fail if the model needs a GPU or a task-specific call. The first batch is then traced instead.
             with contextlib.suppress(Exception):
                 self._flow = trace(model, *arguments_of(example_inputs), _TRACED_SAMPLES)
         try:
@@ -140,26 +140,26 @@ class Regularizer(nn.Module):
         if self._follows and self._flow is None:
             self._recorder.before_first_pass = self._trace_first_batch
 
-    # ---- the choice of layers
+    # ---- Layer selection
 
     @property
     def _follows(self) -> bool:
-        """Whether the output of a layer is followed to its activation."""
+        """Whether to regularize the input of the next activation function instead of the layer's direct output."""
         return self.options.at == "activation"
 
     def find(self, model: nn.Module) -> Layers:
-        """Select the layers to regularize: those in the options, else all that an activation function follows.
+        """Select the layers in the `layers` option, or by default every layer followed by an activation function.
 
         With `at: layer`, and until the model has run, the default is all layers before the classifier.
         """
-        among = whole_layers if self._follows else linear_layers
+        find_candidates = whole_layers if self._follows else linear_layers
         if self.options.layers is not None:
-            return named_layers(model, self.options.layers, among)
+            return named_layers(model, self.options.layers, find_candidates)
         if not self._follows or self._flow is None:
-            return preactivation_layers(model, among)
+            return preactivation_layers(model, find_candidates)
         if activated := activated_layers(model, self._flow):
             return activated
-        layers = preactivation_layers(model, among)
+        layers = preactivation_layers(model, find_candidates)
         self._recorder.warn_once(
             "%s has found no activation function after any layer of %s, so it regularizes all layers before the"
             " classifier; select modules with the option `layers`",
@@ -171,16 +171,16 @@ class Regularizer(nn.Module):
         model, flow = self._recorder.model, self._flow or {}
         self.layers: Layers = self.find(model)
         self._places = {name: places_of(flow[name], self._follows) for name in self.layers if name in flow}
-        left_out: Layers = {}
+        unselected: Layers = {}
         if self._follows and flow and self.options.layers is None:
-            left_out = {name: layer for name, layer in whole_layers(model).items() if name not in self.layers}
-        self._factors = factors([*self.layers, *left_out], self.options.layer_weights)
+            unselected = {name: layer for name, layer in whole_layers(model).items() if name not in self.layers}
+        self._factors = factors([*self.layers, *unselected], self.options.layer_weights)
         for pattern in self.options.layer_weights:
             if not any(fnmatchcase(name, pattern) for name in self.layers):
                 self._recorder.warn_once(
                     "layer_weights: %r matches only layers that are not regularized, so it has no effect", pattern
                 )
-        untraced = {name: layer for name, layer in left_out.items() if name not in flow}
+        untraced = {name: layer for name, layer in unselected.items() if name not in flow}
         self._recorder.watch(self.layers, self._places, untraced, includes_frozen=self._follows)
 
     def _trace_first_batch(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
@@ -188,10 +188,10 @@ class Regularizer(nn.Module):
         self._choose_layers()
 
     def _require_shapes(self, example_inputs: Any) -> None:
-        """Make sure that `_places_of` knows every layer.
+        """Trace the model if necessary, so that the output shape of every selected layer is known.
 
         Raises:
-            UserError: there is no example, or it does not reach a layer.
+            UserError: `example_inputs` is missing, or its forward pass skips a selected layer.
         """
         if self._flow is None:
             if example_inputs is None:
@@ -204,27 +204,27 @@ class Regularizer(nn.Module):
         check_reached([name for name in self.layers if name not in self._places])
 
     def _places_of(self, layer: str) -> list[HookPoint]:
-        """Place and shape of each observed call of a layer in the example."""
-        return [place for place in self._places.get(layer, ()) if place is not None]
+        """Return the hook point of each regularized call of `layer` in the traced forward pass."""
+        return [point for point in self._places.get(layer, ()) if point is not None]
 
     def describe_layers(self) -> dict[str, str]:
-        """Return for each layer which tensor is regularized, in words."""
-        unknown = "its own output" if self._recorder.before_first_pass is None else "decided in the first step"
-        described = {}
+        """Return a human-readable description of the regularized tensor of each layer."""
+        fallback = "its own output" if self._recorder.before_first_pass is None else "decided in the first step"
+        descriptions = {}
         for name in self.layers:
-            texts = [describe_place(self._recorder.model, name, place) for place in self._places_of(name)]
-            described[name] = "; ".join(dict.fromkeys(texts)) or unknown
-        return described
+            texts = [describe_place(self._recorder.model, name, point) for point in self._places_of(name)]
+            descriptions[name] = "; ".join(dict.fromkeys(texts)) or fallback
+        return descriptions
 
-    # ---- one forward pass
+    # ---- Recording activations and computing losses
 
     def set_mask(self, mask: Tensor, relative_length: Tensor | None = None) -> None:
         """Mark the padding of the next forward pass. A model that gets an `attention_mask` does not need this.
 
         Args:
             mask: [K, T], true for tokens and false for padding.
-            relative_length: if the pass is a part of a batch, its tokens per sequence divided by those of the batch.
-                Means over tokens are multiplied by it, so that all tokens of the batch count equally.
+            relative_length: a micro-batch's mean sequence length divided by the global batch's. Per-token mean losses
+                are multiplied by it, so that all tokens of the global batch have equal weight.
         """
         self._recorder.padding.given, self._relative_length = mask != 0, relative_length
 
@@ -239,7 +239,7 @@ class Regularizer(nn.Module):
         if not self._is_built_in:
             output = self._own_copy(output, mask)
             if type(self).observe is not Regularizer.observe:
-                inputs = tuple(self._own_copy(one, mask) if isinstance(one, Tensor) else one for one in inputs)
+                inputs = tuple(self._own_copy(x, mask) if isinstance(x, Tensor) else x for x in inputs)
         return self.observe(layer, inputs, output)
 
     def _own_copy(self, tensor: Tensor, mask: Tensor | None) -> Tensor:
@@ -248,12 +248,12 @@ class Regularizer(nn.Module):
         return widened(tensor, copy=True)
 
     def scale(self, layer: str, output: Tensor, terms: int = 1) -> float:
-        """Return the scale for a gradient that `observe` computes. It is the weight of the loss, and never 0.
+        """Return the factor by which `observe` should scale a precomputed gradient: the loss weight, or 1 if that is 0.
 
         Args:
             output: output of the layer. The gradient has its dtype.
-            terms: number of terms whose mean is the loss. In float16 it is the scale, because the gradient of a mean
-                could underflow.
+            terms: number of terms that the loss averages. In float16 this is returned as the scale, because the
+                gradient of a mean could underflow.
         """
         if output.dtype == torch.float16:
             return float(terms)
@@ -267,7 +267,7 @@ class Regularizer(nn.Module):
         Args:
             layer: name of the layer.
             inputs: inputs of the call.
-            output: what enters the activation function, or with `at: layer` the output of the call.
+            output: the pre-activation or, with `at: layer`, the layer's direct output.
         """
         return output
 
@@ -286,7 +286,7 @@ class Regularizer(nn.Module):
         On the CPU the call is omitted if the loss is not finite.
         """
 
-    # ---- a batch that is computed in several passes, on one worker or several
+    # ---- Global batches that are split into micro-batches, on one or more workers
 
     @property
     def smallest_batch(self) -> int:
@@ -295,7 +295,7 @@ class Regularizer(nn.Module):
 
     @property
     def _is_mean_over_tokens(self) -> bool:
-        """Whether the share of a pass is proportional to its size."""
+        """Whether a micro-batch's loss is weighted in proportion to its size, as a mean loss is."""
         return self.share_of(0, 1.0) == 2 * self.share_of(0, 0.5)
 
     def share_of(self, start: int, fraction: float) -> float:
@@ -315,7 +315,7 @@ class Regularizer(nn.Module):
         return []
 
     def end_passes(self) -> None:
-        """Complete a batch. Every worker calls this before its update, also one that has made no pass."""
+        """Finish a global batch. Every worker calls this before its optimizer step, even if it ran no micro-batch."""
 
     def forward(self, targets: Tensor) -> Tensor:
         """Return the weighted loss of the last forward pass and release its activations.
@@ -333,16 +333,18 @@ class Regularizer(nn.Module):
         if not seen:
             return torch.zeros((), device=targets.device)
         with torch.autocast(targets.device.type, enabled=False):
-            found = self.losses(seen, targets)
+            losses = self.losses(seen, targets)
             if length is not None and self._is_mean_over_tokens:
-                found = {name: loss * length if name in self._recorder.masked else loss for name, loss in found.items()}
-            total = weighted_sum(list(found.values()), [self._factors[name] for name in found])
-            if self._finite(found, total) and self.training:
+                losses = {
+                    name: loss * length if name in self._recorder.masked else loss for name, loss in losses.items()
+                }
+            total = weighted_sum(list(losses.values()), [self._factors[name] for name in losses])
+            if self._finite(losses, total) and self.training:
                 self.update()
             return self.options.weight * total
 
     def _finite(self, found: dict[str, Tensor], total: Tensor) -> bool:
-        """Whether the loss is finite, as far as this was checked; the first time that it is not, a warning says so."""
+        """Return whether the loss is finite, and warn once if it is not. Return True when the check is skipped."""
         self._calls += 1
         if torch.compiler.is_compiling() or (total.device.type != "cpu" and self._calls % _CHECKED_EVERY != 1):
             return True

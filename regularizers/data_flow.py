@@ -1,8 +1,8 @@
-"""Follows the output of each layer through one forward pass, up to the activation function that it enters.
+"""Traces a forward pass to find the activation function that each layer's output feeds into.
 
-Every tensor of the pass is attributed to the layer that it comes from. Normalizations, sums, poolings and all other
-operations pass that on; an activation function or a matrix product ends it. Where several layers meet, as in a residual
-sum, the result belongs to the one with the most layers before it.
+Every tensor is attributed to the layer that produced it. The attribution propagates through normalization, sums,
+pooling and other operations, and stops at an activation function or a matrix product. Where branches merge, as in a
+residual sum, the result is attributed to the deepest layer.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from gosgd.regularizers.layer_selection import (
 
 
 def _functions_called(*names: str) -> frozenset[Any]:
-    """The functions and methods of torch with these names, and their in-place forms."""
+    """Return the torch functions and tensor methods with these names, including their in-place variants."""
     forms = [*names, *(f"{name}_" for name in names)]
     owners = (torch, nn.functional, Tensor)
     return frozenset(getattr(owner, form) for owner in owners for form in forms if hasattr(owner, form))
@@ -51,21 +51,21 @@ _NORMALIZES = re.compile(r".*norm|r?sqrt")
 
 class _Tracing(threading.local):
     is_active = False
-    """Whether the present forward pass is that of `trace`, which no regularizer should observe."""
+    """True during the extra forward pass of `trace`, which regularizers must ignore."""
 
 
 tracing = _Tracing()
 
 Event = tuple[Literal["output", "input", "function"], str]
-"""The named module returns, is called, or calls an activation function."""
+"""(kind, module name): the module returns (output), is called (input), or calls an activation function."""
 
 
 class HookPoint(NamedTuple):
-    """Where a hook finds a tensor.
+    """The point in the forward pass at which a hook can capture a tensor.
 
     Attributes:
-        skipped: number of equal events between the call of the layer and this one, as with a shared `nn.ReLU`.
-        axis: dimension of the units or channels: 1, or -1 for the last of more than two.
+        skipped: occurrences of `event` to skip after the layer's call; nonzero with a shared `nn.ReLU`, for example.
+        axis: the feature or channel dimension: 1, or -1 if it is the last of three or more dimensions.
     """
 
     event: Event
@@ -76,10 +76,10 @@ class HookPoint(NamedTuple):
 
 @dataclass
 class Call:
-    """One call of a module. Only linear layers and convolutions are followed beyond their output.
+    """One traced call of a module. Only the outputs of linear and convolution layers are tracked downstream.
 
     Attributes:
-        time: number of events up to its end.
+        time: position in the event log at which the call returned.
         normalized: output of a normalization that follows directly.
         activated: input of the first activation function that follows.
     """
@@ -91,20 +91,20 @@ class Call:
 
 
 Flow = dict[str, list[Call]]
-"""The calls of each module that has returned a tensor."""
+"""Maps each module name to its traced calls. Calls that returned no tensor are omitted."""
 
 
 @dataclass(eq=False)
 class _Value:
-    """What is known about a tensor.
+    """Provenance of a tensor in the traced forward pass.
 
     Attributes:
-        source: the call of the layer that it comes from.
-        depth: most layers on a path from the model's input.
-        axis: dimension of the units, if it is known.
-        place: the first one at which a hook can see it.
-        argument: the value x, if this one is computed from x alone, element by element. GPT-2 writes its GELU with
-            tanh(c (x + 0.044715 x³)), whose pre-activation is x.
+        source: the layer call that the tensor is attributed to.
+        depth: number of layers on the longest path from the model's input.
+        axis: the feature dimension, if known.
+        place: the earliest hook point at which the tensor is visible.
+        argument: x, if this tensor is an elementwise function of x alone. For example, GPT-2's GELU computes
+            tanh(c (x + 0.044715 x³)), but the pre-activation is x.
     """
 
     source: Call | None
@@ -116,7 +116,7 @@ class _Value:
 
 
 def activation_input(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor | None:
-    """Return the input if this is a call of an activation function."""
+    """Return the input tensor if `function` is an activation function (including a clamp at 0), else None."""
     if function in _CLAMPS:
         lowest = args[1] if len(args) > 1 else kwargs.get("min")
         if not isinstance(lowest, (int, float)) or lowest != 0:
@@ -127,7 +127,7 @@ def activation_input(function: Callable[..., Any], args: tuple[Any, ...], kwargs
 
 
 def _name_of(function: Callable[..., Any]) -> str:
-    """The name that a function shares with its method, its operator and its in-place form."""
+    """Return an operation's name without surrounding underscores, so `add`, `add_` and `__add__` all match."""
     return getattr(function, "__name__", "").strip("_")
 
 
@@ -136,13 +136,13 @@ def _tensors(values: Any) -> list[Tensor]:
 
 
 def _axis_in(result: Tensor, operand: Tensor, axis: int | None) -> int | None:
-    """Dimension of the units after an operation. In a view, such as a transposition, they keep their stride."""
+    """Return the feature dimension of an operation's result. In a view, it is identified by its size and stride."""
     if axis is None or axis >= operand.dim():
         return None
     if result._is_view():
-        for dimension in reversed(range(result.dim())):
-            if (result.size(dimension), result.stride(dimension)) == (operand.size(axis), operand.stride(axis)):
-                return dimension
+        for dim in reversed(range(result.dim())):
+            if (result.size(dim), result.stride(dim)) == (operand.size(axis), operand.stride(axis)):
+                return dim
     return result.dim() - 1 if axis == operand.dim() - 1 else axis
 
 
@@ -154,13 +154,13 @@ class _Tracer(TorchFunctionMode):
         self._values: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call, unused-ignore]
         self._events: list[Event] = []
         self._running: list[tuple[str, _Value | None]] = []
-        """The modules that have not returned yet, with their inputs."""
+        """Stack of the modules that are currently executing, with their inputs."""
 
     def _place(self, event: Event, tensor: Tensor, value: _Value) -> HookPoint:
-        """The place of an event that is not recorded yet."""
+        """Return the hook point for `event`. Call this before appending the event to the log."""
         skipped = self._events[value.source.time :].count(event) if value.source else 0
-        is_last = tensor.dim() > 2 and value.axis == tensor.dim() - 1
-        return HookPoint(event, skipped, tuple(tensor.shape), -1 if is_last else 1)
+        features_last = tensor.dim() > 2 and value.axis == tensor.dim() - 1
+        return HookPoint(event, skipped, tuple(tensor.shape), -1 if features_last else 1)
 
     def enter(self, name: str, module: nn.Module, inputs: tuple[Any, ...]) -> None:
         value = self._values.get(inputs[0]) if inputs and isinstance(inputs[0], Tensor) else None
@@ -170,25 +170,25 @@ class _Tracer(TorchFunctionMode):
         self._running.append((name, value))
 
     def leave(self, name: str, module: nn.Module, inputs: Any, result: Any) -> None:
-        _, received = self._running.pop()
+        _, input_info = self._running.pop()
         if (output := tensor_of(result)) is not None:
-            self._record_output(name, module, output, received)
+            self._record_output(name, module, output, input_info)
         self._events.append(("output", name))
 
-    def _record_output(self, name: str, module: nn.Module, output: Tensor, received: _Value | None) -> None:
+    def _record_output(self, name: str, module: nn.Module, output: Tensor, input_info: _Value | None) -> None:
         value = self._values.get(output) or _Value(None, 0, None)
         if name in self._layers:
             value = _Value(None, value.depth + 1, 1)
         if units_last(module, output):
             value.axis = output.dim() - 1
-        place = self._place(("output", name), output, value)
-        call = Call(len(self._events) + 1, place._replace(skipped=0))
+        point = self._place(("output", name), output, value)
+        call = Call(len(self._events) + 1, point._replace(skipped=0))
         self.flow.setdefault(name, []).append(call)
         if name in self._layers:
             value.source = call
-        elif value.source and value.is_normalized and received and received.place == value.source.output:
-            value.source.normalized = value.source.normalized or place
-        value.place, value.argument = value.place or place, None
+        elif value.source and value.is_normalized and input_info and input_info.place == value.source.output:
+            value.source.normalized = value.source.normalized or point
+        value.place, value.argument = value.place or point, None
         self._values[output] = value
 
     def __torch_function__(self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None) -> Any:
@@ -200,10 +200,10 @@ class _Tracer(TorchFunctionMode):
         result = func(*args, **kwargs)
         if versions:
             name = _name_of(func)
-            ends = activated is not None or bool(_MIXES_UNITS.fullmatch(name))
+            stops_tracking = activated is not None or bool(_MIXES_UNITS.fullmatch(name))
             for tensor in _tensors(args[0] if name == "setitem" else result):
-                if versions.get(id(tensor)) != tensor._version:  # otherwise it has returned an operand unchanged
-                    self._values[tensor] = self._derive(tensor, name, operands, ends)
+                if versions.get(id(tensor)) != tensor._version:  # skip operands that were returned unchanged
+                    self._values[tensor] = self._derive(tensor, name, operands, stops_tracking)
         return result
 
     def _record_activation(self, tensor: Tensor) -> None:
@@ -213,29 +213,29 @@ class _Tracer(TorchFunctionMode):
             value.source.activated = (value.argument or value).place or self._place(("function", caller), tensor, value)
         self._events += [("function", name) for name, _ in self._running]
 
-    def _derive(self, result: Tensor, name: str, operands: list[Tensor], ends: bool) -> _Value:
-        """The value of an operation's result."""
-        known = [(tensor, self._values[tensor]) for tensor in operands if tensor in self._values]
-        operand, main = max(known, key=lambda one: (one[1].source is not None, one[1].depth))
-        values = [value for _, value in known]
-        derived = _Value(None, max(value.depth for value in values), _axis_in(result, operand, main.axis))
-        if ends or not result.is_floating_point():
+    def _derive(self, result: Tensor, name: str, operands: list[Tensor], stops_tracking: bool) -> _Value:
+        """Propagate provenance from an operation's operands to its result."""
+        tracked = [(tensor, self._values[tensor]) for tensor in operands if tensor in self._values]
+        operand, deepest = max(tracked, key=lambda pair: (pair[1].source is not None, pair[1].depth))
+        values = [value for _, value in tracked]
+        derived = _Value(None, max(value.depth for value in values), _axis_in(result, operand, deepest.axis))
+        if stops_tracking or not result.is_floating_point():
             return derived
         arguments = {value.argument or value for value in values}
-        if _ARITHMETIC.fullmatch(name) and len(arguments) == 1 and len(known) == len(operands):
+        if _ARITHMETIC.fullmatch(name) and len(arguments) == 1 and len(tracked) == len(operands):
             derived.argument = arguments.pop()
         is_normalized = bool(_NORMALIZES.fullmatch(name)) or any(value.is_normalized for value in values)
-        return replace(derived, source=main.source, is_normalized=is_normalized)
+        return replace(derived, source=deepest.source, is_normalized=is_normalized)
 
 
 @contextlib.contextmanager
 def _without_side_effects(model: nn.Module) -> Iterator[None]:
-    """Context for an additional, uncompiled forward pass that leaves the training as it is."""
+    """Context for an extra eager forward pass that does not affect buffers, RNG state or the autocast cache."""
     gpus = {parameter.device for parameter in model.parameters() if parameter.is_cuda}
     with contextlib.ExitStack() as stack:
         tracing.is_active = True
         stack.callback(setattr, tracing, "is_active", False)
-        stack.callback(torch.clear_autocast_cache)  # the weights in it would have no gradient
+        stack.callback(torch.clear_autocast_cache)  # weights cached under no_grad would get no gradient
         stack.enter_context(in_evaluation(model))
         stack.enter_context(torch.random.fork_rng(list(gpus)))
         if "torch._dynamo" in sys.modules:  # otherwise nothing is compiled, and the import takes a second
@@ -247,10 +247,10 @@ def trace(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], sampl
     """Run the model in evaluation mode, and return where the output of each module goes.
 
     Args:
-        samples: use only so many samples, if the model accepts that and they reach all its layers.
+        samples: truncate the batch to this size. If that fails or skips a layer, the full batch is used.
     """
     if samples is not None:
-        with contextlib.suppress(Exception):  # the whole batch raises it again, unless its size was the cause
+        with contextlib.suppress(Exception):  # errors unrelated to the batch size are raised again below
             flow = trace(model, *tree_map_only(Tensor, lambda tensor: tensor[:samples], (args, kwargs)))
             if whole_layers(model).keys() <= flow.keys():
                 return flow
@@ -259,11 +259,11 @@ def trace(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], sampl
 
 
 def _run(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Flow:
-    args, kwargs = tree_map_only(Tensor, Tensor.clone, (args, kwargs))  # the model may change them in place
+    args, kwargs = tree_map_only(Tensor, Tensor.clone, (args, kwargs))  # the model may modify its inputs in place
     tracer = _Tracer(model)
     with contextlib.ExitStack() as hooks:
         for name, module in model.named_modules():
-            if not isinstance(module, torch.jit.ScriptModule):  # which takes no hooks
+            if not isinstance(module, torch.jit.ScriptModule):  # ScriptModules do not support hooks
                 hooks.enter_context(module.register_forward_pre_hook(partial(tracer.enter, name)))
                 hooks.enter_context(module.register_forward_hook(partial(tracer.leave, name)))
         with tracer:

@@ -17,7 +17,7 @@ def gaussian_log_density(z: Tensor, mean: Tensor, variance: Tensor) -> Tensor:
 
 
 def mixture_log_density(z: Tensor, alpha: Tensor, high: tuple[Tensor, Tensor], low: tuple[Tensor, Tensor]) -> Tensor:
-    """log(α N(z; μ₁, σ₁²) + (1 − α) N(z; μ₀, σ₀²)) by log-sum-exp (5.11).
+    """Compute log(α N(z; μ₁, σ₁²) + (1 − α) N(z; μ₀, σ₀²)) with log-sum-exp (thesis, eq. 5.11).
 
     Args:
         z: [..., D].
@@ -27,9 +27,9 @@ def mixture_log_density(z: Tensor, alpha: Tensor, high: tuple[Tensor, Tensor], l
     """
     mean, variance = (torch.stack(pair) for pair in zip(high, low, strict=True))
     log_weights = functional.logsigmoid(torch.stack([alpha, -alpha]))
-    # The terms that do not depend on z are combined first, because each pass over z costs far more than they do.
-    peaks = log_weights - 0.5 * (2 * math.pi * variance).log()
-    log_modes = torch.addcmul(peaks, _squared_distances(z.unsqueeze(-2), mean), -0.5 / variance)
+    # Combine the small terms that do not depend on z first, to minimize the passes over the large tensor z.
+    log_normalizers = log_weights - 0.5 * (2 * math.pi * variance).log()
+    log_modes = torch.addcmul(log_normalizers, _squared_distances(z.unsqueeze(-2), mean), -0.5 / variance)
     return torch.logaddexp(*log_modes.unbind(-2))
 
 
@@ -39,33 +39,33 @@ def _squared_distances(z: Tensor, mean: Tensor) -> Tensor:
     return functional.mse_loss(z, mean, reduction="none")
 
 
-def _weighted_moments(z: Tensor, share: Tensor, floor: float) -> tuple[Tensor, Tensor, Tensor]:
+def _weighted_moments(z: Tensor, weights: Tensor, floor: float) -> tuple[Tensor, Tensor, Tensor]:
     """Sum of the weights, weighted mean and biased variance over the first dimension of z [N, ...]."""
-    total = share.sum(0).clamp_min(torch.finfo(z.dtype).tiny)
-    mean = (share * z).sum(0) / total
-    variance = _squared_distances(z, mean).mul_(share).sum(0) / total
+    total = weights.sum(0).clamp_min(torch.finfo(z.dtype).tiny)
+    mean = (weights * z).sum(0) / total
+    variance = _squared_distances(z, mean).mul_(weights).sum(0) / total
     return total, mean, variance.clamp_min(floor)
 
 
 def log_density(z: Tensor, mixture: bool = True, floor: float = VARIANCE_FLOOR) -> Tensor:
-    """log q(z) of samples under a density that is fitted to them; the fit has no gradient.
+    """Fit a density q to the samples, and return log q(z). No gradient flows through the fitted parameters.
 
     π = sigmoid(z), α = mean π; μ₁ and σ₁² are the π-weighted, μ₀ and σ₀² the (1 − π)-weighted moments.
 
     Args:
         z: samples, [N, D].
-        mixture: whether q is a mixture of two Gaussians (5.11) or a single one.
-        floor: smallest variance.
+        mixture: whether q is a mixture of two Gaussians (thesis, eq. 5.11) or a single Gaussian.
+        floor: minimum variance.
 
     Returns:
-        [N, D], one term for each coordinate (5.10).
+        Log density of each coordinate, [N, D] (thesis, eq. 5.10).
     """
-    fixed = z.detach()
+    detached = z.detach()
     if not mixture:
-        variance, mean = torch.var_mean(fixed, 0, correction=0)
+        variance, mean = torch.var_mean(detached, 0, correction=0)
         return gaussian_log_density(z, mean, variance.clamp_min(floor))
     # sigmoid(−z) is more precise than 1 − sigmoid(z) if the lower mode is almost empty.
-    shares = torch.stack([fixed, -fixed], 1).sigmoid_()
-    totals, means, variances = _weighted_moments(fixed.unsqueeze(1), shares, floor)
-    above, below = totals.log()
-    return mixture_log_density(z, above - below, (means[0], variances[0]), (means[1], variances[1]))
+    responsibilities = torch.stack([detached, -detached], 1).sigmoid_()
+    totals, means, variances = _weighted_moments(detached.unsqueeze(1), responsibilities, floor)
+    log_high, log_low = totals.log()
+    return mixture_log_density(z, log_high - log_low, (means[0], variances[0]), (means[1], variances[1]))

@@ -28,7 +28,7 @@ def group_means(activations: Tensor, groups: int) -> Tensor:
     """Mean of each group of consecutive units, [samples, groups].
 
     Args:
-        activations: [K, D], or [K, C, ...] whose positions are samples.
+        activations: [batch, features], or [batch, channels, ...] with each spatial position counted as a sample.
 
     Raises:
         UserError: there are fewer units than groups.
@@ -42,7 +42,7 @@ def group_means(activations: Tensor, groups: int) -> Tensor:
 
 
 def edm_loss(means: Tensor) -> Tensor:
-    """½ Σ_{i≠j} C_ij², C the covariance (divided by K − 1) of the groups' means.
+    """Return ½ Σ_{i≠j} C_ij², where C is the unbiased covariance matrix of the group means.
 
     Args:
         means: [K, groups], K >= 2.
@@ -66,7 +66,7 @@ class Edm(Regularizer):
         return 2
 
     def find(self, model: nn.Module) -> Layers:
-        """Select the layers in the options, else those of the default that have at least `groups` units.
+        """Select the layers in the `layers` option, or else the default layers with at least `groups` units.
 
         Raises:
             UserError: there is no such layer.
@@ -74,16 +74,16 @@ class Edm(Regularizer):
         layers = super().find(model)
         if self.options.layers is not None:
             return layers
-        wide = {name: layer for name, layer in layers.items() if (width(layer) or 0) >= self.options.groups}
-        if not wide:
+        wide_layers = {name: layer for name, layer in layers.items() if (width(layer) or 0) >= self.options.groups}
+        if not wide_layers:
             sizes = ", ".join(f"{name} ({width(layer)} units)" for name, layer in layers.items())
             raise UserError(
                 f"got groups={self.options.groups}, but every layer has fewer units than that: {sizes}; lower `groups`"
             )
-        return wide
+        return wide_layers
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
-        """Means of the groups, [samples, groups]."""
+        """Return the mean activation of each group of units, shape [samples, groups]."""
         if self._token_mask is not None:
             output = self._recorder.padding.tokens_of(output, self._token_mask)
         units = output.flatten(1, -2).mT if self._has_units_last and output.dim() > 2 else output

@@ -1,7 +1,7 @@
 """Losses on layer outputs whose gradients are computed in the forward pass.
 
-Loss and gradient share one pass over the activations. The backward pass adds the gradient to that of the following
-layers.
+Computing the loss and its gradient together needs only one pass over the activations. In the backward pass, autograd
+adds the precomputed gradient to the gradient from the downstream layers.
 """
 
 from __future__ import annotations
@@ -35,15 +35,18 @@ class _LossWithGradient(torch.autograd.Function):
         if parameter_gradient is not None:
             parameter_gradient = parameter_gradient * factor
         if not _is_expected(factor, ctx.scale):
-            # float16 is not precise enough for a small ratio.
-            wide = gradient.float() if gradient.dtype == torch.float16 else gradient
-            gradient = wide * (factor if ctx.scale == 1 else factor / ctx.scale)
+            # Rescale in float32, because a small factor would lose precision in float16.
+            upcast = gradient.float() if gradient.dtype == torch.float16 else gradient
+            gradient = upcast * (factor if ctx.scale == 1 else factor / ctx.scale)
         return gradient.to(ctx.dtype), parameter_gradient, *[None] * 4
 
 
-def _is_expected(factor: Tensor, scale: float) -> bool:
-    """Whether the loss was weighted by `scale`; False on devices where the check would force a synchronization."""
-    return factor.device.type == "cpu" and abs(float(factor) / scale - 1) <= 4 * torch.finfo(factor.dtype).eps
+def _is_expected(grad_output: Tensor, scale: float) -> bool:
+    """Return whether the incoming gradient equals `scale`. Always False on accelerators, to avoid synchronizing."""
+    return (
+        grad_output.device.type == "cpu"
+        and abs(float(grad_output) / scale - 1) <= 4 * torch.finfo(grad_output.dtype).eps
+    )
 
 
 def loss_with_gradient(
@@ -54,14 +57,14 @@ def loss_with_gradient(
     parameter_gradient: Tensor | None = None,
     scale: float = 1.0,
 ) -> Tensor:
-    """Make a loss on a layer's output differentiable with a gradient that is already known.
+    """Attach a precomputed gradient to a loss value, making it differentiable with respect to a layer's output.
 
     Args:
-        output: [N, ...] of the layer; later layers may change it in place.
+        output: the layer's output, which later layers may modify in place.
         value: scalar loss, without a graph.
-        gradient: of scale times the loss with respect to the output, in the output's dtype or a wider one.
-        parameter: a parameter on which the loss depends as well.
-        parameter_gradient: of the loss with respect to it.
+        gradient: d(scale * loss) / d(output), in the output's dtype or a wider one.
+        parameter: an optional parameter that the loss also depends on.
+        parameter_gradient: d(loss) / d(parameter).
         scale: expected weight of the loss; if it is correct, the backward pass does not scale the gradient.
     """
     return _LossWithGradient.apply(  # type: ignore[no-any-return, no-untyped-call, unused-ignore]

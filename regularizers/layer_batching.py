@@ -1,4 +1,4 @@
-"""Helpers to process many layers with one kernel. On a GPU, the work of a small layer takes less time than a launch."""
+"""Helpers to process many layers with one kernel, because launch overhead dominates for small layers on a GPU."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from torch import Tensor
 Item = TypeVar("Item")
 
 BUCKET_ELEMENTS = {"cuda": 1 << 24}
-"""Maximum size of a bucket, by device type. A CPU is faster with single layers, which fit its cache."""
+"""Maximum bucket size by device type. CPUs use no buckets, because single layers fit the cache better."""
 
 
 def is_small(tensor: Tensor) -> bool:
@@ -25,20 +25,20 @@ def buckets(items: Iterable[Item], describe: Callable[[Item], tuple[Tensor, Hash
     """Group items whose tensors can be concatenated to one matrix [rows, columns] of a bounded size.
 
     Args:
-        describe: returns the tensor [rows, ...] of an item, and anything else that must be equal within a bucket.
+        describe: maps an item to its tensor [rows, ...] and to an extra key that must match within a bucket.
     """
-    found: list[list[Item]] = []
-    unfilled: dict[Hashable, tuple[list[Item], int]] = {}
+    all_buckets: list[list[Item]] = []
+    open_buckets: dict[Hashable, tuple[list[Item], int]] = {}
     for item in items:
-        tensor, kind = describe(item)
-        key = len(tensor), tensor.dtype, tensor.device, kind
-        bucket, room = unfilled.get(key, ([], 0))
-        if tensor.numel() > room:
-            bucket, room = [], BUCKET_ELEMENTS.get(tensor.device.type, 0)
-            found.append(bucket)
+        tensor, extra_key = describe(item)
+        key = len(tensor), tensor.dtype, tensor.device, extra_key
+        bucket, remaining = open_buckets.get(key, ([], 0))
+        if tensor.numel() > remaining:
+            bucket, remaining = [], BUCKET_ELEMENTS.get(tensor.device.type, 0)
+            all_buckets.append(bucket)
         bucket.append(item)
-        unfilled[key] = bucket, room - tensor.numel()
-    return found
+        open_buckets[key] = bucket, remaining - tensor.numel()
+    return all_buckets
 
 
 def side_by_side(tensors: Sequence[Tensor]) -> Tensor:
@@ -48,7 +48,7 @@ def side_by_side(tensors: Sequence[Tensor]) -> Tensor:
 
 
 def copy_columns(matrix: Tensor, targets: list[Tensor]) -> None:
-    """Copy a matrix into the contiguous matrices that `side_by_side` would make it of, with one kernel on CUDA."""
+    """Split a matrix by columns into contiguous `targets`, undoing `side_by_side`. Uses a single kernel on CUDA."""
     widths = [target.shape[1] for target in targets]
     if matrix.is_cuda and not torch.compiler.is_compiling():
         torch.split_with_sizes_copy(matrix, widths, dim=1, out=targets)
@@ -60,7 +60,7 @@ def copy_columns(matrix: Tensor, targets: list[Tensor]) -> None:
 def vector(
     values: Sequence[float | Tensor], dtype: torch.dtype, device: torch.device, repeats: Sequence[int] | None = None
 ) -> Tensor:
-    """Return numbers or scalar tensors as a read-only vector, without a synchronization.
+    """Build a vector from numbers or scalar tensors without a GPU sync. It may be cached, so do not modify it.
 
     Args:
         repeats: how often each value occurs; once by default.
@@ -68,27 +68,27 @@ def vector(
     repeats = repeats or [1] * len(values)
     if not torch.compiler.is_compiling() and not any(isinstance(value, Tensor) for value in values):
         return _constant(tuple(values), tuple(repeats), dtype, device)
-    scalars = [one if isinstance(one, Tensor) else torch.full((), one, dtype=dtype, device=device) for one in values]
+    scalars = [x if isinstance(x, Tensor) else torch.full((), x, dtype=dtype, device=device) for x in values]
     return torch.cat([scalar.expand(count) for scalar, count in zip(scalars, repeats, strict=True)]).to(dtype)
 
 
 @functools.lru_cache(maxsize=128)
 def _constant(values: tuple[float, ...], repeats: tuple[int, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
-    on_host = torch.tensor(values, dtype=dtype, device="cpu").repeat_interleave(torch.tensor(repeats, device="cpu"))
-    return _upload(on_host, device)
+    cpu_tensor = torch.tensor(values, dtype=dtype, device="cpu").repeat_interleave(torch.tensor(repeats, device="cpu"))
+    return _upload(cpu_tensor, device)
 
 
 @functools.lru_cache(maxsize=32)
 def neuron_of_column(neurons: tuple[int, ...], positions: tuple[int, ...], device: torch.device) -> Tensor:
-    """Return the index of each column's neuron, for layers [K, neurons, positions] side by side."""
+    """Map each column to its neuron index, for layers [batch, neurons, positions] concatenated column-wise."""
     columns = _constant(positions, neurons, torch.int32, torch.device("cpu"))
     return _upload(torch.repeat_interleave(columns), device)
 
 
-def _upload(on_host: Tensor, device: torch.device) -> Tensor:
+def _upload(cpu_tensor: Tensor, device: torch.device) -> Tensor:
     if device.type == "cuda":  # a copy from pageable memory would wait for the GPU
-        return on_host.pin_memory().to(device, non_blocking=True)
-    return on_host.to(device)
+        return cpu_tensor.pin_memory().to(device, non_blocking=True)
+    return cpu_tensor.to(device)
 
 
 def segment_sums(matrix: Tensor, lengths: Tensor) -> Tensor:
@@ -97,21 +97,20 @@ def segment_sums(matrix: Tensor, lengths: Tensor) -> Tensor:
 
 
 def added(values: Iterable[Any]) -> Any:
-    """Like `sum`, which would launch a kernel to add its first tensor to 0."""
+    """Like `sum`, but avoids the extra kernel that adds the first tensor to 0."""
     return functools.reduce(operator.add, values)
 
 
 def layer_means(calls: Mapping[str, Sequence[tuple[Tensor, float | Tensor]]]) -> dict[str, Tensor]:
-    """Return the mean of each layer, given a sum and its number of terms for each call of the layer."""
-    totals = torch.stack([added(total for total, _ in of_layer) for of_layer in calls.values()])
-    counts = [added(count for _, count in of_layer) for of_layer in calls.values()]
+    """Return each layer's mean loss from the (sum, count) pairs of its calls."""
+    totals = torch.stack([added(total for total, _ in layer_calls) for layer_calls in calls.values()])
+    counts = [added(count for _, count in layer_calls) for layer_calls in calls.values()]
     return dict(zip(calls, (totals / vector(counts, totals.dtype, totals.device)).unbind(), strict=True))
 
 
 def weighted_sum(losses: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
-    """Return the weighted sum of the layers' losses."""
     if not losses or not all(isinstance(x, Tensor) and not x.dim() and x.device == losses[0].device for x in losses):
-        # A custom regularizer may mix devices, because a scalar on the CPU can be added to one on any device.
+        # A custom regularizer may return a mix of CPU and GPU scalars, which can be added but not stacked.
         return sum((weight * x for weight, x in zip(weights, losses, strict=True)), start=torch.zeros((), device="cpu"))
     stacked = torch.stack(list(losses))
     if any(weight != 1 for weight in weights):

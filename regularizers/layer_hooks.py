@@ -1,4 +1,4 @@
-"""Hooks that take a tensor for each call of a layer, at the place that `data_flow` has found for it."""
+"""Hooks that capture one tensor per layer call, at the hook point found by tracing the model."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from gosgd.regularizers.layer_selection import Layers, tensor_of
 from gosgd.utils.errors import UserError
 
 Places = Mapping[str, Sequence[HookPoint | None]]
-"""For each layer the place of each call, or None to leave it out. The last entry also serves further calls."""
+"""Maps a layer name to one hook point per call (None skips the call). Extra calls reuse the last entry."""
 
 
 def hook_of(owner: nn.Module, action: Callable[..., None]) -> Callable[..., None]:
     """Return a hook that passes its arguments, without the module, to `action`.
 
-    It does nothing in a copy of the model. Because it is no method, that copy contains no copy of the regularizer.
+    The hook is a closure, so deep-copying the model does not copy the regularizer. It is a no-op in such a copy.
     """
 
     def hook(module: nn.Module, *arguments: Any) -> None:
@@ -31,7 +31,7 @@ def hook_of(owner: nn.Module, action: Callable[..., None]) -> Callable[..., None
 
 
 class _ActivationCalls(TorchFunctionMode):
-    """Reports the inputs of the activation functions in one module. No hook sees the sum in `F.relu(a + b)`."""
+    """Intercepts functional activations in a module, because module hooks cannot see the input of `F.relu(a + b)`."""
 
     def __init__(self, report: Callable[[Tensor], None]) -> None:
         super().__init__()
@@ -56,15 +56,16 @@ class _ActivationCalls(TorchFunctionMode):
 
 
 class LayerHooks:
-    """After each call of a layer, waits for the event of its place and passes on the tensor.
+    """Captures one tensor per layer call, at the layer's output or at a later hook point, and passes it to a callback.
 
     Args:
-        places: a layer without an entry yields its own output.
-        wants: tells from the name of a layer whether its present call counts.
-        receive: gets the name of the layer, its inputs, the tensor and its place.
+        places: hook points by layer name. A layer without an entry is captured at its output.
+        wants: called with a layer name; returns whether to capture the current call.
+        receive: called with the layer name, the layer's inputs, the captured tensor and the hook point.
 
     Attributes:
-        functions_of_model: the caller starts and stops it around each pass. A hook would miss a pass that has begun.
+        functions_of_model: intercepts the root module's functional activations. The caller starts and stops it, because
+            a pre-hook that is registered during a forward pass would miss that pass.
     """
 
     def __init__(
@@ -78,12 +79,17 @@ class LayerHooks:
         self._places, self._wants, self._receive = places, wants, receive
         self._calls: dict[str, int] = {}
         self._waiting: list[tuple[str, tuple[Any, ...], HookPoint, int]] = []
-        """Layer, inputs, place and the number of events that are still to be skipped."""
+        """Pending captures, as (layer name, inputs, hook point, remaining events to skip)."""
         self.functions_of_model: _ActivationCalls | None = None
         self._handles: list[RemovableHandle] = []
         for name, layer in layers.items():
             self._watch_layer(name, layer)
-        events = {one.event for name, calls in places.items() for one in calls if one and one.event != ("output", name)}
+        events = {
+            point.event
+            for name, calls in places.items()
+            for point in calls
+            if point and point.event != ("output", name)
+        }
         for event in sorted(events):
             self._watch_event(event, model.get_submodule(event[1]))
 
@@ -100,55 +106,53 @@ class LayerHooks:
             hook = hook_of(module, lambda inputs: self._at_event(event, inputs))
             self._handles.append(module.register_forward_pre_hook(hook))
         elif name:
-            functions = _ActivationCalls(lambda tensor: self._at_event(event, tensor))
+            interceptor = _ActivationCalls(lambda tensor: self._at_event(event, tensor))
             self._handles += [
-                module.register_forward_pre_hook(hook_of(module, functions.start)),
-                module.register_forward_hook(hook_of(module, functions.stop), prepend=True, always_call=True),
+                module.register_forward_pre_hook(hook_of(module, interceptor.start)),
+                module.register_forward_hook(hook_of(module, interceptor.stop), prepend=True, always_call=True),
             ]
         else:
             self.functions_of_model = _ActivationCalls(lambda tensor: self._at_event(event, tensor))
 
     def _after_layer(self, name: str, inputs: tuple[Any, ...], output: Any) -> None:
-        places, earlier = self._places.get(name, ()), 0
+        places, call_index = self._places.get(name, ()), 0
         if len(places) > 1:
-            earlier = self._calls.get(name, 0)
-            self._calls[name] = min(earlier + 1, len(places) - 1)
+            call_index = self._calls.get(name, 0)
+            self._calls[name] = min(call_index + 1, len(places) - 1)
         if not self._wants(name):
             return
-        place = places[earlier] if places else None
-        if not places or (place is not None and place.event == ("output", name)):
-            self._deliver(name, inputs, output, place)
-        elif place is not None:
-            self._waiting = [*self._waiting, (name, inputs, place, place.skipped)]
+        point = places[call_index] if places else None
+        if not places or (point is not None and point.event == ("output", name)):
+            self._deliver(name, inputs, output, point)
+        elif point is not None:
+            self._waiting = [*self._waiting, (name, inputs, point, point.skipped)]
 
     def _at_event(self, event: Event, result: Any) -> None:
         waiting, self._waiting = self._waiting, []
-        for name, inputs, place, to_skip in waiting:
-            if place.event != event:
-                self._waiting.append((name, inputs, place, to_skip))
+        for name, inputs, point, to_skip in waiting:
+            if point.event != event:
+                self._waiting.append((name, inputs, point, to_skip))
             elif to_skip:
-                self._waiting.append((name, inputs, place, to_skip - 1))
+                self._waiting.append((name, inputs, point, to_skip - 1))
             else:
-                self._deliver(name, inputs, result, place)
+                self._deliver(name, inputs, result, point)
 
-    def _deliver(self, name: str, inputs: tuple[Any, ...], result: Any, place: HookPoint | None) -> None:
+    def _deliver(self, name: str, inputs: tuple[Any, ...], result: Any, point: HookPoint | None) -> None:
         tensor = tensor_of(result)
         if tensor is None:
             raise UserError(
                 f"got a {type(result).__name__} from layer {name!r}, expected a tensor; leave this layer out of"
                 " `layers`"
             )
-        self._receive(name, inputs, tensor, place)
+        self._receive(name, inputs, tensor, point)
 
     def unfinished(self) -> list[str]:
-        """Return the layers whose output has not arrived at its place."""
+        """Return the layers that were called but whose hook point was not reached."""
         return [name for name, *_ in self._waiting]
 
     def reset(self) -> None:
-        """Forget the calls of the last pass."""
         self._calls, self._waiting = {}, []
 
     def remove(self) -> None:
-        """Remove the hooks from the model."""
         for handle in self._handles:
             handle.remove()

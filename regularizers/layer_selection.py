@@ -34,30 +34,30 @@ def linear_layers(model: nn.Module) -> Layers:
 
 
 def _without_adapter(layer: nn.Module) -> nn.Module:
-    """The layer to which peft has added an adapter, such as LoRA; any other module itself."""
+    """Return the base layer of a PEFT adapter such as LoRA, or the module itself if it has no adapter."""
     return getattr(layer, "base_layer", layer)
 
 
 def _is_dense(layer: nn.Module) -> bool:
-    """Whether a layer is linear. That of GPT-2 in transformers is called `Conv1D`, and has `nf` units."""
+    """Return whether a layer is `nn.Linear` or Hugging Face's `Conv1D`, the linear layer of GPT-2."""
     return isinstance(layer, nn.Linear) or (hasattr(layer, "nf") and hasattr(layer, "weight"))
 
 
 def whole_layers(model: nn.Module) -> Layers:
-    """Linear and convolution layers, also those of GPT-2. A layer and its adapter count as one."""
+    """Return the linear and convolution layers, including GPT-2's `Conv1D`. A PEFT wrapper counts as one layer."""
     layers: Layers = {}
-    parts: set[nn.Module] = set()
+    covered: set[nn.Module] = set()
     for name, module in model.named_modules():
         base = _without_adapter(module)
         is_called = not isinstance(base, NonDynamicallyQuantizableLinear)
-        if module not in parts and is_called and (_is_dense(base) or isinstance(base, _ConvNd)):
+        if module not in covered and is_called and (_is_dense(base) or isinstance(base, _ConvNd)):
             layers[name] = module
-            parts.update(module.modules())
+            covered.update(module.modules())
     return layers
 
 
 def is_head(layer: nn.Module) -> bool:
-    """Whether a layer can be a classifier, which is a linear layer or a 1x1 convolution."""
+    """Return whether a layer could be a classification head: a linear layer or a 1x1 convolution."""
     layer = _without_adapter(layer)
     return isinstance(layer, nn.Linear) or (isinstance(layer, _ConvNd) and set(layer.kernel_size) == {1})
 
@@ -69,7 +69,7 @@ def _without_head(layers: Layers) -> Layers:
 
 
 def preactivation_layers(model: nn.Module, among: Callable[[nn.Module], Layers] = linear_layers) -> Layers:
-    """Linear and convolution layers in order, without the last one if `is_head` is true for it.
+    """Return the linear and convolution layers in order, excluding the classification head.
 
     Raises:
         UserError: the model has no such layer.
@@ -86,33 +86,34 @@ def preactivation_layers(model: nn.Module, among: Callable[[nn.Module], Layers] 
 def named_layers(
     model: nn.Module, patterns: Iterable[str], among: Callable[[nn.Module], Layers] = linear_layers
 ) -> Layers:
-    """Modules by name or pattern. If a pattern such as `features.*` fits linear layers or convolutions, only these.
+    """Select modules by name or glob. A pattern that matches linear or convolution layers selects only those.
 
     Raises:
         UserError: a pattern matches no layer.
     """
-    every, known = dict(model.named_modules()), among(model)
-    # A model without convolutions has only an nn.Flatten of its inputs in `features`, where a loss has no effect.
-    others = [name for name, module in every.items() if not isinstance(module, nn.Flatten)]
-    wanted: set[str] = set()
+    all_modules, known = dict(model.named_modules()), among(model)
+    # Globs skip nn.Flatten: in an MLP, `features.*` would match only the flattened input, where a loss has no effect.
+    others = [name for name, module in all_modules.items() if not isinstance(module, nn.Flatten)]
+    selected: set[str] = set()
     for pattern in patterns:
-        found = [name for name in known if fnmatchcase(name, pattern)]
-        found = found or ([pattern] if pattern in every else [name for name in others if fnmatchcase(name, pattern)])
-        if not found:
+        matches = [name for name in known if fnmatchcase(name, pattern)]
+        matches = matches or (
+            [pattern] if pattern in all_modules else [name for name in others if fnmatchcase(name, pattern)]
+        )
+        if not matches:
             raise UserError(unknown_pattern(pattern, known))
-        wanted.update(found)
-    return {name: module for name, module in every.items() if name in wanted}
+        selected.update(matches)
+    return {name: module for name, module in all_modules.items() if name in selected}
 
 
 def unknown_pattern(pattern: str, known: Iterable[str]) -> str:
-    """Error message for a pattern that matches no layer."""
     return (
         f"got layer pattern {pattern!r}, which matches no layer; expected one that matches any of: {', '.join(known)}"
     )
 
 
 def factors(layers: Iterable[str], weights: dict[str, float]) -> dict[str, float]:
-    """Factor of each layer from the last pattern that matches its name, else 1.
+    """Return each layer's loss weight, taken from the last pattern that matches its name (default 1).
 
     Raises:
         UserError: a pattern matches no layer.
@@ -141,14 +142,14 @@ def width(layer: nn.Module) -> int | None:
 
 
 def units_last(layer: nn.Module, output: Tensor) -> bool:
-    """Whether the kind of a layer implies that the units are the last dimension of its output."""
+    """Return whether this layer type puts the features in the last dimension of its output."""
     layer = _without_adapter(layer)
     normalizes_tokens = output.dim() == 3 and hasattr(layer, "normalized_shape")
     return _is_dense(layer) or normalizes_tokens or isinstance(layer, (nn.Embedding, nn.RNNBase, nn.MultiheadAttention))
 
 
 def tensor_of(result: Any) -> Tensor | None:
-    """The output of a module: a tensor, the first entry of a tuple, or the logits or hidden states of transformers."""
+    """Extract the main tensor from a module's output, which may be a tuple or a Hugging Face output object."""
     if isinstance(result, dict):
         result = result.get("logits", result.get("last_hidden_state"))
     elif isinstance(result, (tuple, list)) and result:
@@ -157,26 +158,26 @@ def tensor_of(result: Any) -> Tensor | None:
 
 
 def widened(tensor: Tensor, copy: bool = False) -> Tensor:
-    """The tensor in float32 if it has a narrower floating type."""
+    """Upcast a low-precision floating-point tensor to float32, and leave other dtypes unchanged."""
     dtype = torch.promote_types(tensor.dtype, torch.float32) if tensor.is_floating_point() else tensor.dtype
     return tensor.to(dtype, copy=copy)
 
 
 def units_second(layer: nn.Module, output: Tensor) -> Tensor:
-    """Reshape an output to [K, D] or [K, D, positions]."""
+    """Move the feature dimension of a layer's output to dimension 1, as in [batch, features, positions]."""
     return output.flatten(1, -2).mT if units_last(layer, output) and output.dim() > 2 else output
 
 
 def device_and_dtype(layer: nn.Module, model: nn.Module) -> tuple[torch.device, torch.dtype]:
     """Device of a layer, and dtype for its statistics: float64 for float64 layers, else float32."""
     tensor = next(chain(layer.parameters(), model.parameters()), torch.empty(0, device="cpu"))
-    wide = torch.float64 if tensor.dtype == torch.float64 else torch.float32
-    return tensor.device, wide
+    dtype = torch.float64 if tensor.dtype == torch.float64 else torch.float32
+    return tensor.device, dtype
 
 
 @contextmanager
 def in_evaluation(model: nn.Module) -> Iterator[None]:
-    """Context in evaluation mode without gradients; afterwards every module has its previous mode."""
+    """Run the model in eval mode without gradients, then restore each module's training flag."""
     modes = [(module, module.training) for module in model.modules()]
     model.eval()
     try:
@@ -188,24 +189,24 @@ def in_evaluation(model: nn.Module) -> Iterator[None]:
 
 
 def arguments_of(inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Positional and keyword arguments for a tensor, several tensors, or tensors by name."""
+    """Convert a tensor, a sequence or a mapping of model inputs to (args, kwargs)."""
     if isinstance(inputs, Tensor):
         return (inputs,), {}
     return ((), dict(inputs)) if isinstance(inputs, Mapping) else (tuple(inputs), {})
 
 
 def call(model: nn.Module, inputs: Any) -> Any:
-    """Call a model with a tensor, several tensors, or tensors by name."""
+    """Call a model with a tensor, a sequence of positional inputs or a mapping of keyword inputs."""
     args, kwargs = arguments_of(inputs)
     return model(*args, **kwargs)
 
 
 def preferring_float32(run: Callable[[], Result]) -> Result:
-    """Run a forward pass without the CPU's autocast if the model allows it: many CPUs are far slower in 16 bits."""
+    """Try a forward pass without CPU autocast, which is very slow on many CPUs. Retry with autocast if that fails."""
     try:
         with torch.autocast("cpu", enabled=False):
             return run()
-    except Exception:  # the second attempt raises it again
+    except Exception:  # the retry raises again if the error is unrelated to autocast
         if not torch.is_autocast_enabled("cpu"):
             raise
         return run()
@@ -230,33 +231,33 @@ def probe(model: nn.Module, layers: Layers, example_inputs: Tensor) -> dict[str,
     Raises:
         UserError: a layer is not called.
     """
-    seen: dict[str, list[tuple[Tensor, Tensor]]] = {name: [] for name in layers}
+    recorded: dict[str, list[tuple[Tensor, Tensor]]] = {name: [] for name in layers}
 
-    def watch(name: str) -> Any:
+    def make_hook(name: str) -> Any:
         def hook(module: nn.Module, inputs: tuple[Tensor, ...], output: Any) -> None:
-            found = getattr(output, "logits", output)  # a model of transformers returns them by name
-            if not isinstance(found, Tensor):
+            tensor = getattr(output, "logits", output)  # Hugging Face models return an output object
+            if not isinstance(tensor, Tensor):
                 raise UserError(
                     f"got a {type(output).__name__} from layer {name!r}, expected a tensor; leave this layer out of"
                     " `layers`"
                 )
-            seen[name].append((inputs[0], found.clone()))
+            recorded[name].append((inputs[0], tensor.clone()))
 
         return hook
 
     def run() -> None:
-        for calls in seen.values():
+        for calls in recorded.values():
             calls.clear()
-        handles = [layer.register_forward_hook(watch(name)) for name, layer in layers.items()]
+        handles = [layer.register_forward_hook(make_hook(name)) for name, layer in layers.items()]
         run_with_hooks(model, example_inputs, handles)
 
     preferring_float32(run)
-    check_reached([name for name, calls in seen.items() if not calls])
-    return seen
+    check_reached([name for name, calls in recorded.items() if not calls])
+    return recorded
 
 
 def check_reached(missed: list[str]) -> None:
-    """Raise a `UserError` if there are layers that the example has not reached."""
+    """Raise a `UserError` if the forward pass on `example_inputs` skipped any selected layer."""
     if missed:
         raise UserError(
             f"these layers are not called in the forward pass on example_inputs: {', '.join(missed)}; select other"

@@ -21,11 +21,7 @@ class MeanSquareConfig(RegularizerConfig):
 
 
 def mean_square_loss(y: Tensor) -> Tensor:
-    """mean(y^2).
-
-    Args:
-        y: pre-activations of a layer, of any shape.
-    """
+    """Return the mean of the squared pre-activations, computed in at least float32."""
     return widened(y).square().mean()
 
 
@@ -37,9 +33,9 @@ class MeanSquare(Regularizer):
     _is_built_in = True
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Any:
-        """Sum of squares with its gradient, and number of elements."""
+        """Return the sum of squares, with a precomputed gradient, and the number of non-padding elements."""
         count = output.numel()
-        scale = self.scale(layer, output, count) / count  # of the sum
+        scale = self.scale(layer, output, count) / count  # the loss is this sum divided by `count`
         y, mask = output.detach(), self._token_mask
         if mask is not None:
             y = torch.where(for_elements(mask, y), y, 0.0)

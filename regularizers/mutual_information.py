@@ -20,7 +20,7 @@ from gosgd.regularizers.padding import for_elements
 from gosgd.utils.errors import UserError
 
 INPUT_SIDE = 32
-"""Side to which larger images are reduced by averaging for the critic."""
+"""Larger input images are average-pooled to this side length before they are passed to the critic."""
 
 
 class MutualInformationConfig(RegularizerConfig):
@@ -52,11 +52,11 @@ class MutualInformationConfig(RegularizerConfig):
 
 
 def features(batch: Tensor, side: int) -> Tensor:
-    """Flatten [K, ...] to [K, F] in float32 or float64; feature maps larger than `side` are reduced by averaging."""
-    wide = batch if batch.dtype == torch.float64 else batch.float()
-    if wide.dim() == 4:
-        wide = functional.adaptive_avg_pool2d(wide, (min(side, wide.shape[2]), min(side, wide.shape[3])))
-    return wide.flatten(1)
+    """Flatten each sample to a float32 or float64 vector, first average-pooling feature maps larger than `side`."""
+    x = batch if batch.dtype == torch.float64 else batch.float()
+    if x.dim() == 4:
+        x = functional.adaptive_avg_pool2d(x, (min(side, x.shape[2]), min(side, x.shape[3])))
+    return x.flatten(1)
 
 
 @REGULARIZERS.register(MutualInformationConfig)
@@ -67,7 +67,7 @@ class MutualInformation(Regularizer):
     representations. The loss of the model uses the critics from before these steps.
 
     Raises:
-        UserError: there are no example_inputs, or several tensors for each sample.
+        UserError: `example_inputs` is missing, or the model has more than one input tensor.
     """
 
     Options = MutualInformationConfig
@@ -97,7 +97,7 @@ class MutualInformation(Regularizer):
                 critics[name] = Critic(size, width, self.options.hidden, self.options.rank).to(device, dtype)
             self._trainers[name] = CriticTrainer(critics[name], self.options.rate, self.options.critic_lr)
         if self.options.exchange_critic:
-            # As parameters they would be trained by the model's optimizer too, after DDP has averaged their gradients.
+            # Register buffers, because parameters would also be handled by DDP and trained by the model's optimizer.
             exchanged = nn.ModuleDict({attribute_name(name): critic for name, critic in critics.items()})
             for name, parameter in exchanged.named_parameters():
                 self.register_buffer(attribute_name(name), parameter)
@@ -108,11 +108,11 @@ class MutualInformation(Regularizer):
 
     @property
     def smallest_batch(self) -> int:
-        """The critic compares samples."""
+        """The critic needs at least two samples to form negative pairs."""
         return 2
 
     def find(self, model: nn.Module) -> Layers:
-        """Select the layers in the options, else the last one before the classifier."""
+        """Select the layers in the `layers` option, or by default the last layer before the classifier."""
         layers = super().find(model)
         if self.options.layers is not None:
             return layers
@@ -127,7 +127,7 @@ class MutualInformation(Regularizer):
         return hook
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
-        """Representation with noise, [K, F]."""
+        """Return the flattened activations plus Gaussian noise, shape [batch, features]."""
         if self._token_mask is not None:
             output = torch.where(for_elements(self._token_mask, output), output, 0.0)
         clean = features(output.clone(), self.options.side)  # later layers may change `output` in place
@@ -135,7 +135,7 @@ class MutualInformation(Regularizer):
         return clean + scale * torch.randn_like(clean)
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
-        """± the bound of each layer, averaged over its calls.
+        """Return each layer's mutual information bound, averaged over calls and negated for `toward: label`.
 
         Raises:
             UserError: the batch has only one sample.
@@ -151,20 +151,20 @@ class MutualInformation(Regularizer):
         else:
             assert self._input is not None
             x, self._input = features(self._input, INPUT_SIDE), None
-        found: dict[str, Tensor] = {}
+        layer_losses: dict[str, Tensor] = {}
         for name, calls in seen.items():
             bounds = [self._bound(name, x.to(t.dtype), t) for t in calls]
             self._pairs[name] = [(x.to(t.dtype), t.detach()) for t in calls]
             bound = torch.stack(bounds).mean()
             self.estimates[name] = bound.detach()
-            found[name] = sign * bound
-        return found
+            layer_losses[name] = sign * bound
+        return layer_losses
 
     def _bound(self, name: str, x: Tensor, t: Tensor) -> Tensor:
         critic = self._trainers[name].critic
-        # Copies, because the critic changes before the model's backward pass.
-        fixed = {key: parameter.detach().clone() for key, parameter in critic.named_parameters()}
-        scores: Tensor = functional_call(critic, fixed, (x, t))
+        # Clone the parameters, because the critic is updated in place before the model's backward pass.
+        frozen_params = {key: parameter.detach().clone() for key, parameter in critic.named_parameters()}
+        scores: Tensor = functional_call(critic, frozen_params, (x, t))
         return donsker_varadhan(*paired(scores))
 
     def update(self) -> None:
@@ -180,6 +180,5 @@ class MutualInformation(Regularizer):
         return {name: trainer.state_dict() for name, trainer in self._trainers.items()}
 
     def set_extra_state(self, state: dict[str, Any]) -> None:
-        """Restore the result of `get_extra_state`."""
         for name, trainer in self._trainers.items():
             trainer.load_state_dict(state[name])

@@ -16,11 +16,10 @@ from torch import Tensor, nn
 EVALUATIONS = 10
 """Number of batches over which an estimate is averaged."""
 CHECKS = 10
-"""Number of evaluations on unseen samples during `estimate`."""
+"""Number of times that `estimate` evaluates the critic on held-out samples during training."""
 
 
 def log_mean_exp(scores: Tensor) -> Tensor:
-    """log mean exp of all elements."""
     return scores.flatten().logsumexp(0) - math.log(scores.numel())
 
 
@@ -28,21 +27,21 @@ def donsker_varadhan(joint: Tensor, marginal: Tensor) -> Tensor:
     """E_joint[T] − log E_marginal[exp T], a lower bound on the mutual information in nats (Donsker-Varadhan).
 
     Args:
-        joint: the critic's scores of samples of the joint distribution, any shape.
-        marginal: its scores of samples of the product of the marginals, any shape.
+        joint: critic scores of samples from the joint distribution, any shape.
+        marginal: critic scores of samples from the product of the marginals, any shape.
     """
     return joint.mean() - log_mean_exp(marginal)
 
 
 def moved_average(log_average: Tensor, marginal: Tensor, rate: float) -> Tensor:
-    """Logarithm of (1 − rate) · average + rate · mean exp(marginal), detached.
+    """Update the exponential moving average of mean(exp(marginal)) in log space, without gradients.
 
     Args:
         log_average: logarithm of the previous average, a scalar; -inf before the first batch.
     """
-    now = log_mean_exp(marginal.detach())
-    moved = torch.logaddexp(log_average + math.log1p(-rate), now + math.log(rate))
-    return torch.where(log_average.isfinite(), moved, now)
+    log_batch_mean = log_mean_exp(marginal.detach())
+    updated = torch.logaddexp(log_average + math.log1p(-rate), log_batch_mean + math.log(rate))
+    return torch.where(log_average.isfinite(), updated, log_batch_mean)
 
 
 def corrected_bound(joint: Tensor, marginal: Tensor, log_average: Tensor) -> Tensor:
@@ -55,16 +54,16 @@ def corrected_bound(joint: Tensor, marginal: Tensor, log_average: Tensor) -> Ten
         log_average: logarithm of the moving average of mean exp(marginal), updated with this batch.
     """
     value = donsker_varadhan(joint, marginal).detach()
-    direction = joint.mean() - (marginal - log_average).exp().mean()
-    return value + direction - direction.detach()
+    surrogate = joint.mean() - (marginal - log_average).exp().mean()
+    return value + surrogate - surrogate.detach()
 
 
 def paired(scores: Tensor) -> tuple[Tensor, Tensor]:
-    """Split a matrix of scores [K, K] into those of matching pairs [K] and those of all others [K (K − 1)]."""
+    """Split a score matrix [K, K] into positive pairs (the diagonal) and negative pairs (all other entries)."""
     count = len(scores)
-    # In rows of length K + 1 the diagonal is the last column.
-    others = scores.flatten()[1:].view(count - 1, count + 1)[:, :-1]
-    return scores.diagonal(), others.flatten()
+    # After dropping the first element and reshaping to rows of K + 1, the diagonal is the last column.
+    off_diagonal = scores.flatten()[1:].view(count - 1, count + 1)[:, :-1]
+    return scores.diagonal(), off_diagonal.flatten()
 
 
 class Critic(nn.Module):
@@ -74,10 +73,10 @@ class Critic(nn.Module):
     variables has this form.
 
     Args:
-        inputs: features of x.
-        features: features of t.
-        hidden: units of both hidden layers.
-        rank: length of φ and ψ.
+        inputs: dimension of x.
+        features: dimension of t.
+        hidden: width of the hidden layers.
+        rank: dimension of the embeddings φ and ψ.
     """
 
     def __init__(self, inputs: int, features: int, hidden: int = 64, rank: int = 16) -> None:
@@ -87,26 +86,25 @@ class Critic(nn.Module):
         self._hidden, self._rank = hidden, rank
 
     def _embedded(self, batch: Tensor, side: int) -> tuple[Tensor, Tensor]:
-        hidden, straight = self.sides[side](batch).split([self._hidden, self._rank], 1)
-        curved, alone = self.tops[side](torch.nn.functional.silu(hidden)).split([self._rank, 1], 1)
-        embedding = straight + curved
-        return embedding, alone - 0.5 * embedding.square().sum(1, keepdim=True)
+        hidden, linear_part = self.sides[side](batch).split([self._hidden, self._rank], 1)
+        nonlinear_part, unary_term = self.tops[side](torch.nn.functional.silu(hidden)).split([self._rank, 1], 1)
+        embedding = linear_part + nonlinear_part
+        return embedding, unary_term - 0.5 * embedding.square().sum(1, keepdim=True)
 
     def forward(self, x: Tensor, t: Tensor) -> Tensor:
         """Scores of every x with every t: [K, inputs], [L, features] -> [K, L]."""
-        left, of_x = self._embedded(x, 0)
-        right, of_t = self._embedded(t, 1)
-        scores: Tensor = left @ right.mT + of_x + of_t.mT
+        left, x_term = self._embedded(x, 0)
+        right, t_term = self._embedded(t, 1)
+        scores: Tensor = left @ right.mT + x_term + t_term.mT
         return scores
 
 
 class CriticTrainer:
-    """Trains a critic with Adam and the moving average of its gradient.
+    """Trains a critic with Adam, using MINE's moving average to reduce the bias of the gradient.
 
     Args:
         critic: `critic(x, t)` returns the scores [K, K] of all pairs.
         rate: update rate of the moving average.
-        lr: learning rate of Adam.
     """
 
     def __init__(self, critic: nn.Module, rate: float = 0.01, lr: float = 1e-3) -> None:
@@ -122,14 +120,13 @@ class CriticTrainer:
         bound = corrected_bound(joint, marginal, self.log_average)
         torch.autograd.backward(-bound)
         for parameter in self.critic.parameters():
-            if parameter.grad is not None:  # an overflow in float16 must not remain in the critic
+            if parameter.grad is not None:  # keep a float16 overflow from corrupting the critic's weights
                 parameter.grad.nan_to_num_(0.0, 0.0, 0.0)
         self.optimizer.step()
         self.optimizer.zero_grad(set_to_none=True)
         return bound.detach()
 
     def state_dict(self) -> dict[str, Any]:
-        """State of the critic, its optimizer and the moving average."""
         return {
             "critic": self.critic.state_dict(),
             "optimizer": self.optimizer.state_dict(),
@@ -137,7 +134,6 @@ class CriticTrainer:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of `state_dict`."""
         self.critic.load_state_dict(state["critic"])
         self.optimizer.load_state_dict(state["optimizer"])
         self.log_average = state["log_average"]
@@ -151,15 +147,15 @@ def estimate(
     unseen: Callable[[int], tuple[Tensor, Tensor]] | None = None,
     lr: float = 2e-3,
 ) -> float:
-    """Estimate I(X; T) in nats as the bound that a new critic reaches on new batches.
+    """Train a new critic and return its lower bound on I(X; T), in nats.
 
-    A critic can memorize a finite set; `unseen` then provides separate samples for evaluation. The result is the best
-    bound during the training, at least 0, because the critic always gives a lower bound but may overfit later.
+    A critic can memorize a finite dataset, so pass `unseen` to evaluate it on held-out samples. The result is then the
+    best held-out bound during training (at least 0), which guards against overfitting.
 
     Args:
         sample: returns a new random batch (x [K, F], t [K, G]) of size K.
-        steps: number of training steps; the learning rate follows a cosine.
-        unseen: like `sample`, but from samples that `sample` never returns.
+        steps: number of training steps, with a cosine learning rate schedule.
+        unseen: like `sample`, but draws from held-out data.
     """
     x, t = sample(batch_size)
     with torch.random.fork_rng(devices=[]):

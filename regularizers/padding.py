@@ -1,4 +1,4 @@
-"""Finds out which positions of a batch of sequences hold tokens, and which are padding."""
+"""Tracks the padding mask of a batch of sequences, so that regularizers can ignore padding."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ MASK = "attention_mask"
 
 
 class Padding:
-    """Reads the argument `attention_mask` of a model, and of the models of transformers inside it.
+    """Captures the `attention_mask` argument of a model and of any Hugging Face submodels.
 
-    The latest one applies, so that an encoder and a decoder each have their own.
+    The most recently passed mask applies, so an encoder and a decoder each use their own mask.
 
     Attributes:
-        given: a mask [K, T] for passes in which the model gets none.
-        has_seen_mask: whether the model has got one in any pass.
+        given: fallback mask [batch, seq] for forward passes without an `attention_mask`.
+        has_seen_mask: whether the model has ever received an `attention_mask`.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -40,31 +40,30 @@ class Padding:
     def _watch(self, module: nn.Module, names: list[str], is_outermost: bool) -> None:
         position = names.index(MASK) if MASK in names else None
 
-        def read(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        def capture_mask(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
             if is_outermost:
                 self._argument, self._is_passed = None, False
             mask = args[position] if position is not None and position < len(args) else kwargs.get(MASK)
             if mask is None:
                 self._argument = None
-            elif isinstance(mask, Tensor) and mask.dim() == 2:  # other forms are derived from an earlier one
+            elif isinstance(mask, Tensor) and mask.dim() == 2:  # ignore masks expanded from an earlier 2D mask
                 self._argument = mask != 0
                 self._is_passed = self.has_seen_mask = True
 
-        self.handles.append(module.register_forward_pre_hook(hook_of(module, read), with_kwargs=True))
+        self.handles.append(module.register_forward_pre_hook(hook_of(module, capture_mask), with_kwargs=True))
 
     @property
     def mask(self) -> Tensor | None:
-        """[K, T], true for the tokens of the layers that run now."""
+        """The mask [batch, seq] for the currently executing layers; False marks padding."""
         return self._argument if self._is_passed else self.given
 
     def tokens_of(self, tensor: Tensor, mask: Tensor) -> Tensor:
-        """Return [tokens, ...] of a tensor [K, T, ...]. This waits for the device, once for each mask."""
+        """Gather the non-padding positions: [batch, seq, ...] -> [tokens, ...]. Synchronizes once per mask."""
         if self._indexed is None or self._indexed[0] is not mask:
             self._indexed = mask, mask.nonzero(as_tuple=True)
         return tensor[self._indexed[1]]
 
     def reset(self) -> None:
-        """Forget the masks of the last pass."""
         self.given = self._argument = self._indexed = None
         self._is_passed = False
 
@@ -74,5 +73,5 @@ def _has_code(module: nn.Module) -> bool:
 
 
 def for_elements(mask: Tensor, tensor: Tensor) -> Tensor:
-    """Reshape a mask of the first dimensions of a tensor, so that it broadcasts with that tensor."""
+    """Append singleton dimensions to a mask, so that it broadcasts with `tensor`."""
     return mask.reshape(mask.shape + (1,) * (tensor.dim() - mask.dim()))

@@ -1,4 +1,4 @@
-"""Decides from the flow of data which layers a regularizer takes by default, and where it observes them."""
+"""Uses a traced forward pass to choose the default layers to regularize and their hook points."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gosgd.regularizers.layer_selection import Layers, is_head, whole_layers
 
 
 def activated_layers(model: nn.Module, flow: Flow) -> Layers:
-    """Layers whose output enters an activation function. The logits are left out, even if a sigmoid follows."""
+    """Return the layers that feed an activation function, excluding the logits even if a sigmoid follows them."""
     layers = {name: layer for name, layer in whole_layers(model).items() if name in flow}
     last = max(layers, key=lambda name: flow[name][-1].time, default=None)
     if last is not None and is_head(layers[last]) and len(flow[last]) == 1:
@@ -19,13 +19,14 @@ def activated_layers(model: nn.Module, flow: Flow) -> Layers:
     return {name: layer for name, layer in layers.items() if any(call.activated for call in flow[name])}
 
 
-def places_of(calls: Sequence[Call], follows: bool) -> list[HookPoint | None]:
-    """Where each call of a layer is observed.
+def places_of(calls: Sequence[Call], at_activation: bool) -> list[HookPoint | None]:
+    """Return the hook point for each call of a layer.
 
     Args:
-        follows: whether to go on to the activation. A layer that has none is observed after its normalization, if any.
+        at_activation: capture the pre-activation instead of the layer's output. If no activation function follows
+            the layer, capture the output of its normalization, if any.
     """
-    if not follows:
+    if not at_activation:
         return [call.output for call in calls]
     if any(call.activated for call in calls):
         return [call.activated for call in calls]
@@ -33,9 +34,9 @@ def places_of(calls: Sequence[Call], follows: bool) -> list[HookPoint | None]:
 
 
 def describe_place(model: nn.Module, layer: str, place: HookPoint) -> str:
-    """Return a text such as `16 units, the output of bn1 (BatchNorm2d)`."""
+    """Describe a hook point, for example `16 units, the output of bn1 (BatchNorm2d)`."""
     kind, name = place.event
     module = f"{name or 'the model'} ({type(model.get_submodule(name)).__name__})"
-    where = f"the input of an activation function in {module}" if kind == "function" else f"the {kind} of {module}"
+    location = f"the input of an activation function in {module}" if kind == "function" else f"the {kind} of {module}"
     units = place.shape[place.axis] if len(place.shape) > 1 else 1
-    return f"{units:,} units, {'its own output' if place.event == ('output', layer) else where}"
+    return f"{units:,} units, {'its own output' if place.event == ('output', layer) else location}"

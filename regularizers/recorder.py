@@ -1,4 +1,4 @@
-"""Collects what a regularizer observes in a forward pass, also under `torch.compile` and activation checkpointing."""
+"""Records activations for a regularizer, with support for `torch.compile` and activation checkpointing."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class Observation(NamedTuple):
-    """The tensor of one call of a layer.
+    """The activations captured for one call of a layer.
 
     Attributes:
-        has_units_last: whether it is [K, positions..., D]; otherwise it is [K, D] or [K, C, positions...].
-        mask: [K, T] like its first dimensions, false for padding.
+        has_units_last: whether `output` is [batch, ..., features] rather than [batch, channels, ...].
+        mask: padding mask [batch, seq]; False marks padding.
     """
 
     layer: str
@@ -38,8 +38,8 @@ class Recorder:
     """Calls `observe` once for each call of a layer in a training pass, outside compiled and checkpointed code.
 
     Attributes:
-        before_first_pass: is called once with the arguments of the model, before it is trained.
-        masked: the layers that had a mask in the last pass.
+        before_first_pass: one-time callback that gets the model's arguments before the first pass with gradients.
+        masked: the layers that had a padding mask in the last forward pass.
     """
 
     def __init__(self, model: nn.Module, observe: Callable[[Observation], Any]) -> None:
@@ -63,11 +63,11 @@ class Recorder:
         ]
 
     def watch(self, layers: Layers, places: Places, untraced: Layers, includes_frozen: bool) -> None:
-        """Observe these layers from now on.
+        """Install hooks on `layers`, replacing the previous layer hooks.
 
         Args:
-            untraced: layers of which it is not known whether an activation follows. Their use causes a warning.
-            includes_frozen: whether a layer in evaluation mode counts while the model is in training mode.
+            untraced: layers that tracing did not reach. They are not recorded, and calling them logs a warning.
+            includes_frozen: whether to record layers that are in eval mode while the model is training.
         """
         self._hooks.remove()
         self._layers, self._untraced, self._includes_frozen = untraced | layers, untraced, includes_frozen
@@ -112,18 +112,18 @@ class Recorder:
             self._missed[name] = None
         return name not in self._untraced
 
-    def _receive(self, name: str, inputs: tuple[Any, ...], output: Tensor, place: HookPoint | None) -> None:
-        is_last = units_last(self._layers[name], output) if place is None else place.axis == -1
-        # A checkpointed block has to save the same tensors and draw the same numbers when it is repeated.
+    def _receive(self, name: str, inputs: tuple[Any, ...], output: Tensor, point: HookPoint | None) -> None:
+        features_last = units_last(self._layers[name], output) if point is None else point.axis == -1
+        # Defer `observe` in a checkpointed block, whose recomputation must match in saved tensors and RNG use.
         if torch.compiler.is_compiling() or self._deferred or _has_saved_tensors_hooks():
-            self._deferred.append(Observation(name, inputs, output.clone(), is_last, self.padding.mask))
+            self._deferred.append(Observation(name, inputs, output.clone(), features_last, self.padding.mask))
         else:
-            self._record(Observation(name, inputs, output, is_last, self.padding.mask))
+            self._record(Observation(name, inputs, output, features_last, self.padding.mask))
 
     def _record(self, observation: Observation) -> None:
         if not observation.output.numel():
-            return  # an expert that no sample of the batch was sent to
-        # `LayerHooks` must not count the activation functions in the formula of a regularizer.
+            return  # a mixture-of-experts layer that received no samples
+        # Disable torch function modes, so that `LayerHooks` ignores activation functions in the regularizer itself.
         with torch.autocast(observation.output.device.type, enabled=False), torch._C.DisableTorchFunction():
             observation = self._with_fitting_mask(observation)
             if observation.mask is not None:
@@ -134,9 +134,9 @@ class Recorder:
         layer, _, output, has_units_last, mask = observation
         if mask is None or (has_units_last and output.dim() > 2 and output.shape[:2] == mask.shape):
             return observation
-        if output.dim() == 2 and len(output) == len(mask):  # one row for each sequence
+        if output.dim() == 2 and len(output) == len(mask):  # pooled to one row per sequence, so there is no padding
             return observation._replace(mask=None)
-        if output.dim() == 2 and len(output) == mask.numel():  # as in OPT
+        if output.dim() == 2 and len(output) == mask.numel():  # flattened to [batch * seq, features], as in OPT
             return observation._replace(output=output.reshape(*mask.shape, -1), has_units_last=True)
         self.warn_once(
             "the padding mask of shape %s does not match the output shape %s of layer %r, so all positions are"
@@ -146,7 +146,7 @@ class Recorder:
         return observation._replace(mask=None)
 
     def collect(self) -> dict[str, list[Any]]:
-        """Return the results of `observe` for each layer, and release them. After an evaluation there are none.
+        """Return and clear the results of `observe`, by layer. The result is empty after a pass in eval mode.
 
         Raises:
             UserError: the model has not run since the last call.
@@ -176,13 +176,11 @@ class Recorder:
         return seen
 
     def warn_once(self, text: str, *arguments: object) -> None:
-        """Log a warning unless one with this text has been logged."""
         if text not in self._warned:
             self._warned.add(text)
             _log.warning(text, *arguments)
 
     def remove(self) -> None:
-        """Remove the hooks from the model."""
         for handle in (*self._handles, *self.padding.handles):
             handle.remove()
         self._hooks.remove()
@@ -208,10 +206,10 @@ def _prepare(recorder: Recorder, /, *args: Any, **kwargs: Any) -> bool:
     if recorder.before_first_pass is not None:
         torch.compiler.disable(recorder.before_first_pass)(args, kwargs)  # type: ignore[no-untyped-call, unused-ignore]
         recorder.before_first_pass = None
-    return True  # the compiler needs a constant
+    return True  # Dynamo expects a constant return value
 
 
-# torch has no public way to tell these states of autograd.
+# The helpers below use private APIs, because PyTorch does not expose these autograd states publicly.
 
 
 def _is_in_backward_pass() -> bool:
@@ -219,7 +217,7 @@ def _is_in_backward_pass() -> bool:
 
 
 def _is_in_autograd_function() -> bool:
-    """Unlike `no_grad`, the forward pass of an `autograd.Function` also turns forward-mode gradients off."""
+    """Detect an `autograd.Function` forward pass, which unlike `no_grad` also disables forward-mode AD."""
     return not (torch._C._is_fwd_grad_enabled() or torch.is_grad_enabled() or torch.is_inference_mode_enabled())
 
 

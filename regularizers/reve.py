@@ -36,7 +36,7 @@ ONE_CLASS = (
 
 
 def max_plus_min(scores: Tensor) -> Tensor:
-    """Pooling of WELDON: the largest plus the smallest score of each class over all positions (thesis 5.4.3).
+    """WELDON pooling: the sum of each class's maximum and minimum score over all positions (thesis 5.4.3).
 
     Args:
         scores: [..., positions, C].
@@ -54,25 +54,24 @@ def reve_of_samples(
     floor: float = VARIANCE_FLOOR,
     pooling: Literal["none", "max_plus_min", "mean"] = "none",
 ) -> Tensor:
-    """Ω of (5.13) for samples of z: −1/(KS) Σ [log softmax(W z + b)_c + Σ_i log q(z_i)].
+    """Compute the REVE loss (eq. 5.13) from noisy samples z: −1/(KS) Σ [log softmax(W z + b)_c + Σ_i log q(z_i)].
 
-    The classifier's term is computed from z, so that its gradient with respect to W is δ zᵀ. Each channel has one
-    density, whose samples are the positions, as in SHADE; log q is averaged over them.
+    The logits are recomputed from z, so the gradient of W involves z rather than the full representation. As in SHADE,
+    each channel has one density, with spatial positions counted as samples.
 
     Args:
-        z: [S, K, D], or [S, K, positions, D] with a pooling.
-        weight: [C, D].
-        bias: [C].
-        targets: [K].
-        pooling: of the scores over positions, as in the model.
+        z: [S noise draws, K samples, D features], or [S, K, positions, D] with pooling.
+        weight, bias: the classifier's parameters, [classes, D] and [classes].
+        targets: class labels, [K].
+        pooling: how the model pools its logits over positions.
     """
     scores = functional.linear(z, weight, bias)
     if pooling != "none":
         scores = max_plus_min(scores) if pooling == "max_plus_min" else scores.mean(-2)
     labels = targets.expand(len(z), -1).flatten()
-    classified = functional.cross_entropy(scores.flatten(0, 1), labels)
+    classification_loss = functional.cross_entropy(scores.flatten(0, 1), labels)
     samples = z.flatten(0, -2)
-    return classified - log_density(samples, mixture, floor).sum() / len(samples)
+    return classification_loss - log_density(samples, mixture, floor).sum() / len(samples)
 
 
 def reve_loss(
@@ -90,9 +89,8 @@ def reve_loss(
 
     Args:
         h: penultimate representation, [K, D].
-        weight: of the last linear layer, [C, D].
-        bias: of the last linear layer, [C].
-        targets: classes, [K].
+        weight, bias: parameters of the last linear layer, [C, D] and [C].
+        targets: class labels, [K].
         noise: S draws of ε, of variance σ², [S, K, D].
         variable: whether to regularize z or y.
         mixture: whether the density of a coordinate is a mixture of two Gaussians or a single one.
@@ -131,7 +129,7 @@ class ReveConfig(RegularizerConfig):
 
 
 class _Scored(NamedTuple):
-    """Input h [K, T, D] and scores [K, T, C] of a linear classifier of positions, and the mask [K, T] of tokens."""
+    """Input h [batch, seq, features], logits [batch, seq, classes] and padding mask of a per-token classifier."""
 
     h: Tensor
     scores: Tensor
@@ -162,7 +160,7 @@ class Reve(Regularizer):
                 for name, layer in linear_layers(model).items()
             ]
             self._handles += self._order_hooks
-        self._basis: Tensor | None = None  # not a buffer, because the mean of several bases is not a basis
+        self._basis: Tensor | None = None  # not a buffer: averaging it across workers would not give a basis
         self._logits: Tensor | None = None
         self._selects_token: bool | None = None
         self._handles.append(model.register_forward_hook(hook_of(model, self._keep_logits)))
@@ -173,10 +171,9 @@ class Reve(Regularizer):
 
     @property
     def _is_mean_over_tokens(self) -> bool:
-        return False  # it is a mean over sequences, whatever their lengths
+        return False  # the loss is a mean over sequences, regardless of their lengths
 
     def describe_layers(self) -> dict[str, str]:
-        """Return the classifier."""
         return {self._name: "its input"}
 
     def _keep_logits(self, inputs: Any, result: Any) -> None:
@@ -185,7 +182,7 @@ class Reve(Regularizer):
 
     @property
     def smallest_batch(self) -> int:
-        """The density is fitted to the samples of a pass."""
+        """Fitting the density needs at least two samples per micro-batch."""
         return 2
 
     def find(self, model: nn.Module) -> Layers:
@@ -232,21 +229,21 @@ class Reve(Regularizer):
         return h.flatten(1, -2) if h.dim() > 2 else h
 
     def _representation(self, observed: Tensor | _Scored) -> Tensor:
-        """The input of the classifier, at the one position whose scores the model returns if there is one.
+        """Return the classifier's input, restricted to the token whose logits the model returned, if there is one.
 
-        The classifiers of GPT-2 and Llama score all tokens, and return the scores of the last.
+        GPT-2 and Llama sequence classifiers compute logits for all tokens, but return only the last token's logits.
         """
         if isinstance(observed, Tensor):
             return observed
         h, scores, mask = observed
         if self._logits is not None and self._logits.shape == scores[:, 0].shape:
-            returned = (scores == self._logits[:, None]).all(2)
-            if self._selects_token is None and scores.isfinite().all() and not returned.all():
-                self._selects_token = bool(returned.any(1).all())  # only once, because it waits for the device
+            matches = (scores == self._logits[:, None]).all(2)
+            if self._selects_token is None and scores.isfinite().all() and not matches.all():
+                self._selects_token = bool(matches.any(1).all())  # checked only once, because it synchronizes
             if self._selects_token is not False:
-                # In 16 bits several positions may have these scores. The last token among them is taken.
-                rank = torch.arange(1, h.shape[1] + 1, device=h.device) + (0 if mask is None else h.shape[1] * mask)
-                return h.take_along_dim((returned * rank).argmax(1)[:, None, None], dim=1).squeeze(1)
+                # In half precision, several positions may have equal logits. Take the last one that is not padding.
+                priority = torch.arange(1, h.shape[1] + 1, device=h.device) + (0 if mask is None else h.shape[1] * mask)
+                return h.take_along_dim((matches * priority).argmax(1)[:, None, None], dim=1).squeeze(1)
         if mask is not None:
             self._recorder.warn_once(
                 "REVE ignores the padding mask for this model: it pools the logits of all positions, including the"
@@ -270,8 +267,8 @@ class Reve(Regularizer):
         for handle in self._order_hooks:  # the order of the layers is known after one pass
             handle.remove()
         self._order_hooks = []
-        calls = [self._loss(self._representation(call), targets.flatten()) for call in seen[self._name]]
-        return {self._name: torch.stack(calls).mean()}
+        call_losses = [self._loss(self._representation(call), targets.flatten()) for call in seen[self._name]]
+        return {self._name: torch.stack(call_losses).mean()}
 
     def _loss(self, h: Tensor, targets: Tensor) -> Tensor:
         options, head = self.options, self.layers[self._name]
@@ -280,11 +277,11 @@ class Reve(Regularizer):
         if options.variable == "y":
             z = h + scale * torch.randn(options.draws, *h.shape, dtype=h.dtype, device=h.device)
         else:
-            # Noise drawn in the row space has the same distribution as projected noise, but needs fewer numbers.
+            # Sampling in the row space is equivalent to projecting full noise, but needs fewer random numbers.
             basis = self._row_space(head).to(h)
-            inside = h @ basis
-            noise = torch.randn(options.draws, *inside.shape, dtype=h.dtype, device=h.device)
-            z = (inside + scale * noise) @ basis.mT
+            coordinates = h @ basis
+            noise = torch.randn(options.draws, *coordinates.shape, dtype=h.dtype, device=h.device)
+            z = (coordinates + scale * noise) @ basis.mT
         return reve_of_samples(
             z,
             weight.to(h.dtype),
@@ -303,15 +300,13 @@ class Reve(Regularizer):
         return self._basis
 
     def update(self) -> None:
-        """Count the batches until the next decomposition."""
+        """Count batches, so that the row-space basis is recomputed every `refresh` batches."""
         self._batches += 1
 
     def get_extra_state(self) -> dict[str, Any]:
-        """Number of batches and the current basis."""
         return {"batches": self._batches, "basis": self._basis if self.options.refresh > 1 else None}
 
     def set_extra_state(self, state: dict[str, Any]) -> None:
-        """Restore the result of `get_extra_state`."""
         self._batches, self._basis = state["batches"], state["basis"]
 
 

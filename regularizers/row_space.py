@@ -9,7 +9,7 @@ from torch.nn import functional
 from gosgd.utils.errors import UserError
 
 ITERATIONS = 5
-"""Newton-Schulz steps of `orthogonal`; each squares the deviation, which is small after one step of SGD."""
+"""A few Newton-Schulz iterations suffice, because convergence is quadratic and one SGD step adds little error."""
 
 
 @torch.no_grad()
@@ -27,24 +27,24 @@ def row_space(weight: Tensor) -> Tensor:
         [D, min(C, D)], in the dtype of `weight`.
     """
     classes, features = weight.shape
-    # As numpy.linalg.matrix_rank. With the eps of 16-bit weights no direction of a wide classifier would remain.
-    share = max(classes, features) * torch.finfo(torch.promote_types(weight.dtype, torch.float32)).eps
-    # NaN is replaced so that a diverged run fails the check of its loss, not here. Apple's GPUs have no float64.
-    exact = (weight.cpu() if weight.device.type == "mps" else weight).nan_to_num().double()
+    # Tolerance as in numpy.linalg.matrix_rank, but never with half-precision eps, which could drop all directions.
+    rtol = max(classes, features) * torch.finfo(torch.promote_types(weight.dtype, torch.float32)).eps
+    # Replace NaN so that divergence is reported by the loss check instead of failing here. MPS has no float64.
+    weight64 = (weight.cpu() if weight.device.type == "mps" else weight).nan_to_num().double()
     if weight.is_cuda and weight.dtype != torch.float64:
-        return _row_space_without_sync(exact, share).to(weight)
+        return _row_space_without_sync(weight64, rtol).to(weight)
     if weight.dtype == torch.float64 or classes > features:
-        _, values, basis = torch.linalg.svd(exact, full_matrices=False)
-        kept = values > share * values[0]
-        return torch.where(kept[:, None], basis, 0.0).mT.to(weight).contiguous()
-    squares, vectors = torch.linalg.eigh(exact @ exact.mT)
-    kept = squares > share**2 * squares[-1]
-    scale = torch.where(kept, squares.clamp_min(torch.finfo(torch.float64).tiny).rsqrt(), 0.0)
-    found: Tensor = exact.mT @ (vectors * scale)
-    return found.to(weight)
+        _, values, basis = torch.linalg.svd(weight64, full_matrices=False)
+        significant = values > rtol * values[0]
+        return torch.where(significant[:, None], basis, 0.0).mT.to(weight).contiguous()
+    eigenvalues, vectors = torch.linalg.eigh(weight64 @ weight64.mT)
+    significant = eigenvalues > rtol**2 * eigenvalues[-1]
+    scale = torch.where(significant, eigenvalues.clamp_min(torch.finfo(torch.float64).tiny).rsqrt(), 0.0)
+    row_basis: Tensor = weight64.mT @ (vectors * scale)
+    return row_basis.to(weight)
 
 
-def _row_space_without_sync(weight: Tensor, share: float) -> Tensor:
+def _row_space_without_sync(weight: Tensor, rtol: float) -> Tensor:
     """`row_space` by a Cholesky factorization. `eigh` and `svd` would make the host wait for the GPU in every step.
 
     With W Wᵀ + εI = L Lᵀ, the singular values of L⁻¹ W are σ / sqrt(σ² + ε): almost 1 above the numerical rank and
@@ -52,7 +52,7 @@ def _row_space_without_sync(weight: Tensor, share: float) -> Tensor:
     """
     is_wide = len(weight) <= weight.shape[1]
     gram = weight @ weight.mT if is_wide else weight.mT @ weight
-    epsilon = (share**2 * torch.linalg.vector_norm(gram)).clamp_min(torch.finfo(gram.dtype).tiny)
+    epsilon = (rtol**2 * torch.linalg.vector_norm(gram)).clamp_min(torch.finfo(gram.dtype).tiny)
     identity = torch.eye(len(gram), dtype=gram.dtype, device=gram.device)
     lower, _ = torch.linalg.cholesky_ex(torch.addcmul(gram, epsilon, identity))
     rows: Tensor = torch.linalg.solve_triangular(lower, weight if is_wide else gram, upper=False)
@@ -72,7 +72,7 @@ def orthogonal(matrix: Tensor) -> Tensor:
         matrix: [N, R] of rank R <= N, close to orthonormal for full accuracy.
     """
     gram = matrix.mT @ matrix
-    # The largest absolute row sum is an upper bound of the largest eigenvalue; up to 1 the iteration converges.
+    # Scale the eigenvalues to at most 1, so that the iteration converges. The largest absolute row sum bounds them.
     matrix = matrix / gram.abs().sum(1).max().clamp_min(1).sqrt()
     eye = torch.eye(matrix.shape[1], dtype=matrix.dtype, device=matrix.device)
     for _ in range(ITERATIONS):
@@ -87,14 +87,14 @@ class FactoredLinear(nn.Linear):
     layer that it replaces, and has C² + C more parameters.
 
     Args:
-        linear: D -> C with C <= D.
+        linear: the layer to replace, with D inputs and C <= D outputs.
 
     Raises:
         UserError: the layer has more outputs than inputs.
     """
 
     def __init__(self, linear: nn.Linear) -> None:
-        nn.Module.__init__(self)  # nn.Linear's would create a weight
+        nn.Module.__init__(self)  # skip nn.Linear.__init__, which would create a weight parameter
         if linear.out_features > linear.in_features:
             raise UserError(
                 f"got a classifier of {linear.in_features} inputs and {linear.out_features} outputs, expected at least"
@@ -116,8 +116,8 @@ class FactoredLinear(nn.Linear):
     def project(self) -> None:
         """Orthogonalize U and V in place, unless they are frozen.
 
-        Changes of `data` are invisible to autograd. Otherwise a second forward pass, which only adds rounding errors,
-        would invalidate the tensors that the first pass saved for the backward pass.
+        Writing to `.data` bypasses autograd's version check. Otherwise a second forward pass, which changes the factors
+        only by rounding errors, would invalidate the tensors that the first pass saved for backward.
         """
         # Autocast, and TF32 on a GPU, would round the weights themselves and so erase small updates.
         with torch.autocast(self.left.device.type, enabled=False):
@@ -126,7 +126,6 @@ class FactoredLinear(nn.Linear):
                     factor.data.copy_(orthogonal(factor.double() if factor.is_cuda else factor))
 
     def forward(self, x: Tensor) -> Tensor:
-        """x Wᵀ + b: [..., D] -> [..., C]."""
         if self.training:
             self.project()
         return functional.linear(x, self.weight, self.bias)

@@ -48,11 +48,11 @@ class ShadeConfig(RegularizerConfig):
 
 
 def modes(y: Tensor, form: Form = "exp") -> tuple[Tensor, Tensor]:
-    """p(B = 0 | y) and p(B = 1 | y) of each element."""
+    """Return the probabilities p(B = 0 | y) and p(B = 1 | y) that each pre-activation is inactive or active."""
     if form == "sigmoid":
         return torch.sigmoid(-y), torch.sigmoid(y)
-    absent = torch.exp(-torch.relu(y))
-    return absent, 1 - absent
+    p_inactive = torch.exp(-torch.relu(y))
+    return p_inactive, 1 - p_inactive
 
 
 def shade_loss(y: Tensor, mu0: Tensor, mu1: Tensor, form: Form = "exp", reduction: Reduction = "mean") -> Tensor:
@@ -61,10 +61,10 @@ def shade_loss(y: Tensor, mu0: Tensor, mu1: Tensor, form: Form = "exp", reductio
     Gradients flow through y and p(b | y), never through mu.
 
     Args:
-        y: pre-activations [K, D], or [K, C, H, W] with positions as further samples.
+        y: pre-activations [K, D], or [K, C, H, W] with each spatial position counted as a sample.
         mu0, mu1: E(Y | B = b) of each neuron [D] or channel [C]; with [C, H, W] each position is a neuron.
-        form: see `modes`.
-        reduction: over samples.
+        form: formula for p(B = 1 | y); see `ShadeConfig`.
+        reduction: how to reduce over the samples.
     """
     low, high = (_broadcastable(mu.detach(), y) for mu in (mu0, mu1))
     p0, p1 = modes(y, form)
@@ -78,34 +78,34 @@ def _broadcastable(mu: Tensor, y: Tensor) -> Tensor:
 
 
 def _loss_and_statistics(
-    y: Tensor, mu0: Tensor, mu1: Tensor, scale: Tensor | None, gradient: Tensor, sigmoid: bool, counted: Tensor | None
+    y: Tensor, mu0: Tensor, mu1: Tensor, scale: Tensor | None, gradient: Tensor, sigmoid: bool, row_mask: Tensor | None
 ) -> Tensor:
     """Compute loss, gradient and statistics in one pass over the activations.
 
     Args:
         y: [K, D] or [K, C, positions], of any floating dtype.
-        mu0, mu1: [D] or [C].
-        scale: of the gradient; None for 1.
-        gradient: output with the shape of y for scale times the gradient of the loss.
-        counted: [K, 1], 1 for tokens and 0 for padding.
+        mu0, mu1: running means of the two modes, [D] or [C].
+        scale: factor for the gradient; None means 1.
+        gradient: output buffer, shaped like y, for the scaled gradient of the loss.
+        row_mask: [K, 1], 1 for tokens and 0 for padding.
 
     Returns:
         For each neuron, the sums over samples of the loss sum_b p(b | y) (y - mu^b)^2, and of p(0 | y), p(1 | y),
         p(0 | y) y and p(1 | y) y; [5, D].
     """
     x = y.to(mu0.dtype)
-    if counted is not None:
-        x = torch.where(counted > 0, x, 0.0)  # padding may hold any value
+    if row_mask is not None:
+        x = torch.where(row_mask > 0, x, 0.0)  # padding may hold any value
     p0, p1 = modes(x, "sigmoid" if sigmoid else "exp")
-    if counted is not None:
-        p0, p1 = p0 * counted, p1 * counted  # every term below has one of them as a factor
-    slope = p0 * p1 if sigmoid else p0 * (x > 0)  # of p(1 | y)
-    below, above = x - _broadcastable(mu0, y), x - _broadcastable(mu1, y)
-    far, near = below.square(), above.square()
-    distance = torch.addcmul(p0 * below, p1, above)
-    derivative = torch.add(slope * (near - far), distance, alpha=2)
+    if row_mask is not None:
+        p0, p1 = p0 * row_mask, p1 * row_mask  # this masks every term below, since each has p0 or p1 as a factor
+    slope = p0 * p1 if sigmoid else p0 * (x > 0)  # derivative of p(1 | y) with respect to y
+    diff0, diff1 = x - _broadcastable(mu0, y), x - _broadcastable(mu1, y)
+    sq_diff0, sq_diff1 = diff0.square(), diff1.square()
+    expected_diff = torch.addcmul(p0 * diff0, p1, diff1)
+    derivative = torch.add(slope * (sq_diff1 - sq_diff0), expected_diff, alpha=2)
     gradient.copy_(derivative if scale is None else scale * derivative)
-    columns = [torch.addcmul(p0 * far, p1, near), p0, p1, p0 * x, p1 * x]
+    columns = [torch.addcmul(p0 * sq_diff0, p1, sq_diff1), p0, p1, p0 * x, p1 * x]
     # Summing over positions first lets the compiler fuse this sum with the gradient.
     per_row = [column.sum(2) for column in columns] if y.dim() == 3 else columns
     return torch.stack([column.sum(0) for column in per_row])
@@ -113,24 +113,24 @@ def _loss_and_statistics(
 
 _compiled_loss = CompiledWithFallback(_loss_and_statistics)
 _PART = 1 << 20
-"""Number of elements processed at once on a CPU; with the intermediate results they fit into its cache."""
+"""Chunk size in elements on the CPU, chosen so that a chunk and its intermediate results fit in the cache."""
 
 
 def _loss_in_parts(
-    y: Tensor, mu0: Tensor, mu1: Tensor, scale: float, form: Form, counted: Tensor | None = None
+    y: Tensor, mu0: Tensor, mu1: Tensor, scale: float, form: Form, row_mask: Tensor | None = None
 ) -> tuple[Tensor, Tensor]:
-    """Return the gradient and the sums of `_loss_and_statistics`, computed in parts that fit into the cache."""
+    """Return the gradient and the sums of `_loss_and_statistics`, computed in cache-sized chunks on the CPU."""
     gradient = torch.empty_like(y)
     rows = len(y) if y.device.type != "cpu" else max(1, _PART * len(y) // max(1, y.numel()))
     factor = None if scale == 1 else torch.full((), scale, dtype=mu0.dtype, device=y.device)
     if rows >= len(y):
-        return gradient, _compiled_loss(y, mu0, mu1, factor, gradient, form == "sigmoid", counted)
-    parts = []
+        return gradient, _compiled_loss(y, mu0, mu1, factor, gradient, form == "sigmoid", row_mask)
+    chunk_sums = []
     for start in range(0, len(y), rows):
-        some = slice(start, start + rows)
-        of_part = None if counted is None else counted[some]
-        parts.append(_compiled_loss(y[some], mu0, mu1, factor, gradient[some], form == "sigmoid", of_part))
-    return gradient, torch.stack(parts).sum(0)
+        chunk = slice(start, start + rows)
+        chunk_mask = None if row_mask is None else row_mask[chunk]
+        chunk_sums.append(_compiled_loss(y[chunk], mu0, mu1, factor, gradient[chunk], form == "sigmoid", chunk_mask))
+    return gradient, torch.stack(chunk_sums).sum(0)
 
 
 class _Activations(NamedTuple):
@@ -139,7 +139,7 @@ class _Activations(NamedTuple):
     Attributes:
         y: [K, D] or [K, D, positions].
         mu: the moving averages of both modes, [2, D].
-        mask: false for the padding among the sequences whose tokens are the K rows.
+        mask: padding mask [batch, seq] if the K rows of y are flattened tokens; False marks padding.
     """
 
     y: Tensor
@@ -151,12 +151,12 @@ class _Activations(NamedTuple):
         return self.y.shape[2] if self.y.dim() == 3 else 1
 
     def counted_rows(self) -> tuple[Tensor | None, int | Tensor]:
-        """Return [K, 1] with 1 for tokens and 0 for padding if there is a mask, and the number of rows that count."""
+        """Return a [K, 1] row mask that is 0 for padding (None without a mask), and the number of valid rows."""
         if self.mask is None:
             return None, len(self.y)
         rows_per_token = len(self.y) // self.mask.numel()
-        counted = self.mask.reshape(-1, 1).expand(-1, rows_per_token).reshape(-1, 1).to(self.mu.dtype)
-        return counted, counted.sum().clamp_min(1)
+        row_mask = self.mask.reshape(-1, 1).expand(-1, rows_per_token).reshape(-1, 1).to(self.mu.dtype)
+        return row_mask, row_mask.sum().clamp_min(1)
 
 
 class _ModeSums(NamedTuple):
@@ -168,32 +168,32 @@ class _ModeSums(NamedTuple):
 
 
 def _sums_of_call(call: _Activations, form: Form, scale: float) -> _ModeSums:
-    """Process one call without a copy of its activations; see `loss_with_gradient` for the scale."""
-    counted, rows = call.counted_rows()
+    """Compute one layer call's loss and statistics without copying activations. `scale` pre-scales the gradient."""
+    row_mask, rows = call.counted_rows()
     with torch.no_grad():
-        gradient, sums = _loss_in_parts(call.y.detach(), call.mu[0], call.mu[1], scale, form, counted)
-    samples = rows * call.positions if counted is None else rows
+        gradient, sums = _loss_in_parts(call.y.detach(), call.mu[0], call.mu[1], scale, form, row_mask)
+    samples = rows * call.positions if row_mask is None else rows
     return _ModeSums(loss_with_gradient(call.y, sums[0].sum(), gradient, scale=scale), sums[1:], samples)
 
 
 def _sums_of_bucket(calls: Sequence[_Activations], form: Form) -> list[_ModeSums]:
-    """Process calls with the same rows as one wide layer, in which each position of a neuron is a column."""
-    counted, rows = calls[0].counted_rows()
+    """Compute the losses and statistics of several layer calls at once, by concatenating them column-wise."""
+    row_mask, rows = calls[0].counted_rows()
     neurons = [call.y.shape[1] for call in calls]
     positions = tuple(call.positions for call in calls)
     with torch.no_grad():
         y = side_by_side([call.y.detach() for call in calls])
         mu = side_by_side([call.mu for call in calls])
         mu = mu.index_select(1, neuron_of_column(tuple(neurons), positions, y.device))
-        gradient, by_column = _loss_in_parts(y, mu[0], mu[1], 1.0, form, counted)
+        gradient, by_column = _loss_in_parts(y, mu[0], mu[1], 1.0, form, row_mask)
         by_neuron = segment_sums(by_column, vector(positions, torch.int64, y.device, repeats=neurons))
         (losses,) = segment_sums(by_neuron[:1], vector(neurons, torch.int64, y.device))
     gradients = torch.split(gradient, [call.y.shape[1:].numel() for call in calls], dim=1)
     statistics = torch.split(by_neuron[1:], neurons, dim=1)
     results = []
-    for call, loss, of_call, sums in zip(calls, losses, gradients, statistics, strict=True):
-        samples = rows * call.positions if counted is None else rows
-        results.append(_ModeSums(loss_with_gradient(call.y, loss, of_call.view_as(call.y)), sums, samples))
+    for call, loss, grad, sums in zip(calls, losses, gradients, statistics, strict=True):
+        samples = rows * call.positions if row_mask is None else rows
+        results.append(_ModeSums(loss_with_gradient(call.y, loss, grad.view_as(call.y)), sums, samples))
     return results
 
 
@@ -216,7 +216,7 @@ class Shade(Regularizer):
     Args:
         model: the model to regularize. It gets forward hooks.
         example_inputs: a batch of inputs [N, ...]. It is needed for `statistics: position`, and with `at: layer` for
-            modules that do not state their width.
+            modules whose output width cannot be read from an attribute such as `out_features`.
         options: the fields of `ShadeConfig`.
 
     Raises:
@@ -241,24 +241,24 @@ class Shade(Regularizer):
         self._create_averages()
 
     def _create_averages(self) -> None:
-        """Give each layer moving averages, unless it has some of the right shape."""
+        """Register a buffer of moving averages for each layer, unless one with the right shape exists."""
         for name, layer in self.layers.items():
             shape, existing = self._neurons(name), self._buffers.get(attribute_name(name))
             if existing is None or existing.shape[1:] != shape:
                 device, dtype = device_and_dtype(layer, self._recorder.model)
                 # Moving averages of each neuron (algorithm 5): E(Y | B = 0), E(Y | B = 1), p(B = 0), p(B = 1).
-                start = torch.tensor([-1.0, 1.0, 0.5, 0.5], device=device, dtype=dtype)
-                self.register_buffer(attribute_name(name), start.reshape(4, *[1] * len(shape)).repeat(1, *shape))
+                initial = torch.tensor([-1.0, 1.0, 0.5, 0.5], device=device, dtype=dtype)
+                self.register_buffer(attribute_name(name), initial.reshape(4, *[1] * len(shape)).repeat(1, *shape))
 
     def _neurons(self, layer: str) -> tuple[int, ...]:
         """Shape of the statistics of a layer."""
-        if not (places := self._places_of(layer)):
+        if not (points := self._places_of(layer)):
             return (width(self.layers[layer]) or 0,)
-        first = places[0]
+        first = points[0]
         return first.shape[1:] if self.options.statistics == "position" else (first.shape[first.axis],)
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *arguments: Any) -> None:
-        """Before the first pass the layers and their widths are a guess, so the stored ones replace them."""
+        """Adopt the checkpoint's buffer shapes before tracing, when the layers and their widths are only a guess."""
         if self._recorder.before_first_pass is not None:
             model = self._recorder.model
             for name, layer in model.named_modules():
@@ -275,13 +275,13 @@ class Shade(Regularizer):
         return Averages(*self.get_buffer(attribute_name(layer)))
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> _ModeSums | _Activations:
-        """Process a large layer at once, and keep a small one for `losses`, which processes them together."""
+        """Process a large layer immediately. Defer small layers to `losses`, which batches them into fewer kernels."""
         state = self.get_buffer(attribute_name(layer))
         call = _Activations(self._samples(layer, output, state), state[:2].flatten(1), self._token_mask)
-        if is_small(output):  # an in-place activation function would change it
+        if is_small(output):  # clone, because an in-place activation could overwrite the output
             return call._replace(y=call.y.clone(memory_format=torch.contiguous_format))
         terms = len(call.y) * call.positions if self.options.reduction == "mean" else 1
-        # Only on a CPU can the backward pass check the scale, and skip its own multiplication.
+        # Pre-scale the gradient only on the CPU, where backward can verify the scale without a device sync.
         scale = self.scale(layer, output, terms) / terms if output.device.type == "cpu" else 1.0
         return _sums_of_call(call, self.options.form, scale)
 
@@ -293,15 +293,15 @@ class Shade(Regularizer):
                 raise UserError(
                     "`statistics: position` does not support sequences with padding; use statistics: channel"
                 )
-            fits = output.shape[1:] == shape
-            samples = output.flatten(1) if fits else output
+            shape_matches = output.shape[1:] == shape
+            samples = output.flatten(1) if shape_matches else output
         elif self._has_units_last:
             samples = output.reshape(-1, output.shape[-1])
-            fits = samples.shape[1:] == shape
+            shape_matches = samples.shape[1:] == shape
         else:
             samples = output if output.dim() == 2 else output.flatten(2)
-            fits = samples.shape[1:2] == shape
-        if not fits:
+            shape_matches = samples.shape[1:2] == shape
+        if not shape_matches:
             raise UserError(
                 f"got an output of shape {tuple(output.shape)} from layer {layer!r}, expected one that matches SHADE's"
                 f" running statistics of shape {tuple(shape)}; use inputs of the same size as example_inputs"
@@ -309,25 +309,25 @@ class Shade(Regularizer):
         return samples
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
-        """Omega of each layer over the samples of all its calls."""
-        done = {name: [call for call in calls if isinstance(call, _ModeSums)] for name, calls in seen.items()}
-        kept = [(name, call) for name, calls in seen.items() for call in calls if isinstance(call, _Activations)]
-        for bucket in buckets(kept, lambda entry: (entry[1].y, id(entry[1].mask))):
+        """Return each layer's SHADE loss over the samples of all its calls."""
+        layer_sums = {name: [call for call in calls if isinstance(call, _ModeSums)] for name, calls in seen.items()}
+        deferred = [(name, call) for name, calls in seen.items() for call in calls if isinstance(call, _Activations)]
+        for bucket in buckets(deferred, lambda entry: (entry[1].y, id(entry[1].mask))):
             names, activations = zip(*bucket, strict=True)
             for name, sums in zip(names, _sums_of_bucket(activations, self.options.form), strict=True):
-                done[name].append(sums)
-        for name, calls in done.items():
+                layer_sums[name].append(sums)
+        for name, calls in layer_sums.items():
             self._batch[name] = added(call.statistics for call in calls), added(call.samples for call in calls)
         if self.options.reduction == "sum":
-            return {name: added(call.loss for call in calls) for name, calls in done.items()}
-        return layer_means({name: [(call.loss, call.samples) for call in calls] for name, calls in done.items()})
+            return {name: added(call.loss for call in calls) for name, calls in layer_sums.items()}
+        return layer_means({name: [(call.loss, call.samples) for call in calls] for name, calls in layer_sums.items()})
 
     def share_of(self, start: int, fraction: float) -> float:
-        """Return the fraction, or 1 if the loss is a sum."""
+        """Weight a micro-batch by its fraction of the global batch, or by 1 with `reduction: sum`."""
         return fraction if self.options.reduction == "mean" else 1.0
 
     def collect_over_passes(self) -> list[Tensor]:
-        """Return one tensor with the sums and the number of samples of every layer."""
+        """Return one flat accumulator that holds the statistics and the sample counts of all layers."""
         states = [self.get_buffer(attribute_name(name)) for name in self.layers]
         sizes = [state.numel() + 1 for state in states]
         collected = states[0].new_zeros(sum(sizes))
@@ -343,7 +343,7 @@ class Shade(Regularizer):
 
     @torch.no_grad()
     def update(self) -> None:
-        """Update the moving averages with the last batch, or collect its sums."""
+        """Update the moving averages with the last batch or, for a micro-batch, accumulate its statistics."""
         batch, self._batch = self._batch, {}
         if not self._collected:
             self._update_averages(batch)
@@ -354,8 +354,8 @@ class Shade(Regularizer):
 
     @torch.no_grad()
     def _update_averages(self, batch: Mapping[str, tuple[Tensor, int | Tensor]]) -> None:
-        """p^b <- 0.8 p^b + 0.2 mean_k p(b | y_k), then mu^b <- 0.8 mu^b + 0.2 mean_k p(b | y_k) y_k / p^b."""
-        old, new = self.options.decay, 1 - self.options.decay
+        """Update the moving averages of each mode's probability p^b, then of its mean mu^b (thesis, algorithm 5)."""
+        decay, momentum = self.options.decay, 1 - self.options.decay
         buffers = {name: self.get_buffer(attribute_name(name)).view(4, -1) for name in batch}
         for dtype in {state.dtype for state in buffers.values()}:
             names = [name for name in batch if buffers[name].dtype == dtype]
@@ -364,11 +364,11 @@ class Shade(Regularizer):
             neurons = [state.shape[1] for state in states]
             before = side_by_side(states)
             means = side_by_side(sums) / vector(counts, dtype, before.device, repeats=neurons)
-            after = old * before
+            after = decay * before
             mu, p = after[:2], after[2:]
-            p.add_(means[:2], alpha=new)
-            # The share of a mode without samples decays to 0 in float32.
-            mu.addcdiv_(means[2:], p.clamp_min(torch.finfo(dtype).tiny), value=new)
-            # On a GPU most losses are not checked: an overflow in float16 must not remain in the averages.
+            p.add_(means[:2], alpha=momentum)
+            # Clamp to avoid dividing by zero: the probability of a mode without samples eventually underflows.
+            mu.addcdiv_(means[2:], p.clamp_min(torch.finfo(dtype).tiny), value=momentum)
+            # Discard non-finite updates, such as from a float16 overflow, because GPU losses are rarely checked.
             after = torch.where(after.abs() < torch.inf, after, before)
             copy_columns(after, states)

@@ -17,7 +17,7 @@ from gosgd.regularizers.padding import for_elements
 from gosgd.utils.errors import UserError
 
 FLOOR = 1e-3
-"""Smallest beta, which keeps the ratio finite for a constant unit."""
+"""Lower bound on beta, which keeps the variance ratio finite for a unit with constant output."""
 
 
 class VarianceConstancyConfig(RegularizerConfig):
@@ -38,13 +38,13 @@ class VarianceConstancyConfig(RegularizerConfig):
 
 
 def vcl_loss(x: Tensor, beta: Tensor, n: int) -> Tensor:
-    """mean over units of (1 - s_1^2 / (s_2^2 + beta))^2, s_j^2 the unbiased variance of the j-th n samples (eq. 17).
+    """Return the mean over units of (1 - s_1^2 / (s_2^2 + beta))^2 (Littwin and Wolf, eq. 17).
 
-    Both variances and beta have gradients.
+    s_1^2 and s_2^2 are the unbiased variances of the first and second n samples. Gradients flow to both and to beta.
 
     Args:
         x: pre-activations [N, ...]; each element of a sample is a unit, including each position of a convolution.
-        beta: [...], positive.
+        beta: positive stabilizer for each unit, shaped like one sample.
         n: size of a subset; 2n <= N.
 
     Raises:
@@ -55,8 +55,8 @@ def vcl_loss(x: Tensor, beta: Tensor, n: int) -> Tensor:
             f"got a batch of {len(x)} and subset size n = {n}, expected n of at least 2 and a batch of at least 2n,"
             " because VCL compares the variances of two subsets of n samples"
         )
-    first, second = _variance(x[:n]), _variance(x[n : 2 * n])
-    return (1 - first / (second + beta)).square().mean()
+    var1, var2 = _variance(x[:n]), _variance(x[n : 2 * n])
+    return (1 - var1 / (var2 + beta)).square().mean()
 
 
 def _variance(x: Tensor) -> Tensor:
@@ -65,7 +65,7 @@ def _variance(x: Tensor) -> Tensor:
 
 
 def _losses_and_gradients(x: Tensor, beta: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Each unit's term of `vcl_loss` and its gradients for x and beta, with half of the passes that autograd makes.
+    """Return the per-unit loss and its gradients for x and beta, in half as many tensor passes as autograd needs.
 
     Args:
         x: [2n, units].
@@ -74,23 +74,23 @@ def _losses_and_gradients(x: Tensor, beta: Tensor) -> tuple[Tensor, Tensor, Tens
     n = len(x) // 2
     subsets = x.reshape(2, n, *x.shape[1:])
     centred = subsets - subsets.mean(1, keepdim=True)
-    first, second = (centred * centred).sum(1).div_(n - 1)
-    denominator = second.add_(beta)
-    ratio = first.div_(denominator)
+    var1, var2 = (centred * centred).sum(1).div_(n - 1)
+    denominator = var2.add_(beta)
+    ratio = var1.div_(denominator)
     error = 1 - ratio
-    slope = (error / denominator).mul_(2)  # the negative derivative by the first variance
-    of_second = ratio.mul_(slope)
+    slope = (error / denominator).mul_(2)  # -d(loss) / d(variance of the first subset)
+    grad_var2 = ratio.mul_(slope)
     centred[0].mul_(slope.mul_(-2 / (n - 1)))
-    centred[1].mul_(of_second * (2 / (n - 1)))
-    return error.square_(), centred.flatten(0, 1), of_second
+    centred[1].mul_(grad_var2 * (2 / (n - 1)))
+    return error.square_(), centred.flatten(0, 1), grad_var2
 
 
 class _Call(NamedTuple):
-    """One call of a layer.
+    """The activations that VCL saves from one call of a layer.
 
     Attributes:
-        rows: a copy of its first 2n samples.
-        complete: for sequences with padding, whether a position has a token in all of them. The others are 0 in `rows`.
+        rows: a copy of the first 2n samples of the layer's output.
+        complete: mask of the positions that are not padding in any of these samples. Other positions are 0 in `rows`.
     """
 
     layer: str
@@ -100,19 +100,19 @@ class _Call(NamedTuple):
 
 
 def _sums_of_bucket(calls: Sequence[_Call]) -> Iterator[tuple[Tensor, int | Tensor]]:
-    """Process calls as one wide layer. Yield for each the differentiable sum over its units, and their number."""
+    """Process several layer calls in one concatenated tensor. Yield each call's summed loss and its unit count."""
     shapes = [call.rows.shape[1:] for call in calls]
     with torch.no_grad():
         (beta,) = side_by_side([call.beta.expand(1, *shape) for call, shape in zip(calls, shapes, strict=True)])
         results = _losses_and_gradients(side_by_side([call.rows for call in calls]), beta)
     by_call = [torch.split(result, [shape.numel() for shape in shapes], dim=-1) for result in results]
-    for call, shape, losses, of_rows, of_beta in zip(calls, shapes, *by_call, strict=True):
+    for call, shape, losses, grad_rows, grad_beta in zip(calls, shapes, *by_call, strict=True):
         units: int | Tensor = shape.numel()
-        if call.complete is not None:  # the gradients of the other positions are 0 already
+        if call.complete is not None:  # the gradients at padded positions are already 0
             losses = losses.view(shape) * call.complete
             units = call.complete.sum().clamp_min(1) * shape[1:].numel()
-        of_beta = of_beta.view(shape).sum_to_size(call.beta.shape)
-        yield loss_with_gradient(call.rows, losses.sum(), of_rows.view_as(call.rows), call.beta, of_beta), units
+        grad_beta = grad_beta.view(shape).sum_to_size(call.beta.shape)
+        yield loss_with_gradient(call.rows, losses.sum(), grad_rows.view_as(call.rows), call.beta, grad_beta), units
 
 
 @REGULARIZERS.register(VarianceConstancyConfig)
@@ -144,8 +144,8 @@ class VarianceConstancy(Regularizer):
             self._check_batch(first)
         for name, layer in self.layers.items():
             device, dtype = device_and_dtype(layer, model)
-            for place in self._places_of(name):
-                shape = place.shape[-1:] if place.axis == -1 and self.options.share_beta else place.shape[1:]
+            for point in self._places_of(name):
+                shape = point.shape[-1:] if point.axis == -1 and self.options.share_beta else point.shape[1:]
                 if not hasattr(self, key := _key(name, shape)):
                     self.register_parameter(key, nn.Parameter(torch.ones(shape, device=device, dtype=dtype)))
 
@@ -158,15 +158,15 @@ class VarianceConstancy(Regularizer):
 
     @property
     def smallest_batch(self) -> int:
-        """The two subsets."""
+        """VCL compares two disjoint subsets of n samples each."""
         return 2 * self.options.n
 
     def share_of(self, start: int, fraction: float) -> float:
-        """Return 1 for the first pass: the loss of a batch depends only on its first 2n samples."""
+        """Return 1 for the first micro-batch and 0 otherwise, because the loss uses only the first 2n samples."""
         return float(start == 0)
 
     def end_passes(self) -> None:
-        """Apply the floor, as a pass does."""
+        """Clamp beta here too, so that workers that ran no micro-batch stay consistent with the other workers."""
         self._apply_floor()
 
     @torch.no_grad()
@@ -177,17 +177,17 @@ class VarianceConstancy(Regularizer):
         """Return beta for the units of a layer's output [N, ...].
 
         Raises:
-            UserError: the outputs for example_inputs had another shape.
+            UserError: the output shape differs from the shape traced with `example_inputs`.
         """
-        found = getattr(self, _key(layer, output.shape[1:]), None)
-        if found is None:
-            found = getattr(self, _key(layer, output.shape[-1:]), None)  # shared by the positions of a sequence
-        if not isinstance(found, Tensor):
+        parameter = getattr(self, _key(layer, output.shape[1:]), None)
+        if parameter is None:
+            parameter = getattr(self, _key(layer, output.shape[-1:]), None)  # shared by the positions of a sequence
+        if not isinstance(parameter, Tensor):
             raise UserError(
                 f"got an output of shape {tuple(output.shape)} from layer {layer!r}, expected the same shape per sample"
                 " as with example_inputs; use inputs of the same size as example_inputs"
             )
-        return found
+        return parameter
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> _Call:
         """Copy the first 2n samples, so that `losses` can process all layers together."""
@@ -196,11 +196,11 @@ class VarianceConstancy(Regularizer):
         rows = output[: 2 * self.options.n].to(beta.dtype, memory_format=torch.contiguous_format, copy=True)
         if self._token_mask is None:
             return _Call(layer, rows, beta, None)
-        complete = for_elements(self._token_mask[: len(rows)].all(0), rows[0])
-        return _Call(layer, torch.where(complete, rows, 0.0), beta, complete)
+        valid_positions = for_elements(self._token_mask[: len(rows)].all(0), rows[0])
+        return _Call(layer, torch.where(valid_positions, rows, 0.0), beta, valid_positions)
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
-        """Mean over the units of each layer in all its calls."""
+        """Return each layer's loss, averaged over its units and calls."""
         self._apply_floor()
         sums: dict[str, list[tuple[Tensor, int | Tensor]]] = {name: [] for name in seen}
         for bucket in buckets([call for calls in seen.values() for call in calls], lambda call: (call.rows, None)):
@@ -210,5 +210,5 @@ class VarianceConstancy(Regularizer):
 
 
 def _key(layer: str, shape: tuple[int, ...]) -> str:
-    """Name of the parameter beta; a layer has one for each shape of its outputs."""
+    """Return the parameter name of beta. A layer has a separate beta for each distinct output shape."""
     return f"{attribute_name(layer)} {'x'.join(str(side) for side in shape)}"

@@ -1,4 +1,4 @@
-"""Binary activations instead of a ReLU, to measure the accuracy with one bit per neuron (thesis 4.4.4, table 4.2)."""
+"""Replaces a ReLU with a binary activation to measure accuracy with one bit per neuron (thesis 4.4.4, table 4.2)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class BinaryActivation(nn.Module):
     """m · 1(y >= m), where m is the mean of the positive values of each neuron or channel (thesis 4.4.4).
 
     Args:
-        mean: m, [D] or [C]; for inputs [N, D] or [N, C, ...].
+        mean: the per-channel value m, shape [C], for inputs of shape [N, C, ...].
     """
 
     mean: Tensor
@@ -39,21 +39,20 @@ def relus(model: nn.Module) -> dict[str, nn.ReLU]:
     Raises:
         UserError: there are none. Calls of `functional.relu` cannot be replaced.
     """
-    found = {name: module for name, module in model.named_modules() if isinstance(module, nn.ReLU)}
-    if not found:
+    modules = {name: module for name, module in model.named_modules() if isinstance(module, nn.ReLU)}
+    if not modules:
         kinds = sorted({type(module).__name__ for module in model.modules() if not list(module.children())})
         raise UserError(
             f"got {type(model).__name__} without nn.ReLU modules (it has {', '.join(kinds)}), expected at least one:"
             " the binary activation replaces a ReLU"
         )
-    return found
+    return modules
 
 
 def positive_means(model: nn.Module, name: str, batches: Iterable[Batch]) -> Tensor:
-    """Mean of the positive inputs of the ReLU `name` for each neuron or channel, in evaluation mode; 0 without any.
+    """Return the per-channel mean of the positive inputs to the ReLU `name` in eval mode, or 0 if none is positive.
 
-    The thesis says "positive part", which could include the ReLU's zeros. The SHADE paper has the same table, and
-    averages the positive values alone.
+    Zeros are excluded from the mean, following the SHADE paper. The thesis's "positive part" is ambiguous on this.
     """
     relu = {name: model.get_submodule(name)}
     sums: list[Tensor] = []
@@ -67,48 +66,46 @@ def positive_means(model: nn.Module, name: str, batches: Iterable[Batch]) -> Ten
 
 
 def binarized(model: nn.Module, name: str, batches: Iterable[Batch]) -> tuple[nn.Module, list[nn.Parameter]]:
-    """Copy a model with a binary activation instead of the ReLU `name`; also returns the parameters after it.
+    """Return a copy of the model with the ReLU `name` binarized, and the parameters of the layers after that ReLU.
 
     Args:
-        batches: for the means of the activation; the first batch also determines the order of the layers.
+        batches: calibration data for the thresholds. The first batch is also used to find the layers' call order.
     """
-    kept = list(batches)
-    mean = positive_means(model, name, kept)
-    changed = copy.deepcopy(model)
-    changed.set_submodule(name, BinaryActivation(mean))
-    order = _order(changed, kept[0][0])
+    batch_list = list(batches)
+    mean = positive_means(model, name, batch_list)
+    model_copy = copy.deepcopy(model)
+    model_copy.set_submodule(name, BinaryActivation(mean))
+    order = _order(model_copy, batch_list[0][0])
     later = order[order.index(name) + 1 :]
-    earlier = {id(p) for called in order[: order.index(name)] for p in changed.get_submodule(called).parameters(False)}
-    after = {id(p): p for called in later for p in changed.get_submodule(called).parameters(False)}
-    return changed, [parameter for number, parameter in after.items() if number not in earlier]
+    upstream_ids = {
+        id(p) for layer in order[: order.index(name)] for p in model_copy.get_submodule(layer).parameters(False)
+    }
+    downstream = {id(p): p for layer in later for p in model_copy.get_submodule(layer).parameters(False)}
+    return model_copy, [parameter for param_id, parameter in downstream.items() if param_id not in upstream_ids]
 
 
 def _order(model: nn.Module, x: Tensor) -> list[str]:
-    """Names of the modules without submodules, in the order of their first calls."""
+    """Return the names of the leaf modules in the order in which they are first called."""
     called: dict[str, None] = {}
 
-    def watch(name: str) -> Any:
+    def make_hook(name: str) -> Any:
         return lambda module, inputs: called.setdefault(name)
 
     leaves = [(name, module) for name, module in model.named_modules() if not list(module.children())]
-    run_with_hooks(model, x, [module.register_forward_pre_hook(watch(name)) for name, module in leaves])
+    run_with_hooks(model, x, [module.register_forward_pre_hook(make_hook(name)) for name, module in leaves])
     return list(called)
 
 
 def tune(model: nn.Module, parameters: list[nn.Parameter], batches: Iterable[Batch], lr: float = 1e-3) -> None:
-    """Train some parameters of a model with Adam, in evaluation mode so that normalization does not change.
-
-    Args:
-        batches: one for each step.
-    """
+    """Fine-tune `parameters` with Adam, one step per batch. Eval mode keeps normalization statistics frozen."""
     model.eval()
-    chosen = {id(parameter) for parameter in parameters}
+    trainable_ids = {id(parameter) for parameter in parameters}
     for parameter in model.parameters():
-        parameter.requires_grad_(id(parameter) in chosen)
+        parameter.requires_grad_(id(parameter) in trainable_ids)
     optimizer = torch.optim.Adam(parameters, lr=lr)
     for x, y in batches:
         optimizer.zero_grad(set_to_none=True)
         outputs = model(x)
-        logits = getattr(outputs, "logits", outputs)  # models of transformers return them by name
+        logits = getattr(outputs, "logits", outputs)  # Hugging Face models return an output object
         torch.autograd.backward(nn.functional.cross_entropy(logits, y))
         optimizer.step()

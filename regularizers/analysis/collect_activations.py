@@ -1,4 +1,4 @@
-"""Collection of layer outputs over a data set; each position of a convolution counts as a sample."""
+"""Collects layer outputs over a dataset. Each spatial position of a convolution counts as a sample."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ def collect(model: nn.Module, layers: Layers, batches: Iterable[Batch], most: in
     """Outputs of each layer in evaluation mode, [samples, D].
 
     Args:
-        most: maximum number of rows of each layer, unless there are more samples.
+        most: row budget per layer, met by subsampling positions. Every sample contributes at least one row.
     """
     parts: dict[str, list[Tensor]] = {name: [] for name in layers}
-    kept = list(batches)
-    positions = max(1, most // max(1, sum(len(x) for x, _ in kept)))
-    for x, _ in kept:
+    batch_list = list(batches)
+    positions = max(1, most // max(1, sum(len(x) for x, _ in batch_list)))
+    for x, _ in batch_list:
         for name, calls in probe(model, layers, x).items():
             parts[name] += [rows(units_second(layers[name], output), positions) for _, output in calls]
-    return {name: torch.cat(found) for name, found in parts.items()}
+    return {name: torch.cat(outputs) for name, outputs in parts.items()}

@@ -17,9 +17,8 @@ from gosgd.regularizers.mutual_information_critic import estimate
 from gosgd.utils.errors import UserError
 
 _VARIANCE = 0.1
-"""Variance of the noise, relative to that of the layer."""
+"""Variance of the added Gaussian noise, relative to the variance of the layer's activations."""
 _BATCH_SIZE = 256
-"""Samples in a batch of a critic."""
 
 
 class Point(NamedTuple):
@@ -40,12 +39,7 @@ class InformationPlane:
     or a large I(X; T).
 
     Args:
-        model: not changed.
-        layers: by name.
-        inputs: [N, ...].
-        targets: [N].
-        classes: number of classes.
-        steps: of each critic.
+        steps: number of training steps for each critic.
 
     Raises:
         UserError: there are fewer than four samples.
@@ -68,14 +62,14 @@ class InformationPlane:
 
     def measure(self, step: int) -> list[Point]:
         """Measure one point for each layer with the current weights, and append it to `points`."""
-        found = []
+        new_points = []
         for name, calls in probe(self._model, self._layers, self._inputs).items():
             t = features(calls[-1][1], side=4)
             t = t - t.mean(0)
             t = t / t.square().mean().sqrt().clamp_min(1e-12)
-            found.append(Point(step, name, self._estimate(self._x, t), self._estimate(self._labels, t)))
-        self.points += found
-        return found
+            new_points.append(Point(step, name, self._estimate(self._x, t), self._estimate(self._labels, t)))
+        self.points += new_points
+        return new_points
 
     def _estimate(self, x: Tensor, t: Tensor) -> float:
         generator = torch.Generator().manual_seed(0)
@@ -83,14 +77,14 @@ class InformationPlane:
 
         def sampler(half: Tensor) -> Callable[[int], tuple[Tensor, Tensor]]:
             def sample(count: int) -> tuple[Tensor, Tensor]:
-                at = half[torch.randperm(len(half), generator=generator, device="cpu")[:count]].to(x.device)
-                noise = torch.randn(len(at), t.shape[1], generator=generator, device="cpu")
-                return x[at], t[at] + _VARIANCE**0.5 * noise.to(t)
+                indices = half[torch.randperm(len(half), generator=generator, device="cpu")[:count]].to(x.device)
+                noise = torch.randn(len(indices), t.shape[1], generator=generator, device="cpu")
+                return x[indices], t[indices] + _VARIANCE**0.5 * noise.to(t)
 
             return sample
 
-        learned, unseen = (sampler(half) for half in halves)
-        return estimate(learned, steps=self._steps, batch_size=min(_BATCH_SIZE, len(x) // 2), unseen=unseen)
+        train_sampler, eval_sampler = (sampler(half) for half in halves)
+        return estimate(train_sampler, steps=self._steps, batch_size=min(_BATCH_SIZE, len(x) // 2), unseen=eval_sampler)
 
 
 def plot_plane(points: list[Point], path: Path | BytesIO, classes: int) -> None:
@@ -105,8 +99,8 @@ def plot_plane(points: list[Point], path: Path | BytesIO, classes: int) -> None:
         f"log {classes}", (1, ceiling), xycoords=("axes fraction", "data"), ha="right", va="bottom", fontsize=8
     )
     for name in dict.fromkeys(point.layer for point in points):
-        own = [point for point in points if point.layer == name]
-        x, y = [point.about_input for point in own], [point.about_label for point in own]
+        layer_points = [point for point in points if point.layer == name]
+        x, y = [point.about_input for point in layer_points], [point.about_label for point in layer_points]
         (line,) = axis.plot(x, y, lw=1.2, label=name)
         color = line.get_color()
         axis.plot(x[:1], y[:1], "o", ms=7, mfc="white", mec=color)

@@ -18,7 +18,7 @@ _COLUMNS = 6
 
 
 class Modes(NamedTuple):
-    """Mixture of two Gaussians for each neuron: share of the upper mode, (mean, variance) of both modes, [D] each."""
+    """A two-Gaussian mixture per neuron: the upper mode's mixture weight and each mode's (mean, variance), all [D]."""
 
     share: Tensor
     high: tuple[Tensor, Tensor]
@@ -43,18 +43,19 @@ def fit_modes(values: Tensor) -> Modes:
     variance, mean = torch.var_mean(values.double(), 0, correction=0)
     scale = torch.where(variance > 0, variance, 1.0).sqrt()
     z = (values.double() - mean) / scale
-    belongs = torch.sigmoid(2 * z)
+    responsibility = torch.sigmoid(2 * z)
     for _ in range(ITERATIONS):
-        share = belongs.mean(0).clamp(_FLOOR, 1 - _FLOOR)
-        high, low = (_moments(z, weight) for weight in (belongs, 1 - belongs))
-        odds = gaussian_log_density(z, *high) - gaussian_log_density(z, *low) + torch.logit(share)
-        belongs = torch.sigmoid(odds)
+        mix_weight = responsibility.mean(0).clamp(_FLOOR, 1 - _FLOOR)
+        high, low = (_moments(z, weight) for weight in (responsibility, 1 - responsibility))
+        log_odds = gaussian_log_density(z, *high) - gaussian_log_density(z, *low) + torch.logit(mix_weight)
+        responsibility = torch.sigmoid(log_odds)
     swap = high[0] < low[0]
     upper, lower = (
-        [torch.where(swap, b, a) for a, b in zip(one, other, strict=True)] for one, other in ((high, low), (low, high))
+        [torch.where(swap, b, a) for a, b in zip(mode, other, strict=True)]
+        for mode, other in ((high, low), (low, high))
     )
     return Modes(
-        torch.where(swap, 1 - share, share),
+        torch.where(swap, 1 - mix_weight, mix_weight),
         (upper[0] * scale + mean, upper[1] * scale.square()),
         (lower[0] * scale + mean, lower[1] * scale.square()),
     )
@@ -67,15 +68,7 @@ def _moments(z: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def density(values: Tensor, grid: Tensor) -> Tensor:
-    """Gaussian kernel density estimate with Silverman's bandwidth.
-
-    Args:
-        values: of one neuron, [N].
-        grid: points at which to evaluate it, [G].
-
-    Returns:
-        [G].
-    """
+    """Evaluate a Gaussian kernel density estimate of `values` [N] at `grid` [G], with Silverman's bandwidth."""
     low, high = torch.quantile(values, torch.tensor([0.25, 0.75], dtype=values.dtype, device=values.device))
     spread = torch.minimum(values.std(), (high - low) / 1.34)
     bandwidth = 0.9 * torch.where(spread > 0, spread, values.std()) * len(values) ** -0.2
@@ -83,7 +76,7 @@ def density(values: Tensor, grid: Tensor) -> Tensor:
 
 
 def spread_out(order: Tensor, count: int) -> list[int]:
-    """Select at most `count` neurons, evenly spaced over the ranks of `order` [D], the largest first."""
+    """Sort the neurons by descending `order` [D], and return at most `count` evenly spaced neuron indices."""
     ranked = order.argsort(descending=True).tolist()
     count = min(count, len(ranked))
     return [ranked[index * (len(ranked) - 1) // max(1, count - 1)] for index in range(count)]
@@ -99,28 +92,28 @@ def plot_modes(layers: dict[str, Tensor], path: Path | BytesIO, title: str = "")
 
     figure = Figure(figsize=(2.1 * _COLUMNS, 1.75 * len(layers) + 0.9), layout="constrained")
     axes = figure.subplots(len(layers), _COLUMNS, squeeze=False)
-    for line, (name, values) in zip(axes, layers.items(), strict=True):
-        alive = values[:, values.std(0) > 0].double().cpu()
-        modes = fit_modes(alive)
-        for axis in line:
+    for axes_row, (name, values) in zip(axes, layers.items(), strict=True):
+        non_constant = values[:, values.std(0) > 0].double().cpu()
+        modes = fit_modes(non_constant)
+        for axis in axes_row:
             axis.set_yticks([])
             axis.tick_params(labelsize=7)
             axis.spines[["top", "left", "right"]].set_visible(False)
-        line[0].set_ylabel(name, fontsize=8)
-        for axis, neuron in zip(line, spread_out(modes.separation, _COLUMNS), strict=False):
-            own = alive[:, neuron]
-            low, high = own.quantile(0.001), own.quantile(0.999)
+        axes_row[0].set_ylabel(name, fontsize=8)
+        for axis, neuron in zip(axes_row, spread_out(modes.separation, _COLUMNS), strict=False):
+            samples = non_constant[:, neuron]
+            low, high = samples.quantile(0.001), samples.quantile(0.999)
             margin = 0.1 * (high - low)
             grid = torch.linspace(float(low - margin), float(high + margin), _GRID, dtype=torch.double, device="cpu")
-            axis.fill_between(grid, density(own[:5000], grid), color="tab:blue", alpha=0.3, lw=0)
-            for share, mode, color in (
+            axis.fill_between(grid, density(samples[:5000], grid), color="tab:blue", alpha=0.3, lw=0)
+            for mix_weight, mode, color in (
                 (modes.share, modes.high, "tab:red"),
                 (1 - modes.share, modes.low, "tab:green"),
             ):
-                curve = share[neuron] * gaussian_log_density(grid, mode[0][neuron], mode[1][neuron]).exp()
+                curve = mix_weight[neuron] * gaussian_log_density(grid, mode[0][neuron], mode[1][neuron]).exp()
                 axis.plot(grid, curve, color=color, lw=1)
             axis.axvline(0, color="black", lw=0.5, ls=":")
-            axis.set_ylim(0, 1.25 * float(density(own[:5000], grid).max()))
+            axis.set_ylim(0, 1.25 * float(density(samples[:5000], grid).max()))
             axis.set_title(f"D = {modes.separation[neuron]:.1f}", fontsize=7)
     figure.suptitle(
         f"{title}densities of single neurons (blue) and two Gaussians fitted to each; from left to right, neurons from"

@@ -10,7 +10,7 @@ from gosgd.utils.errors import UserError
 def veca(activations: Tensor) -> Tensor:
     """Var(eigenvalues of C) = ‖C‖²_F / D − (tr C / D)², where C is the covariance of the units over the samples.
 
-    The covariance has the denominator K − 1, the variance of the eigenvalues D.
+    The covariance is unbiased (divided by K − 1), while the variance of the eigenvalues is divided by D.
 
     Args:
         activations: [K, D], K >= 2.
