@@ -1,1 +1,1 @@
-"""Data sets and DataLoaders of the user."""
+"""Support for user-defined Datasets and DataLoaders."""

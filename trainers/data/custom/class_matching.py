@@ -1,4 +1,4 @@
-"""Matches the classes of custom data sets by name. Each torchvision `ImageFolder` numbers only its own folders."""
+"""Matches classes across custom datasets by name, because each torchvision `ImageFolder` numbers them independently."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from gosgd.utils.errors import UserError, suggestion
 
 
 def class_numbers(dataset: Any) -> dict[str, int]:
-    """Return the label of each class name of a data set or loader; empty if the names are unknown.
+    """Return the class-name-to-label mapping of a dataset or loader; empty if the names are unknown.
 
     Raises:
-        UserError: concatenated data sets give one label to different classes, or one class different labels.
+        UserError: the parts of a `ConcatDataset` number their classes inconsistently.
     """
     names = getattr(dataset, "classes", None)
-    if getattr(dataset, "target_transform", None) is not None:  # the labels no longer index the names
+    if getattr(dataset, "target_transform", None) is not None:  # transformed labels may not match `classes`
         return {}
     if isinstance(names, list | tuple):
-        numbers = getattr(dataset, "class_to_idx", None)
-        if isinstance(numbers, Mapping) and list(numbers) == list(names):
-            return {str(name): int(number) for name, number in numbers.items()}
-        found = {str(name): number for number, name in enumerate(names)}
-        return found if len(found) == len(names) else {}
+        class_to_idx = getattr(dataset, "class_to_idx", None)
+        if isinstance(class_to_idx, Mapping) and list(class_to_idx) == list(names):
+            return {str(name): int(label) for name, label in class_to_idx.items()}
+        label_by_name = {str(name): label for label, name in enumerate(names)}
+        return label_by_name if len(label_by_name) == len(names) else {}
     if isinstance(dataset, Subset | DataLoader):
         return class_numbers(dataset.dataset)
     if not isinstance(dataset, ConcatDataset):
@@ -45,28 +45,32 @@ def class_numbers(dataset: Any) -> dict[str, int]:
 
 
 def class_names(dataset: Any) -> list[str]:
-    """Return the names of the labels 0, 1, ...; empty if they are unknown."""
-    numbers = class_numbers(dataset)
-    return sorted(numbers, key=numbers.__getitem__) if set(numbers.values()) == set(range(len(numbers))) else []
+    """Return the class names in label order, or an empty list if they are unknown."""
+    class_to_idx = class_numbers(dataset)
+    return (
+        sorted(class_to_idx, key=class_to_idx.__getitem__)
+        if set(class_to_idx.values()) == set(range(len(class_to_idx)))
+        else []
+    )
 
 
 def label_mapping(dataset: Any, names: Sequence[str], origin: str) -> Tensor | None:
-    """Return the position in `names` of each label of a data set; None if the labels can stay as they are.
+    """Return a lookup table from the dataset's labels to indices in `names`, or None if no remapping is needed.
 
     Raises:
-        UserError: the data set has another class.
+        UserError: the dataset has a class that is not in `names`.
     """
-    own = class_numbers(dataset)
-    wanted = {name: number for number, name in enumerate(names)}
-    # Additional classes at the end do no harm: their labels are out of range, which every batch is checked for.
-    if own.items() <= wanted.items() or wanted.items() <= own.items():
+    dataset_labels = class_numbers(dataset)
+    model_labels = {name: label for label, name in enumerate(names)}
+    # Extra trailing classes need no remapping: the per-batch range check rejects their labels if they ever occur.
+    if dataset_labels.items() <= model_labels.items() or model_labels.items() <= dataset_labels.items():
         return None
-    mapping = torch.full([max(own.values()) + 1], -1)
-    for name, number in own.items():
-        if name not in wanted:
+    mapping = torch.full([max(dataset_labels.values()) + 1], -1)
+    for name, label in dataset_labels.items():
+        if name not in model_labels:
             raise UserError(
                 f"{origin}: got the class {name!r}, expected one of the model's classes:"
                 f" {listed(names)}{suggestion(name, names)}"
             )
-        mapping[number] = wanted[name]
+        mapping[label] = model_labels[name]
     return mapping

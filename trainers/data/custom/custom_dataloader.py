@@ -1,4 +1,4 @@
-"""Data from DataLoaders that determine their own order: custom samplers and iterable data sets."""
+"""Adapter for DataLoaders that control their own sample order, through a custom sampler or an `IterableDataset`."""
 
 from __future__ import annotations
 
@@ -86,24 +86,24 @@ class LoaderData(Data):
                 f" sampling, has num_workers {train.num_workers}; remove one of the two settings"
             )
 
-        def loader(part: Any, batch_size: int | None, shuffle: bool) -> DataLoader[Any]:
-            if isinstance(part, DataLoader):
-                return part
-            order = None if isinstance(part, IterableDataset) else shuffle
-            return DataLoader(part, batch_size, order, num_workers=config.loader_workers or 0, drop_last=shuffle)
+        def loader(split: Any, batch_size: int | None, shuffle: bool) -> DataLoader[Any]:
+            if isinstance(split, DataLoader):
+                return split
+            order = None if isinstance(split, IterableDataset) else shuffle
+            return DataLoader(split, batch_size, order, num_workers=config.loader_workers or 0, drop_last=shuffle)
 
         self._train = loader(train, config.batch_size, shuffle=True)
         self._test = loader(test, config.eval_batch_size or config.batch_size, shuffle=False)
-        first = next(_converted(copy_loader(self._test), classes, None), None)
-        if first is None:
+        first_batch = next(_converted(copy_loader(self._test), classes, None), None)
+        if first_batch is None:
             raise UserError(
                 f"{path}: the test loader has no batches; check whether its data set is empty, or smaller than one"
                 " batch with drop_last=True"
             )
-        self._is_on_cpu = is_on_cpu(first)
-        self._sample_bytes = bytes_per_sample(first)
-        super().__init__(input_shape(first), classes, batch_size=config.batch_size or 1)
-        self.task, self._shard = default_task(first), config.shard
+        self._is_on_cpu = is_on_cpu(first_batch)
+        self._sample_bytes = bytes_per_sample(first_batch)
+        super().__init__(input_shape(first_batch), classes, batch_size=config.batch_size or 1)
+        self.task, self._shard = default_task(first_batch), config.shard
         if regression:
             scale = None if encoding is None else encoding.preprocessing.target_scale
             targets = map(targets_of, self._evaluation(self._train, SAMPLES_FOR_MOMENTS))
@@ -139,7 +139,7 @@ class LoaderData(Data):
         return self._is_on_cpu and pinned_for(self.device)
 
     def with_batch_size(self, samples: int) -> Data:
-        """The same data set with a copy of the training loader that makes batches of another size."""
+        """Return a shallow copy whose training loader uses a different batch size."""
         data = copy.copy(self)
         data.batch_size = samples
         if samples == self.batch_size:
@@ -150,8 +150,8 @@ class LoaderData(Data):
                 f" its batches among the workers, set exchange.batch_size={self.batch_size}"
             )
         data._train = copy.copy(self._train)
-        batches = BatchSampler(self._train.batch_sampler.sampler, samples, self._train.batch_sampler.drop_last)
-        vars(data._train).update(batch_size=samples, batch_sampler=batches)  # DataLoader refuses assignments
+        batch_sampler = BatchSampler(self._train.batch_sampler.sampler, samples, self._train.batch_sampler.drop_last)
+        vars(data._train).update(batch_size=samples, batch_sampler=batch_sampler)  # bypass DataLoader.__setattr__
         return data
 
     def _batches(self, reader: Reader) -> Batches:
@@ -168,20 +168,20 @@ class LoaderData(Data):
                 " epochs (set data.shard=false if it already shards itself by rank)",
                 *(type(self._train.dataset).__name__, workers, workers),
             )
-        steps = _length(copy_loader(self._train, (shard[1] - 1, shard[1])))  # the smallest part, on all workers
+        steps = _length(copy_loader(self._train, (shard[1] - 1, shard[1])))  # all workers use the smallest shard
         return Batches(partial(self._training, shard), reader, steps, self.batch_size, shard[1])
 
     def _training(self, shard: tuple[int, int], reader: Reader, epoch: int, position: int) -> Iterator[LocatedBatch]:
         """Iterate over the loader repeatedly, and seed all its generators before each pass.
 
-        To resume, the pass is repeated without the batches before `position`. This is exact if the loader's random
-        numbers come from its own generators or its loader processes.
+        Resuming replays the epoch and discards the batches before `position`. This is exact if all of the loader's
+        randomness comes from its own generators or its DataLoader workers.
         """
-        part, parts = shard
-        rotates, loader = parts > 1 and isinstance(self._train.dataset, IterableDataset), None
+        index, shards = shard
+        rotate_shards, loader = shards > 1 and isinstance(self._train.dataset, IterableDataset), None
         while True:
-            if loader is None or rotates:  # in turn, so that the part of a fast worker is not used more often
-                loader = copy_loader(self._train, ((part + epoch) % parts, parts), pin_memory=self._pins_memory())
+            if loader is None or rotate_shards:  # rotate shards every epoch, so that a fast worker's is not oversampled
+                loader = copy_loader(self._train, ((index + epoch) % shards, shards), pin_memory=self._pins_memory())
             generator = stream(reader.seed, reader.rank, reader.incarnation, epoch)
             _reseed(loader, int(generator.integers(2**63)), epoch)
             count = 0
@@ -197,21 +197,21 @@ class LoaderData(Data):
             epoch, position = epoch + 1, max(0, position - count)
 
     def test_size(self) -> int | None:
-        """Number of held-out samples if their loader reads them in order; another sampler may depend on the rank."""
-        batches: Any = self._test.batch_sampler
-        is_in_order = type(batches) is BatchSampler and type(batches.sampler) is SequentialSampler
-        return len(batches.sampler) if is_in_order else None
+        """Return the test set size if the sampler is sequential, else None: other samplers may depend on the rank."""
+        batch_sampler: Any = self._test.batch_sampler
+        is_in_order = type(batch_sampler) is BatchSampler and type(batch_sampler.sampler) is SequentialSampler
+        return len(batch_sampler.sampler) if is_in_order else None
 
     def _evaluation(
         self, loader: DataLoader[Any], most: int | None = None, shard: EvaluationShard = UNSHARDED
     ) -> Iterator[Batch]:
-        count, copied = 0, copy_loader(loader, evaluation=True, pin_memory=self._pins_memory())
-        _reseed(copied, 0, 0)  # the same order in each evaluation, and no numbers from the training's generator
+        count, loader_copy = 0, copy_loader(loader, evaluation=True, pin_memory=self._pins_memory())
+        _reseed(loader_copy, 0, 0)  # keeps the evaluation order fixed and leaves the global RNG untouched
         if shard.workers > 1:
-            sampler: Any = copied.batch_sampler
+            sampler: Any = loader_copy.batch_sampler
             batches = list(sampler)[: None if most is None else math.ceil(most / sampler.batch_size)]
-            vars(copied)["batch_sampler"] = batches[shard.of(len(batches))]
-        for batch in _converted(copied, self._checked_classes, self.device):
+            vars(loader_copy)["batch_sampler"] = batches[shard.of(len(batches))]
+        for batch in _converted(loader_copy, self._checked_classes, self.device):
             yield batch
             count += len(targets_of(batch))
             if most is not None and count >= most:
@@ -221,45 +221,45 @@ class LoaderData(Data):
 def copy_loader(
     loader: DataLoader[Any], shard: tuple[int, int] = (0, 1), *, evaluation: bool = False, pin_memory: bool = False
 ) -> DataLoader[Any]:
-    """Copy a loader, with separate samplers and loader processes, for one stream of batches.
+    """Copy a loader, giving the copy independent samplers and DataLoader workers.
 
     Args:
-        shard: index and number of the parts into which an iterable data set is split.
+        shard: (shard index, number of shards) for splitting an `IterableDataset`.
         evaluation: whether to include an incomplete last batch.
-        pin_memory: replaces the loader's own setting, with which the launcher would use a GPU.
+        pin_memory: overrides the loader's setting, because pinning would initialize CUDA in the launcher.
     """
-    copied = copy.copy(loader)
-    sampler, batches = copy.copy(loader.sampler), copy.copy(loader.batch_sampler)
+    loader_copy = copy.copy(loader)
+    sampler, batch_sampler = copy.copy(loader.sampler), copy.copy(loader.batch_sampler)
     drop_last = loader.drop_last and not evaluation
-    if isinstance(batches, BatchSampler):
-        inner: Any = getattr(batches, "sampler", None)  # subclasses may lack the attributes
-        batches.sampler = sampler if inner is loader.sampler else copy.copy(inner)
-        batches.drop_last = getattr(batches, "drop_last", False) and not evaluation
+    if isinstance(batch_sampler, BatchSampler):
+        inner_sampler: Any = getattr(batch_sampler, "sampler", None)  # subclasses may lack the attributes
+        batch_sampler.sampler = sampler if inner_sampler is loader.sampler else copy.copy(inner_sampler)
+        batch_sampler.drop_last = getattr(batch_sampler, "drop_last", False) and not evaluation
     # DataLoader does not allow assignments to most of these attributes.
-    attributes = vars(copied)
-    attributes |= {"sampler": sampler, "batch_sampler": batches, "drop_last": drop_last, "_iterator": None}
+    attributes = vars(loader_copy)
+    attributes |= {"sampler": sampler, "batch_sampler": batch_sampler, "drop_last": drop_last, "_iterator": None}
     attributes["pin_memory"] = pin_memory
     attributes["collate_fn"] = partial(collate_and_share, loader.collate_fn)
     attributes["worker_init_fn"] = partial(init_worker, loader.worker_init_fn, loader.dataset)
     if isinstance(loader.dataset, IterableDataset):
         attributes["dataset"] = StreamShare(loader.dataset, *shard, has_init_fn=loader.worker_init_fn is not None)
     if loader.multiprocessing_context is None and (method := start_method(loader.num_workers)):
-        copied.multiprocessing_context = method
-    return copied
+        loader_copy.multiprocessing_context = method
+    return loader_copy
 
 
 def _reseed(loader: DataLoader[Any], seed: int, epoch: int) -> None:
-    """Seed every generator of a loader, and pass the epoch to samplers and data sets that shuffle by it."""
+    """Seed all of a loader's generators, and call `set_epoch` on its samplers and dataset where available."""
     generator = torch.Generator().manual_seed(seed)
     loader.generator = generator
-    parts: list[Any] = [loader.sampler, loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None)]
-    for part in parts:
-        if hasattr(part, "generator"):
-            part.generator = generator
+    samplers: list[Any] = [loader.sampler, loader.batch_sampler, getattr(loader.batch_sampler, "sampler", None)]
+    for component in samplers:
+        if hasattr(component, "generator"):
+            component.generator = generator
     dataset: Any = loader.dataset.dataset if isinstance(loader.dataset, StreamShare) else loader.dataset
-    for part in (*parts, dataset):
-        if hasattr(part, "set_epoch"):
-            part.set_epoch(epoch)
+    for component in (*samplers, dataset):
+        if hasattr(component, "set_epoch"):
+            component.set_epoch(epoch)
 
 
 def _length(loader: DataLoader[Any]) -> int | None:
@@ -271,10 +271,10 @@ def _length(loader: DataLoader[Any]) -> int | None:
 
 
 def _converted(loader: DataLoader[Any], classes: int, device: torch.device | None) -> Iterator[Batch]:
-    """Iterate once over a loader; the batches are moved to the device if there is one."""
+    """Yield one pass of validated, dtype-converted batches, moved to `device` unless it is None."""
     dataset = loader.dataset.dataset if isinstance(loader.dataset, StreamShare) else loader.dataset
-    for found in loader:
-        batch = as_batch(found, type(dataset).__name__, classes)
+    for raw_batch in loader:
+        batch = as_batch(raw_batch, type(dataset).__name__, classes)
         if device is not None:
             batch = to_device(batch, device)
         yield map_numbers(lambda x: eight_bit(x)(x), batch)

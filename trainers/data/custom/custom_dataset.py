@@ -1,4 +1,4 @@
-"""Custom data by `package.module:name`: Datasets, DataLoaders, or a function or class that returns them."""
+"""Loads custom data from `package.module:name`, which is a Dataset, a DataLoader or a callable that returns them."""
 
 from __future__ import annotations
 
@@ -28,35 +28,35 @@ from gosgd.trainers.data.summary_line import listed
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import UserError
 
-# Largest data set whose samples may all be read to determine their classes.
+# Datasets up to this size may be scanned in full to collect their labels.
 _MOST_SAMPLES_READ = 10_000
 
 
 def build_own_shard(
     config: CustomData, rank: int, workers: int, encoding: Encoding | None = None, regression: bool = False
 ) -> Data:
-    """Load the data of one worker with `data.partition.name=own` in another process, such as the launcher."""
-    place = {"RANK": str(rank), "WORLD_SIZE": str(workers)}
-    before = {name: os.environ[name] for name in place if name in os.environ}
-    os.environ.update(place)
+    """Load the `data.partition=own` shard of worker `rank` from outside that worker, for example in the launcher."""
+    rank_env = {"RANK": str(rank), "WORLD_SIZE": str(workers)}
+    saved_env = {name: os.environ[name] for name in rank_env if name in os.environ}
+    os.environ.update(rank_env)
     try:
         return build_custom(config, encoding, regression)
     finally:
-        for name in place:
+        for name in rank_env:
             del os.environ[name]
-        os.environ.update(before)
+        os.environ.update(saved_env)
 
 
 def reload_own_shard(config: CustomData, rank: int, workers: int, encoding: Encoding | None = None) -> Data:
     """Like `build_own_shard`, but import the user's module again, because it may read the rank at its top level."""
     name = config.path.partition(":")[0]
     can_reimport = getattr(sys.modules.get(name), "__spec__", None) is not None
-    imported = {name: sys.modules.pop(name)} if can_reimport else {}
+    saved_modules = {name: sys.modules.pop(name)} if can_reimport else {}
     regression = encoding is not None and encoding.preprocessing.target_scale is not None
     try:
         return build_own_shard(config, rank, workers, encoding, regression)
     finally:
-        sys.modules.update(imported)
+        sys.modules.update(saved_modules)
 
 
 def build_custom(config: CustomData, encoding: Encoding | None = None, regression: bool = False) -> Data:
@@ -69,39 +69,39 @@ def build_custom(config: CustomData, encoding: Encoding | None = None, regressio
     Raises:
         UserError: the import fails, an option is invalid, or the result is not a supported data set.
     """
-    seed_all(0)  # random splits must agree in all workers, after a restart and in an analysis
-    path, found = config.path, import_object(config.path)
-    seed_all(0)  # again, because some workers may have imported the module before
-    if callable(found) and not isinstance(found, Dataset | DataLoader):
-        # The workers read a file with all defaults, in which null means the function's own default.
-        ours = {name: getattr(config, name) for name in CustomData.model_fields}
-        found = DATA.create(config, **{name: value for name, value in ours.items() if value is not None})
+    seed_all(0)  # random splits must be identical across workers, restarts and later analysis runs
+    path, loaded = config.path, import_object(config.path)
+    seed_all(0)  # reseed, because the import consumes random numbers only where the module was not yet loaded
+    if callable(loaded) and not isinstance(loaded, Dataset | DataLoader):
+        # Workers read the fully resolved config, so omit null values to let the function's own defaults apply.
+        trainer_options = {name: getattr(config, name) for name in CustomData.model_fields}
+        loaded = DATA.create(config, **{name: value for name, value in trainer_options.items() if value is not None})
     elif config.options():
         raise UserError(
             f"{path} is not a function, so it takes no options; got {', '.join(sorted(config.options()))}; remove"
             " these keys from the data section"
         )
     needs_validation = split_options(config).held_out == "validation"
-    if isinstance(found, Data):
+    if isinstance(loaded, Data):
         if needs_validation:
             raise _without_validation_split(path, "it does its own batching")
-        return found
+        return loaded
     if encoding is not None and (encoding.preprocessing.table or encoding.preprocessing.images):
         raise UserError(
             f"data.name: got the custom data {path}, expected the built-in data set that the model was trained on"
         )
-    if isinstance(found, Mapping) and "train" in found:  # as `datasets.load_dataset` returns
-        validation = next((name for name in split_names.VALIDATION if name in found), None)
+    if isinstance(loaded, Mapping) and "train" in loaded:  # such as a Hugging Face `DatasetDict`
+        validation = next((name for name in split_names.VALIDATION if name in loaded), None)
         if needs_validation and validation is not None:
-            found = found["train"], found[validation]
+            loaded = loaded["train"], loaded[validation]
             needs_validation = False
-        elif "test" in found:
-            found = found["train"], found["test"]
-    train, test = found if isinstance(found, tuple | list) and len(found) == 2 else (found, None)
-    for part in (train, test):
-        if part is not None and not isinstance(part, Dataset | DataLoader) and not _is_map_style(part):
+        elif "test" in loaded:
+            loaded = loaded["train"], loaded["test"]
+    train, test = loaded if isinstance(loaded, tuple | list) and len(loaded) == 2 else (loaded, None)
+    for split in (train, test):
+        if split is not None and not isinstance(split, Dataset | DataLoader) and not _is_map_style(split):
             raise UserError(
-                f"{path}: got {type(part).__name__}, expected a Dataset, a DataLoader, or a pair (train, test) of them"
+                f"{path}: got {type(split).__name__}, expected a Dataset, a DataLoader, or a pair (train, test) of them"
             )
     if isinstance(split_options(config).partition, OwnConfig):
         if test is None:
@@ -109,14 +109,17 @@ def build_custom(config: CustomData, encoding: Encoding | None = None, regressio
         if needs_validation:
             raise _without_validation_split(path, "each worker has only its own shard")
         config = config.model_copy(update={"shard": False})
-    own = getattr(train.batch_sampler, "batch_size", None) if isinstance(train, DataLoader) else None
-    if own is not None and config.batch_size not in (None, own):
+    loader_batch_size = getattr(train.batch_sampler, "batch_size", None) if isinstance(train, DataLoader) else None
+    if loader_batch_size is not None and config.batch_size not in (None, loader_batch_size):
         raise UserError(
-            f"{path}: got data.batch_size {config.batch_size}, but its DataLoader makes batches of {own}; remove one"
-            " of the two settings"
+            f"{path}: got data.batch_size {config.batch_size}, but its DataLoader makes batches of"
+            f" {loader_batch_size}; remove one of the two settings"
         )
-    in_test = getattr(test.batch_sampler, "batch_size", None) if isinstance(test, DataLoader) else None
-    sizes = {"batch_size": config.batch_size or own or 16, "eval_batch_size": config.eval_batch_size or in_test}
+    test_batch_size = getattr(test.batch_sampler, "batch_size", None) if isinstance(test, DataLoader) else None
+    sizes = {
+        "batch_size": config.batch_size or loader_batch_size or 16,
+        "eval_batch_size": config.eval_batch_size or test_batch_size,
+    }
     config = config.model_copy(update=sizes)
     if _has_random_access(train) and (test is None or _has_random_access(test)):
         return _from_datasets(train, test, config, needs_validation, encoding, regression)
@@ -133,13 +136,13 @@ def _without_validation_split(path: str, reason: str) -> UserError:
     )
 
 
-def _is_map_style(part: Any) -> bool:
-    """Whether an object is a data set although it is no `torch.utils.data.Dataset`, as those of Hugging Face."""
-    return not isinstance(part, list | tuple | Mapping) and hasattr(part, "__getitem__") and hasattr(part, "__len__")
+def _is_map_style(split: Any) -> bool:
+    """Return whether an object behaves like a map-style `Dataset`, as Hugging Face datasets do without subclassing."""
+    return not isinstance(split, list | tuple | Mapping) and hasattr(split, "__getitem__") and hasattr(split, "__len__")
 
 
-def _has_random_access(part: Any) -> bool:
-    return is_plain(part) if isinstance(part, DataLoader) else not isinstance(part, IterableDataset)
+def _has_random_access(split: Any) -> bool:
+    return is_plain(split) if isinstance(split, DataLoader) else not isinstance(split, IterableDataset)
 
 
 def _from_datasets(
@@ -154,10 +157,10 @@ def _from_datasets(
                 f"{path}: data.test_fraction {config.test_fraction} leaves no sample to train on in a data set of"
                 f" {count}; lower the fraction, or return a pair (train, test)"
             )
-        test_source, train_source = (train_source.subset(part.sort().values) for part in (order[:count], order[count:]))
+        test_source, train_source = (train_source.subset(ids.sort().values) for ids in (order[:count], order[count:]))
     else:
         test_source = _source(test, path)
-    if needs_validation:  # before other options cause labels to be read, which would change the split
+    if needs_validation:  # split first: other options may load the labels, which would change the stratification
         remaining, validation = split_off(train_source, split_options(config).validation_size(len(train_source)))
         assert isinstance(remaining, DatasetSource) and isinstance(validation, DatasetSource)
         train_source, test_source = remaining, validation
@@ -169,10 +172,10 @@ def _from_datasets(
     if workers is None:
         workers = train.num_workers if isinstance(train, DataLoader) else 0
     batch_size = config.batch_size or 1
-    tokens = reads_token_ids(train_source[:1])
+    has_token_inputs = reads_token_ids(train_source[:1])
     options = DataConfig(
         batch_size=batch_size,
-        eval_batch_size=config.eval_batch_size or (batch_size if tokens else 1000),
+        eval_batch_size=config.eval_batch_size or (batch_size if has_token_inputs else 1000),
         train_samples=config.train_samples,
         normalize=False,
         loader_workers=workers,
@@ -181,12 +184,12 @@ def _from_datasets(
 
 
 def _with_quantities(source: DatasetSource) -> DatasetSource:
-    """Keep integer targets from being taken for classes."""
+    """Drop the cached labels, so that integer regression targets are not treated as classes."""
     return replace(source, labels=None)
 
 
 def _with_classes(train: DatasetSource, test: DatasetSource, config: CustomData, encoding: Encoding | None) -> RawData:
-    """Count the classes, and give those of both data sets the same indices."""
+    """Determine the number of classes, and align the class indices of the training and test sets."""
     partition = split_options(config).partition
     has_classes = default_task(train[:1]) == "classification"
     needs_labels = config.classes is None or config.train_samples is not None
@@ -198,30 +201,34 @@ def _with_classes(train: DatasetSource, test: DatasetSource, config: CustomData,
                 " data.classes, and if you use data.train_samples, give the Dataset an attribute `targets` (one class"
                 " per sample)"
             )
-        train.labels = torch.cat([targets_of(train[at : at + 1]) for at in range(len(train))]).cpu()
+        train.labels = torch.cat([targets_of(train[index : index + 1]) for index in range(len(train))]).cpu()
 
     # A worker's own shard may lack classes, whereas the test set usually has all of them.
-    complete = test if isinstance(partition, OwnConfig) and class_names(test.dataset) else train
-    declared = getattr(complete.dataset, "classes", None)
-    declared = [str(name) for name in declared] if isinstance(declared, list | tuple) else []
-    names = class_names(complete.dataset)
-    classes = config.classes or len(declared)
+    reference_split = test if isinstance(partition, OwnConfig) and class_names(test.dataset) else train
+    declared_names = getattr(reference_split.dataset, "classes", None)
+    declared_names = [str(name) for name in declared_names] if isinstance(declared_names, list | tuple) else []
+    names = class_names(reference_split.dataset)
+    classes = config.classes or len(declared_names)
     if has_classes and encoding is not None:
         names = list(encoding.class_names) or names
         classes = config.classes or encoding.classes
     warnings = []
     if has_classes and names:
         train, test = _matched(train, names, "the training set"), _matched(test, names, "the test set")
-    elif has_classes and declared and declared != list(map(str, getattr(test.dataset, "classes", declared))):
+    elif (
+        has_classes
+        and declared_names
+        and declared_names != list(map(str, getattr(test.dataset, "classes", declared_names)))
+    ):
         warnings.append("the training and test set have different classes, which cannot be matched; check their labels")
     if not classes and train.labels is not None:
         classes = int(train.labels.max()) + 1
-    if not (config.classes or declared) and isinstance(partition, OwnConfig) and test.labels is not None:
+    if not (config.classes or declared_names) and isinstance(partition, OwnConfig) and test.labels is not None:
         classes = max(classes, int(test.labels.max()) + 1)
 
     raw = RawData(replace(train, classes=classes), replace(test, classes=classes), classes, warnings=warnings)
-    if has_classes and len(names or declared) == classes:
-        raw.class_names = names or declared
+    if has_classes and len(names or declared_names) == classes:
+        raw.class_names = names or declared_names
     if train.mapping is not None or test.mapping is not None:
         raw.summary = f"{config.path}: the class lists differ, and were matched by name to {listed(names)}"
     return raw
@@ -237,29 +244,29 @@ def _matched(source: DatasetSource, names: list[str], origin: str) -> DatasetSou
     return replace(source, labels=mapping[source.labels], mapping=mapping)
 
 
-def _source(part: Any, path: str) -> DatasetSource:
-    dataset = part.dataset if isinstance(part, DataLoader) else part
+def _source(split: Any, path: str) -> DatasetSource:
+    dataset = split.dataset if isinstance(split, DataLoader) else split
     if not hasattr(dataset, "__len__") or not len(dataset):
         raise UserError(f"{path}: got a {type(dataset).__name__} without samples or without __len__")
     source = DatasetSource(dataset, labels_of(dataset))
-    if isinstance(part, DataLoader):
-        source.collate, source.worker_init_fn = part.collate_fn, part.worker_init_fn
+    if isinstance(split, DataLoader):
+        source.collate, source.worker_init_fn = split.collate_fn, split.worker_init_fn
     source[:1]  # raises an error if the samples have an invalid structure
     return source
 
 
 def labels_of(dataset: Any) -> Tensor | None:
-    """Class of every sample from `targets`, `labels` or the last tensor of a TensorDataset; None if there are none."""
+    """Return the class labels from `targets`, `labels` or a TensorDataset's last tensor; None if unavailable."""
     if isinstance(dataset, Subset):
-        inner = labels_of(dataset.dataset)
-        return None if inner is None else inner[torch.as_tensor(list(dataset.indices))]
+        parent_labels = labels_of(dataset.dataset)
+        return None if parent_labels is None else parent_labels[torch.as_tensor(list(dataset.indices))]
     if isinstance(dataset, TensorDataset):
-        found: Any = dataset.tensors[-1]
+        raw_labels: Any = dataset.tensors[-1]
     else:
-        found = getattr(dataset, "targets", getattr(dataset, "labels", None))
+        raw_labels = getattr(dataset, "targets", getattr(dataset, "labels", None))
     try:
-        labels = torch.as_tensor(found)
+        labels = torch.as_tensor(raw_labels)
     except (TypeError, ValueError, RuntimeError):
         return None
-    known = not labels.is_floating_point() and labels.dim() == 1 and len(labels) == len(dataset)
-    return labels.long().cpu() if known else None
+    are_class_labels = not labels.is_floating_point() and labels.dim() == 1 and len(labels) == len(dataset)
+    return labels.long().cpu() if are_class_labels else None

@@ -1,4 +1,4 @@
-"""Splitting of an iterable data set among workers and their loader processes."""
+"""Shards an `IterableDataset` across training processes and their DataLoader workers."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from torch.utils.data import IterableDataset, get_worker_info
 class StreamShare(IterableDataset[Any]):
     """Every `count`-th sample of an iterable data set, starting with number `index`.
 
-    The samples are split among the loader processes, unless the data set does this itself, as PyTorch recommends: with
-    a `worker_init_fn`, or by calling `get_worker_info()` before its first sample.
+    The samples are also split among the DataLoader workers, unless the dataset does this itself as PyTorch recommends:
+    with a `worker_init_fn`, or by calling `get_worker_info()` before its first sample.
     """
 
     def __init__(self, dataset: IterableDataset[Any], index: int, count: int, has_init_fn: bool) -> None:
@@ -36,17 +36,17 @@ class StreamShare(IterableDataset[Any]):
 
 def _begin(dataset: IterableDataset[Any]) -> tuple[Iterator[Any], bool]:
     """Start iterating over a data set; also returns whether it called `get_worker_info()` before the first sample."""
-    called = False
+    called_worker_info = False
 
-    def watch(frame: FrameType, event: str, argument: Any) -> None:
-        nonlocal called
-        called = called or frame.f_code is get_worker_info.__code__
+    def profile_hook(frame: FrameType, event: str, argument: Any) -> None:
+        nonlocal called_worker_info
+        called_worker_info = called_worker_info or frame.f_code is get_worker_info.__code__
 
-    before = sys.getprofile()
-    sys.setprofile(watch)
+    previous_profiler = sys.getprofile()
+    sys.setprofile(profile_hook)
     try:
         samples = iter(dataset)
         first = list(islice(samples, 1))
     finally:
-        sys.setprofile(before)
-    return chain(first, samples), called
+        sys.setprofile(previous_profiler)
+    return chain(first, samples), called_worker_info
