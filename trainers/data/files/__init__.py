@@ -1,1 +1,1 @@
-"""Reading of the user's files, whatever they hold: formats, compressions, encodings, folders and downloads."""
+"""File handling shared by all datasets: formats, compression, text encodings, folder listing and downloads."""

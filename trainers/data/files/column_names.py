@@ -1,4 +1,4 @@
-"""The comparison of the names of columns."""
+"""Column name normalization, and the usual names of target columns."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ TARGET_NAMES = ("label", "labels", "class", "target")
 
 
 def normalize_name(name: str) -> str:
-    """Return a name without the differences of letter case, of Unicode forms and of spaces."""
+    """Normalize the case, Unicode form and whitespace of a name for comparison."""
     return " ".join(unicodedata.normalize("NFKC", name).casefold().split())

@@ -1,4 +1,4 @@
-"""The rows of Parquet and Arrow files, in batches."""
+"""Reads Parquet and Arrow files in record batches."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gosgd.trainers.data.files.record_limits import LARGEST_RECORD, too_large
 
 
 class ColumnarFile:
-    """A Parquet file, or a file or stream of Arrow. If it is compressed as a whole, it has to fit into memory.
+    """A Parquet file, or an Arrow IPC file or stream. An externally compressed file must fit into memory.
 
     All methods raise a `UserError` if the file is damaged.
     """
@@ -28,20 +28,19 @@ class ColumnarFile:
             self.schema: pa.Schema = reader.schema_arrow if is_parquet else reader.schema
 
     def count_rows(self) -> int:
-        """Return the number of rows."""
         with self._reader() as reader:
             if self._is_parquet:
                 return int(reader.metadata.num_rows)
             return sum(batch.num_rows for batch in _arrow_batches(reader))
 
     def batches(self, rows: int, columns: Sequence[str] | None = None) -> Iterator[pa.RecordBatch]:
-        """Read the given columns, or all, in batches of at most so many rows. Refuse a row that is too large."""
-        before = 0
+        """Yield the given columns (all by default) in batches of at most `rows` rows. Oversized rows are rejected."""
+        row_offset = 0
         for batch in self._batches(rows, columns):
             if (row := _first_large_row(batch)) is not None:
-                raise too_large(f"{self._file.path}, row {before + row + 1}", "bytes")
+                raise too_large(f"{self._file.path}, row {row_offset + row + 1}", "bytes")
             yield batch
-            before += batch.num_rows
+            row_offset += batch.num_rows
 
     def _batches(self, rows: int, columns: Sequence[str] | None) -> Iterator[pa.RecordBatch]:
         with self._reader() as reader:
@@ -55,19 +54,23 @@ class ColumnarFile:
                     yield selected.slice(start, rows)
 
     def _check_row_groups(self, metadata: Any, columns: Sequence[str] | None) -> None:
-        """Refuse a file before it is decompressed if the mean size of a group's rows is above the limit."""
-        before = 0
+        """Reject the file before decompressing it if a row group's mean row size exceeds the record size limit."""
+        row_offset = 0
         for group in map(metadata.row_group, range(metadata.num_row_groups)):
             chunks = map(group.column, range(group.num_columns))
-            read = [one for one in chunks if columns is None or one.path_in_schema.partition(".")[0] in columns]
-            if sum(chunk.total_uncompressed_size for chunk in read) > LARGEST_RECORD * max(1, group.num_rows):
-                raise too_large(f"{self._file.path}, rows {before + 1} to {before + group.num_rows}", "bytes")
-            before += group.num_rows
+            selected = [
+                column_chunk
+                for column_chunk in chunks
+                if columns is None or column_chunk.path_in_schema.partition(".")[0] in columns
+            ]
+            if sum(chunk.total_uncompressed_size for chunk in selected) > LARGEST_RECORD * max(1, group.num_rows):
+                raise too_large(f"{self._file.path}, rows {row_offset + 1} to {row_offset + group.num_rows}", "bytes")
+            row_offset += group.num_rows
 
     @contextmanager
     def _reader(self) -> Iterator[Any]:
         with self._file.open() as stream:
-            # Both formats have their index at the end, which a decompressor cannot seek.
+            # Both formats store their index in a footer, and a decompression stream cannot seek to it.
             source = stream if self._file.compression is None else io.BytesIO(stream.read())
             try:
                 yield self._reader_of(source)
@@ -88,17 +91,17 @@ class ColumnarFile:
 def _first_large_row(batch: pa.RecordBatch) -> int | None:
     if batch.nbytes <= LARGEST_RECORD:
         return None
-    # The size of a slice includes the whole dictionary, which all rows share.
-    batch = batch.select([at for at, field in enumerate(batch.schema) if not pa.types.is_dictionary(field.type)])
-    # Halving needs few slices even if the batch has many rows and columns.
-    waiting = [(0, batch.num_rows)]
-    while waiting:
-        start, count = waiting.pop()
+    # Exclude dictionary-encoded columns, because the size of every slice would include the whole shared dictionary.
+    batch = batch.select([index for index, field in enumerate(batch.schema) if not pa.types.is_dictionary(field.type)])
+    # Bisect, so that only a few slices are measured even in a large batch.
+    pending_ranges = [(0, batch.num_rows)]
+    while pending_ranges:
+        start, count = pending_ranges.pop()
         if batch.slice(start, count).nbytes > LARGEST_RECORD:
             if count == 1:
                 return start
             half = count // 2
-            waiting += [(start + half, count - half), (start, half)]
+            pending_ranges += [(start + half, count - half), (start, half)]
     return None
 
 

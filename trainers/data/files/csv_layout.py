@@ -1,6 +1,6 @@
 """Finds the delimiter, the header and the first row of data of a CSV file, for corpora and for tables.
 
-The header of a corpus is known by the names of its columns. Those of a table may have any name, so its cells decide.
+For text corpora, the header is recognized by known column names. For tables, it is inferred from the cell contents.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ from gosgd.trainers.data.files.csv_rows import Cells, CsvRow
 from gosgd.trainers.data.files.numbers import is_missing, is_number, is_whole
 from gosgd.trainers.data.files.text_file import TextFile
 
-# The comma comes last because it loses a tie: the cells of `0,5;a` are 0,5 and a, not 0 and 5;a.
+# The comma comes last so that it loses ties: `0,5;a` must split into `0,5` and `a`, not into `0` and `5;a`.
 _DELIMITERS = (";", "\t", "|", ",")
-# Fewer rows than this say nothing about what is usual in a column.
+# Minimum number of data rows needed to judge whether the first row is atypical, and thus a header.
 _ROWS_TO_COMPARE = 5
 _LONGEST_TITLE = 20
-"""Rows that may be above the data of a table without numbers."""
+"""Maximum number of leading rows to search for the start of a table that has no numeric cells."""
 
 
 @dataclass
 class Layout:
-    """The parts of the first rows of a CSV file.
+    """The detected delimiter, header and first data rows of a CSV file.
 
     Attributes:
-        body: the first rows of data. It is empty if the names of the columns have determined the layout.
-        doubtful: whether the first row could be a header as well as data.
+        body: the first data rows; empty if the header was found by its column names.
+        doubtful: whether the first row could be either a header or data.
     """
 
     delimiter: str
@@ -41,7 +41,7 @@ class Layout:
 
 
 class _Score(NamedTuple):
-    """Counts of the rows that have the usual width and a number, of their cells, and of their numbers."""
+    """Score of a candidate delimiter, counted over the rows that have the most common width and contain a number."""
 
     rows: int
     cells: int
@@ -51,51 +51,51 @@ class _Score(NamedTuple):
 def layout_by_names(file: TextFile, is_header: Callable[[Cells], bool]) -> Layout:
     """Find the line that `is_header` accepts. If there is none, the first line is the header."""
     lines = list(islice(file.lines(), _LONGEST_TITLE))
-    first = Layout(",", None, [])
-    for number, line in enumerate(lines, start=1):
+    fallback = Layout(",", None, [])
+    for line_number, line in enumerate(lines, start=1):
         splits = {delimiter: _split(line, delimiter) for delimiter in _DELIMITERS}
         widest_first = sorted(splits, key=lambda delimiter: (-len(splits[delimiter]), delimiter != ","))
         for delimiter in widest_first:
             names = splits[delimiter]
             if is_header(names):
                 has_tabs = len(names) == 1 and ".tsv" in file.path.suffixes
-                return Layout("\t" if has_tabs else delimiter, CsvRow(number, names), [])
+                return Layout("\t" if has_tabs else delimiter, CsvRow(line_number, names), [])
         widest = widest_first[0]
-        if first.header is None and splits[widest]:
-            first = Layout(widest, CsvRow(number, splits[widest]), [])
-        if number < len(lines) and _is_table_row(splits[widest], _split(lines[number], widest)):
-            break  # further down, a name such as `text` would be a value
-    return first
+        if fallback.header is None and splits[widest]:
+            fallback = Layout(widest, CsvRow(line_number, splits[widest]), [])
+        if line_number < len(lines) and _is_table_row(splits[widest], _split(lines[line_number], widest)):
+            break  # the data has begun, so a later cell such as `text` is a value, not a column name
+    return fallback
 
 
 def _split(line: str, delimiter: str) -> Cells:
     return next(csv.reader([line], delimiter=delimiter, skipinitialspace=True), [])
 
 
-def _is_table_row(cells: Cells, following: Cells) -> bool:
-    """Return whether a row has several filled cells and as many cells as the next one, unlike a title."""
+def _is_table_row(cells: Cells, next_row: Cells) -> bool:
+    """Distinguish a table row from a title: a table row has several non-empty cells and the next row's width."""
     is_full = len(cells) > 1 and all(cell.strip() for cell in cells[1:])
-    return is_full and len(following) == len(cells) and bool("".join(following).strip())
+    return is_full and len(next_row) == len(cells) and bool("".join(next_row).strip())
 
 
-def find_delimiter(records_with: Callable[[str], Sequence[CsvRow]]) -> str:
-    """Return the delimiter that separates the most numbers, given a function that splits the first rows by one."""
-    scores = {delimiter: _score(records_with(delimiter)) for delimiter in _DELIMITERS}
+def find_delimiter(parse_rows: Callable[[str], Sequence[CsvRow]]) -> str:
+    """Return the delimiter that yields the most numeric rows. `parse_rows` parses the first rows with a delimiter."""
+    scores = {delimiter: _score(parse_rows(delimiter)) for delimiter in _DELIMITERS}
     best = max(scores, key=lambda delimiter: (scores[delimiter].rows, scores[delimiter].numbers))
     if scores[best].rows:
         return best
-    with_spaces = _score(records_with(" "))
-    if with_spaces.rows and 2 * with_spaces.numbers >= with_spaces.cells:
+    space_score = _score(parse_rows(" "))
+    if space_score.rows and 2 * space_score.numbers >= space_score.cells:
         return " "
-    # A table of categories has no numbers. Its cells may contain spaces, also before a number.
-    best = max(_DELIMITERS, key=lambda delimiter: _rows_of_one_width(records_with(delimiter)))
-    if 2 * _rows_of_one_width(records_with(best)) > len(records_with(best)):
+    # A purely categorical table has no numbers, and its cells may contain spaces, so prefer consistent row widths.
+    best = max(_DELIMITERS, key=lambda delimiter: _rows_of_one_width(parse_rows(delimiter)))
+    if 2 * _rows_of_one_width(parse_rows(best)) > len(parse_rows(best)):
         return best
-    return " " if with_spaces.rows else ","
+    return " " if space_score.rows else ","
 
 
 def _rows_of_one_width(records: Sequence[CsvRow]) -> int:
-    """Return the number of rows that have the usual width, among those with several cells."""
+    """Count the rows of the most common width, ignoring single-cell rows."""
     return max(Counter(len(record.cells) for record in records if len(record.cells) > 1).values(), default=0)
 
 
@@ -115,39 +115,39 @@ def layout_by_cells(
     target: str | int,
     expected: Sequence[str],
 ) -> Layout:
-    """Divide the first rows of a file, which must not be empty; rows that belong to no part are titles or units.
+    """Split a file's first rows (at least one) into header and data, dropping title rows and rows of units.
 
     Args:
         header: whether the table has a header; None if unknown.
-        has_title: whether rows above the table are possible.
-        expected: the names that the columns are likely to have.
+        has_title: whether title rows may precede the table.
+        expected: likely column names.
     """
     start = _first_with_numbers(records)
-    header_at = _row_of_names(records, start, target) if has_title else None
-    if header_at is not None:
-        records = records[header_at:]
+    header_index = _row_of_names(records, start, target) if has_title else None
+    if header_index is not None:
+        records = records[header_index:]
     elif has_title:
-        # A damaged row of data must cause an error, so only rows without numbers are skipped.
-        records = records[next((at for at in range(start) if _numbers(records[at])), start) :]
-    first, *others = records
+        # Skip only rows without numbers, so that a malformed data row raises an error instead of being dropped.
+        records = records[next((index for index in range(start) if _numbers(records[index])), start) :]
+    first_row, *other_rows = records
     doubtful = False
     if header is None:
-        header, doubtful = _is_header(first.cells, _cells(others), target, expected)
+        header, doubtful = _is_header(first_row.cells, _cells(other_rows), target, expected)
     if not header:
         return Layout(delimiter, None, records, doubtful)
-    while len(others) > 1 and _holds_units(others[0], others[1:]):
-        others = others[1:]
-    return Layout(delimiter, first, others, doubtful)
+    while len(other_rows) > 1 and _holds_units(other_rows[0], other_rows[1:]):
+        other_rows = other_rows[1:]
+    return Layout(delimiter, first_row, other_rows, doubtful)
 
 
 def _cells(records: Sequence[CsvRow]) -> list[Cells]:
     return [record.cells for record in records]
 
 
-def _recurs(row: Cells, others: Sequence[Cells]) -> bool:
-    """Return whether most cells of a row recur in their columns, as categories do. A repeated header does not count."""
-    different = [other for other in others if other != row and len(other) == len(row)]
-    recurring = sum(bool(cell) and any(other[at] == cell for other in different) for at, cell in enumerate(row))
+def _recurs(row: Cells, other_rows: Sequence[Cells]) -> bool:
+    """Return whether most of a row's values recur in their columns, as categorical data does. Ignore equal rows."""
+    different_rows = [other for other in other_rows if other != row and len(other) == len(row)]
+    recurring = sum(bool(cell) and any(other[i] == cell for other in different_rows) for i, cell in enumerate(row))
     return 2 * recurring > len(row)
 
 
@@ -156,33 +156,33 @@ def _numbers(record: CsvRow) -> int:
 
 
 def _first_with_numbers(records: Sequence[CsvRow]) -> int:
-    """Return the position of the first row that has the usual width, and more than half of the usual numbers."""
+    """Return the index of the first row with the typical width and over half the typical count of numeric cells."""
     shapes = [(len(record.cells), _numbers(record)) for record in records]
-    usual = Counter(shape for shape in shapes if shape[1]).most_common(1)
-    if not usual:  # a table of categories
+    most_common = Counter(shape for shape in shapes if shape[1]).most_common(1)
+    if not most_common:  # purely categorical table
         rows = _cells(records)
-        return next((at for at, row in enumerate(rows[:_LONGEST_TITLE]) if _recurs(row, rows[at + 1 :])), 0)
-    (usual_width, usual_numbers), _ = usual[0]
-    return next(at for at, (width, count) in enumerate(shapes) if width == usual_width and 2 * count > usual_numbers)
+        return next((i for i, row in enumerate(rows[:_LONGEST_TITLE]) if _recurs(row, rows[i + 1 :])), 0)
+    (usual_width, usual_numbers), _ = most_common[0]
+    return next(i for i, (width, count) in enumerate(shapes) if width == usual_width and 2 * count > usual_numbers)
 
 
 def _row_of_names(records: Sequence[CsvRow], start: int, target: str | int) -> int | None:
-    """Return the position of the row without numbers above `start` that is most likely the header."""
+    """Return the index of the most likely header among the non-numeric rows above `start`."""
     width = len(records[start].cells)
-    filled = sum(map(bool, records[start].cells))
-    ranks = {}
-    for at, record in enumerate(records[:start]):
+    num_filled = sum(map(bool, records[start].cells))
+    scores = {}
+    for index, record in enumerate(records[:start]):
         names = set(record.cells) - {""}
-        fits = len(record.cells) == width and 2 * len(names) >= filled
+        fits = len(record.cells) == width and 2 * len(names) >= num_filled
         # A header of the wrong width must cause an error, and must not be skipped as a title.
-        adjacent = at == start - 1 and len(names) > 1 and record.line == records[start].line - 1
+        adjacent = index == start - 1 and len(names) > 1 and record.line == records[start].line - 1
         if (fits or adjacent) and not _numbers(record):
-            ranks[at] = (target in names, fits, len(names))
-    return max(ranks, key=ranks.__getitem__, default=None)
+            scores[index] = (target in names, fits, len(names))
+    return max(scores, key=scores.__getitem__, default=None)
 
 
 def _holds_units(record: CsvRow, below: Sequence[CsvRow]) -> bool:
-    """Return whether a row below the header has no number, and no class or other cell that recurs in its column."""
+    """Detect a row of measurement units below the header: it has no numbers, and no value recurs in its column."""
     if _numbers(record) or not _numbers(below[-1]):
         return False
     above_numbers = [cell for cell, other in zip(record.cells, below[-1].cells, strict=False) if is_number(other)]
@@ -193,44 +193,44 @@ def _holds_units(record: CsvRow, below: Sequence[CsvRow]) -> bool:
     )
 
 
-def _is_header(first: Cells, others: list[Cells], target: str | int, expected: Sequence[str]) -> tuple[bool, bool]:
-    """Return whether the first row is a header, and whether that is doubtful. Columns may be named by numbers."""
-    if not any(map(is_number, first)):
-        return not _recurs(first, others), False
-    others = [row for row in others if len(row) == len(first)]
+def _is_header(first_row: Cells, rows: list[Cells], target: str | int, expected: Sequence[str]) -> tuple[bool, bool]:
+    """Return (the first row is a header, the guess is uncertain). Column names may be numeric."""
+    if not any(map(is_number, first_row)):
+        return not _recurs(first_row, rows), False
+    rows = [row for row in rows if len(row) == len(first_row)]
     if isinstance(target, str):
-        return normalize_name(target) in map(normalize_name, first), False
-    while len(first) > 1 and not first[-1] and not any(row[len(first) - 1] for row in others):
-        first = first[:-1]
-    if not others or not -len(first) <= target < len(first):
+        return normalize_name(target) in map(normalize_name, first_row), False
+    while len(first_row) > 1 and not first_row[-1] and not any(row[len(first_row) - 1] for row in rows):
+        first_row = first_row[:-1]
+    if not rows or not -len(first_row) <= target < len(first_row):
         return False, False
-    label = first[target]
-    labels = Counter(row[target % len(first)] for row in others)
+    label = first_row[target]
+    labels = Counter(row[target % len(first_row)] for row in rows)
     is_text = bool(label) and not is_number(label)
     if is_text and label in labels:
         return False, False
     if is_text and (all(map(is_number, labels)) or normalize_name(label) in TARGET_NAMES):
         return True, False
-    if sorted(first) == sorted(expected) or first == ["", *map(str, range(len(first) - 1))]:
+    if sorted(first_row) == sorted(expected) or first_row == ["", *map(str, range(len(first_row) - 1))]:
         return True, False
-    if len(others) < _ROWS_TO_COMPARE:
+    if len(rows) < _ROWS_TO_COMPARE:
         return False, False
-    odd_label = bool(label) and label not in labels and min(labels.values()) > 1
-    return _are_numbered_names(first, others, odd_label)
+    has_unique_label = bool(label) and label not in labels and min(labels.values()) > 1
+    return _are_numbered_names(first_row, rows, has_unique_label)
 
 
-def _are_numbered_names(first: Cells, others: list[Cells], odd_label: bool) -> tuple[bool, bool]:
-    """Decide on a row such as `0,1,2` or `2019,2020,kind`; see `_is_header` for the result.
+def _are_numbered_names(first: Cells, other_rows: list[Cells], has_unique_label: bool) -> tuple[bool, bool]:
+    """Guess whether a numeric row such as `0,1,2` or `2019,2020,kind` is a header. Return (is header, uncertain).
 
     Args:
-        odd_label: whether only this row has a class that occurs once.
+        has_unique_label: whether this row's label is the only label that occurs just once.
     """
     columns = [column for column, cell in enumerate(first) if is_number(cell)]
-    whole = [int(first[column]) for column in columns if is_whole(first[column])]
-    steps = {second - first for first, second in pairwise(whole)}
-    ascending = len(whole) == len(columns) > 1 and min(steps) > 0
-    counting = ascending and steps == {1}
-    above_fractions = any(not any(is_whole(row[column]) for row in others) for column in columns)
-    if (ascending and odd_label) or (counting and above_fractions):
+    integers = [int(first[column]) for column in columns if is_whole(first[column])]
+    steps = {second - first for first, second in pairwise(integers)}
+    ascending = len(integers) == len(columns) > 1 and min(steps) > 0
+    consecutive = ascending and steps == {1}
+    above_fractions = any(not any(is_whole(row[column]) for row in other_rows) for column in columns)
+    if (ascending and has_unique_label) or (consecutive and above_fractions):
         return True, True
-    return False, odd_label or counting
+    return False, has_unique_label or consecutive

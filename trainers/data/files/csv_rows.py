@@ -31,7 +31,7 @@ def csv_rows(file: TextFile, delimiter: str, skip: int, *, strict: bool, skip_sp
 
     Args:
         strict: whether misplaced quotes raise a `UserError`. Otherwise they are dropped.
-        skip_spaces: whether the spaces after a delimiter belong to it.
+        skip_spaces: whether to ignore spaces after a delimiter.
 
     Raises:
         UserError: a row is invalid or too large.
@@ -63,10 +63,10 @@ def csv_rows(file: TextFile, delimiter: str, skip: int, *, strict: bool, skip_sp
 
 
 class StrayQuotes:
-    """Finds a cell that holds several rows, because one row begins a quote and a later one ends it. This is valid CSV.
+    """Detects stray quotes that merge several rows into one cell. The parser accepts this, because it is valid CSV.
 
     Args:
-        has_spaces: whether a space may follow a delimiter. Otherwise it marks the comma of a sentence.
+        has_spaces: whether delimiters may be followed by a space. If not, such a delimiter counts as punctuation.
     """
 
     def __init__(self, path: Path, delimiter: str, *, has_spaces: bool = False) -> None:
@@ -77,38 +77,40 @@ class StrayQuotes:
         self._first: CsvRow | None = None
 
     def check(self, row: CsvRow) -> None:
-        """Look at the next row."""
         self._rows += 1
-        if any(self._holds_rows(row.cells, at) for at, cell in enumerate(row.cells) if "\n" in cell):
+        if any(self._holds_rows(row.cells, column) for column, cell in enumerate(row.cells) if "\n" in cell):
             self._found += 1
             self._first = self._first or row
 
     def _holds_rows(self, cells: Cells, column: int) -> bool:
-        """Return whether each line of a cell would be a row of the same width without the quotes."""
+        """Return whether the lines of a multi-line cell would form full-width rows if its quotes were removed."""
         lines = [line for line in cells[column].split("\n") if line.strip()]
         if len(lines) < 2:
             return False
         first, *inner, last = (len(self._delimiter.findall(line)) for line in lines)
-        in_row = len(cells) - 1
-        return first >= in_row - column and last == column and all(count == in_row for count in inner)
+        delimiters_per_row = len(cells) - 1
+        return (
+            first >= delimiters_per_row - column
+            and last == column
+            and all(count == delimiters_per_row for count in inner)
+        )
 
     def warning(self) -> str | None:
-        """Return the warning about the rows so far, or None."""
+        """Return a warning if any checked row appears to contain stray quotes, else None."""
         if self._first is None:
             return None
-        # In a single column, every text with line breaks looks like rows. If there are many, they are meant.
+        # In a single-column file, every multi-line cell looks like merged rows. Assume intent if they are frequent.
         if len(self._first.cells) == 1 and self._found > max(1, self._rows // 10):
             return None
         line, cells = self._first
         last = line + "".join(cells).rstrip("\n").count("\n")
-        others = f", and likewise in {counted(self._found - 1, 'other place')}" if self._found > 1 else ""
+        others_note = f", and likewise in {counted(self._found - 1, 'other place')}" if self._found > 1 else ""
         return (
-            f"{self._path}:{line}: quotes join the lines {line} to {last} into one row{others}; if they are separate"
-            " rows, put quotes around each cell that has one, and double its own quotes"
+            f"{self._path}:{line}: quotes join the lines {line} to {last} into one row{others_note}; if they are"
+            " separate rows, put quotes around each cell that has one, and double its own quotes"
         )
 
 
 def wrong_width(path: Path, row: CsvRow, width: int, delimiter: str, fix: str) -> UserError:
-    """Return the error for a row that has too few or too many cells."""
     got = counted(len(row.cells), "cell")
     return UserError(f"{path}:{row.line}: got {got}, expected {width} separated by {delimiter!r}; {fix}")

@@ -1,4 +1,4 @@
-"""The bytes of a file that may be compressed."""
+"""Reads files with transparent decompression."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ BLOCK = 1 << 16
 
 
 class ArchiveError(UserError):
-    """A file is an archive of several files, or an office document."""
+    """Raised when a data file turns out to be a multi-file archive or an office document."""
 
     def __init__(self, path: Path, kind: str | None) -> None:
         super().__init__(f"{path}: got {kind}, expected a single file of data; unpack or export it")
@@ -50,12 +50,12 @@ class DataFile:
 
     @property
     def position(self) -> int:
-        """The number of bytes on the disk that the open reader has read."""
+        """Current read offset in the file on disk, in compressed bytes."""
         return 0 if self._raw.closed else self._raw.tell()
 
     @contextmanager
     def open(self) -> Iterator[IO[bytes]]:
-        """Open the decompressed bytes. Errors of the disk and of the compression become a `UserError`."""
+        """Open a decompressed binary stream. I/O and decompression errors are raised as `UserError`."""
         try:
             with self.path.open("rb") as self._raw, self._decompressed(self._raw) as file:
                 yield file
@@ -81,7 +81,7 @@ class DataFile:
             case "zip":
                 return self._only_member(raw)
         require_pyarrow(self.path)
-        import pyarrow  # other data sets start without it
+        import pyarrow  # lazy, so that other datasets need no pyarrow
 
         return io.BufferedReader(pyarrow.CompressedInputStream(raw, self.compression))
 
@@ -93,5 +93,5 @@ class DataFile:
             raise ArchiveError(self.path, kind)
         try:
             return archive.open(names[0])
-        except RuntimeError as error:  # it has a password, or a compression that Python lacks
+        except RuntimeError as error:  # the archive is encrypted or uses an unsupported compression method
             raise ArchiveError(self.path, f"{kind} that Python cannot open") from error

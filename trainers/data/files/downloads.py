@@ -1,4 +1,4 @@
-"""Search and download of the files of published data sets."""
+"""Locates and downloads the files of public datasets."""
 
 from __future__ import annotations
 
@@ -26,11 +26,7 @@ _CHUNK_BYTES = 1 << 20
 
 @dataclass(frozen=True)
 class RemoteFile:
-    """File to download.
-
-    Args:
-        unpack: writes the contents of the downloaded archive to a folder; None if the file is not an archive.
-    """
+    """A file to download. For an archive, `unpack(archive, folder)` extracts its contents."""
 
     url: str
     md5: str
@@ -38,7 +34,7 @@ class RemoteFile:
 
 
 class MissingFilesError(UserError):
-    """Files of a published data set are missing. `sought` names them and the folders, and `home` is a web page."""
+    """Dataset files are missing. `sought` describes the files and searched folders; `home` is the download page."""
 
     def __init__(self, sought: str, home: str) -> None:
         super().__init__(f"{sought}\nget the files from {home} and set data.root, or set data.download=true")
@@ -51,7 +47,7 @@ class PublishedDataset:
 
     Args:
         folders: subfolders of the root to search after the root itself; downloads are written to the first one.
-        home: the web page that a message about missing files names.
+        home: the dataset's web page, shown in the error about missing files.
         gzipped: whether the files may also be compressed, with the suffix `.gz`.
     """
 
@@ -75,17 +71,17 @@ class PublishedDataset:
                 for name, remote in self.files.items():
                     if self._first(folders, name) is None:
                         _fetch(remote, folders[1])
-        found = {name: path for name in self.files if (path := self._first(folders, name)) is not None}
-        missing = [name + "[.gz]" * self.gzipped for name in self.files if name not in found]
+        paths = {name: path for name in self.files if (path := self._first(folders, name)) is not None}
+        missing = [name + "[.gz]" * self.gzipped for name in self.files if name not in paths]
         if missing:
-            others = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
+            others_note = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
             searched = ", ".join(map(str, folders))
-            raise MissingFilesError(f"{self.name}: found no {missing[0]}{others}; looked in {searched}", self.home)
-        return found
+            raise MissingFilesError(f"{self.name}: found no {missing[0]}{others_note}; looked in {searched}", self.home)
+        return paths
 
     def _first(self, folders: Sequence[Path], name: str) -> Path | None:
-        spellings = (name, f"{name}.gz") if self.gzipped else (name,)
-        candidates = (folder / spelled for folder in folders for spelled in spellings)
+        file_names = (name, f"{name}.gz") if self.gzipped else (name,)
+        candidates = (folder / file_name for folder in folders for file_name in file_names)
         return next((path for path in candidates if path.is_file()), None)
 
 
@@ -94,7 +90,7 @@ def _locked(folder: Path) -> Iterator[None]:
     """Lock that lets only one worker of this host download at a time."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        # In a shared folder another user may have created a link to a file that this one would overwrite.
+        # O_NOFOLLOW: in a shared folder, another user could plant a symlink to a file that must not be overwritten.
         flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW
         lock = os.fdopen(os.open(folder / ".download.lock", flags, 0o666), "w")
     except OSError as error:
@@ -106,15 +102,15 @@ def _locked(folder: Path) -> Iterator[None]:
 
 
 def write_shared(path: Path, write: Callable[[IO[bytes]], object]) -> None:
-    """Write a file atomically, with the mode that the umask gives, because several users may share its folder."""
+    """Write a file atomically with default (umask) permissions, because several users may share the folder."""
 
-    def recreate(draft: Path) -> None:
-        draft.unlink()
-        with draft.open("xb") as file:
+    def recreate(temp_path: Path) -> None:
+        temp_path.unlink()
+        with temp_path.open("xb") as file:
             write(file)
 
-    for draft in path.parent.glob(f".{path.name}.[0-9]*"):  # of downloads that were killed
-        draft.unlink()
+    for temp_path in path.parent.glob(f".{path.name}.[0-9]*"):  # temporary files left by killed downloads
+        temp_path.unlink()
     write_atomically(path, recreate)
 
 
@@ -125,7 +121,7 @@ def _fetch(remote: RemoteFile, folder: Path) -> None:
         if remote.unpack is None:
             write_shared(folder / name, partial(_download, remote))
             return
-        archive = folder / f"{name}.part"  # the user's own copy of the archive stays
+        archive = folder / f"{name}.part"  # a separate name, so that an existing archive is not deleted
         try:
             write_shared(archive, partial(_download, remote))
             remote.unpack(archive, folder)
@@ -137,8 +133,8 @@ def _fetch(remote: RemoteFile, folder: Path) -> None:
 
 def _download(remote: RemoteFile, file: IO[bytes]) -> None:
     digest = hashlib.md5(usedforsecurity=False)
-    with urllib.request.urlopen(remote.url, timeout=_TIMEOUT_SECONDS) as answer:
-        while chunk := answer.read(_CHUNK_BYTES):
+    with urllib.request.urlopen(remote.url, timeout=_TIMEOUT_SECONDS) as response:
+        while chunk := response.read(_CHUNK_BYTES):
             digest.update(chunk)
             file.write(chunk)
     if digest.hexdigest() != remote.md5:

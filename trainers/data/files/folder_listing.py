@@ -1,4 +1,4 @@
-"""The files of a user's folder, without those that operating systems and tools leave behind."""
+"""Lists the files of a data folder, separating out hidden and system files."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Listing:
     Attributes:
         files: the files with one of the wanted suffixes, sorted by path.
         others: the files with other suffixes.
-        hidden: hidden files and folders, and those of operating systems.
+        hidden: hidden and system files and folders.
     """
 
     files: list[Path]
@@ -39,13 +39,12 @@ class Listing:
 
 
 def is_hidden(path: Path) -> bool:
-    """Return whether a file or folder is hidden, or belongs to an operating system."""
     return path.name.startswith(".") or path.name.lower() in _LEFT_BY_SYSTEMS
 
 
 def matches(pattern: Path) -> list[Path]:
-    """Return the files and folders that a path or pattern names, sorted by path."""
-    if pattern.is_file() or pattern.is_dir():  # its name may contain brackets
+    """Return the sorted files and folders that match a path or glob pattern."""
+    if pattern.is_file() or pattern.is_dir():  # an existing name may contain glob characters such as brackets
         return [pattern]
     return sorted(map(Path, glob.glob(str(pattern), recursive=True)))  # noqa: PTH207 (it may be absolute)
 
@@ -53,7 +52,7 @@ def matches(pattern: Path) -> list[Path]:
 def list_folder(folder: Path, suffixes: Sequence[str]) -> Listing:
     """List a folder with its subfolders. `suffixes` are in lower case and match any case."""
     listing = Listing([], [], [])
-    for path in sorted(walk(folder), key=lambda path: path.parts):  # the same order, but several times as fast
+    for path in sorted(walk(folder), key=lambda path: path.parts):  # several times faster than comparing Paths
         if is_hidden(path):
             listing.hidden.append(path)
         elif path.suffix.lower() in suffixes:
@@ -64,26 +63,26 @@ def list_folder(folder: Path, suffixes: Sequence[str]) -> Listing:
 
 
 def walk(folder: Path, markers: Collection[str] = ()) -> Iterator[Path]:
-    """Return all files, also those in linked folders, and the hidden folders without their content.
+    """Yield all files recursively, following symlinks. Hidden folders are yielded but not entered.
 
     Args:
         markers: a folder is left out if it has a file with one of these names.
     """
-    waiting = [folder]
+    pending_folders = [folder]
     visited = set()
-    while waiting:
-        for place, folders, names in os.walk(waiting.pop(0)):
-            real = Path(place).resolve()
-            if real in visited or any(marker in names for marker in markers):
+    while pending_folders:
+        for directory, folders, names in os.walk(pending_folders.pop(0)):
+            real_path = Path(directory).resolve()
+            if real_path in visited or any(marker in names for marker in markers):
                 folders.clear()
                 continue
-            visited.add(real)
+            visited.add(real_path)
             hidden = [name for name in folders if is_hidden(Path(name))]
             folders[:] = sorted(name for name in folders if name not in hidden)
-            # Links come last, so that a folder is read under its own name. A link to a parent would add its siblings.
-            links = [Path(place, name) for name in folders if Path(place, name).is_symlink()]
-            waiting += [link for link in links if not folder.resolve().is_relative_to(link.resolve())]
-            yield from map(Path(place).joinpath, names + hidden)
+            # Visit symlinks last, so that real paths win. Skip links to ancestors, which would pull in sibling folders.
+            links = [Path(directory, name) for name in folders if Path(directory, name).is_symlink()]
+            pending_folders += [link for link in links if not folder.resolve().is_relative_to(link.resolve())]
+            yield from map(Path(directory).joinpath, names + hidden)
 
 
 def skipped_files(others: Sequence[Path], hidden: Sequence[Path]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Recognition of formats and compressions by the first bytes of a file and by its name."""
+"""Detects file formats and compression from magic bytes and file names."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ARROW = "an Arrow file"
 NPY = "a .npy file"
 LFS_POINTER = "a pointer of Git LFS (run git lfs pull)"
 
-# Each signature has at least four bytes, because a file of token ids may begin with any two.
+# Signatures are at least four bytes long, because a raw token file may begin with any two bytes.
 _COMPRESSIONS = {
     "gzip": (rb"\x1f\x8b\x08[\x00-\x1f]", "a gzip archive"),
     "bz2": (rb"BZh[1-9]1AY&SY", "a bzip2 archive"),
@@ -56,19 +56,18 @@ _FORMATS: dict[str, Format] = {
 
 
 def suffix_of(path: Path) -> str:
-    """Return the suffix of a file in lower case, without that of a compression."""
+    """Return the lowercase file extension, ignoring a compression suffix such as `.gz`."""
     if path.suffix.lower() in _COMPRESSED_SUFFIXES:
         path = path.with_suffix("")
     return path.suffix.lower()
 
 
 def format_by_name(path: Path) -> Format:
-    """Return the format that the name of a file suggests."""
     return _FORMATS.get(suffix_of(path), "text")
 
 
 def format_of(path: Path, head: bytes) -> Format:
-    """Return the format that the first bytes of a file show, else that of its name."""
+    """Detect the format from the magic bytes, falling back to the file extension."""
     if head.startswith(b"PAR1") and b"\0" in head:
         return "parquet"
     if head.startswith(b"ARROW1\0\0"):
@@ -77,12 +76,12 @@ def format_of(path: Path, head: bytes) -> Format:
 
 
 def compression_of(head: bytes) -> str | None:
-    """Return the name of the compression of a file that begins with `head`, or None if it has none."""
+    """Detect the compression from a file's first bytes; None if the file is uncompressed."""
     return next((name for name, (signature, _) in _COMPRESSIONS.items() if re.match(signature, head)), None)
 
 
 def describe_format(path: Path, head: bytes) -> str | None:
-    """Return the name of a file's format with its article; None for text, and for binary data without a header."""
+    """Describe the format for messages, such as `a Parquet file`. Return None for text and headerless binary data."""
     compression = compression_of(head)
     if compression == "zip" and suffix_of(path) in _ZIP_ARCHIVES:
         return _ZIP_ARCHIVES[suffix_of(path)]

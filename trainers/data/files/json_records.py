@@ -1,4 +1,4 @@
-"""The records of JSON Lines and JSON files, one at a time, also if a single array holds all of them."""
+"""Streams records from JSON Lines and JSON files, including files that consist of one large array."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from gosgd.trainers.data.files.record_limits import LARGEST_RECORD, is_too_deep,
 from gosgd.trainers.data.files.text_file import TextFile
 from gosgd.utils.errors import UserError
 
-_SPACE = re.compile(r"[\s\ufeff]*")  # files that were concatenated have byte order marks inside
+_SPACE = re.compile(r"[\s\ufeff]*")  # concatenated files may contain byte order marks in the middle
 _LONGEST_TOKEN = 16
-"""So close to the end of the buffer, a number, a constant or an escape sequence may be incomplete."""
+"""Within this many characters of the buffer's end, a number, literal or escape sequence may be truncated."""
 _DECODER = json.JSONDecoder()
 
 
 def json_records(file: TextFile) -> Iterator[tuple[str, Any]]:
-    """Read the values of a file with their places. Each entry of an array at the top is a record.
+    """Yield (location, value) for each record. Every element of a top-level array counts as a record.
 
     Raises:
         UserError: the JSON is invalid, or a record is too large or nested too deeply.
@@ -30,8 +30,8 @@ def json_records(file: TextFile) -> Iterator[tuple[str, Any]]:
         if reader.take("["):
             yield from _entries(reader)
         else:
-            place = reader.place
-            yield place, reader.value(place)
+            location = reader.place
+            yield location, reader.value(location)
 
 
 def _entries(reader: _Reader) -> Iterator[tuple[str, Any]]:
@@ -39,23 +39,23 @@ def _entries(reader: _Reader) -> Iterator[tuple[str, Any]]:
         return
     for number in itertools.count(1):
         reader.next_character()
-        place = f"{reader.place}, entry {number}"
-        yield place, reader.value(place)
+        location = f"{reader.place}, entry {number}"
+        yield location, reader.value(location)
         if reader.take("]"):
             return
         if not reader.take(","):
             raise _invalid(reader.place, f"no ',' or ']' after entry {number}")
 
 
-def _invalid(place: str, cause: str) -> UserError:
+def _invalid(location: str, cause: str) -> UserError:
     return UserError(
-        f"{place}: got invalid JSON ({cause}), expected one object per line, or an array of objects; repair or remove"
-        " the invalid record"
+        f"{location}: got invalid JSON ({cause}), expected one object per line, or an array of objects; repair or"
+        " remove the invalid record"
     )
 
 
 class _Reader:
-    """A position in a file, with a buffer that grows until it holds the next value."""
+    """Incremental JSON parser whose buffer grows until it holds the next complete value."""
 
     def __init__(self, file: TextFile) -> None:
         self._path = file.path
@@ -70,7 +70,7 @@ class _Reader:
         return f"{self._path}, line {self._line}"
 
     def next_character(self) -> str:
-        """Move to the next character that is no space, and return it. At the end of the file it is empty."""
+        """Skip whitespace and peek at the next character. Return an empty string at the end of the file."""
         while True:
             space = _SPACE.match(self._buffer, self._position)
             assert space is not None
@@ -79,21 +79,21 @@ class _Reader:
                 return self._buffer[self._position : self._position + 1]
 
     def take(self, character: str) -> bool:
-        """Move past a character if it is the next one."""
+        """Consume `character` if it comes next, and return whether it did."""
         if self.next_character() != character:
             return False
         self._move_to(self._position + 1)
         return True
 
     def value(self, place: str) -> Any:
-        """Read the value that begins at the position."""
-        is_last = False
-        while (decoded := self._decode(place, is_last)) is None:
-            held = len(self._buffer) - self._position
-            missing = LARGEST_RECORD + _LONGEST_TOKEN - held
-            if missing <= 0:
+        """Parse the JSON value at the current position."""
+        at_eof = False
+        while (decoded := self._decode(place, at_eof)) is None:
+            buffered = len(self._buffer) - self._position
+            capacity = LARGEST_RECORD + _LONGEST_TOKEN - buffered
+            if capacity <= 0:
                 raise too_large(place)
-            is_last = not self._read(min(held + 1, missing))  # doubling keeps the time linear
+            at_eof = not self._read(min(buffered + 1, capacity))  # doubling the buffer keeps parsing linear
         value, end = decoded
         if end - self._position > LARGEST_RECORD:
             raise too_large(place)
@@ -102,30 +102,30 @@ class _Reader:
         self._move_to(end)
         return value
 
-    def _decode(self, place: str, is_last: bool) -> tuple[Any, int] | None:
-        """Return the value and its end, or None if the buffer may hold only a part of it."""
-        complete = len(self._buffer) - _LONGEST_TOKEN
+    def _decode(self, location: str, at_eof: bool) -> tuple[Any, int] | None:
+        """Return the parsed value and its end offset, or None if more input may be needed."""
+        safe_end = len(self._buffer) - _LONGEST_TOKEN
         try:
             value, end = _DECODER.raw_decode(self._buffer, self._position)
         except RecursionError:
-            raise too_deep(place) from None
+            raise too_deep(location) from None
         except json.JSONDecodeError as error:
-            if not is_last and (error.pos > complete or error.msg.startswith("Unterminated string")):
+            if not at_eof and (error.pos > safe_end or error.msg.startswith("Unterminated string")):
                 return None
             first_line = self._line
             self._move_to(error.pos)
             line = "" if self._line == first_line else f"line {self._line}, "
-            raise _invalid(place, f"{error.msg.removesuffix(' at')} at {line}column {self._column}") from None
+            raise _invalid(location, f"{error.msg.removesuffix(' at')} at {line}column {self._column}") from None
         except ValueError:
-            raise _invalid(place, "a number with too many digits") from None
-        return (value, end) if is_last or end <= complete else None
+            raise _invalid(location, "a number with too many digits") from None
+        return (value, end) if at_eof or end <= safe_end else None
 
-    def _read(self, least: int) -> bool:
-        """Add at least so many characters to the buffer if the file has them. Return whether it had any."""
+    def _read(self, min_chars: int) -> bool:
+        """Read at least `min_chars` more characters, or up to the end of the file. Return whether anything was read."""
         parts = [self._buffer[self._position :]]
-        while least > 0 and (block := next(self._blocks, "")):
+        while min_chars > 0 and (block := next(self._blocks, "")):
             parts.append(block)
-            least -= len(block)
+            min_chars -= len(block)
         self._buffer = "".join(parts)
         self._position = 0
         return len(parts) > 1

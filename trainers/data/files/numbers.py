@@ -12,7 +12,7 @@ Decimal = Literal["point", "comma"]
 TRUTH_VALUES = {"true": 1.0, "false": 0.0}
 MISSING = ("?", "-", "na", "n/a", "#n/a", "nan", "null")
 _MINUS_SIGN = "\N{MINUS SIGN}"
-# Numbers whose thousands are separated, such as 1,234.5 and 1.234,5.
+# Numbers with thousands separators, such as 1,234.5 and 1.234,5.
 _GROUPED = {
     "point": re.compile(r"[+-]?[1-9]\d{0,2}([,' ]\d{3})+(\.\d*)?"),
     "comma": re.compile(r"[+-]?[1-9]\d{0,2}([.' ]\d{3})+(,\d*)?"),
@@ -20,9 +20,9 @@ _GROUPED = {
 # Other three-letter codes are left out, because identifiers such as `SKU 123` have the same form.
 _CURRENCY = re.compile(r"[A-Z]{0,2}[$¥]|[¢£฿\u20a0-\u20c0]|USD|EUR|GBP|JPY|CNY|CHF|CAD|AUD|INR")
 _AMOUNT = re.compile(r"(?P<before>[-+( ]*¤?[-+( ]*)(?P<digits>[.,]?\d([\d.,' ]*\d)?)(?P<after>[) ]*¤?[) ]*)")
-"""¤ stands for the currency."""
+"""Matches a monetary amount whose currency symbol has been replaced with the placeholder ¤."""
 _SIGNS = {"": "", "+": "", "-": "-", "()": "-"}
-"""Accountants put negative amounts in parentheses."""
+"""Maps sign notations to a numeric sign. In accounting, parentheses mark a negative amount."""
 
 
 def split_currency(cell: str) -> tuple[str, str]:
@@ -36,15 +36,14 @@ def split_currency(cell: str) -> tuple[str, str]:
 
 
 def is_amount(cell: str) -> bool:
-    """Return whether a cell is a number with a currency."""
     return bool(split_currency(cell)[0])
 
 
 def number(cell: str, decimal: Decimal | None) -> float | None:
-    """Return the value of a cell, or None if it is no number.
+    """Parse a cell as a float, or return None if it is not numeric.
 
     Args:
-        decimal: the decimal separator; None: a point, and no separators between thousands.
+        decimal: the decimal separator. None means a decimal point without thousands separators.
     """
     if not cell.isascii():
         cell = unicodedata.normalize("NFKC", cell).replace(_MINUS_SIGN, "-")
@@ -61,7 +60,6 @@ def number(cell: str, decimal: Decimal | None) -> float | None:
 
 
 def is_missing(cell: str) -> bool:
-    """Return whether a cell is empty, or has one of the usual markers of a missing value."""
     return not cell or cell.lower() in MISSING
 
 
@@ -71,7 +69,6 @@ def is_number(cell: str) -> bool:
 
 
 def is_whole(cell: str) -> bool:
-    """Return whether a cell is a number that is written without a fraction."""
     return cell.removeprefix("-").isdecimal()
 
 
@@ -90,7 +87,7 @@ def counts_rows(cells: Sequence[str]) -> bool:
 
 
 def decimal_separator(cells: Iterable[str]) -> tuple[Decimal | None, str | None]:
-    """Return the decimal separator that most cells need, and a cell such as 1,234 that can be read in both ways."""
+    """Infer the decimal separator by majority vote. On a tie, return None and any ambiguous cell, such as 1,234."""
     votes = 0
     ambiguous = None
     for cell in cells:

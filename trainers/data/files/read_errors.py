@@ -1,4 +1,4 @@
-"""Errors that all readers of files raise."""
+"""Error helpers shared by the file readers."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from gosgd.utils.errors import UserError, clip
 
 
 def damaged(path: Path, what: str) -> UserError:
-    """Return the error for a damaged file or a file with unexpected contents."""
     return UserError(f"{path}: {what}; check it or download it again")
 
 

@@ -1,4 +1,4 @@
-"""The words by which users name the training part and the held-out part of a data set."""
+"""Common file and folder names of training, validation and test splits."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ TEST = ("test", "testing")
 
 
 def words(name: str) -> list[str]:
-    """Return the words of a file's or folder's name in lower case: `segTrain_01` has `seg` and `train`."""
+    """Split a file or folder name into lowercase words: `segTrain_01` gives `seg` and `train`."""
     return [word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)]

@@ -1,4 +1,4 @@
-"""The text of a file, and the detection of its encoding."""
+"""Reads text files and detects their encoding."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gosgd.trainers.data.files.data_file import BLOCK, DataFile
 from gosgd.trainers.data.files.record_limits import LARGEST_RECORD, too_large
 from gosgd.utils.errors import UserError
 
-# The mark of UTF-32 begins with that of UTF-16.
+# UTF-32 must be tested first, because its little-endian BOM starts with the UTF-16 BOM.
 _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
@@ -27,12 +27,12 @@ _UNDECODED = re.compile("[\udc80-\udcff]")
 """The characters with which `surrogateescape` replaces invalid bytes."""
 _CONTROL = re.compile("[\x00-\x08\x0e-\x1a]")
 _NOT_WESTERN = re.compile(rb"[\xc2\xc3][\x80-\xbf]|[\xe2\xef][\x80-\xbf]{2}|[\x80-\xff]{4}")
-"""Letters and punctuation in UTF-8, or a word of another alphabet."""
+"""Byte patterns that rule out cp1252: UTF-8 letters and punctuation, or a word in a non-Latin alphabet."""
 _LEAST_INSPECTED = 2**27
 _MOST_EXPANSION = 20
-"""The encoding follows from at most so many times the size of a compressed file, or else from `_LEAST_INSPECTED` bytes.
+"""Encoding detection reads up to this multiple of the on-disk file size, or `_LEAST_INSPECTED` bytes if that is more.
 
-Text is rarely compressed more. A small file that expands to gigabytes would delay its refusal by minutes.
+Text rarely compresses better. Without this limit, rejecting a small file that expands to gigabytes would take minutes.
 """
 
 Guess = Literal["always", "if western", "never"]
@@ -40,7 +40,7 @@ Guess = Literal["always", "if western", "never"]
 
 def _known_encoding(name: str) -> str:
     try:
-        "a".encode(name)  # unlike the lookup, this refuses codecs such as hex
+        "a".encode(name)  # unlike `codecs.lookup`, this rejects non-text codecs such as hex
     except LookupError:
         raise UserError(f"got {name!r}, expected an encoding such as cp1252 or shift_jis") from None
     return codecs.lookup(name).name
@@ -51,28 +51,28 @@ Encoding = Annotated[str, AfterValidator(_known_encoding)]
 
 
 def wide_encoding(head: bytes) -> str | None:
-    """Return UTF-16 or UTF-32 if a file has their byte order mark, or UTF-16 if every second byte is zero."""
-    for mark, encoding in _BYTE_ORDER_MARKS.items():
-        if head.startswith(mark):
+    """Detect UTF-16 or UTF-32 from the byte order mark, or UTF-16 from alternating zero bytes; else return None."""
+    for bom, encoding in _BYTE_ORDER_MARKS.items():
+        if head.startswith(bom):
             return encoding
     for encoding, upper_bytes in (("utf-16-le", head[1::2]), ("utf-16-be", head[::2])):
         if 2 * upper_bytes.count(0) > len(upper_bytes):
             text = head.decode(encoding, errors="replace")
-            if not _CONTROL.search(text):  # arrays of small numbers have the same zeros
+            if not _CONTROL.search(text):  # binary arrays of small integers also have alternating zeros
                 return encoding
     return None
 
 
 class TextFile:
-    """The text of a file. Unicode is recognized, because a folder may hold it beside files of the given encoding.
+    """A decoded text file. Unicode is detected even if an encoding is configured, as a folder may mix encodings.
 
     Args:
         given: the encoding of files that are not Unicode.
-        guess: when such a file is read as cp1252 if no encoding is given. Otherwise it is read as invalid UTF-8.
-        is_partial: whether only the beginning will be read, so that the rest need not decide on the encoding.
+        guess: when to fall back to cp1252 if no encoding is configured. Without the fallback, UTF-8 is assumed.
+        is_partial: whether only the start of the file will be read, so that encoding detection can skip the rest.
 
     Attributes:
-        warning: says that the encoding was guessed.
+        warning: a message for the user if the encoding was guessed, else None.
     """
 
     def __init__(self, file: DataFile, given: str | None, guess: Guess, is_partial: bool = False) -> None:
@@ -82,11 +82,11 @@ class TextFile:
         self.warning: str | None = None
         self.encoding = wide_encoding(file.head) or self._narrow_encoding(given, guess)
 
-    def _narrow_encoding(self, given: str | None, guess: Guess) -> str:
-        if given is not None:
-            # UTF-16, UTF-32 and ISO 2022 can be valid UTF-8. They have zeros or escape sequences.
-            is_other = b"\0" in self._file.head or b"\x1b$" in self._file.head
-            return given if is_other or not self._is_valid("utf-8") else "utf-8"
+    def _narrow_encoding(self, configured: str | None, guess: Guess) -> str:
+        if configured is not None:
+            # UTF-16, UTF-32 and ISO 2022 can pass as valid UTF-8, so look for their zero bytes or escape sequences.
+            is_not_utf8 = b"\0" in self._file.head or b"\x1b$" in self._file.head
+            return configured if is_not_utf8 or not self._is_valid("utf-8") else "utf-8"
         if guess == "never" or self._is_valid("utf-8"):
             return "utf-8"
         if guess == "if western" and any(map(_NOT_WESTERN.search, self._byte_blocks())):
@@ -105,11 +105,11 @@ class TextFile:
         return True
 
     def _byte_blocks(self) -> Iterator[bytes]:
-        """Read the bytes that decide on the encoding. An empty block follows if they are the whole file."""
-        whole = 0 if self._is_partial else _MOST_EXPANSION * self.path.stat().st_size
-        inspected = max(_LEAST_INSPECTED, whole)
+        """Yield the blocks used for encoding detection, then an empty block if the end of the file was reached."""
+        max_expanded_size = 0 if self._is_partial else _MOST_EXPANSION * self.path.stat().st_size
+        bytes_to_inspect = max(_LEAST_INSPECTED, max_expanded_size)
         with self._file.open() as file:
-            for _ in range(inspected // BLOCK):
+            for _ in range(bytes_to_inspect // BLOCK):
                 block = file.read(BLOCK)
                 yield block
                 if not block:
@@ -117,7 +117,7 @@ class TextFile:
 
     @contextmanager
     def open(self, newline: str | None = None) -> Iterator[IO[str]]:
-        """Open the text, in which invalid bytes are surrogates. By default all line ends become a line feed."""
+        """Open the file as text with `surrogateescape`. By default, all line endings are converted to LF."""
         encoding = "utf-8-sig" if self.encoding == "utf-8" else self.encoding
         try:
             with self._file.open() as file, io.TextIOWrapper(file, encoding, "surrogateescape", newline) as text:
@@ -135,7 +135,7 @@ class TextFile:
                 yield block
 
     def verbatim_blocks(self) -> Iterator[str]:
-        """Read the text in blocks, with its own line ends and with invalid bytes as surrogates."""
+        """Yield text blocks, preserving line endings and keeping invalid bytes as surrogates."""
         with self.open(newline="") as file:
             while block := file.read(BLOCK):
                 yield block
@@ -143,11 +143,11 @@ class TextFile:
     def lines(self) -> Iterator[str]:
         """Read the lines with their line feeds, and raise a `UserError` at an invalid byte or too long a line."""
         with self.open() as file:
-            for number, line in enumerate(iter(partial(file.readline, LARGEST_RECORD + 1), ""), start=1):
+            for line_number, line in enumerate(iter(partial(file.readline, LARGEST_RECORD + 1), ""), start=1):
                 if len(line) > LARGEST_RECORD and not line.endswith("\n"):
-                    raise too_large(f"{self.path}, line {number}")
-                self._check_decoded(line, number)
-                yield line.removeprefix("\ufeff")  # of files that were concatenated
+                    raise too_large(f"{self.path}, line {line_number}")
+                self._check_decoded(line, line_number)
+                yield line.removeprefix("\ufeff")  # concatenated files may contain byte order marks in the middle
 
     def _check_decoded(self, text: str, first_line: int) -> None:
         invalid = None if text.isascii() else _UNDECODED.search(text)
