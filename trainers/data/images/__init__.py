@@ -1,1 +1,1 @@
-"""Data sets of images: published ones, and folders of the user."""
+"""Image datasets: public benchmarks and local image folders."""

@@ -43,7 +43,7 @@ class Cifar100Config(FilesConfig):
 
 
 def unpack(archive: Path, folder: Path) -> None:
-    """Write the files of an archive to `folder`, without the folders of the archive."""
+    """Extract the files of a tar archive into `folder`, flattening its directory structure."""
     try:
         with tarfile.open(archive, "r:gz") as members:
             for member in members:
@@ -72,13 +72,12 @@ CIFAR100 = PublishedDataset(
 
 @DATA.register(Cifar10Config)
 def cifar10(config: Cifar10Config) -> RawData:
-    """Reads CIFAR-10."""
     return replace(_read(CIFAR10, config, "labels", classes=10), class_names=_CIFAR10_NAMES)
 
 
 @DATA.register(Cifar100Config)
 def cifar100(config: Cifar100Config) -> RawData:
-    """Reads CIFAR-100, with the names of the classes if its file `meta` is there."""
+    """Read CIFAR-100, including the class names if the `meta` file exists."""
     raw = _read(CIFAR100, config, f"{config.labels}_labels", classes=100 if config.labels == "fine" else 20)
     meta = CIFAR100.locate(config.root, False)["train"].with_name("meta")
     names = read_arrays(meta).get(f"{config.labels}_label_names", []) if meta.is_file() else []
@@ -97,8 +96,8 @@ def read_batch(path: Path, label_key: str, classes: int) -> tuple[torch.Tensor, 
     Raises:
         UserError: the file is damaged or contains other arrays.
     """
-    held = read_arrays(path)
-    data, labels = held.get("data"), held.get(label_key)
+    arrays = read_arrays(path)
+    data, labels = arrays.get("data"), arrays.get(label_key)
     if not isinstance(data, np.ndarray) or data.dtype != np.uint8 or data.ndim != 2 or data.shape[1] != _PIXELS:
         got = f"{data.dtype} {list(data.shape)}" if isinstance(data, np.ndarray) else type(data).__name__
         raise damaged(path, f"has {got} under 'data', expected uint8 [N, {_PIXELS}]")
@@ -118,22 +117,22 @@ def _encode(text: str, encoding: str) -> bytes:
 
 
 def _reconstruct(*_: Any) -> npt.NDArray[np.uint8]:
-    """Replacement for numpy's function; the state that follows in the pickle sets type, shape and content."""
+    """Safe replacement for NumPy's `_reconstruct`. The pickled state then sets the dtype, shape and data."""
     return np.empty(0, np.uint8)
 
 
 def _dtype(code: str, *_: Any) -> np.dtype[Any]:
-    """Replacement for `numpy.dtype`; only allows numbers, because numpy uses the bytes of objects as addresses."""
+    """Replacement for `numpy.dtype` that allows only numeric types, as object arrays treat raw bytes as pointers."""
     if not re.fullmatch("[<>|=]?[iuf][1248]", code):
         raise pickle.UnpicklingError(f"type {code!r} is not allowed")
     return np.dtype(code, False, True)
 
 
-# The only objects that pickled arrays refer to. The module of the first has different names in NumPy 1 and 2.
+# Allowlist of the globals that pickled arrays need. `_reconstruct` is in different modules in NumPy 1 and 2.
 _ALLOWED: dict[tuple[str, str], Any] = {
     ("numpy.core.multiarray", "_reconstruct"): _reconstruct,
     ("numpy._core.multiarray", "_reconstruct"): _reconstruct,
-    ("numpy", "ndarray"): None,  # only an argument of `_reconstruct`
+    ("numpy", "ndarray"): None,  # never called, only passed to `_reconstruct`
     ("numpy", "dtype"): _dtype,
     ("_codecs", "encode"): _encode,
 }
@@ -158,9 +157,9 @@ def read_arrays(path: Path) -> dict[str, Any]:
     """
     try:
         with path.open("rb") as file:
-            found = _ArraysOnly(file, encoding="latin1").load()
+            unpickled = _ArraysOnly(file, encoding="latin1").load()
     except Exception as error:  # a damaged pickle may raise anything
         raise damaged(path, f"cannot be unpickled ({str(error) or type(error).__name__})") from error
-    if not isinstance(found, dict):
-        raise damaged(path, f"holds a {type(found).__name__}, expected a dictionary")
-    return {key.decode("latin1") if isinstance(key, bytes) else str(key): value for key, value in found.items()}
+    if not isinstance(unpickled, dict):
+        raise damaged(path, f"holds a {type(unpickled).__name__}, expected a dictionary")
+    return {key.decode("latin1") if isinstance(key, bytes) else str(key): value for key, value in unpickled.items()}

@@ -32,13 +32,13 @@ def digits(config: DigitsConfig) -> RawData:
     """Read the digits; the 360 test images are a fixed stratified sample."""
     table = _table()
     images, labels = table[:, :-1], table[:, -1]
-    whole = TensorSource(torch.tensor(images, dtype=torch.uint8).view(-1, 1, 8, 8), torch.tensor(labels).long())
+    all_samples = TensorSource(torch.tensor(images, dtype=torch.uint8).view(-1, 1, 8, 8), torch.tensor(labels).long())
     train, test = stratified_split(labels, _TEST_SIZE)
-    return RawData(whole.subset(train), whole.subset(test), classes=10, full_scale=_BRIGHTEST)
+    return RawData(all_samples.subset(train), all_samples.subset(test), classes=10, full_scale=_BRIGHTEST)
 
 
 def _table() -> npt.NDArray[Any]:
-    """Brightness of the 64 pixels and class of each digit, [1797, 65].
+    """Return an array [1797, 65] with the 64 pixel values and the label of each digit.
 
     Reads scikit-learn's file directly if possible, because the import of scikit-learn takes a second in every worker.
     """

@@ -1,4 +1,4 @@
-"""A list of image files as a data set, of which some files may be damaged."""
+"""A `Dataset` of image files that tolerates a few corrupt files."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
 _log = logging.getLogger("gosgd")
 NEEDED_BY = "data set 'image_folder'"
 _MOST_REPLACEMENTS = 100
-"""Damaged images that a training tolerates, or a hundredth of all if that is more."""
+"""Number of corrupt images tolerated during training, or 1% of the dataset if that is more."""
 _GREY = 128
 
 
 def decode(image: Path | Image, form: ImageFormat, part: Part | None = None) -> Tensor:
-    """Return the pixels of a file or an image of Pillow, uint8 [1 or 3, size, size]."""
+    """Decode an image file or Pillow image to a uint8 tensor [1 or 3, size, size]."""
     mode = "L" if form.grayscale else "RGB"
     pixels = read_image(image, mode, NEEDED_BY, form.size, white=form.white, background=form.background, part=part)
     return torch.from_numpy(pixels).view(form.size, form.size, -1).permute(2, 0, 1).contiguous()
@@ -51,7 +51,7 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
         return self.read(index, self._form.size), self.targets[index]
 
     def read(self, index: int, size: int, part: Part | None = None) -> Tensor:
-        """Return an image, or a grey square in place of a damaged one, because the batches are fixed by now.
+        """Decode an image. A corrupt image is replaced with a grey square, because the sample order is already fixed.
 
         Raises:
             UserError: so many files are damaged or missing that the folder is probably gone.
@@ -74,7 +74,7 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
         return 1 if self._form.grayscale else 3, self._form.size, self._form.size
 
     def decode_all(self) -> tuple[Tensor, dict[int, str]]:
-        """Return the readable images, uint8 [N, 1 or 3, size, size], and the problem of each other one by its index."""
+        """Return all readable images as uint8 [N, 1 or 3, size, size], and the other files' errors by index."""
         pixels = torch.empty((len(self), *self._shape), dtype=torch.uint8)
         unreadable: dict[int, str] = {}
         for index in range(len(self)):
@@ -85,7 +85,7 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
         return pixels[: len(self) - len(unreadable)], unreadable
 
     def find_unreadable(self, inspected: Iterable[int]) -> dict[int, str]:
-        """Return the problems of the empty files and of the inspected images that are damaged, by their indices."""
+        """Return error messages by index for all empty files and for the corrupt images among `inspected`."""
         empty = (index for index in range(len(self)) if _is_empty(self.paths[index]))
         unreadable = {}
         for index in chain(inspected, empty):
@@ -102,5 +102,5 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
 def _is_empty(path: str) -> bool:
     try:
         return not os.stat(path).st_size  # noqa: PTH116 (a `Path` for each file would triple the time)
-    except OSError:  # reading the file gives the reason
+    except OSError:  # the caller then tries to decode the file, which reports the actual error
         return True

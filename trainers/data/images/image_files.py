@@ -1,4 +1,4 @@
-"""Search for image files in a folder, and reading of their pixels with Pillow as a viewer shows them."""
+"""Finds image files and decodes them with Pillow, handling EXIF orientation, transparency and high bit depths."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ if TYPE_CHECKING:
 
 Background = Literal["white", "black"]
 Part = Callable[[int, int], Box]
-"""Chooses a part of an image from its width and height."""
+"""A function that returns a crop box, given the image's width and height."""
 
 SUFFIXES = (
     *(".bmp", ".gif", ".png", ".tif", ".tiff", ".webp", ".avif"),
     *(".jfif", ".jp2", ".jpe", ".jpeg", ".jpg"),
     *(".pbm", ".pgm", ".pnm", ".ppm"),
 )
-# A drawing without a darker pixel than this would vanish on a white background.
+# A transparent image whose visible pixels are all at least this bright would vanish on a white background.
 _NEARLY_WHITE = 224
 
 
 class UnreadableImageError(UserError):
-    """The content of a file is no complete image."""
+    """Raised when a file is empty, corrupt or not an image."""
 
 
 def image_files(folder: Path) -> list[Path]:
@@ -52,19 +52,19 @@ def read_image(
     background: Background | None = None,
     part: Part | None = None,
 ) -> npt.NDArray[np.uint8]:
-    """Read the pixels of an image, [H, W, 3] or [H, W], turned as its EXIF tag says.
+    """Decode an image to an array [H, W, 3] or [H, W], applying its EXIF orientation.
 
     Args:
-        path: a file, or an image of Pillow.
+        path: a file path or a Pillow image.
         mode: `RGB`, or `L` for grey.
         needed_by: feature that needs Pillow, for the error message if it is missing.
         size: side of the square to which the image is resized and cropped; None: keep the size.
-        white: value of white if the image has more than 8 bits; None: `usual_white` of its brightest pixel.
+        white: white level of images with more than 8 bits; None: infer it from the brightest pixel.
         background: colour behind transparent pixels; None: white, unless all visible pixels are nearly white.
-        part: is resized to the square; by default the largest square in the centre.
+        part: selects the region to resize; by default the largest centred square.
 
     Raises:
-        UnreadableImageError: the file is empty, damaged, or no image.
+        UnreadableImageError: the file is empty, corrupt or not an image.
         UserError: Pillow is missing, the system cannot read the file, or a pixel is outside 0 ... `white`.
     """
     with _opened(path, needed_by) if isinstance(path, Path) else nullcontext(path) as image:
@@ -81,12 +81,12 @@ def read_image(
         raise UserError(f"{path}: got an image in the colour space {upright.mode}; save it as RGB") from error
     if size and part is not None:
         return np.array(converted.crop(part(*converted.size)).resize((size, size), Image.Resampling.BILINEAR))
-    fitted = ImageOps.fit(converted, (size, size), Image.Resampling.BILINEAR) if size else converted
-    return np.array(fitted, dtype=np.uint8)
+    resized = ImageOps.fit(converted, (size, size), Image.Resampling.BILINEAR) if size else converted
+    return np.array(resized, dtype=np.uint8)
 
 
 def brightest_deep_pixel(paths: Iterable[Path], needed_by: str) -> float | None:
-    """Return the largest value in those images that have more than 8 bits; None if there are none."""
+    """Return the maximum pixel value over all images with more than 8 bits; None if there are no such images."""
     values = []
     for path in paths:
         with suppress(UnreadableImageError), _opened(path, needed_by) as image:
@@ -96,7 +96,7 @@ def brightest_deep_pixel(paths: Iterable[Path], needed_by: str) -> float | None:
 
 
 def usual_white(brightest: float) -> float:
-    """Return the smallest of the usual values of white, 1, 255 and 65,535, that is not below the brightest pixel."""
+    """Infer the white level (1, 255 or 65,535) from the brightest pixel value."""
     if brightest <= 1:
         return 1.0
     return 255.0 if brightest <= 255 else 65535.0
@@ -112,19 +112,19 @@ def _opened(path: Path, needed_by: str) -> Iterator[Image]:
         if not path.stat().st_size:
             raise UserError("the file is empty")
         with Image.open(path) as image:
-            if image.format == "EPS":  # whatever its name is: Pillow would run it with Ghostscript
+            if image.format == "EPS":  # Pillow would execute the file with Ghostscript, whatever its extension
                 raise UserError("the file is a PostScript program, not an image")
             yield image
     except Exception as error:  # a damaged image may raise anything
         problem = f"cannot be read as an image ({str(error) or type(error).__name__})"
-        # A failure of the system may hit only some workers, which must not go on with other samples than the rest.
+        # System errors are fatal: they may hit only some workers, and skipping the file would make datasets differ.
         if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno not in (None, errno.ENOENT)):
             raise damaged(path, problem) from error
         raise UnreadableImageError(f"{path}: {problem}") from error
 
 
 def _is_deep(image: Image) -> bool:
-    """Return whether an image has more than 8 bits. Pillow itself reduces colour images, but clips grey ones."""
+    """Detect greyscale images with more than 8 bits, which Pillow would clip. Pillow rescales colour images itself."""
     return image.mode.startswith(("I", "F"))
 
 

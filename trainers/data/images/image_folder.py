@@ -38,7 +38,7 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import usable_processors
 
 _IMAGES_INSPECTED = 200
-# The limits do not depend on the machine, because all hosts must skip the same damaged images.
+# These limits are machine-independent: preloading drops corrupt images, and all hosts must drop the same ones.
 _MOST_IMAGES_IN_MEMORY = 100_000
 _MOST_BYTES_IN_MEMORY = 256 * 2**20
 _PIXELS_PER_EVALUATION = 1000 * 64 * 64
@@ -106,8 +106,8 @@ class ImageFolderConfig(ImageConfig):
     @model_validator(mode="after")
     def _evaluate_fewer_large_images(self) -> Self:
         if "eval_batch_size" not in self.model_fields_set:
-            fitting = min(self.eval_batch_size, max(1, _PIXELS_PER_EVALUATION // self.size**2))
-            object.__setattr__(self, "eval_batch_size", fitting)  # the instance is frozen, but nobody has seen it yet
+            batch_size = min(self.eval_batch_size, max(1, _PIXELS_PER_EVALUATION // self.size**2))
+            object.__setattr__(self, "eval_batch_size", batch_size)  # the model is frozen, but still being constructed
         return self
 
 
@@ -122,7 +122,7 @@ def image_folder(config: ImageFolderConfig) -> RawData:
 
 
 def images_to_resume(config: ImageFolderConfig, form: ImageFormat, classes: list[str]) -> RawData:
-    """Read all images with the class indices and the value of white that the run began with."""
+    """Load the images for a resumed run, reusing its original class indices and white level."""
     return _read(config.model_copy(update={"white": config.white or form.white}), classes)
 
 
@@ -151,25 +151,25 @@ def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
     if white is None and brightest is not None:
         white = usual_white(brightest)
 
-    form = ImageFormat(size=config.size, grayscale=config.grayscale, white=white, background=config.background)
-    in_memory = _is_in_memory(config, form, splits)
-    sources = [_source(split, form, in_memory) for split in splits]
+    image_format = ImageFormat(size=config.size, grayscale=config.grayscale, white=white, background=config.background)
+    in_memory = _is_in_memory(config, image_format, splits)
+    sources = [_source(split, image_format, in_memory) for split in splits]
     if test_folder is None:
         test_size = max(1, round(config.test_fraction * len(sources[0])))
         sources = [sources[0].subset(part) for part in stratified_split(splits[0].labels, test_size, config.split_seed)]
     train, test = sources
 
-    read = [
+    summary_parts = [
         f"{train_folder}: {counted(len(splits[0].paths), 'image')}, {len(classes):,} classes ({listed(classes)})",
         f"held out: {len(test):,} {'of them' if test_folder is None else f'in {test_folder}'}",
     ]
     if config.labels is not None:
-        read.insert(1, f"labels from {config.labels}")
+        summary_parts.insert(1, f"labels from {config.labels}")
     if not in_memory and config.in_memory is None:
-        read.append("the files are read for each batch")
+        summary_parts.append("the files are read for each batch")
     if brightest is not None:
-        read.append(f"white is {white:g} in images of more than 8 bits")
-    summary = summary_line(read, _unused_folders(root, train_folder, test_folder) + _skipped(splits))
+        summary_parts.append(f"white is {white:g} in images of more than 8 bits")
+    summary = summary_line(summary_parts, _unused_folders(root, train_folder, test_folder) + _skipped(splits))
     warnings = _doubts(train_folder, splits)
     if test_folder is None and train_folder != entered(root) and (unused := named_held_out(root)[0]):
         warnings.append(
@@ -187,14 +187,14 @@ def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
         summary=summary,
         warnings=warnings,
         class_names=classes,
-        images=form,
+        images=image_format,
         loader_workers=_loader_workers(in_memory),
         is_validation=bool(validation),
     )
 
 
 def images_for_model(config: ImageFolderConfig, form: ImageFormat, classes: list[str]) -> RawData:
-    """Read the held-out images for a trained model. The others are read only if they are needed to find these."""
+    """Load the held-out images for a trained model. Training images are read only if needed to recreate the split."""
     form = form.model_copy(update={"white": config.white or form.white, "background": config.background})
     config = _with_label_file(config)
     folder = None
@@ -219,7 +219,7 @@ def images_for_model(config: ImageFolderConfig, form: ImageFormat, classes: list
 
 
 def _with_label_file(config: ImageFolderConfig) -> ImageFolderConfig:
-    """Set `labels` to the only CSV file beside images that are not in class folders."""
+    """If there are no class folders and the root holds exactly one CSV file, use that file as `labels`."""
     root = Path(config.root).expanduser()
     if config.labels is not None or not root.is_dir() or has_several_classes(root):
         return config
@@ -229,14 +229,14 @@ def _with_label_file(config: ImageFolderConfig) -> ImageFolderConfig:
 
 
 def _separate(train: Split, test: Split) -> None:
-    """Check two splits that may share a folder. The images of one do not count as unlabelled in the other."""
-    in_train, in_test = ({split.paths[at] for at in range(len(split.paths))} for split in (train, test))
-    if both := in_train & in_test:
+    """Check that the splits are disjoint, and remove test images from the training split's unlabelled list."""
+    train_paths, test_paths = ({split.paths[index] for index in range(len(split.paths))} for split in (train, test))
+    if overlap := train_paths & test_paths:
         raise UserError(
-            f"data.labels: got {counted(len(both), 'held-out image')} such as {min(both)}, expected only training"
+            f"data.labels: got {counted(len(overlap), 'held-out image')} such as {min(overlap)}, expected only training"
             " images; remove the held-out images from the label file"
         )
-    train.unlabelled = [path for path in train.unlabelled if str(path) not in in_test]
+    train.unlabelled = [path for path in train.unlabelled if str(path) not in test_paths]
 
 
 def _named_test_folder(test_root: str, classes: list[str]) -> Path:
@@ -281,11 +281,11 @@ def _list_test(folder: Path, config: ImageFolderConfig, classes: list[str]) -> S
         raise UserError(
             f"{file}: has no class for {len(missing):,} of the images, such as {missing[0]}; add a line for each image"
         )
-    split.unlabelled = []  # in root, these are the training images
+    split.unlabelled = []  # in the root folder, images without a test label are training images
     return split
 
 
-def _is_in_memory(config: ImageFolderConfig, form: ImageFormat, splits: list[Split]) -> bool:
+def _is_in_memory(config: ImageFolderConfig, image_format: ImageFormat, splits: list[Split]) -> bool:
     if config.augment.min_area is not None:
         if config.in_memory:
             raise UserError(
@@ -296,7 +296,7 @@ def _is_in_memory(config: ImageFolderConfig, form: ImageFormat, splits: list[Spl
     if config.in_memory is not None:
         return config.in_memory
     images = sum(len(split.paths) for split in splits)
-    pixel_bytes = images * form.size**2 * (1 if form.grayscale else 3)
+    pixel_bytes = images * image_format.size**2 * (1 if image_format.grayscale else 3)
     return images <= _MOST_IMAGES_IN_MEMORY and pixel_bytes <= _MOST_BYTES_IN_MEMORY
 
 
@@ -304,71 +304,75 @@ def _loader_workers(in_memory: bool) -> int:
     return 0 if in_memory else default_loader_workers(usable_processors())
 
 
-def _source(split: Split, form: ImageFormat, in_memory: bool) -> Source:
-    """Return the images of a split, without those that are found to be damaged."""
-    files = ImageFiles(split.paths, split.labels, form)
+def _source(split: Split, image_format: ImageFormat, in_memory: bool) -> Source:
+    """Build the sample source of a split, dropping the images that are found to be corrupt."""
+    files = ImageFiles(split.paths, split.labels, image_format)
     if in_memory:
         pixels, unreadable = files.decode_all()
         split.skip(unreadable)
         return TensorSource(pixels, torch.tensor(split.labels))
     split.skip(files.find_unreadable(range(0, len(files), _stride(len(files)))))
-    return DatasetSource(ImageFiles(split.paths, split.labels, form), torch.tensor(split.labels))
+    return DatasetSource(ImageFiles(split.paths, split.labels, image_format), torch.tensor(split.labels))
 
 
 def _inspected(splits: list[Split]) -> Iterator[Path]:
-    """Return images at even distances through all splits."""
+    """Yield an evenly spaced sample of the image paths of all splits."""
     images = ((split, index) for split in splits for index in range(len(split.paths)))
     for split, index in islice(images, 0, None, _stride(sum(len(split.paths) for split in splits))):
         yield Path(split.paths[index])
 
 
 def _stride(images: int) -> int:
-    """Return the distance between the images that are inspected at the start."""
+    """Return the sampling stride for the images that are checked at startup."""
     return -(-images // _IMAGES_INSPECTED)
 
 
 def _unused_folders(root: Path, train_folder: Path, test_folder: Path | None) -> list[str]:
-    """Describe the folders beside the splits that are not read."""
+    """Describe the subfolders of `root` that belong to neither split, for the dataset summary."""
     root = entered(root)
     if train_folder == root:
         return []
     used = [folder for folder in (train_folder, test_folder) if folder is not None]
-    described = []
+    descriptions = []
     for folder in subfolders(root):
-        if not any(one.is_relative_to(folder) for one in used):
+        if not any(used_folder.is_relative_to(folder) for used_folder in used):
             reason = "neither for training nor held out" if has_several_classes(folder) else "no classes"
-            described.append(f"{folder.name}/ ({reason})")
-    return described
+            descriptions.append(f"{folder.name}/ ({reason})")
+    return descriptions
 
 
 def _skipped(splits: list[Split]) -> list[str]:
     skipped = []
     if unreadable := sum(len(split.unreadable) for split in splits):
         skipped.append(counted(unreadable, "damaged image"))
-    if loose := sum(len(split.loose) for split in splits):
-        skipped.append(f"{counted(loose, 'image')} outside the folders of the classes")
+    if num_unassigned := sum(len(split.loose) for split in splits):
+        skipped.append(f"{counted(num_unassigned, 'image')} outside the folders of the classes")
     others = [path for split in splits for path in split.others]
     return skipped + skipped_files(others, [path for split in splits for path in split.hidden])
 
 
 def _doubts(train_folder: Path, splits: list[Split]) -> list[str]:
-    doubts = [warning for split in splits for warning in split.warnings]
+    warnings = [warning for split in splits for warning in split.warnings]
     if unlabelled := splits[0].unlabelled:
-        doubts.append(f"skipped {counted(len(unlabelled), 'image')} without a label, such as {unlabelled[0]}")
+        warnings.append(f"skipped {counted(len(unlabelled), 'image')} without a label, such as {unlabelled[0]}")
     if unreadable := [problem for split in splits for problem in split.unreadable]:
-        doubts.append(f"skipped {counted(len(unreadable), 'damaged image')}; the first is {unreadable[0]}")
+        warnings.append(f"skipped {counted(len(unreadable), 'damaged image')}; the first is {unreadable[0]}")
     classes = splits[0].classes
     if len(folders := subfolders(train_folder)) > 1 and look_like_splits(folders):
-        doubts.append(
+        warnings.append(
             f"the classes {listed(classes)} hold folders of the same names; if those are the classes, set data.root to"
             " the folder for training and data.test_root to the held-out one"
         )
     first_spelling: dict[str, str] = {}
     for name in classes:
         if (other := first_spelling.setdefault(normalize_name(name), name)) != name:
-            doubts.append(
+            warnings.append(
                 f"the classes {other!r} and {name!r} differ only in case; if they are the same class, merge the folders"
             )
-    if unread := sorted(path for split in splits for path in split.others if path.suffix.lower() in _UNREAD_IMAGES):
-        doubts.append(f"skipped {counted(len(unread), 'image')} in formats such as {unread[0]}; convert them to PNG")
-    return doubts
+    if unsupported := sorted(
+        path for split in splits for path in split.others if path.suffix.lower() in _UNREAD_IMAGES
+    ):
+        warnings.append(
+            f"skipped {counted(len(unsupported), 'image')} in formats such as {unsupported[0]}; convert them to PNG"
+        )
+    return warnings

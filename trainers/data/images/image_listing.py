@@ -1,4 +1,4 @@
-"""Lists the images of a split with their classes from the names of their folders."""
+"""Lists the images of a dataset split, using folder names as class labels."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from gosgd.utils.errors import UserError, suggestion
 
 
 class PackedPaths:
-    """Paths in one buffer.
+    """A compact list of paths, stored in a single byte buffer.
 
-    A list of `Path` objects takes five times the memory, and each loader process would copy it bit by bit, because
-    reading an object changes its reference count.
+    A list of `Path` objects takes five times the memory, and reference count updates would trigger copy-on-write in
+    every forked DataLoader worker.
     """
 
     def __init__(self, paths: Iterable[Path | str] = ()) -> None:
@@ -27,7 +27,6 @@ class PackedPaths:
         self.extend(paths)
 
     def extend(self, paths: Iterable[Path | str]) -> None:
-        """Append paths."""
         for path in paths:
             self._text += os.fsencode(path)
             self._ends.append(len(self._text))
@@ -41,16 +40,14 @@ class PackedPaths:
 
 @dataclass
 class Split:
-    """The images of a split.
+    """The image paths and labels of one dataset split, and the files that were skipped.
 
     Attributes:
-        classes: the names of the classes.
-        paths, labels: the file and the class of each image.
-        loose: images that are in no folder of a class.
-        others, hidden: see `Listing`.
-        unreadable: for each file that is skipped because it is no complete image, its path and the cause.
-        unlabelled: images that the label file does not name.
-        warnings: doubts about the label file.
+        loose: images outside any class folder.
+        others, hidden: non-image files and hidden files.
+        unreadable: an error message for each corrupt image.
+        unlabelled: images that are missing from the label file.
+        warnings: warnings about the label file.
     """
 
     classes: list[str]
@@ -64,34 +61,30 @@ class Split:
     warnings: list[str] = field(default_factory=list)
 
     def skip(self, unreadable: dict[int, str]) -> None:
-        """Remove the images with these indices and problems.
+        """Drop the corrupt images in `unreadable`, which maps image indices to error messages.
 
         Raises:
-            UserError: no image of a class is left.
+            UserError: a class has no readable image.
         """
         if not unreadable:
             return
-        kept = [at for at in range(len(self.labels)) if at not in unreadable]
-        if lost := set(self.labels) - {self.labels[at] for at in kept}:
-            first = unreadable[self.labels.index(min(lost))]
-            raise UserError(f"the class {self.classes[min(lost)]!r} has no image that can be read; {first}")
-        self.unreadable = [unreadable[at] for at in sorted(unreadable)]
-        self.paths = PackedPaths(self.paths[at] for at in kept)
-        self.labels = [self.labels[at] for at in kept]
+        kept_indices = [index for index in range(len(self.labels)) if index not in unreadable]
+        if empty_classes := set(self.labels) - {self.labels[index] for index in kept_indices}:
+            error = unreadable[self.labels.index(min(empty_classes))]
+            raise UserError(f"the class {self.classes[min(empty_classes)]!r} has no image that can be read; {error}")
+        self.unreadable = [unreadable[index] for index in sorted(unreadable)]
+        self.paths = PackedPaths(self.paths[index] for index in kept_indices)
+        self.labels = [self.labels[index] for index in kept_indices]
 
 
 def list_by_folders(folder: Path, classes: list[str] | None = None) -> Split:
-    """List a folder that has one subfolder for each class.
-
-    Args:
-        classes: allowed names; by default those of the subfolders.
-    """
+    """List a folder with one subfolder per class. The allowed `classes` default to the subfolder names."""
     folders = subfolders(folder)
     if not folders:
         key = "data.labels" if classes is None else "data.test_labels"
         fix = f"; if the labels are listed in a file, set {key} to that file"
         raise UserError(f"data.root: {folder} has no subfolders, expected one for each class{fix}")
-    split = Split(classes or [one.name for one in folders])
+    split = Split(classes or [subfolder.name for subfolder in folders])
     for entry in folder.iterdir():
         if is_hidden(entry):
             split.hidden.append(entry)

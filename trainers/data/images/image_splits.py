@@ -1,4 +1,4 @@
-"""Recognition of the folders with the training images and the held-out images."""
+"""Detects the training, validation and test folders of an image dataset."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def subfolders(folder: Path) -> list[Path]:
 
 
 def find_splits(root: Path) -> tuple[Path, Path | None]:
-    """Return the folder with the classes for training, and the held-out one if there is one that has classes.
+    """Return the training folder and the held-out folder, which is None unless it has class subfolders.
 
     Raises:
         UserError: the names of the folders are ambiguous.
@@ -30,8 +30,8 @@ def find_splits(root: Path) -> tuple[Path, Path | None]:
     training = _named(folders, split_names.TRAINING)
     held_out = _named(folders, split_names.TEST) + _named(folders, split_names.VALIDATION)
     if not training:
-        inner = entered(root)
-        return (root, None) if inner == root else find_splits(inner)
+        unwrapped = entered(root)
+        return (root, None) if unwrapped == root else find_splits(unwrapped)
     if len(folders) == 1:
         return entered(training[0]), None
     if not held_out:
@@ -42,7 +42,7 @@ def find_splits(root: Path) -> tuple[Path, Path | None]:
                 f"data.root: {root} has train/ but no test/ or val/; set data.root to {root / 'train'} and, if you have"
                 " held-out images, data.test_root to their folder. If 'train' is a class name, rename its folder"
             )
-        return root, None  # Train/ is a class beside Car/ and Bus/
+        return root, None  # here Train/ is a class, like Car/ and Bus/
     if len(training) > 1 and training[0].name != "train":
         raise UserError(
             f"data.root: {root} has {listed([folder.name for folder in training])}, expected one folder for training;"
@@ -56,13 +56,13 @@ def find_splits(root: Path) -> tuple[Path, Path | None]:
 
 
 def labelled_splits(root: Path) -> tuple[Path, Path]:
-    """Return the folders with the images of the training and the held-out label file. Both default to `root`."""
+    """Return the training and held-out image folders of a dataset with label files. Both default to `root`."""
     folders = subfolders(root)
 
-    def first(*names: str) -> Path:
-        return next((one for name in names for one in folders if name in split_names.words(one.name)), root)
+    def first_match(*names: str) -> Path:
+        return next((folder for name in names for folder in folders if name in split_names.words(folder.name)), root)
 
-    training, held_out = first(*split_names.TRAINING), first(*split_names.VALIDATION, *split_names.TEST)
+    training, held_out = first_match(*split_names.TRAINING), first_match(*split_names.VALIDATION, *split_names.TEST)
     return (root, root) if root in (training, held_out) else (training, held_out)
 
 
@@ -71,72 +71,70 @@ def find_validation(root: Path, train_folder: Path, test_folder: Path | None) ->
     if entered(root) == train_folder or test_folder is None:
         return None
     classes = [folder.name for folder in subfolders(train_folder)]
-    for named in _named(subfolders(entered(root)), split_names.VALIDATION):
-        folder = entered(named, classes)
+    for candidate in _named(subfolders(entered(root)), split_names.VALIDATION):
+        folder = entered(candidate, classes)
         if _has_classes(folder, classes) and not folder.samefile(test_folder) and not folder.samefile(train_folder):
             return folder
     return None
 
 
 def named_held_out(root: Path) -> tuple[list[Path], list[Path]]:
-    """Return the folders with names such as val/, and those with names such as test/, also if they have no classes."""
+    """Return (validation folders, test folders) judged by name alone, even if they have no class subfolders."""
     folders = subfolders(entered(root))
     return _named(folders, split_names.VALIDATION), _named(folders, split_names.TEST)
 
 
 def entered(folder: Path, classes: Sequence[str] = ()) -> Path:
-    """Return the innermost of folders that hold only one folder, as unpacked archives do: seg_train/seg_train/.
+    """Descend through single-child wrapper folders, such as the seg_train/seg_train/ of an unpacked archive.
 
     Args:
-        classes: the folders of these names are not entered, because a held-out folder may have only one class.
+        classes: class folder names, which are never entered, because a held-out folder may have only one class.
     """
-    known = {normalize_name(name) for name in classes}
-    while len(inner := subfolders(folder)) == 1 and _holds_only_folders(inner[0]):
-        if normalize_name(inner[0].name) in known or folder.resolve().is_relative_to(
-            inner[0].resolve()
-        ):  # a link upwards
+    class_names = {normalize_name(name) for name in classes}
+    while len(children := subfolders(folder)) == 1 and _holds_only_folders(children[0]):
+        # Following a symlink to an ancestor would loop forever.
+        if normalize_name(children[0].name) in class_names or folder.resolve().is_relative_to(children[0].resolve()):
             break
-        folder = inner[0]
+        folder = children[0]
     return folder
 
 
 def has_several_classes(folder: Path) -> bool:
-    """Return whether a folder, or the only one inside it, holds several folders."""
+    """Return whether a folder has several subfolders, after skipping single-child wrapper folders."""
     return len(subfolders(entered(folder))) > 1
 
 
 def normalize_name(name: str) -> str:
-    """Return a name in lower case, and with composed accents, because macOS stores them as separate characters."""
+    """Casefold and NFC-normalize a name, because macOS stores accents as separate characters."""
     return unicodedata.normalize("NFC", name).casefold()
 
 
 def _has_classes(folder: Path, classes: Sequence[str]) -> bool:
-    """Return whether held-out images have classes. Those of competitions have no folder, or one such as unknown/."""
-    inner = subfolders(folder)
-    if len(inner) != 1:
-        return bool(inner)
-    return bool(
-        suggestion(normalize_name(inner[0].name), map(normalize_name, classes))
-    )  # a misspelt class must cause an error
+    """Return whether a folder has class subfolders. Competition test sets have none, or only one such as unknown/."""
+    children = subfolders(folder)
+    if len(children) != 1:
+        return bool(children)
+    # Match fuzzily, so that a misspelt class raises an error later instead of being skipped.
+    return bool(suggestion(normalize_name(children[0].name), map(normalize_name, classes)))
 
 
 def _has_only_images_to_predict_beside(training: Path, folders: Sequence[Path]) -> bool:
-    """Return whether a folder holds classes, and all others are named like test1/ or unlabeled/ and hold none."""
-    others = [folder for folder in folders if folder != training]
+    """Return whether `training` has class subfolders and all its siblings are unlabelled sets, such as test1/."""
+    siblings = [folder for folder in folders if folder != training]
     return _holds_only_folders(training) and all(
         _TO_PREDICT.intersection(split_names.words(folder.name)) and not has_several_classes(folder)
-        for folder in others
+        for folder in siblings
     )
 
 
-def _named(folders: Sequence[Path], words: Sequence[str]) -> list[Path]:
-    """Return the folders that are named by one of the words, in the order of the words.
+def _named(folders: Sequence[Path], keywords: Sequence[str]) -> list[Path]:
+    """Return the folders whose names match one of `keywords`, with exact matches in the order of `keywords`.
 
-    A longer name, such as seg_train, counts only if the folder holds classes, because freight_train is a class itself.
+    A partial match such as seg_train counts only if it has class subfolders, because freight_train could be a class.
     """
-    exact = [folder for word in words for folder in reversed(folders) if folder.name.lower() == word]
-    longer = [folder for folder in folders if set(words) & set(split_names.words(folder.name))]
-    return exact or [folder for folder in longer if _holds_only_folders(folder)]
+    exact_matches = [folder for word in keywords for folder in reversed(folders) if folder.name.lower() == word]
+    partial_matches = [folder for folder in folders if set(keywords) & set(split_names.words(folder.name))]
+    return exact_matches or [folder for folder in partial_matches if _holds_only_folders(folder)]
 
 
 def _holds_only_folders(folder: Path) -> bool:
@@ -145,8 +143,8 @@ def _holds_only_folders(folder: Path) -> bool:
 
 
 def look_like_splits(folders: Sequence[Path]) -> bool:
-    """Return whether folders that are taken for classes all hold the same folders, as splits do."""
+    """Return whether the supposed class folders share subfolder names, which suggests that they are really splits."""
     if not all(map(_holds_only_folders, folders)):
         return False
-    inner = [{entry.name for entry in subfolders(folder)} for folder in folders]
-    return len(set.intersection(*inner)) > 1
+    children = [{entry.name for entry in subfolders(folder)} for folder in folders]
+    return len(set.intersection(*children)) > 1

@@ -29,7 +29,7 @@ _BOXES = re.compile(r"(\s+\d+){4}.*")
 
 
 class _Images:
-    """Finds images by the end of their path, with or without the suffix."""
+    """Looks up images by file name or trailing path components, with or without the file extension."""
 
     def __init__(self, paths: Sequence[Path]) -> None:
         self._by_name = defaultdict(list)
@@ -38,22 +38,22 @@ class _Images:
                 self._by_name[_composed(name)].append(path)
 
     def named(self, cell: str) -> list[Path]:
-        """Return all images that a cell can mean."""
+        """Return all images that match the file name or partial path in `cell`."""
         *folders, name = PurePosixPath(_composed(cell).replace("\\", "/")).parts or [""]
-        found = self._by_name.get(name, [])
+        matches = self._by_name.get(name, [])
         if not folders:
-            return found
+            return matches
         return [
-            path for path in found if list(map(_composed, path.absolute().parent.parts[-len(folders) :])) == folders
+            path for path in matches if list(map(_composed, path.absolute().parent.parts[-len(folders) :])) == folders
         ]
 
 
 def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str) -> Split:
-    """List the images of a folder that a label file names.
+    """List the images in `folder` that appear in the label file, with their labels.
 
     Args:
-        classes: allowed names; by default those in the file, in ascending order.
-        key: the option that names the file.
+        classes: allowed class names; by default the sorted labels of the file.
+        key: the label file's config key, for error messages.
 
     Raises:
         UserError: the columns are ambiguous, a row names no image or no class, or an image has several classes.
@@ -65,8 +65,8 @@ def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str
     text = TextFile(DataFile(file), None, guess="always")
     header, rows, image_column = _table(text, images, folder)
     class_column = _class_column(file, header, rows, image_column, is_checked=classes is not None)
-    numbers = {_composed(name): number for number, name in enumerate(classes or [])}
-    names: dict[Path, str] = {}
+    class_to_idx = {_composed(name): number for number, name in enumerate(classes or [])}
+    class_by_path: dict[Path, str] = {}
     width = max(len(header), len(rows[0].cells))
     for line, cells in rows:
         padded = [*cells, *[""] * width]
@@ -74,26 +74,26 @@ def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str
         path = _one_image(images, image, f"{file}:{line}", folder)
         if classes is None and (not name or "\n" in name or any(cells[len(header) or width :])):
             raise UserError(f"{file}:{line}: got the row {listed(cells)}, expected an image and one class; correct it")
-        if name not in numbers:
+        if name not in class_to_idx:
             name = _BOXES.sub("", name)
-        if classes is not None and name not in numbers:
+        if classes is not None and name not in class_to_idx:
             raise UserError(
                 f"{file}:{line}: got the class {clip(name, 60)!r}, expected one of the training classes"
                 f" {listed(classes)}{suggestion(name, classes)}"
             )
-        if names.setdefault(path, name) != name:
+        if class_by_path.setdefault(path, name) != name:
             raise UserError(
                 f"{file}:{line}: got a second class for {image}, expected one class per image; remove a line"
             )
 
-    split = Split(classes or [], PackedPaths(names), hidden=listing.hidden)
+    split = Split(classes or [], PackedPaths(class_by_path), hidden=listing.hidden)
     if classes is None:
-        distinct = sorted(set(names.values()))
+        distinct = sorted(set(class_by_path.values()))
         indices, split.classes = number_classes(distinct, None, str(file), "name the class column `label`")
-        numbers = dict(zip(distinct, indices.tolist(), strict=True))
-    split.labels = [numbers[name] for name in names.values()]
+        class_to_idx = dict(zip(distinct, indices.tolist(), strict=True))
+    split.labels = [class_to_idx[name] for name in class_by_path.values()]
     split.others = [path for path in listing.others if path != file]
-    split.unlabelled = [path for path in listing.files if path not in names]
+    split.unlabelled = [path for path in listing.files if path not in class_by_path]
     if classes is None:
         counts = np.bincount(split.labels)
         split.warnings = doubts_about_classes(split.classes, counts, counts)
@@ -104,62 +104,68 @@ def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str
     return split
 
 
-def _one_image(images: _Images, cell: str, place: str, folder: Path) -> Path:
-    found = images.named(cell)
-    if not found:
-        raise UserError(f"{place}: got {clip(cell, 60)!r}, expected the name of an image in {folder}")
-    if len(found) > 1:
+def _one_image(images: _Images, cell: str, location: str, folder: Path) -> Path:
+    matches = images.named(cell)
+    if not matches:
+        raise UserError(f"{location}: got {clip(cell, 60)!r}, expected the name of an image in {folder}")
+    if len(matches) > 1:
         raise UserError(
-            f"{place}: got {clip(cell, 60)!r}, which matches {counted(len(found), 'image')} such as {found[0]} and"
-            f" {found[1]}, expected one; include the folder and the file extension in the name"
+            f"{location}: got {clip(cell, 60)!r}, which matches {counted(len(matches), 'image')} such as"
+            f" {matches[0]} and {matches[1]}, expected one; include the folder and the file extension in the name"
         )
-    return found[0]
+    return matches[0]
 
 
 def _rows(text: TextFile, delimiter: str, count: int | None = None) -> list[CsvRow]:
     if delimiter == " ":  # the class may contain spaces
         lines = islice(enumerate(text.lines(), 1), count)
         return [
-            CsvRow(at, [cell.strip('"') for cell in line.strip().split(None, 1)]) for at, line in lines if line.strip()
+            CsvRow(index, [cell.strip('"') for cell in line.strip().split(None, 1)])
+            for index, line in lines
+            if line.strip()
         ]
     rows = islice(csv_rows(text, delimiter, 0, strict=False, skip_spaces=True), count)
     return [CsvRow(line, [cell.strip() for cell in cells]) for line, cells in rows]
 
 
 def _table(text: TextFile, images: _Images, folder: Path) -> tuple[Cells, list[CsvRow], int]:
-    """Return the header, which may be empty, the rows of data, and the column that names the images."""
-    found = defaultdict(set)
+    """Parse a label file into (header or empty list, data rows, index of the image column)."""
+    image_cells = defaultdict(set)
     for delimiter in _DELIMITERS:
         rows = [row for row in _rows(text, delimiter, _ROWS_INSPECTED) if len(row.cells) > 1]
         for _, cells in rows:
             for column, cell in enumerate(cells):
                 if _has_suffix(cell) or images.named(cell):
-                    found[delimiter, column].add(cell)
-        if rows and not rows[0].cells[0]:  # the index of pandas would match images such as 0.png
-            with_index = [key for key in found if key[0] == delimiter]
-            if len(rows[0].cells) > 2 and len(with_index) > 1:
-                found.pop((delimiter, 0), None)
-    if not found:
+                    image_cells[delimiter, column].add(cell)
+        if rows and not rows[0].cells[0]:  # ignore a pandas index column, which would match images such as 0.png
+            candidate_keys = [key for key in image_cells if key[0] == delimiter]
+            if len(rows[0].cells) > 2 and len(candidate_keys) > 1:
+                image_cells.pop((delimiter, 0), None)
+    if not image_cells:
         raise UserError(
             f"{text.path}: no row names both an image in {folder} and its class; expected rows such as filename,label"
         )
 
-    def evidence(key: tuple[str, int]) -> tuple[int, int]:
-        existing = [cell for cell in found[key] if images.named(cell)]
+    def match_score(key: tuple[str, int]) -> tuple[int, int]:
+        existing = [cell for cell in image_cells[key] if images.named(cell)]
         return sum(map(_has_suffix, existing)), len(existing)
 
-    delimiter, column = max(found, key=evidence)
+    delimiter, column = max(image_cells, key=match_score)
     rows = _rows(text, delimiter)
-    start = next(at for at, (_, cells) in enumerate(rows) if found[delimiter, column] & set(cells[column : column + 1]))
+    start = next(
+        index
+        for index, (_, cells) in enumerate(rows)
+        if image_cells[delimiter, column] & set(cells[column : column + 1])
+    )
     header = next((cells for _, cells in rows[:start] if sum(map(bool, cells)) > 1), [])
     return header, rows[start:], column
 
 
 def _class_column(file: Path, header: Cells, rows: list[CsvRow], image_column: int, is_checked: bool) -> int:
-    """Return the column of the classes. It may be guessed if its values are checked against known classes."""
-    filled = [column for column, cell in enumerate(header or rows[0].cells) if cell and column != image_column]
-    named = [column for column in filled if header and normalize_name(header[column]) in TARGET_NAMES]
-    candidates = named or filled
+    """Return the label column's index. An ambiguous column is guessed only if its labels will be validated."""
+    nonempty = [column for column, cell in enumerate(header or rows[0].cells) if cell and column != image_column]
+    label_columns = [column for column in nonempty if header and normalize_name(header[column]) in TARGET_NAMES]
+    candidates = label_columns or nonempty
     if len(candidates) == 1 or (candidates and is_checked):
         return candidates[0]
     raise UserError(

@@ -21,13 +21,13 @@ from gosgd.utils.errors import UserError
 _CLOTHES = ("T-shirt/top", "Trouser", "Pullover", "Dress", "Coat", "Sandal", "Shirt", "Sneaker", "Bag", "Ankle boot")
 _UINT8 = 8
 _FIRST_LABELS = {"mnist": [5, 0, 4, 1, 9, 2, 1, 3, 1, 4], "fashion_mnist": [9, 0, 0, 3, 0, 2, 7, 2, 5, 5]}
-"""First training labels; the files of both data sets have the same names."""
+"""The first training labels, used to tell MNIST from Fashion-MNIST, whose file names are identical."""
 
 
-def _idx_files(address: str, *md5s: str) -> dict[str, RemoteFile]:
-    """Images and labels of the training set, then of the test set, with the checksums of the compressed files."""
-    names = [f"{half}-{kind}-ubyte" for half in ("train", "t10k") for kind in ("images-idx3", "labels-idx1")]
-    return {name: RemoteFile(f"{address}{name}.gz", md5) for name, md5 in zip(names, md5s, strict=True)}
+def _idx_files(base_url: str, *md5s: str) -> dict[str, RemoteFile]:
+    """Return the four downloads. `md5s` are ordered: training images and labels, then test images and labels."""
+    names = [f"{split}-{kind}-ubyte" for split in ("train", "t10k") for kind in ("images-idx3", "labels-idx1")]
+    return {name: RemoteFile(f"{base_url}{name}.gz", md5) for name, md5 in zip(names, md5s, strict=True)}
 
 
 _MNIST_ADDRESS = "https://ossci-datasets.s3.amazonaws.com/mnist/"
@@ -73,21 +73,19 @@ class FashionMnistConfig(FilesConfig):
 
 @DATA.register(MnistConfig)
 def mnist(config: MnistConfig) -> RawData:
-    """Reads MNIST (handwritten digits)."""
     return _read(MNIST, config)
 
 
 @DATA.register(FashionMnistConfig)
 def fashion_mnist(config: FashionMnistConfig) -> RawData:
-    """Reads Fashion-MNIST (articles of clothing)."""
     return replace(_read(FASHION_MNIST, config), class_names=_CLOTHES)
 
 
 def _read(published: PublishedDataset, config: FilesConfig) -> RawData:
     paths = list(published.locate(config.root, config.download).values())
-    train, test = (_read_half(*half) for half in (paths[:2], paths[2:]))
-    for name, first in _FIRST_LABELS.items():
-        if name != published.name and train.labels[: len(first)].tolist() == first:
+    train, test = (_read_half(*split) for split in (paths[:2], paths[2:]))
+    for name, first_labels in _FIRST_LABELS.items():
+        if name != published.name and train.labels[: len(first_labels)].tolist() == first_labels:
             raise UserError(
                 f"{paths[0].parent}: got the files of {name}, expected {published.name}; both use the same file names,"
                 " so set data.root to a separate folder for each data set"
@@ -105,17 +103,17 @@ def _read_half(images_path: Path, labels_path: Path) -> TensorSource:
 
 
 def read_idx(path: Path, dimensions: int) -> npt.NDArray[np.uint8]:
-    """The array in an idx file of unsigned bytes, plain or compressed.
+    """Read a uint8 array from an IDX file, which may be compressed.
 
     Raises:
-        UserError: the file is truncated, too long, or no idx file of bytes with that many dimensions.
+        UserError: the file has the wrong size, or is not a uint8 IDX file with the given number of dimensions.
     """
     with DataFile(path).open() as file:
         data = file.read()
-    header = 4 + 4 * dimensions
-    if len(data) < header or data[:4] != bytes([0, 0, _UINT8, dimensions]):
+    offset = 4 + 4 * dimensions
+    if len(data) < offset or data[:4] != bytes([0, 0, _UINT8, dimensions]):
         raise damaged(path, f"starts with {data[:4].hex(' ')!r}, expected '00 00 08 {dimensions:02x}' and the sizes")
     shape = np.frombuffer(data, ">u4", dimensions, offset=4).tolist()
-    if len(data) - header != math.prod(shape):
-        raise damaged(path, f"has {len(data) - header} bytes of data, its header {shape} requires {math.prod(shape)}")
-    return np.frombuffer(data, np.uint8, offset=header).reshape(shape)
+    if len(data) - offset != math.prod(shape):
+        raise damaged(path, f"has {len(data) - offset} bytes of data, its header {shape} requires {math.prod(shape)}")
+    return np.frombuffer(data, np.uint8, offset=offset).reshape(shape)

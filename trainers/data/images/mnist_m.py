@@ -48,29 +48,34 @@ def mnist_m(config: MnistMConfig) -> RawData:
     assert isinstance(train, TensorSource) and isinstance(test, TensorSource)
     side = train.x.shape[-1]
     images = _read_backgrounds(Path(config.backgrounds).expanduser(), side)
-    kept = len(train) - len(train) // _VALIDATION_SHARE
-    own = _mixed(train.x, train.labels, images, np.random.RandomState(config.mix_seed))
-    training = TensorSource(own.x[:kept], own.labels[:kept])
+    train_size = len(train) - len(train) // _VALIDATION_SHARE
+    blended = _mixed(train.x, train.labels, images, np.random.RandomState(config.mix_seed))
+    training = TensorSource(blended.x[:train_size], blended.labels[:train_size])
     if config.held_out == "validation":
-        return RawData(training, TensorSource(own.x[kept:], own.labels[kept:]), digits.classes, is_validation=True)
-    # With its own generator, the patches of the test digits do not depend on the number of training digits.
+        return RawData(
+            training,
+            TensorSource(blended.x[train_size:], blended.labels[train_size:]),
+            digits.classes,
+            is_validation=True,
+        )
+    # A separate generator keeps the test backgrounds independent of the number of training digits.
     test_generator = np.random.RandomState([config.mix_seed, 1])
     return RawData(training, _mixed(test.x, test.labels, images, test_generator), digits.classes)
 
 
 def _mixed(
-    digits: torch.Tensor, labels: torch.Tensor, images: list[npt.NDArray[np.uint8]], draws: np.random.RandomState
+    digits: torch.Tensor, labels: torch.Tensor, images: list[npt.NDArray[np.uint8]], rng: np.random.RandomState
 ) -> TensorSource:
-    """|patch − digit| of each digit [N, 1, H, W] and a random patch of a random image, uint8 [N, 3, H, W]."""
+    """Blend each digit [N, 1, H, W] with a random background patch as |patch − digit|, giving uint8 [N, 3, H, W]."""
     count, _, height, width = digits.shape
-    # Three numbers for each digit. NumPy guarantees that RandomState returns the same numbers in all versions.
-    where: Any = draws.random_sample((count, 3))
-    chosen = (where[:, 0] * len(images)).astype(np.int64)
+    # Draw (image, top, left) for each digit. RandomState is reproducible across NumPy versions.
+    uniforms: Any = rng.random_sample((count, 3))
+    image_indices = (uniforms[:, 0] * len(images)).astype(np.int64)
     mixed = np.empty((count, 3, height, width), np.uint8)
-    for number, image in enumerate(images):
-        rows = np.flatnonzero(chosen == number)
-        tops = (where[rows, 1] * (image.shape[0] - height + 1)).astype(np.int64)
-        lefts = (where[rows, 2] * (image.shape[1] - width + 1)).astype(np.int64)
+    for index, image in enumerate(images):
+        rows = np.flatnonzero(image_indices == index)
+        tops = (uniforms[rows, 1] * (image.shape[0] - height + 1)).astype(np.int64)
+        lefts = (uniforms[rows, 2] * (image.shape[1] - width + 1)).astype(np.int64)
         windows = np.lib.stride_tricks.sliding_window_view(image, (height, width), axis=(0, 1))
         mixed[rows] = windows[tops, lefts]
     grey = np.broadcast_to(digits.numpy(), mixed.shape)
@@ -79,10 +84,10 @@ def _mixed(
 
 
 def _read_backgrounds(path: Path, side: int) -> list[npt.NDArray[np.uint8]]:
-    """RGB images [H, W, 3] with sides of at least `side`, from a folder of files or the array `images` of an .npz."""
+    """Load RGB backgrounds [H, W, 3] from a folder or an .npz file. H and W must be at least `side`."""
     if path.is_file() and path.suffix == ".npz":
         images = _read_npz(path)
-        names = [f"{path}: images[{number}]" for number in range(len(images))]
+        names = [f"{path}: images[{index}]" for index in range(len(images))]
     elif path.is_dir():
         names = [str(file) for file in image_files(path)]
         images = [read_image(Path(name), "RGB", "a folder of backgrounds") for name in names]
@@ -103,8 +108,8 @@ def _read_backgrounds(path: Path, side: int) -> list[npt.NDArray[np.uint8]]:
 
 def _read_npz(path: Path) -> list[npt.NDArray[np.uint8]]:
     try:
-        with path.open("rb") as file, np.load(file, allow_pickle=False) as held:
-            images = held.get("images")
+        with path.open("rb") as file, np.load(file, allow_pickle=False) as archive:
+            images = archive.get("images")
     except Exception as error:  # a damaged file may raise anything
         raise damaged(path, f"cannot be read as .npz ({error})") from error
     if images is None or images.dtype != np.uint8 or images.ndim != 4 or images.shape[3] != 3:

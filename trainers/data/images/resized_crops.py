@@ -14,33 +14,33 @@ from gosgd.trainers.data.sampling.samples import Source, TensorSource
 
 
 def resized_crops(source: Source, crops: Crops, indices: Tensor, moves: Tensor) -> tuple[Tensor, Tensor]:
-    """Return images, uint8 [B, *crops.shape], and their classes. `indices` and `moves` are on the CPU."""
+    """Return resized crops, uint8 [B, *crops.shape], and labels. `moves` is the CPU output of `Crops.draw`."""
     assert crops.min_area is not None and source.labels is not None
     if isinstance(source, TensorSource) and source.device.type != "cpu":
         return _resize_on_device(source, crops, indices, moves)
     images = []
     for index, seed, flip in zip(indices.tolist(), moves[0].tolist(), moves[2].tolist(), strict=True):
-        part = partial(random_box, crops.min_area, seed)
+        sample_box = partial(random_box, crops.min_area, seed)
         if isinstance(source, TensorSource):
-            left, top, right, bottom = part(source.x.shape[3], source.x.shape[2])
+            left, top, right, bottom = sample_box(source.x.shape[3], source.x.shape[2])
             pixels = source.x[index : index + 1, :, top:bottom, left:right].float()
             image = interpolate(pixels, crops.shape[1:], mode="bilinear", antialias=True)[0].round().byte()
         else:
-            file = index if source.indices is None else int(source.indices[index])
-            image = source.dataset.read(file, crops.shape[-1], part)
+            file_index = index if source.indices is None else int(source.indices[index])
+            image = source.dataset.read(file_index, crops.shape[-1], sample_box)
         images.append(image.flip(-1) if flip else image)
     return torch.stack(images), source.labels[indices]
 
 
-def _resize_on_device(source: TensorSource, crops: Crops, indices: Tensor, moves: Tensor) -> tuple[Tensor, Tensor]:
+def _resize_on_device(source: TensorSource, crops: Crops, indices: Tensor, params: Tensor) -> tuple[Tensor, Tensor]:
     """Resize the whole batch with two matrix products, because `interpolate` needs several kernels for each image."""
     assert crops.min_area is not None
     height, width = source.x.shape[2:]
-    boxes = torch.tensor([random_box(crops.min_area, seed, width, height) for seed in moves[0].tolist()])
-    drawn = torch.stack([indices, moves[2], *boxes.T])
+    boxes = torch.tensor([random_box(crops.min_area, seed, width, height) for seed in params[0].tolist()])
+    packed_params = torch.stack([indices, params[2], *boxes.T])
     if pinned_for(source.device):
-        drawn = drawn.pin_memory()
-    indices, flip, left, top, right, bottom = drawn.to(source.device, non_blocking=drawn.is_pinned())
+        packed_params = packed_params.pin_memory()
+    indices, flip, left, top, right, bottom = packed_params.to(source.device, non_blocking=packed_params.is_pinned())
     rows = _bilinear_weights(top, bottom, height, crops.shape[1])
     columns = _bilinear_weights(left, right, width, crops.shape[2])
     columns = torch.where(flip.bool()[:, None, None], columns.flip(1), columns)
@@ -49,7 +49,7 @@ def _resize_on_device(source: TensorSource, crops: Crops, indices: Tensor, moves
 
 
 def _bilinear_weights(start: Tensor, stop: Tensor, size: int, resized: int) -> Tensor:
-    """Return the matrices [B, resized, size] that resize the ranges of pixels `start:stop`, with antialiasing."""
+    """Return antialiased bilinear interpolation matrices [B, resized, size] for the pixel ranges `start:stop`."""
     start, stop = start[:, None, None], stop[:, None, None]
     scale = (stop - start) / resized
     pixels = torch.arange(size, device=start.device) + 0.5

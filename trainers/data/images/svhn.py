@@ -46,10 +46,10 @@ def _read(path: Path) -> TensorSource:
     except ImportError as error:
         raise UserError(f"data set 'svhn' needs SciPy to read .mat files: {install_command('data')}") from error
     try:
-        held = loadmat(path, variable_names=["X", "y"])
+        arrays = loadmat(path, variable_names=["X", "y"])
     except Exception as error:  # a damaged file may raise anything
         raise damaged(path, f"cannot be read as a .mat file ({str(error) or type(error).__name__})") from error
-    images, labels = held.get("X"), held.get("y")
+    images, labels = arrays.get("X"), arrays.get("y")
     if images is None or images.dtype != np.uint8 or images.ndim != 4 or images.shape[:3] != (32, 32, 3):
         got = "nothing" if images is None else f"{images.dtype} {list(images.shape)}"
         raise damaged(path, f"has {got} under 'X', expected uint8 [32, 32, 3, N]")
