@@ -1,1 +1,1 @@
-"""Access to samples by index, their order for each worker, and splits."""
+"""Sample indexing, per-worker shuffling, partitioning and train/test splits."""

@@ -1,4 +1,4 @@
-"""The held-out samples that one of several workers evaluates."""
+"""Splits the held-out samples among workers for distributed evaluation."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class EvaluationShard(NamedTuple):
-    """One of `workers` contiguous ranges of samples. Unlike with `DistributedSampler`, none is padded."""
+    """One worker's contiguous slice of the evaluation set. Unlike `DistributedSampler`, it adds no padding."""
 
     rank: int
     workers: int

@@ -1,4 +1,4 @@
-"""DataLoader workers: their default number, their signals and the user's `worker_init_fn`."""
+"""DataLoader worker setup: the default worker count, signal handling and the user's `worker_init_fn`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from torch.utils.data import get_worker_info
 from gosgd.utils.stop_signals import handle_stop_signals
 
 _TOGETHER_S = 4.0
-"""Signals within this time are one request: torchrun repeats those of systemd. torch sends its own after 5 s."""
+"""Stop signals within this window count as one, as torchrun repeats systemd's. torch's SIGTERM comes after 5 s."""
 _MAX_DEFAULT_WORKERS = 16
 """Each DataLoader worker prefetches two batches into shared memory, so a large host must not get one per CPU."""
 
@@ -25,24 +25,24 @@ def default_loader_workers(cpus_per_process: int) -> int:
 
 
 def init_worker(worker_init_fn: Callable[[int], None] | None, dataset: Any, worker: int) -> None:
-    """Let a loader process outlive a stop signal, and run a user's `worker_init_fn`.
+    """Make a DataLoader worker survive the first stop signal, then run the user's `worker_init_fn`.
 
-    systemd and SLURM signal all processes of a job at once, and torch's handler would end this one, without which the
-    training process cannot complete its step. Only a later signal ends it, which torch sends to a process that hangs.
+    systemd and SLURM signal all processes of a job at once, but the training process needs its DataLoader workers to
+    finish the current step. A worker therefore exits only on a later SIGTERM, which torch sends to hung workers.
 
     Args:
-        dataset: the user's data set, which `get_worker_info()` then contains instead of ours.
+        dataset: the user's dataset, which `get_worker_info()` exposes in place of gosgd's wrapper.
     """
-    received: list[float] = []
+    signal_times: list[float] = []
 
-    def end_at_later(number: int, frame: FrameType | None) -> None:
-        received.append(time.monotonic())
-        if number == signal.SIGTERM and received[-1] - received[0] > _TOGETHER_S:
+    def exit_on_late_sigterm(signum: int, frame: FrameType | None) -> None:
+        signal_times.append(time.monotonic())
+        if signum == signal.SIGTERM and signal_times[-1] - signal_times[0] > _TOGETHER_S:
             os._exit(0)
 
-    # Only if the training process handles signals, too: it then ends its loader processes itself.
+    # Ignoring signals is safe only if the training process handles them and shuts down its DataLoader workers itself.
     if callable(signal.getsignal(signal.SIGTERM)):
-        handle_stop_signals(end_at_later)
+        handle_stop_signals(exit_on_late_sigterm)
     if worker_init_fn is not None:
         object.__setattr__(get_worker_info(), "dataset", dataset)
         worker_init_fn(worker)

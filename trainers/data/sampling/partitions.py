@@ -1,6 +1,6 @@
 """Partitions of a training set into one fixed shard for each worker (`data.partition`).
 
-All draws come from a `RandomState`, whose numbers are the same in all versions of NumPy, and so on all hosts.
+All randomness comes from `RandomState`, which is stable across NumPy versions, so every host computes the same shards.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class CustomPartition(Custom):
 PARTITIONS: Registry[Callable[[Any, Integers, int, RandomState], list[Integers]]] = Registry(
     "partition", custom=CustomPartition
 )
-"""Functions of the options, the class of each sample, the number of workers and a generator."""
+"""Registry of partition functions: (config, labels, number of workers, RNG) -> sample indices for each worker."""
 
 
 class PartitionConfig(Config):
@@ -80,12 +80,14 @@ def iid(config: IidConfig, labels: Integers, workers: int, generator: RandomStat
 @PARTITIONS.register(DirichletConfig)
 def dirichlet(config: DirichletConfig, labels: Integers, workers: int, generator: RandomState) -> list[Integers]:
     """Give worker m the fraction p[c, m] of class c, with p[c] ~ Dirichlet(alpha, ..., alpha)."""
-    sizes = np.unique(labels, return_counts=True)[1]
-    shape = len(sizes), workers
+    class_sizes = np.unique(labels, return_counts=True)[1]
+    shape = len(class_sizes), workers
     for _ in range(_DRAWS):
-        # Gamma(a) is distributed like Gamma(a + 1) U^(1/a). Without logarithms, a small alpha gives 0 / 0.
-        logs = np.log(generator.gamma(config.alpha + 1, size=shape)) - generator.exponential(size=shape) / config.alpha
-        counts = _counts(sizes, np.exp(logs - logs.max(axis=1, keepdims=True)))
+        # Sample Gamma(a) as Gamma(a + 1) U^(1/a) in log space, because a small alpha would underflow to 0 / 0.
+        log_gammas = (
+            np.log(generator.gamma(config.alpha + 1, size=shape)) - generator.exponential(size=shape) / config.alpha
+        )
+        counts = _counts(class_sizes, np.exp(log_gammas - log_gammas.max(axis=1, keepdims=True)))
         if counts.sum(axis=0).min() >= config.min_samples:
             return _deal(labels, counts, generator)
     raise UserError(
@@ -97,24 +99,25 @@ def dirichlet(config: DirichletConfig, labels: Integers, workers: int, generator
 
 @PARTITIONS.register(ClassesConfig)
 def classes(config: ClassesConfig, labels: Integers, workers: int, generator: RandomState) -> list[Integers]:
-    """Give each worker `per_worker` random classes among those that have the fewest workers so far."""
-    sizes = np.unique(labels, return_counts=True)[1]
-    least = -(-len(sizes) // workers)
-    if not least <= config.per_worker <= len(sizes):
+    """Assign `per_worker` random classes to each worker, preferring the classes with the fewest workers so far."""
+    class_sizes = np.unique(labels, return_counts=True)[1]
+    min_per_worker = -(-len(class_sizes) // workers)
+    if not min_per_worker <= config.per_worker <= len(class_sizes):
         raise UserError(
-            f"got data.partition.per_worker {config.per_worker}, expected {least} to {len(sizes)}, so that the"
-            f" {workers} workers cover all {len(sizes)} classes; change it or the number of workers"
+            f"got data.partition.per_worker {config.per_worker}, expected {min_per_worker} to {len(class_sizes)},"
+            f" so that the {workers} workers cover all {len(class_sizes)} classes; change it or the number of"
+            " workers"
         )
-    holds = np.zeros((len(sizes), workers))
+    assignment = np.zeros((len(class_sizes), workers))
     for worker in range(workers):
-        rarest = np.argsort(holds.sum(axis=1) + generator.random_sample(len(sizes)))
-        holds[rarest[: config.per_worker], worker] = 1
-    return _deal(labels, _counts(sizes, holds), generator)
+        rarest = np.argsort(assignment.sum(axis=1) + generator.random_sample(len(class_sizes)))
+        assignment[rarest[: config.per_worker], worker] = 1
+    return _deal(labels, _counts(class_sizes, assignment), generator)
 
 
 @PARTITIONS.register(OwnConfig)
 def own(config: OwnConfig, labels: Integers, workers: int, generator: RandomState) -> list[Integers]:
-    """Give each worker all samples that it has loaded."""
+    """Keep all samples, because each worker has already loaded only its own shard."""
     return [np.arange(len(labels))] * workers
 
 
@@ -125,7 +128,6 @@ else:
 
 
 def seed_of(config: AnyPartition, run_seed: int) -> int:
-    """Return the seed that determines the shards of a run."""
     return run_seed if isinstance(config, OwnConfig) or config.seed is None else config.seed
 
 
@@ -133,10 +135,10 @@ def divide(config: AnyPartition, size: int, labels: Integers | None, workers: in
     """Return the indices of each worker's samples.
 
     Args:
-        labels: the class of each of the `size` samples; None if they have none, or if these are unknown.
+        labels: class labels of the `size` samples; None if unavailable.
 
     Raises:
-        UserError: the partition does not exist for these samples and workers.
+        UserError: the samples cannot be partitioned among the workers as requested.
     """
     if labels is None:
         if isinstance(config, DirichletConfig | ClassesConfig):
@@ -159,10 +161,10 @@ def divide(config: AnyPartition, size: int, labels: Integers | None, workers: in
     return shards
 
 
-def _counts(sizes: Integers, weights: npt.NDArray[np.float64]) -> Integers:
-    """Divide the size of each class [C] in the proportions of its weights [C, M] into whole numbers [C, M]."""
+def _counts(class_sizes: Integers, weights: npt.NDArray[np.float64]) -> Integers:
+    """Split each class size [C] among M workers in proportion to `weights` [C, M], giving integer counts [C, M]."""
     ends = weights.cumsum(axis=1)
-    rounded: Integers = np.rint(ends / ends[:, -1:] * sizes[:, None]).astype(np.int64)
+    rounded: Integers = np.rint(ends / ends[:, -1:] * class_sizes[:, None]).astype(np.int64)
     return np.diff(rounded, axis=1, prepend=0)
 
 
@@ -175,15 +177,15 @@ def _deal(labels: Integers, counts: Integers, generator: RandomState) -> list[In
     return [by_class[owners == worker] for worker in workers]
 
 
-def _checked(found: Any, path: str, size: int, workers: int) -> list[Integers]:
-    """Return the result of a user's function as arrays. Its shards may overlap, and may leave samples out."""
-    if not isinstance(found, list | tuple) or len(found) != workers:
-        got = f"{len(found)} shards" if isinstance(found, list | tuple) else type(found).__name__
+def _checked(result: Any, path: str, size: int, workers: int) -> list[Integers]:
+    """Validate a custom partition's shards and convert them to arrays. Shards may overlap or omit samples."""
+    if not isinstance(result, list | tuple) or len(result) != workers:
+        got = f"{len(result)} shards" if isinstance(result, list | tuple) else type(result).__name__
         raise UserError(
             f"partition {path}: got {got}, expected a list of {workers} shards, one sequence of sample indices per"
             " worker"
         )
-    shards = [np.asarray(shard) for shard in found]
+    shards = [np.asarray(shard) for shard in result]
     for worker, shard in enumerate(shards):
         are_indices = not shard.size or (shard.dtype.kind in "iu" and shard.min() >= 0 and shard.max() < size)
         if shard.ndim != 1 or not are_indices:

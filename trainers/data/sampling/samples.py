@@ -20,27 +20,26 @@ Indices = Tensor | slice
 
 
 def as_batch(found: Any, origin: str, classes: int | None = None) -> Batch:
-    """Check the structure of a batch; classes become int64.
+    """Validate the structure of a collated batch, and cast class labels to int64.
 
     Args:
         origin: name of the data set for error messages.
 
     Raises:
-        UserError: `found` is neither a pair (inputs, targets) nor a dictionary of tensors, or a class is not below
-            `classes`.
+        UserError: the batch is neither an (inputs, targets) pair nor a dict of tensors, or a label is out of range.
     """
     if isinstance(found, Mapping) and found and all(isinstance(part, Tensor) for part in found.values()):
         return _with_classes(dict(found), origin, classes)
     parts = list(found) if isinstance(found, list | tuple | Mapping) else [found]
-    several = isinstance(parts[0], list | tuple)
-    inputs = tuple(parts[0]) if several else (parts[0],)
+    has_multiple_inputs = isinstance(parts[0], list | tuple)
+    inputs = tuple(parts[0]) if has_multiple_inputs else (parts[0],)
     if len(parts) != 2 or not all(isinstance(part, Tensor) for part in (*inputs, parts[1])):
         got = ", ".join(type(part).__name__ for part in (found.values() if isinstance(found, Mapping) else parts))
         raise UserError(
             f"{origin}: got batches of ({got}), expected (x, y): a tensor of inputs and a tensor of labels, or else a"
             " dictionary of tensors"
         )
-    return _with_classes((inputs if several else inputs[0], parts[1]), origin, classes)
+    return _with_classes((inputs if has_multiple_inputs else inputs[0], parts[1]), origin, classes)
 
 
 def _with_classes(batch: Batch, origin: str, classes: int | None) -> Batch:
@@ -53,16 +52,12 @@ def _with_classes(batch: Batch, origin: str, classes: int | None) -> Batch:
 
 
 def check_classes(y: Tensor, classes: int, origin: str) -> None:
-    """Check that all labels `y` [N] are in 0 ... classes - 1.
-
-    Raises:
-        UserError: a label is not.
-    """
-    outside = y[(y < 0) | (y >= classes)]
-    if len(outside):
+    """Raise a `UserError` unless all labels `y` [N] are in 0 ... classes - 1."""
+    out_of_range = y[(y < 0) | (y >= classes)]
+    if len(out_of_range):
         raise UserError(
-            f"{origin}: got class {int(outside.max())}, expected 0 ... {classes - 1}; check the labels and the number"
-            " of classes (data.classes for custom data)"
+            f"{origin}: got class {int(out_of_range.max())}, expected 0 ... {classes - 1}; check the labels and the"
+            " number of classes (data.classes for custom data)"
         )
 
 
@@ -83,19 +78,15 @@ class TensorSource:
 
     @property
     def device(self) -> torch.device:
-        """Device of the samples."""
         return self.x.device
 
     def subset(self, indices: npt.ArrayLike) -> TensorSource:
-        """The samples at `indices`."""
         return TensorSource(*self[torch.as_tensor(indices, device=self.device)])
 
     def padded(self, pixels: int) -> TensorSource:
-        """The images with black pixels added on each side."""
         return TensorSource(pad(self.x, [pixels] * 4), self.labels) if pixels else self
 
     def to(self, device: torch.device) -> TensorSource:
-        """The samples on another device."""
         return TensorSource(self.x.to(device), self.labels.to(device))
 
     def __getitem__(self, indices: Indices) -> tuple[Tensor, Tensor]:
@@ -106,14 +97,14 @@ class TensorSource:
 
 @dataclass
 class DatasetSource:
-    """Samples of a map-style `Dataset`, which are read for each batch.
+    """Lazily loads and collates samples from a map-style `Dataset`.
 
     Args:
         labels: class of every sample, int64 [N], if known without reading the samples.
-        classes: number of classes, for the check of each batch.
-        indices: of the samples in the data set, int64 [N]; all samples by default.
-        pixels: black pixels added on each side of an image.
-        mapping: the class of each of the data set's own labels, if they differ.
+        classes: number of classes, used to validate the labels of each batch.
+        indices: the subset of the dataset to use, int64 [N]; all samples by default.
+        pixels: zero padding on each side of an image.
+        mapping: lookup table from the dataset's labels to the model's class indices, if they differ.
     """
 
     dataset: Any
@@ -133,13 +124,11 @@ class DatasetSource:
         return len(self._indices)
 
     def subset(self, indices: npt.ArrayLike) -> DatasetSource:
-        """The samples at `indices`."""
         indices = torch.as_tensor(indices)
         labels = None if self.labels is None else self.labels[indices]
         return replace(self, labels=labels, indices=self._indices[indices])
 
     def padded(self, pixels: int) -> DatasetSource:
-        """The images with black pixels added on each side."""
         return replace(self, pixels=pixels)
 
     def to(self, device: torch.device) -> DatasetSource:
@@ -147,17 +136,17 @@ class DatasetSource:
         return self
 
     def __getitem__(self, indices: Indices) -> Batch:
-        wanted = self._indices[indices].tolist()
-        read_all = getattr(self.dataset, "__getitems__", None)
-        samples = read_all(wanted) if read_all is not None else [self.dataset[index] for index in wanted]
+        sample_ids = self._indices[indices].tolist()
+        getitems = getattr(self.dataset, "__getitems__", None)
+        samples = getitems(sample_ids) if getitems is not None else [self.dataset[index] for index in sample_ids]
         origin = type(self.dataset).__name__
         try:
-            found = self.collate(samples)
+            collated = self.collate(samples)
         except (RuntimeError, TypeError) as error:
             raise UserError(
-                f"{origin}: samples {wanted[:3]}... cannot be collated into a batch: {str(error)[:200]}"
+                f"{origin}: samples {sample_ids[:3]}... cannot be collated into a batch: {str(error)[:200]}"
             ) from error
-        batch = as_batch(found, origin, self.classes if self.mapping is None else len(self.mapping))
+        batch = as_batch(collated, origin, self.classes if self.mapping is None else len(self.mapping))
         if self.mapping is not None:
             labels = targets_of(batch)
             batch = with_targets(batch, self.mapping.to(labels.device)[labels])
@@ -168,7 +157,7 @@ Source = TensorSource | DatasetSource
 
 
 def classes_of(source: Source) -> Tensor | None:
-    """Return the class of every sample; None if they are unknown, or if the targets are quantities."""
+    """Return the class labels, or None if they are unknown or the targets are continuous."""
     return None if source.labels is None or source.labels.is_floating_point() else source.labels
 
 
@@ -177,10 +166,10 @@ class RawData:
     """Training and test samples before preprocessing.
 
     Args:
-        full_scale: raw value of the brightest pixel.
+        full_scale: maximum raw pixel value.
         summary, warnings, class_names, feature_names: see `Data`.
         images, table: see `Preprocessing`.
-        loader_workers: the number that suits the samples, if the configuration has none.
+        loader_workers: default number of DataLoader workers, used if the configuration does not set it.
         is_validation: whether `test` is the data set's own validation split, so that none is taken from `train`.
     """
 

@@ -14,13 +14,10 @@ Indices = npt.NDArray[np.int64]
 
 
 def stratified_order(labels: npt.ArrayLike, seed: int = 0) -> Indices:
-    """Fixed random order of all samples that alternates between the classes (thesis 4.4.3.1).
+    """Return a deterministic shuffle of the sample indices that cycles through the classes (thesis 4.4.3.1).
 
-    The first N elements contain N / classes samples of each class, if a class has that many. NumPy guarantees that
-    `RandomState`, and therefore this order, is the same in all versions.
-
-    Args:
-        labels: class of each sample, [N].
+    Every prefix is class-balanced as far as the class sizes allow. `RandomState` makes the order reproducible across
+    NumPy versions.
     """
     labels = np.asarray(labels)
     shuffled = np.random.RandomState(seed).permutation(len(labels))
@@ -34,7 +31,7 @@ def strata(source: Source) -> npt.NDArray[Any]:
 
 
 def first_samples(source: Source, count: int | None) -> Source:
-    """The first `count` samples of the stratified order, in their original order; all samples by default.
+    """Return a class-balanced subset of `count` samples in their original order, or all samples if `count` is None.
 
     Raises:
         UserError: `count` is larger than the set.
@@ -47,32 +44,27 @@ def first_samples(source: Source, count: int | None) -> Source:
 
 
 def split_off(source: Source, count: int) -> tuple[Source, Source]:
-    """Return the remaining samples, and `count` fixed ones with the class proportions of the whole set."""
-    remaining, chosen = stratified_split(strata(source), count)
-    return source.subset(remaining), source.subset(chosen)
+    """Split off a deterministic stratified subset of `count` samples, and return (remainder, subset)."""
+    remaining, held_out = stratified_split(strata(source), count)
+    return source.subset(remaining), source.subset(held_out)
 
 
 def stratified_split(labels: npt.ArrayLike, test_size: int, seed: int = 0) -> tuple[Indices, Indices]:
-    """Fixed (train, test) indices in ascending order, with the class proportions of the whole set.
-
-    Args:
-        labels: class of each sample, [N].
-        test_size: exact number of test samples.
-    """
+    """Return sorted (train, test) indices of a deterministic stratified split with exactly `test_size` test samples."""
     labels = np.asarray(labels)
     assert 0 <= test_size <= len(labels), (test_size, len(labels))
     _, classes, counts = np.unique(labels, return_inverse=True, return_counts=True)
-    exact = counts * test_size / max(len(labels), 1)
-    quota = np.floor(exact).astype(np.int64)
-    quota[np.argsort(quota - exact, kind="stable")[: test_size - quota.sum()]] += 1
+    fractional_quota = counts * test_size / max(len(labels), 1)
+    quota = np.floor(fractional_quota).astype(np.int64)
+    quota[np.argsort(quota - fractional_quota, kind="stable")[: test_size - quota.sum()]] += 1
     shuffled = np.random.RandomState(seed).permutation(len(labels))
     held_out = place_in_class(labels[shuffled]) < quota[classes[shuffled]]
     return np.sort(shuffled[~held_out]), np.sort(shuffled[held_out])
 
 
 def place_in_class(labels: npt.NDArray[Any]) -> Indices:
-    """Number of earlier samples with the same class as each sample, [N]."""
-    places = np.empty(len(labels), np.int64)
+    """Return each sample's index within its class, that is, the number of earlier samples with the same label."""
+    class_positions = np.empty(len(labels), np.int64)
     counts = np.unique(labels, return_counts=True)[1]
-    places[np.argsort(labels, kind="stable")] = np.concatenate([places[:0], *map(np.arange, counts)])
-    return places
+    class_positions[np.argsort(labels, kind="stable")] = np.concatenate([class_positions[:0], *map(np.arange, counts)])
+    return class_positions
