@@ -1,1 +1,1 @@
-"""Readers of the files of the data set `table`."""
+"""File readers for tabular datasets (`data.name=table`)."""

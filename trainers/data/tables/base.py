@@ -1,4 +1,4 @@
-"""The interface that tables in all formats have in common."""
+"""The format-independent interface to a table file."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PREVIEW_CELLS = 50_000
 
 
 def preview_rows(width: int) -> int:
-    """Return the number of rows from which the properties of a table with `width` columns are determined."""
+    """Return how many leading rows to inspect when inferring the layout of a table with `width` columns."""
     return max(20, min(PREVIEW_ROWS, PREVIEW_CELLS // max(width, 1)))
 
 
@@ -28,7 +28,7 @@ class TableFile(ABC):
         most_rows: upper bound of the number of rows.
         index_columns: the columns that the file itself marks as an index.
         notes: unusual properties of the file, for `Data.summary`.
-        skipped: the parts of the file that are not data.
+        skipped: descriptions of the skipped rows and columns.
     """
 
     format: str
@@ -45,7 +45,6 @@ class TableFile(ABC):
 
     @property
     def width(self) -> int:
-        """The number of columns."""
         return len(self.preview[0])
 
     def name(self, column: int) -> str:
@@ -61,17 +60,17 @@ class TableFile(ABC):
         return [row[column] for row in self.preview]
 
     def may_hold_text(self, column: int) -> bool:
-        """Return whether the type of a column allows text. The preview shows every type as text."""
+        """Return whether the column's stored type can hold strings. The preview cannot tell, as it is all text."""
         return True
 
     @abstractmethod
     def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
-        """Return the given columns of one block of rows after the other.
+        """Yield the requested columns, one block of rows at a time.
 
         Raises:
             UserError: the file is damaged.
         """
 
     def place(self, row: int) -> str:
-        """Return the place of a row of data, counted from 0, for a message."""
+        """Format the location of a zero-based data row for error messages."""
         return f"{self.path}: row {row + 1:,}"

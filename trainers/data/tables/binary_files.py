@@ -29,11 +29,7 @@ def _as_text(columns: Sequence[pa.Array]) -> list[Cells]:
 
 
 class ColumnarTable(TableFile):
-    """A Parquet or Arrow file.
-
-    Raises:
-        UserError: the file is damaged or has no rows.
-    """
+    """A table in a Parquet or Arrow file. A corrupt or empty file raises a `UserError`."""
 
     format = "columnar"
 
@@ -50,17 +46,15 @@ class ColumnarTable(TableFile):
         self.index_columns = [
             column for column, name in enumerate(schema.names) if name in index or name.startswith("__index_level_")
         ]
-        first = next(self.blocks(range(self._width)))
-        self.preview = _as_text([column[: preview_rows(self._width)] for column in first])
+        first_block = next(self.blocks(range(self._width)))
+        self.preview = _as_text([column[: preview_rows(self._width)] for column in first_block])
 
     def may_hold_text(self, column: int) -> bool:
-        """Return whether a column has strings, and not dates or lists, for example."""
-        kind = self._file.schema.types[column]
-        kind = kind.value_type if pa.types.is_dictionary(kind) else kind
-        return str(kind) in ("string", "large_string", "string_view")
+        arrow_type = self._file.schema.types[column]
+        arrow_type = arrow_type.value_type if pa.types.is_dictionary(arrow_type) else arrow_type
+        return str(arrow_type) in ("string", "large_string", "string_view")
 
     def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
-        """Return the columns in the types of the file."""
         for batch in self._file.batches(_rows_in_block(self._width)):
             yield [batch.column(column) for column in columns]
 
@@ -87,18 +81,17 @@ class MemoryTable(TableFile):
         self.most_rows = self._table.num_rows
         if not self.most_rows:
             raise UserError("got a table without rows to preprocess, expected at least one sample")
-        # pyarrow appends the index of a DataFrame.
+        # Drop the columns that pyarrow appends for a DataFrame's index.
         self.names = [name.strip() for name in self._table.column_names if not name.startswith("__index_level_")]
         self.preview = _as_text(self._table[: preview_rows(len(self.names))].columns[: len(self.names)])
 
     def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
-        """Return the columns in their own types."""
         for batch in self._table.to_batches(_rows_in_block(self.width)):
             yield [batch.column(column) for column in columns]
 
 
 class NpzTable(TableFile):
-    """The arrays `x` [N, F] and `y` [N] of an .npz file, as a table whose last column is `y` if it is needed.
+    """An .npz file with features `x` [N, F] and targets `y` [N]. With `needs_target`, `y` is the last column.
 
     Raises:
         UserError: the file is damaged, or lacks such arrays.
@@ -115,11 +108,11 @@ class NpzTable(TableFile):
         self.preview = _as_text([column[: preview_rows(width)] for column in next(self.blocks(range(width)))])
 
     def name(self, column: int) -> str:
-        """Return `y`, or the number of a feature."""
+        """Return `'y'` for the target column, and the column index for a feature."""
         return "'y'" if column == self._x.shape[1] else str(column)
 
     def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
-        """Return the features as float64."""
+        """Yield blocks with the features as float64 and the target as strings."""
         size = _rows_in_block(len(columns))
         for start in range(0, len(self._y), size):
             features = self._x[start : start + size].T.astype(np.float64, order="C")
@@ -129,8 +122,8 @@ class NpzTable(TableFile):
 
 def _read_arrays(path: Path, needs_target: bool) -> tuple[npt.NDArray[Any], npt.NDArray[Any]]:
     try:
-        with path.open("rb") as file, np.load(file, allow_pickle=False) as held:
-            arrays = {name: held[name] for name in ("x", "y") if name in held}
+        with path.open("rb") as file, np.load(file, allow_pickle=False) as archive:
+            arrays = {name: archive[name] for name in ("x", "y") if name in archive}
     except MemoryError:
         raise
     except Exception as error:  # a damaged file may raise anything
@@ -144,8 +137,8 @@ def _read_arrays(path: Path, needs_target: bool) -> tuple[npt.NDArray[Any], npt.
         raise UserError(
             f"{path}: got x {x.dtype} {list(x.shape)} and y {list(y.shape)}, expected numbers x [N, F] and y [N]"
         )
-    if len(wrong := np.argwhere(np.isinf(x))):
-        row, feature = wrong[0]
+    if len(infinite_indices := np.argwhere(np.isinf(x))):
+        row, feature = infinite_indices[0]
         raise UserError(f"{path}: x[{row}, {feature}] is {x[row, feature]}, expected a finite number")
     if y.dtype.kind == "S":
         return x, np.char.decode(y, "latin-1")

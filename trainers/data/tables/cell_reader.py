@@ -1,4 +1,4 @@
-"""Converts the cells of a table to features and classes, and says where a cell is neither."""
+"""Converts table cells to features and targets, and reports the location of invalid cells."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ from gosgd.trainers.data.tables.currencies import Currencies
 from gosgd.utils.errors import UserError, clip
 
 _ROWS_FOR_TOTAL = 10
-"""In fewer rows, the last target may be the sum of the others by chance."""
+"""Minimum row count for detecting a totals row. With fewer rows, the last target could equal the sum by chance."""
 _DECIMAL_BY_DELIMITER: dict[str, Decimal] = {",": "point", ";": "comma"}
-"""Spreadsheets choose the semicolon where the comma is the decimal separator."""
+"""Spreadsheets use a semicolon delimiter in locales that have a decimal comma."""
 
 
 class CellReader:
-    """Converts the cells of one file.
+    """Converts the cells of one table file to feature and target arrays.
 
     Args:
-        usual_decimal: the separator to use if the file's own cells do not show one.
-        currencies: those of the training file, by the column in this file.
+        usual_decimal: fallback decimal separator if it cannot be inferred from this file.
+        currencies: the training file's currencies, keyed by column index in this file.
 
     Attributes:
         unknown_categories: the first unknown value of each categorical column that has one.
@@ -70,12 +70,12 @@ class CellReader:
         self._missing: Counter[int] = Counter()
 
     def notes(self) -> str:
-        """Return the unusual properties of the file in parentheses; empty if it has none."""
+        """Format notes such as ` (no header, decimal comma)` for the dataset summary; empty if there are none."""
         notes = [*self.file.notes, "decimal comma"] if self.decimal == "comma" else self.file.notes
         return f" ({', '.join(notes)})" if notes else ""
 
     def feature_names(self) -> list[str]:
-        """Return the names of the model's inputs. Those of a category have the form `column=value`."""
+        """Return the feature names. One-hot features are named `column=value`."""
         names = []
         for column in self.columns.features:
             title = self.file.title(column)
@@ -86,7 +86,7 @@ class CellReader:
         return names
 
     def layout(self) -> TableLayout:
-        """Return what is needed to read other files like this one."""
+        """Return the column layout, so that other files can be encoded in the same way."""
         return TableLayout(
             path=str(self.file.path),
             format=self.file.format,
@@ -95,13 +95,13 @@ class CellReader:
             target=self.columns.target,
             features=self.columns.features,
             empty=self.columns.empty,
-            categories={column: found.values for column, found in self.categories.items()},
+            categories={column: encoder.values for column, encoder in self.categories.items()},
             decimal=self.decimal,
             currencies=self._currencies.by_column,
         )
 
     def feature_blocks(self, others: Sequence[int] = ()) -> Iterator[tuple[npt.NDArray[np.float64], list[list[Any]]]]:
-        """Yield the features [rows, F] of each block of rows, and its unconverted cells of some other columns."""
+        """For each block of rows, yield the features [rows, F] and the raw cells of the columns in `others`."""
         count = len(self.columns.features)
         skipped_before = len(self.file.skipped)
         for arrays in self.file.blocks([*self.columns.features, *others]):
@@ -111,19 +111,19 @@ class CellReader:
         self.file.warnings += [f"{self.file.path}: skipped {rows}" for rows in self.file.skipped[skipped_before:]]
 
     def read_into(self, x: npt.NDArray[np.float64], y: npt.NDArray[Any], values: dict[str, int]) -> None:
-        """Read all rows into the first rows of two arrays.
+        """Read the whole file into the leading rows of the preallocated arrays `x` and `y`.
 
         Args:
-            x: for the features, [N, F].
-            y: for the quantity of each row, or the position of its class in `values`, [N].
-            values: the distinct values of the target with their positions; new ones are added.
+            x: output features, [N, F].
+            y: output regression targets, or label indices from `values`, [N].
+            values: maps each distinct label to its index. New labels are added in place.
         """
         features, empty = self.columns.features, self.columns.empty
-        for target, *others in self.file.blocks([self.columns.target, *features, *empty]):
+        for target, *other_arrays in self.file.blocks([self.columns.target, *features, *empty]):
             block = slice(self.rows, self.rows + len(target))
-            x[block] = self._features(others[: len(features)])
+            x[block] = self._features(other_arrays[: len(features)])
             y[block] = self._quantities(target) if self.columns.has_quantities else self._codes(target, values)
-            for column, cells in zip(empty, others[len(features) :], strict=True):
+            for column, cells in zip(empty, other_arrays[len(features) :], strict=True):
                 self._check_empty(column, cells)
             self.rows = block.stop
         self._report_missing()
@@ -145,37 +145,37 @@ class CellReader:
                 f" ({listed(counts)})"
             )
 
-    def _find_decimal(self, numeric: list[int], usual: Decimal | None) -> Decimal | None:
-        if not isinstance(self.file, CsvTable):  # typed files have formatted numbers only in columns of prices
-            numeric = [at for at in numeric if at in self._currencies.by_column and self.file.may_hold_text(at)]
+    def _find_decimal(self, numeric: list[int], fallback: Decimal | None) -> Decimal | None:
+        if not isinstance(self.file, CsvTable):  # in typed formats, only price columns hold numbers as text
+            numeric = [col for col in numeric if col in self._currencies.by_column and self.file.may_hold_text(col)]
             if not numeric:
                 return None
-        decimal, ambiguous = decimal_separator(row[at] for row in self.file.preview for at in numeric)
+        decimal, ambiguous = decimal_separator(row[col] for row in self.file.preview for col in numeric)
         if decimal or ambiguous is None:
-            return decimal or usual
+            return decimal or fallback
         locale = _DECIMAL_BY_DELIMITER.get(self.file.delimiter) if isinstance(self.file, CsvTable) else None
-        if usual is not None and usual == locale:
-            return usual
-        as_written: Decimal = "comma" if "," in ambiguous else "point"
-        if locale is not None and usual != as_written:
-            usual = None  # the training file is from another locale, so it must not turn decimals into thousands
-        question = f"{self.file.path}: {ambiguous!r} is ambiguous: it may have a decimal or a thousands separator"
-        if usual is None and (as_written == "comma" or is_amount(ambiguous)):  # few prices have three decimals
-            raise UserError(f"{question}; set data.decimal to comma or point")
-        may_use_decimal_comma = "comma" in (usual, locale, as_written)
+        if fallback is not None and fallback == locale:
+            return fallback
+        separator: Decimal = "comma" if "," in ambiguous else "point"
+        if locale is not None and fallback != separator:
+            fallback = None  # the training file has another locale, whose separator would misread decimals as thousands
+        message = f"{self.file.path}: {ambiguous!r} is ambiguous: it may have a decimal or a thousands separator"
+        if fallback is None and (separator == "comma" or is_amount(ambiguous)):  # few prices have three decimals
+            raise UserError(f"{message}; set data.decimal to comma or point")
+        may_use_decimal_comma = "comma" in (fallback, locale, separator)
         if may_use_decimal_comma:
-            reading = usual or "point"
-            self.file.warnings.append(f"{question}, and was read with a decimal {reading}; set data.decimal to choose")
-        return usual
+            assumed = fallback or "point"
+            self.file.warnings.append(f"{message}, and was read with a decimal {assumed}; set data.decimal to choose")
+        return fallback
 
     def _features(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:
         """Return the features of a block, [rows, F], in the order of their columns."""
         if not self.categories:
             return self._numbers(arrays)
         cells = dict(zip(self.columns.features, arrays, strict=True))
-        parts: dict[int, npt.NDArray[Any]] = {at: self._encoded(at, cells[at]) for at in self.categories}
+        parts: dict[int, npt.NDArray[Any]] = {index: self._encoded(index, cells[index]) for index in self.categories}
         if self._numeric:
-            parts |= zip(self._numeric, self._numbers([cells[at] for at in self._numeric]).T, strict=True)
+            parts |= zip(self._numeric, self._numbers([cells[index] for index in self._numeric]).T, strict=True)
         return np.column_stack([parts[column] for column in self.columns.features])
 
     def _encoded(self, column: int, cells: pa.Array) -> npt.NDArray[np.float32]:
@@ -189,10 +189,10 @@ class CellReader:
                 f"{origin} has categories such as {clip(unknown[0], 60)!r} that the model's encoding does not"
                 f" have; their {effect}"
             )
-        if isinstance(self.file, MemoryTable) and (merged := categories.merged_by_parsing(cells)):
+        if isinstance(self.file, MemoryTable) and (ambiguous := categories.merged_by_parsing(cells)):
             warning = (
-                f"{origin}: parsed values cannot tell the categories {merged[0]!r} and {merged[1]!r} apart; pass the"
-                " file, or read it with dtype=str and keep_default_na=False"
+                f"{origin}: parsed values cannot tell the categories {ambiguous[0]!r} and {ambiguous[1]!r} apart;"
+                " pass the file, or read it with dtype=str and keep_default_na=False"
             )
             if warning not in self.file.warnings:
                 self.file.warnings.append(warning)
@@ -201,8 +201,8 @@ class CellReader:
     def _numbers(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:
         """Return the values of the columns that hold numbers, [rows, columns], with NaN for missing ones."""
         if isinstance(self.file, CsvTable):  # one call for all columns is much faster for wide tables
-            plain = [self._currencies.strip(*pair, self.rows) for pair in zip(self._numeric, arrays, strict=True)]
-            x = _to_numbers(pa.concat_arrays(plain), self.decimal).reshape(len(arrays), -1).T
+            cleaned = [self._currencies.strip(*pair, self.rows) for pair in zip(self._numeric, arrays, strict=True)]
+            x = _to_numbers(pa.concat_arrays(cleaned), self.decimal).reshape(len(arrays), -1).T
         else:
             x = np.stack([self._typed(*pair) for pair in zip(self._numeric, arrays, strict=True)], axis=1)
         if not np.isfinite(x).all():
@@ -248,7 +248,7 @@ class CellReader:
         return values
 
     def _codes(self, cells: pa.Array, values: dict[str, int]) -> npt.NDArray[np.int32]:
-        """Return the positions of a block's targets in `values`."""
+        """Convert a block of labels to indices, adding unseen labels to `values`."""
         column = self.file.name(self.columns.target)
         try:
             distinct = cells.cast(pa.string()).fill_null("").dictionary_encode()
@@ -286,14 +286,14 @@ class CellReader:
 
 
 def _to_numbers(cells: pa.Array, decimal: Decimal | None) -> npt.NDArray[np.float64]:
-    """Convert cells of text; missing values become NaN, true and false 1 and 0, and other texts infinity."""
+    """Parse strings as floats. Missing values become NaN, bools become 1 or 0, and invalid text becomes infinity."""
     cells = pc.utf8_trim_whitespace(cells)
-    plain = cells = pc.if_else(pc.equal(cells, ""), None, cells)
+    cleaned = cells = pc.if_else(pc.equal(cells, ""), None, cells)
     if decimal == "comma":
-        # A point separates thousands here. Doubling it makes the cast fail, so that `number` decides.
-        plain = pc.replace_substring(pc.replace_substring(cells, ".", ".."), ",", ".")
+        # Points are thousands separators here. Doubling them makes the fast cast fail and selects per-cell parsing.
+        cleaned = pc.replace_substring(pc.replace_substring(cells, ".", ".."), ",", ".")
     try:
-        return np.asarray(plain.cast(pa.float64()))
+        return np.asarray(cleaned.cast(pa.float64()))
     except pa.ArrowInvalid:
         distinct = cells.fill_null("").dictionary_encode()
         values = np.array([_value(cell, decimal) for cell in distinct.dictionary.to_pylist()])

@@ -1,4 +1,4 @@
-"""Numbers the classes of a table, and finds those that are probably mistakes."""
+"""Assigns class indices to a table's labels, and warns about suspicious labels."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ from gosgd.trainers.data.files.column_names import normalize_name
 from gosgd.trainers.data.files.numbers import MISSING, Decimal, number
 from gosgd.utils.errors import UserError
 
-# A class with one row is suspicious if the median class has at least this many.
+# Warn about a single-row class only if the median class has at least this many rows.
 _USUAL_ROWS = 4
 _MANY_CLASSES = 10
 
 
 class FractionalTargetError(UserError):
-    """The target holds quantities, where classes were expected."""
+    """Raised when the target column holds continuous values but class labels were expected."""
 
 
 def number_classes(
     values: Sequence[str], decimal: Decimal | None, origin: str, fix: str
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
-    """Return the class of each of the distinct values of the target, and the names of the classes in ascending order.
+    """Return the class index of each distinct target value, and the sorted class names.
 
     Args:
         origin, fix: the start and the end of an error message.
 
     Raises:
-        UserError: the values are quantities, or all the same.
+        UserError: the values are continuous, or there is only one class.
     """
     numbers = [number(value, decimal) for value in values]
     if None in numbers:
@@ -39,19 +39,19 @@ def number_classes(
         keys = np.array([spellings.setdefault(unicodedata.normalize("NFC", value), value) for value in values])
     else:
         keys = np.array(numbers)
-        if len(odd := np.flatnonzero(~np.isfinite(keys) | (keys != np.round(keys)))):
+        if len(non_integers := np.flatnonzero(~np.isfinite(keys) | (keys != np.round(keys)))):
             raise FractionalTargetError(
-                f"{origin}: the target holds {values[odd[0]]}, expected classes (whole numbers or text), not"
+                f"{origin}: the target holds {values[non_integers[0]]}, expected classes (whole numbers or text), not"
                 f" continuous values; {fix}"
             )
-    _, first, classes = np.unique(keys, return_index=True, return_inverse=True)
-    if len(first) < 2:
+    _, first_indices, classes = np.unique(keys, return_index=True, return_inverse=True)
+    if len(first_indices) < 2:
         raise UserError(f"{origin}: the target holds only {values[0]!r}, expected at least two classes; {fix}")
-    return classes.astype(np.int64), [values[at] for at in first]
+    return classes.astype(np.int64), [values[index] for index in first_indices]
 
 
 def alike_spellings(names: Sequence[str]) -> str | None:
-    """Return the end of a warning about the first two names that are probably one; None if there are none."""
+    """Describe the first two names that look like spellings of the same label, or return None."""
     first_spelling: dict[str, str] = {}
     for name in names:
         other = first_spelling.setdefault(normalize_name(name).rstrip("."), name)
@@ -64,24 +64,24 @@ def alike_spellings(names: Sequence[str]) -> str | None:
 def doubts_about_classes(
     names: Sequence[str], rows: npt.NDArray[np.int64], in_train: npt.NDArray[np.int64]
 ) -> list[str]:
-    """Return at most one warning of each kind.
+    """Return warnings about suspicious class labels, at most one per kind of problem.
 
     Args:
         rows: the number of rows of each class, [C].
-        in_train: the number of those that are in the training file, [C].
+        in_train: the number of rows of each class in the training file alone, [C].
     """
-    doubts: dict[str, str] = {}
-    if pair := alike_spellings(names):
-        doubts["spelling"] = f"the classes {pair}"
+    warnings: dict[str, str] = {}
+    if spelling_warning := alike_spellings(names):
+        warnings["spelling"] = f"the classes {spelling_warning}"
     for name in names:
         if normalize_name(name) in MISSING:
-            doubts.setdefault(
+            warnings.setdefault(
                 "missing", f"{name!r} is treated as a class; if it marks a missing label, remove its rows"
             )
     if len(unseen := np.flatnonzero(in_train == 0)):
-        doubts["unseen"] = f"the class {names[unseen[0]]!r} occurs only in data.test_path, so it is never predicted"
-    if not doubts and np.median(rows) >= _USUAL_ROWS and len(single := np.flatnonzero(rows == 1)):
-        doubts["single"] = f"the class {names[single[0]]!r} has only one row; check whether that row is data"
+        warnings["unseen"] = f"the class {names[unseen[0]]!r} occurs only in data.test_path, so it is never predicted"
+    if not warnings and np.median(rows) >= _USUAL_ROWS and len(singletons := np.flatnonzero(rows == 1)):
+        warnings["single"] = f"the class {names[singletons[0]]!r} has only one row; check whether that row is data"
     if len(names) >= _MANY_CLASSES and 2 * len(names) > rows.sum():
-        doubts["many"] = f"got {len(names):,} classes in {rows.sum():,} rows; check the column in data.target"
-    return list(doubts.values())
+        warnings["many"] = f"got {len(names):,} classes in {rows.sum():,} rows; check the column in data.target"
+    return list(warnings.values())

@@ -15,20 +15,19 @@ from gosgd.trainers.data.tables.options import TableConfig
 from gosgd.utils.errors import UserError, clip, suggestion
 
 _INDEX_NAMES = ("id", "idx", "index", "level_0", "row", "row_id", "rowid")
-# In fewer rows, a feature may count them by chance.
+# Minimum row count for detecting an ID column. With fewer rows, a real feature could look like an ID by chance.
 _ROWS_TO_COUNT = 10
 
 
 @dataclass
 class Columns:
-    """The numbers of the columns of a file by their use.
+    """The column indices of a table file, grouped by role.
 
     Attributes:
-        target: holds the classes or quantities.
-        features: in the order of the model's inputs.
-        empty: have no name and no value, because the lines end with a delimiter.
-        categorical: the features that `data.categorical` names.
-        has_quantities: whether the target is read as numbers.
+        features: feature columns, in model input order.
+        empty: unnamed empty columns, caused by trailing delimiters.
+        categorical: feature columns listed in `data.categorical`.
+        has_quantities: whether the target holds numeric values instead of class labels.
     """
 
     target: int
@@ -39,26 +38,26 @@ class Columns:
 
 
 def choose_columns(file: TableFile, config: TableConfig) -> Columns:
-    """Choose the columns of a file by the configuration, and add what is skipped or doubtful to the file's lists.
+    """Select the target and feature columns, and record skipped columns and warnings on `file`.
 
     Raises:
         UserError: a column of the configuration does not exist, or no feature is left.
     """
     empty = _empty_columns(file)
-    filled = [column for column in range(file.width) if column not in empty]
-    if len(filled) < 2:
+    nonempty = [column for column in range(file.width) if column not in empty]
+    if len(nonempty) < 2:
         raise UserError(
             f"{file.path}: has one column, expected features and a target; set data.delimiter if the cells of"
             f" {clip(file.preview[0][0], 40)!r} are separated by another character"
         )
-    # pandas stores the index last in Parquet files, where the user does not see it.
-    visible = [column for column in filled if column not in file.index_columns]
+    # pandas appends its index to Parquet files as a hidden column, which negative column numbers must skip.
+    visible = [column for column in nonempty if column not in file.index_columns]
     target = _find(file, "data.target", config.target, visible)
     ignored = [_find(file, "data.ignore", name, visible) for name in config.ignore]
     categorical = [_find(file, "data.categorical", name, visible) for name in config.categorical]
-    index = [column for column in _index_columns(file, config.index) if column in filled]
+    index = [column for column in _index_columns(file, config.index) if column in nonempty]
     index = [column for column in index if column not in {target, *ignored, *categorical}]
-    features = [column for column in filled if column not in {target, *ignored, *index}]
+    features = [column for column in nonempty if column not in {target, *ignored, *index}]
     if not features:
         raise UserError(
             f"{file.path}: has no feature columns, only the target {file.name(target)}; remove a column from"
@@ -88,30 +87,30 @@ def resumed_columns(file: TableFile, train: TableLayout, config: TableConfig) ->
     """Choose the columns of a resumed run's training file, in the order of the model's inputs.
 
     Raises:
-        UserError: the target or the features are not those with which the run began.
+        UserError: the target or feature columns have changed since the run started.
     """
-    before: Sequence[str | int] = range(train.width)
-    now: Sequence[str | int] = range(file.width)
+    old_names: Sequence[str | int] = range(train.width)
+    new_names: Sequence[str | int] = range(file.width)
     if file.names is not None and train.names is not None and file.names != train.names:
-        before, now = train.names, file.names
-        if isinstance(config.target, int) and before[train.target] in now:  # the column may have moved
-            config = config.model_copy(update={"target": before[train.target]})
+        old_names, new_names = train.names, file.names
+        if isinstance(config.target, int) and old_names[train.target] in new_names:  # the column may have moved
+            config = config.model_copy(update={"target": old_names[train.target]})
     columns = choose_columns(file, config)
-    if now[columns.target] != before[train.target]:
+    if new_names[columns.target] != old_names[train.target]:
         raise UserError(
             f"{file.path}: got the target {file.name(columns.target)}, expected {train.title(train.target)!r}, with"
             " which the model was trained"
         )
     unmatched, features = list(columns.features), []
     for column in train.features:
-        found = next((one for one in unmatched if now[one] == before[column]), None)
-        if found is None:
+        match = next((candidate for candidate in unmatched if new_names[candidate] == old_names[column]), None)
+        if match is None:
             raise UserError(
                 f"{file.path}: the model was trained with the column {train.title(column)!r}, which is missing from"
-                f" the features {listed([file.name(one) for one in columns.features])}"
+                f" the features {listed([file.name(candidate) for candidate in columns.features])}"
             )
-        unmatched.remove(found)
-        features.append(found)
+        unmatched.remove(match)
+        features.append(match)
     if unmatched:
         raise UserError(
             f"{file.path}: got the new column {file.name(unmatched[0])}, expected only the features with which the"
@@ -121,7 +120,7 @@ def resumed_columns(file: TableFile, train: TableLayout, config: TableConfig) ->
 
 
 def match_features(file: TableFile, train: TableLayout, needs_same_names: bool) -> Columns:
-    """Like `match_columns`, for rows that need no class. The result has no valid `target`."""
+    """Like `match_columns`, but for unlabelled rows. The `target` of the result is meaningless."""
     if file.names is not None and train.names is not None:
         features = _by_name(file, train, train.features, needs_same_names)
     elif file.width == len(train.features):
@@ -134,9 +133,9 @@ def match_features(file: TableFile, train: TableLayout, needs_same_names: bool) 
             f" of its {train.width} columns"
         )
     if file.format == "csv" and (file.names is None) != (train.names is None):
-        state = "has no header" if file.names is None else f"has the header {listed(file.names)}"
+        header_note = "has no header" if file.names is None else f"has the header {listed(file.names)}"
         file.warnings.append(
-            f"{file.path} {state}, unlike {train.path}, so the columns were matched by position; see data.header"
+            f"{file.path} {header_note}, unlike {train.path}, so the columns were matched by position; see data.header"
         )
     return Columns(-1, features, [])
 
@@ -146,18 +145,18 @@ def unused_columns(file: TableFile, columns: Columns) -> list[int]:
     return sorted(set(range(file.width)) - {*columns.features, *_empty_columns(file)})
 
 
-def _by_name(file: TableFile, train: TableLayout, used: list[int], needs_same_names: bool = False) -> list[int]:
+def _by_name(file: TableFile, train: TableLayout, required: list[int], needs_same_names: bool = False) -> list[int]:
     assert file.names is not None and train.names is not None
-    if file.names == train.names:  # these names may be empty or repeated
-        return used
-    matches = [_named(file, train.names[column]) for column in used]
-    found = [match[0] for match in matches if len(match) == 1]
-    if len(set(found)) == len(used):
-        _note_skipped(file, sorted(set(range(file.width)) - {*found, *_empty_columns(file)}), "not used in training")
-        return found
-    missing = next((column for column, match in zip(used, matches, strict=True) if len(match) != 1), used[0])
+    if file.names == train.names:  # identical headers match by position, even with empty or duplicate names
+        return required
+    matches = [_named(file, train.names[column]) for column in required]
+    indices = [match[0] for match in matches if len(match) == 1]
+    if len(set(indices)) == len(required):
+        _note_skipped(file, sorted(set(range(file.width)) - {*indices, *_empty_columns(file)}), "not used in training")
+        return indices
+    missing = next((column for column, match in zip(required, matches, strict=True) if len(match) != 1), required[0])
     name = repr(train.names[missing] or missing)
-    has_moved = any(match and column not in match for column, match in zip(used, matches, strict=True))
+    has_moved = any(match and column not in match for column, match in zip(required, matches, strict=True))
     if file.width != train.width or has_moved or needs_same_names:
         raise UserError(
             f"{file.path}: has the columns {listed(file.names)}, expected one called {name} as in"
@@ -167,7 +166,7 @@ def _by_name(file: TableFile, train: TableLayout, used: list[int], needs_same_na
         f"{file.path} has {file.name(missing)} where {train.path} has {name}, so the columns were matched by position;"
         " give them the same names"
     )
-    return used
+    return required
 
 
 def _by_position(file: TableFile, train: TableLayout, config: TableConfig) -> Columns:
@@ -187,59 +186,63 @@ def _empty_columns(file: TableFile) -> list[int]:
 
 
 def _is_unnamed(name: str) -> bool:
-    return not name or name.startswith("Unnamed: ")  # pandas gives this name to a column without one
+    return not name or name.startswith("Unnamed: ")  # pandas' placeholder for a missing column name
 
 
 def _named(file: TableFile, name: str) -> list[int]:
-    """Return the columns with exactly this name, or else those whose names differ only in case."""
+    """Return the columns with exactly this name, falling back to a case-insensitive match."""
     names = file.names or []
     if name in names:
         return [column for column, other in enumerate(names) if other == name]
     return [column for column, other in enumerate(names) if normalize_name(other) == normalize_name(name)]
 
 
-def _find(file: TableFile, key: str, wanted: str | int, visible: list[int]) -> int:
-    """Return the column that a key names. Negative numbers count from the last visible column."""
-    if isinstance(wanted, int):
-        if not -len(visible) <= wanted <= visible[-1]:
+def _find(file: TableFile, key: str, name_or_index: str | int, visible: list[int]) -> int:
+    """Resolve a configured column name or number to an index. Negative numbers count from the last visible column."""
+    if isinstance(name_or_index, int):
+        if not -len(visible) <= name_or_index <= visible[-1]:
             raise UserError(
-                f"{file.path}: got {key} {wanted}, expected a column number from {-len(visible)} to {visible[-1]}"
+                f"{file.path}: got {key} {name_or_index}, expected a column number from {-len(visible)} to"
+                f" {visible[-1]}"
             )
-        return visible[wanted] if wanted < 0 else wanted
+        return visible[name_or_index] if name_or_index < 0 else name_or_index
     if file.names is None:
         raise UserError(
-            f"{file.path}: got {key} {wanted!r}, but the file has no header; give the column number instead, or set"
-            " data.header=true"
+            f"{file.path}: got {key} {name_or_index!r}, but the file has no header; give the column number instead,"
+            " or set data.header=true"
         )
-    if not (found := _named(file, wanted)):
-        known = clip(", ".join(file.names), 300)
+    if not (matches := _named(file, name_or_index)):
+        known_names = clip(", ".join(file.names), 300)
         raise UserError(
-            f"{file.path}: got {key} {wanted!r}, but the file has columns {known}{suggestion(wanted, file.names)}"
+            f"{file.path}: got {key} {name_or_index!r}, but the file has columns"
+            f" {known_names}{suggestion(name_or_index, file.names)}"
         )
-    if len(found) > 1:
-        file.warnings.append(f"{file.path} has {len(found)} columns called {wanted!r}; {key} is the first of them")
-    return found[0]
+    if len(matches) > 1:
+        file.warnings.append(
+            f"{file.path} has {len(matches)} columns called {name_or_index!r}; {key} is the first of them"
+        )
+    return matches[0]
 
 
 def _index_columns(file: TableFile, index: bool | None) -> list[int]:
-    """Return the columns that identify the rows. Each time pandas writes a table, it can add one at the left."""
+    """Return the row-index columns. There may be several, because pandas can prepend one on every save."""
     if index is False:
         return []
-    found = [0] if index else []
+    index_columns = [0] if index else []
     for column, name in enumerate(file.names or []):
         cells = file.cells(column)
         if _are_identifiers(cells):
             is_index = _is_unnamed(name) or normalize_name(name) in _INDEX_NAMES
-        else:  # the index of joined tables has repeated values
+        else:  # the index of concatenated DataFrames has duplicates
             is_index = _is_unnamed(name) and all(is_whole(cell) or not is_number(cell) for cell in cells)
         if not is_index:
             break
-        found.append(column)
-    return sorted({*found, *file.index_columns})
+        index_columns.append(column)
+    return sorted({*index_columns, *file.index_columns})
 
 
 def _are_identifiers(cells: list[str]) -> bool:
-    """Return whether cells are distinct, and texts or whole numbers. pandas writes 1.0 if a column once had a gap."""
+    """Return whether the cells are unique strings or integers. `1.0` counts, as pandas casts columns with NaNs."""
     has_fractions = any(is_number(cell) and whole_value(cell) is None for cell in cells)
     return not has_fractions and len(set(cells)) == len(cells)
 
@@ -251,7 +254,7 @@ def _note_skipped(file: TableFile, columns: list[int], reason: str) -> None:
 
 
 def likely_target(file: TableFile, columns: Columns) -> str | None:
-    """Return the name of a feature that is called like a target, unless the target itself is."""
+    """Return a feature name such as `label` that suggests the real target, unless the target has such a name."""
     if file.names is None or normalize_name(file.names[columns.target]) in TARGET_NAMES:
         return None
     return next(
@@ -260,7 +263,7 @@ def likely_target(file: TableFile, columns: Columns) -> str | None:
 
 
 def _begins_with_classes(file: TableFile, columns: Columns) -> bool:
-    """Return whether the first feature is the only column with text, and the target is not called like one."""
+    """Guess whether the labels are in the first feature: only it has text, and the target has no name like `label`."""
     first, *others = (file.preview[0][column] for column in (*columns.features, columns.target))
     is_text = not is_number(first) and first.lower() not in TRUTH_VALUES
     return is_text and all(map(is_number, others)) and normalize_name(file.title(columns.target)) not in TARGET_NAMES
@@ -278,22 +281,22 @@ def _add_doubts(file: TableFile, columns: Columns, config: TableConfig) -> None:
             f" first, {file.name(columns.features[0])}, holds text; set data.target to the column of the classes"
         )
     is_guessed = "target" not in config.model_fields_set and columns.has_quantities
-    if is_guessed and len(file.preview) >= _ROWS_TO_COUNT and (how := _how_it_identifies(file, columns.target)):
+    if is_guessed and len(file.preview) >= _ROWS_TO_COUNT and (verb := _how_it_identifies(file, columns.target)):
         file.warnings.append(
-            f"{file.path}: the target is taken from the last column, {file.name(columns.target)}, which {how} the rows;"
-            " set data.target"
+            f"{file.path}: the target is taken from the last column, {file.name(columns.target)}, which {verb} the"
+            " rows; set data.target"
         )
     if config.index is None and len(file.preview) >= _ROWS_TO_COUNT:
         for column in columns.features:
-            if how := _how_it_identifies(file, column):
+            if verb := _how_it_identifies(file, column):
                 file.warnings.append(
-                    f"{file.path}: column {file.name(column)} {how} the rows and is used as a feature, which can leak"
+                    f"{file.path}: column {file.name(column)} {verb} the rows and is used as a feature, which can leak"
                     " the label; add it to data.ignore, or keep it with data.index=false"
                 )
 
 
 def _how_it_identifies(file: TableFile, column: int) -> str | None:
-    """Return a verb for a column that counts the rows, or that has distinct values and a name such as `userId`."""
+    """If a column looks like a row counter or a unique ID such as `userId`, return the verb for the warning."""
     cells = file.cells(column)
     if counts_rows(cells):
         return "counts"

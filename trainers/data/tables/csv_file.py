@@ -1,4 +1,4 @@
-"""CSV files. pyarrow reads the cells; Python's `csv` shows the first rows and finds lines for messages."""
+"""CSV tables. pyarrow does the bulk parsing; Python's `csv` reads the preview and finds line numbers for errors."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ from gosgd.trainers.data.tables.base import TableFile, preview_rows
 from gosgd.trainers.data.tables.options import TableConfig
 from gosgd.utils.errors import UserError
 
-# Arrow's handler for Ctrl-C keeps a pipe that it closes after every fork, when the number may belong to another file.
+# Arrow's Ctrl-C handler closes its pipe after every fork, even if the descriptor has been reused for another file.
 pa.enable_signal_handlers(False)
 
 _ROWS_FOR_DELIMITER = 50
 _CHARACTERS_IN_BLOCK = 2**17
 _CHARACTERS_PER_COLUMN = 2**10
-# A line of these characters and delimiters is empty. They include the fence of Markdown and the end mark of DOS.
+# Lines with only these characters and delimiters count as empty. This covers Markdown fences and the DOS EOF marker.
 _BLANK = ' \t\n\xa0"`\x1a\0'
 
 
 class CsvTable(TableFile):
-    """A table of text.
+    """A CSV table whose encoding, delimiter and header are detected automatically.
 
     Args:
         expected: the names that the columns are likely to have.
@@ -44,7 +44,7 @@ class CsvTable(TableFile):
 
     def __init__(self, file: DataFile, config: TableConfig, expected: Sequence[str]) -> None:
         super().__init__(file.path)
-        # A wrong guess garbles only the names of columns and classes.
+        # Guessing the encoding is safe here, because a wrong guess garbles only column and class names.
         self._text = TextFile(file, config.encoding, guess="always")
         self.most_rows = 1 + sum(1 for _ in self._text.lines())
         self.delimiter = config.delimiter
@@ -52,7 +52,7 @@ class CsvTable(TableFile):
             raise UserError(f"got data.delimiter {self.delimiter!r}, expected a character such as ';'")
         skip = config.skip_rows or 0
         if self.delimiter == ",":
-            self.delimiter = find_delimiter(lambda one: self._first_records(one, skip, _ROWS_FOR_DELIMITER))
+            self.delimiter = find_delimiter(lambda candidate: self._first_records(candidate, skip, _ROWS_FOR_DELIMITER))
         records = self._first_records(self.delimiter, skip, _ROWS_FOR_DELIMITER)
         if not records:
             raise UserError(f"{self.path}: has no rows of data")
@@ -78,17 +78,19 @@ class CsvTable(TableFile):
         text and to skip empty rows, which can abort the interpreter when it exits after an error.
         """
         names = [str(column) for column in range(self.width)]
-        wanted = [names[column] for column in columns]
+        selected_names = [names[column] for column in columns]
         # pyarrow takes only ASCII delimiters, so others are replaced by the unit separator.
         delimiter = self.delimiter if self.delimiter.isascii() else "\x1f"
-        parsing = arrow_csv.ParseOptions(delimiter=delimiter, newlines_in_values=True)
-        converting = arrow_csv.ConvertOptions(column_types=dict.fromkeys(wanted, pa.string()), include_columns=wanted)
+        parse_options = arrow_csv.ParseOptions(delimiter=delimiter, newlines_in_values=True)
+        convert_options = arrow_csv.ConvertOptions(
+            column_types=dict.fromkeys(selected_names, pa.string()), include_columns=selected_names
+        )
         has_line_breaks = False
         for text in self._texts():
             encoded = text.replace(self.delimiter, delimiter).encode()
-            reading = arrow_csv.ReadOptions(use_threads=False, block_size=len(encoded) + 1, column_names=names)
+            read_options = arrow_csv.ReadOptions(use_threads=False, block_size=len(encoded) + 1, column_names=names)
             try:
-                block = arrow_csv.read_csv(pa.py_buffer(encoded), reading, parsing, converting)
+                block = arrow_csv.read_csv(pa.py_buffer(encoded), read_options, parse_options, convert_options)
             except pa.ArrowInvalid as error:
                 for record in self._records(self.delimiter, self._lines_above):
                     self._check_width(record, self.width)
@@ -108,7 +110,7 @@ class CsvTable(TableFile):
             self.warnings.append(warning)
 
     def place(self, row: int) -> str:
-        """Return the file and the line. This reads the file again, so that reading it need not count lines."""
+        """Return `path:line` for a data row. This rescans the file, so that normal reading need not track lines."""
         record = next(islice(self._records(self.delimiter, self._lines_above), row, None), None)
         return super().place(row) if record is None else f"{self.path}:{record.line}"
 
@@ -122,15 +124,15 @@ class CsvTable(TableFile):
                 file.readline()
             while lines := file.readlines(size):
                 in_quotes = "".join(lines).count('"') % 2
-                # A quoted cell may have several lines. A single quote, as in 5" for inches, must not join all rows.
+                # Extend the block to the closing quote, but only up to a limit, as a lone quote (5") never closes.
                 for line in islice(file, size // 64 if in_quotes else 0):
                     lines.append(line)
                     if line.count('"') % 2:
                         break
-                filled = [line for line in lines if line.strip(blank) or line.count('"') % 2]
-                empty_rows += len(lines) - len(filled)
-                if filled:
-                    yield "".join(filled)
+                nonempty_lines = [line for line in lines if line.strip(blank) or line.count('"') % 2]
+                empty_rows += len(lines) - len(nonempty_lines)
+                if nonempty_lines:
+                    yield "".join(nonempty_lines)
         note = counted(empty_rows, "empty row")
         if empty_rows and note not in self.skipped:  # a file with categories is read twice
             self.skipped.append(note)
@@ -145,10 +147,10 @@ class CsvTable(TableFile):
         return list(islice(self._records(delimiter, skip), count))
 
     def _names(self, layout: Layout) -> list[str] | None:
-        """Return the names in the header, with an empty name for an index or empty column that it leaves out."""
+        """Return the column names, adding an empty name if the header omits an index or trailing empty column."""
         if layout.header is None:
             return None
-        names = [layout.header.cells[0].removeprefix("# "), *layout.header.cells[1:]]  # as np.savetxt writes it
+        names = [layout.header.cells[0].removeprefix("# "), *layout.header.cells[1:]]  # np.savetxt adds "# "
         while len(names) > self.width and not names[-1]:
             names.pop()
         if len(names) + 1 != self.width or any(len(row) != self.width for row in self.preview):
@@ -157,7 +159,7 @@ class CsvTable(TableFile):
             return [*names, ""]
         first = self.cells(0)
         if counts_rows(first) or not any(map(is_number, first)):
-            return ["", *names]  # as R writes the names of the rows
+            return ["", *names]  # R writes row names without a header cell
         return names
 
     def _check_width(self, record: CsvRow, width: int) -> None:
@@ -171,7 +173,7 @@ class CsvTable(TableFile):
         raise wrong_width(self.path, record, width, self.delimiter, fix)
 
     def _report(self, config: TableConfig, records: list[CsvRow], layout: Layout) -> None:
-        """Record what was decided about the file."""
+        """Record the detected delimiter, encoding and header in the file's notes and warnings."""
         if self.delimiter != ",":
             self.notes.append(f"separated by {self.delimiter!r}")
         if self._text.encoding != "utf-8":
@@ -182,10 +184,10 @@ class CsvTable(TableFile):
         if layout.header is None:
             self.notes.append("no header")
         if layout.doubtful:
-            taken, other = ("the header", "false") if layout.header else ("data", "true")
+            interpretation, opposite_setting = ("the header", "false") if layout.header else ("data", "true")
             self.warnings.append(
-                f"{self.path}:{first.line}: the row {listed(first.cells)} was read as {taken}; if that is wrong, set"
-                f" data.header={other}"
+                f"{self.path}:{first.line}: the row {listed(first.cells)} was read as {interpretation}; if that is"
+                f" wrong, set data.header={opposite_setting}"
             )
         if config.skip_rows or first is not records[0]:
             self.skipped.append(f"{counted(first.line - 1, 'line')} above the table")

@@ -1,4 +1,4 @@
-"""Removes the currency from columns of prices, and checks that each column has only one."""
+"""Strips currency symbols from price columns, and checks that each column uses a single currency."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ class Currencies:
     """The currencies of the numeric columns of one file.
 
     Args:
-        expected: the currencies of the training file, by the column in this file.
+        expected: the training file's currencies, keyed by column index in this file.
 
     Attributes:
-        by_column: the expected currency, or else the first one in the preview. Other columns accept only numbers.
+        by_column: each price column's currency, from `expected` or else the preview. Other columns allow no currency.
     """
 
     def __init__(self, file: TableFile, columns: Iterable[int], expected: Mapping[int, str]) -> None:
@@ -33,11 +33,7 @@ class Currencies:
                 self._in_file.add(column)
 
     def strip(self, column: int, cells: pa.Array, first_row: int) -> pa.Array:
-        """Return a block of text cells without their currency.
-
-        Raises:
-            UserError: a cell has another currency than its column.
-        """
+        """Strip the currency symbol from a block of cells. Mixed currencies in a column raise a `UserError`."""
         if (expected := self.by_column.get(column)) is None:
             return cells
         distinct = cells.fill_null("").dictionary_encode()

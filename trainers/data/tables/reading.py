@@ -1,4 +1,4 @@
-"""Reads the files of a table into one array of features and one of targets."""
+"""Reads table files into a feature array and a target array."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from gosgd.trainers.data.tables.options import TableConfig
 from gosgd.utils.errors import UserError, clip
 from gosgd.utils.usable_memory import available_memory
 
-# A feature is read as float64, and is normalized into float32.
+# Each feature value takes 8 bytes when read as float64, plus 4 for its normalized float32 copy.
 _BYTES_PER_CELL = 12
 _KINDS_BY_NAME = {"parquet": PARQUET, "json": "JSON"}
 
@@ -47,7 +47,7 @@ class Table:
 
     Attributes:
         x: the features, [N, F].
-        y: the classes as int64, or the quantities as float64, [N].
+        y: int64 class indices or float64 regression targets, [N].
         first_rows: the number of rows of the training file.
     """
 
@@ -64,12 +64,12 @@ class Table:
 @contextmanager
 def _system_allocator() -> Iterator[None]:
     """Let pyarrow use malloc. Its default allocator keeps tens of megabytes, which NumPy and torch cannot reuse."""
-    usual = pa.default_memory_pool()
+    previous_pool = pa.default_memory_pool()
     pa.set_memory_pool(pa.system_memory_pool())
     try:
         yield
     finally:
-        pa.set_memory_pool(usual)
+        pa.set_memory_pool(previous_pool)
         pa.system_memory_pool().release_unused()
 
 
@@ -77,11 +77,11 @@ def _system_allocator() -> Iterator[None]:
 def read_table(
     config: TableConfig, layout: TableLayout | None = None, class_names: Sequence[str] = (), is_resumed: bool = False
 ) -> Table:
-    """Read `path` and `test_path`.
+    """Read `config.path` and `config.test_path` into one `Table`.
 
     Args:
-        layout, class_names: of a trained model; by default they are determined from the files.
-        is_resumed: whether the model trains on `path` again, which must then have no other columns and categories.
+        layout, class_names: saved from a trained model; by default they are inferred from the files.
+        is_resumed: whether training resumes on `config.path`, which must then have no new columns or categories.
 
     Raises:
         UserError: a file is missing, damaged or ambiguous, a cell is not a number, or the table is too large.
@@ -96,7 +96,7 @@ def read_table(
     feature_names = train.feature_names()
     x = _allocate(train.file.path, sum(reader.file.most_rows for reader in readers), len(feature_names))
     y = np.empty(len(x), np.float64 if train.columns.has_quantities else np.int32)
-    values = {name: at for at, name in enumerate(class_names)}
+    values = {name: index for index, name in enumerate(class_names)}
     rows = 0
     for reader in readers:
         reader.read_into(x[rows:], y[rows:], values)
@@ -113,24 +113,24 @@ def read_table(
         y = class_of_value[y]
         targets = f"{len(names):,} classes in column {target} ({listed(names)})"
 
-    read = [f"{config.path}{train.notes()}: {counted(train.rows, 'row')}, {counted(x.shape[1], 'feature')}, {targets}"]
+    notes = [f"{config.path}{train.notes()}: {counted(train.rows, 'row')}, {counted(x.shape[1], 'feature')}, {targets}"]
     if train.categories:
-        encoded = [f"{train.file.name(column)} ({len(found.values)})" for column, found in train.categories.items()]
-        read.append(f"categories in {listed(encoded)}")
+        encoded = [f"{train.file.name(column)} ({len(encoder.values)})" for column, encoder in train.categories.items()]
+        notes.append(f"categories in {listed(encoded)}")
     skipped = list(train.file.skipped)
     for test in readers[1:]:
-        read.append(f"held out: {counted(test.rows, 'row')} of {config.test_path}{test.notes()}")
+        notes.append(f"held out: {counted(test.rows, 'row')} of {config.test_path}{test.notes()}")
         skipped += [f"{part} in {test.file.path.name}" for part in test.file.skipped]
     warnings = [warning for reader in readers for warning in reader.file.warnings]
     if layout is None and names:
         warnings += doubts_about_classes(names, np.bincount(y), np.bincount(y[: train.rows], minlength=len(names)))
-    return Table(x[:rows], y, names, feature_names, train.rows, summary_line(read, skipped), warnings, train.layout())
+    return Table(x[:rows], y, names, feature_names, train.rows, summary_line(notes, skipped), warnings, train.layout())
 
 
 def _classes(
     train: CellReader, values: list[str], expected: Sequence[str], path: str
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
-    """Return the class of each value of the target, and the names of the classes."""
+    """Return the class index of each distinct target value, and the class names."""
     fix = f"that is column {train.file.name(train.columns.target)}; set data.target to use another one"
     if other := likely_target(train.file, train.columns):
         fix += f", such as {other!r}"
@@ -156,7 +156,7 @@ def _reject_unknown_categories(train: CellReader) -> None:
 
 
 def open_features(rows: Any, config: TableConfig, layout: TableLayout, needs_same_names: bool = False) -> CellReader:
-    """Open a file or a `MemoryTable` whose rows need no target.
+    """Open unlabelled rows for inference, from a file path or an in-memory table.
 
     Args:
         needs_same_names: whether a renamed column is an error, instead of being matched by position with a warning.
@@ -167,7 +167,7 @@ def open_features(rows: Any, config: TableConfig, layout: TableLayout, needs_sam
     elif Path(rows).suffix.lower() == ".npz":
         file = NpzTable(Path(rows).expanduser(), needs_target=False)
     else:
-        # The header is recognized by the name of a feature, since the target's may be absent.
+        # Detect the header by a feature name, because the target column may be absent.
         name = layout.names[layout.features[0]] if layout.names else None
         file = _open(config.model_copy(update={"target": name or -1}), "the argument", str(rows), layout.names or [])
     return _reader_like(layout, file, match_features(file, layout, needs_same_names), config)
@@ -177,15 +177,15 @@ def _readers(config: TableConfig, layout: TableLayout | None, is_resumed: bool) 
     if layout is None:
         train = _open(config, "data.path", config.path, [])
         columns = choose_columns(train, _options_for(train, config))
-        first = CellReader(train, columns, find_categories(train, columns), config.decimal)
+        train_reader = CellReader(train, columns, find_categories(train, columns), config.decimal)
     elif is_resumed:
         train = _open(config, "data.path", config.path, [])
-        first = _reader_like(layout, train, resumed_columns(train, layout, _options_for(train, config)), config)
+        train_reader = _reader_like(layout, train, resumed_columns(train, layout, _options_for(train, config)), config)
     else:
-        first = _open_like(layout, config, "data.path", config.path)
+        train_reader = _open_like(layout, config, "data.path", config.path)
     if config.test_path is None:
-        return [first]
-    return [first, _open_like(first.layout(), config, "data.test_path", config.test_path)]
+        return [train_reader]
+    return [train_reader, _open_like(train_reader.layout(), config, "data.test_path", config.test_path)]
 
 
 def _open_like(train: TableLayout, config: TableConfig, key: str, name: str) -> CellReader:
@@ -194,15 +194,15 @@ def _open_like(train: TableLayout, config: TableConfig, key: str, name: str) -> 
 
 
 def _reader_like(train: TableLayout, file: TableFile, columns: Columns, config: TableConfig) -> CellReader:
-    in_file = dict(zip(train.features, columns.features, strict=True))
-    categories = {in_file[column]: Categories(values) for column, values in train.categories.items()}
-    in_file[train.target] = columns.target
-    currencies = {in_file[column]: currency for column, currency in train.currencies.items()}
+    column_mapping = dict(zip(train.features, columns.features, strict=True))
+    categories = {column_mapping[column]: Categories(values) for column, values in train.categories.items()}
+    column_mapping[train.target] = columns.target
+    currencies = {column_mapping[column]: currency for column, currency in train.currencies.items()}
     return CellReader(file, columns, categories, config.decimal, train.decimal, currencies)
 
 
 def _options_for(file: TableFile, config: TableConfig) -> TableConfig:
-    """Return the configuration for one file: the classes of an .npz file are always its array `y`."""
+    """Override `data.target` for .npz files, whose target is always the array `y`."""
     return config.model_copy(update={"target": -1}) if isinstance(file, NpzTable) else config
 
 
@@ -213,20 +213,20 @@ def _open(config: TableConfig, key: str, name: str, expected: list[str]) -> Tabl
     if path.suffix.lower() == ".npz":
         return NpzTable(path)
     file = DataFile(path)
-    found = describe_format(path, file.head) or _KINDS_BY_NAME.get(format_by_name(path))
-    if found is None:
+    file_format = describe_format(path, file.head) or _KINDS_BY_NAME.get(format_by_name(path))
+    if file_format is None:
         return CsvTable(file, config, expected)
-    if found in (PARQUET, ARROW):
-        return ColumnarTable(path, ColumnarFile(file, is_parquet=found == PARQUET))
-    raise UserError(f"{path}: got {found}, expected CSV, Parquet, Arrow or .npz; save the table in such a format")
+    if file_format in (PARQUET, ARROW):
+        return ColumnarTable(path, ColumnarFile(file, is_parquet=file_format == PARQUET))
+    raise UserError(f"{path}: got {file_format}, expected CSV, Parquet, Arrow or .npz; save the table in such a format")
 
 
 def _allocate(path: Path, rows: int, features: int) -> npt.NDArray[np.float64]:
-    # Linux grants more memory than it has, and kills the process when it is used.
-    needed, available = _BYTES_PER_CELL * rows * features, available_memory()
-    if needed > available:
+    # Check up front: Linux overcommits memory, so the allocation would succeed and the OOM killer would strike later.
+    needed_bytes, available = _BYTES_PER_CELL * rows * features, available_memory()
+    if needed_bytes > available:
         raise UserError(
-            f"{path}: {rows:,} rows of {features:,} features need {needed:,} bytes of memory, but only {available:,}"
-            " bytes are available; use fewer rows, or drop columns with data.ignore"
+            f"{path}: {rows:,} rows of {features:,} features need {needed_bytes:,} bytes of memory, but only"
+            f" {available:,} bytes are available; use fewer rows, or drop columns with data.ignore"
         )
     return np.empty((rows, features))

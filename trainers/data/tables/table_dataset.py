@@ -45,40 +45,40 @@ def split_table(
 
 
 def whole_table(config: TableConfig, path: str, layout: TableLayout, class_names: Sequence[str]) -> RawData:
-    """Read one file for a trained model. All its rows are the test samples."""
+    """Load an entire file as the test set of a trained model."""
     require_pyarrow(path)
     from gosgd.trainers.data.tables.reading import read_table
 
     if not Path(path).expanduser().is_file():
         raise UserError(f"data.test_path: found no file {path} (in {Path.cwd()})")
-    found = read_table(config.model_copy(update={"path": path, "test_path": None}), layout, class_names)
-    rows = TensorSource(torch.from_numpy(found.x), torch.from_numpy(found.y))
-    return RawData(rows, rows, len(class_names) or 1, summary=found.summary, warnings=found.warnings, table=layout)
+    loaded = read_table(config.model_copy(update={"path": path, "test_path": None}), layout, class_names)
+    rows = TensorSource(torch.from_numpy(loaded.x), torch.from_numpy(loaded.y))
+    return RawData(rows, rows, len(class_names) or 1, summary=loaded.summary, warnings=loaded.warnings, table=layout)
 
 
 def _read_and_split(
     config: TableConfig, layout: TableLayout | None, class_names: Sequence[str], is_resumed: bool
 ) -> RawData:
-    from gosgd.trainers.data.tables.reading import read_table  # other data sets start without pyarrow
+    from gosgd.trainers.data.tables.reading import read_table  # lazy, so that other datasets need no pyarrow
 
-    found = read_table(config, layout, class_names, is_resumed)
-    x, y, cut = found.x, found.y, found.first_rows
+    loaded = read_table(config, layout, class_names, is_resumed)
+    x, y, train_size = loaded.x, loaded.y, loaded.first_rows
     if config.test_path is None:
-        strata = y if found.class_names else np.zeros(len(y))
+        strata = y if loaded.class_names else np.zeros(len(y))
         train, test = stratified_split(strata, max(1, round(config.test_fraction * len(y))), config.split_seed)
         _move_test_rows_to_end(x, train, test)
         y = np.concatenate([y[train], y[test]])
-        cut = len(train)
+        train_size = len(train)
     samples = TensorSource(torch.from_numpy(x), torch.from_numpy(y))
-    parts = TensorSource(*samples[:cut]), TensorSource(*samples[cut:])
+    parts = TensorSource(*samples[:train_size]), TensorSource(*samples[train_size:])
     return RawData(
         *parts,
-        len(found.class_names) or 1,
-        summary=found.summary,
-        warnings=found.warnings,
-        class_names=found.class_names,
-        feature_names=found.feature_names,
-        table=found.layout,
+        len(loaded.class_names) or 1,
+        summary=loaded.summary,
+        warnings=loaded.warnings,
+        class_names=loaded.class_names,
+        feature_names=loaded.feature_names,
+        table=loaded.layout,
     )
 
 
