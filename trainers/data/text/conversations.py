@@ -20,7 +20,7 @@ from gosgd.trainers.data.text.token_sequences import Tokens
 from gosgd.utils.errors import UserError
 
 _LENGTH_STEP = 8
-"""Batches are padded to a multiple of this length, which matrix products on GPUs prefer."""
+"""Sequence lengths are padded to a multiple of this value, which speeds up GPU matmuls."""
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class Conversations:
     """Tokenized conversations; see `conversation_arrays`.
 
     Attributes:
-        index: [conversations, 3].
+        index: (token offset, length, tokens before the first answer) of each conversation, shape [N, 3].
     """
 
     tokens: Tokens
@@ -37,7 +37,7 @@ class Conversations:
 
     @classmethod
     def of(cls, arrays: Arrays) -> Conversations:
-        """Return the conversations in the arrays of the cache."""
+        """Wrap the arrays of a cached, tokenized corpus."""
         return cls(arrays["tokens"], arrays["answers"], arrays["index"].reshape(-1, 3))
 
     def __len__(self) -> int:
@@ -48,16 +48,16 @@ class Conversations:
 
     @property
     def lengths(self) -> npt.NDArray[np.int64]:
-        """Tokens of each conversation."""
+        """Number of tokens in each conversation."""
         return self.index[:, 1]
 
     def answered_within(self, context: int) -> Conversations:
-        """Return the conversations whose first answer begins within a sequence of this length."""
+        """Return the conversations whose first answer starts within the first `context` tokens."""
         fits = self.index[:, 2] <= context
         return self if fits.all() else self[fits]
 
     def split(self, test_fraction: float, context: int) -> tuple[Conversations, Conversations]:
-        """Hold out the last conversations. If a part would have no answer within the context, only those count that do.
+        """Hold out the last conversations, making sure that both splits have an answer within `context` tokens.
 
         Raises:
             UserError: fewer than two conversations have an answer within the context.
@@ -69,19 +69,19 @@ class Conversations:
                 " tokens, too few to hold some out for testing; raise data.context"
             )
 
-        def training_part(count: int) -> int:
+        def train_count(count: int) -> int:
             return max(1, count - max(1, round(test_fraction * count)))
 
-        cut = training_part(len(self))
-        if not usable[0] < cut <= usable[-1]:
-            cut = int(usable[training_part(len(usable))])
-        return self[:cut], self[cut:]
+        split_index = train_count(len(self))
+        if not usable[0] < split_index <= usable[-1]:
+            split_index = int(usable[train_count(len(usable))])
+        return self[:split_index], self[split_index:]
 
 
 class ConversationData(Data):
-    """Each sample is one conversation, cut after `context` tokens and padded to the longest of its batch.
+    """Chat dataset in which each conversation is truncated to `context` tokens and padded to its batch's length.
 
-    The padding follows the tokens, so a causal model needs no attention mask.
+    Padding is on the right, so a causal model needs no attention mask.
 
     Args:
         test_tokens: largest number of tokens in an evaluation.
@@ -89,10 +89,10 @@ class ConversationData(Data):
 
     Attributes:
         sizes: the numbers of training and held-out conversations that are used.
-        too_long: says how many are cut and skipped. It is empty if all fit into the context.
+        too_long: summary of how many conversations were truncated or skipped; empty if all fit into the context.
 
     Raises:
-        UserError: no answer of a part begins within the context.
+        UserError: a split has no answer that starts within the context.
     """
 
     task = "language_model"
@@ -121,14 +121,16 @@ class ConversationData(Data):
                 )
         self.sizes = len(self._train), len(self._test)
         total = len(train) + len(test)
-        cut = sum(int((part.lengths > context + 1).sum()) for part in (self._train, self._test))
+        num_truncated = sum(int((part.lengths > context + 1).sum()) for part in (self._train, self._test))
         skipped = total - sum(self.sizes)
-        self.too_long = ", ".join(f"{count:,} {fate}" for count, fate in ((cut, "cut"), (skipped, "skipped")) if count)
+        self.too_long = ", ".join(
+            f"{count:,} {outcome}" for count, outcome in ((num_truncated, "cut"), (skipped, "skipped")) if count
+        )
         if self.too_long:
             result = f" ({self.too_long} because no answer would be left)" if skipped else ", and are truncated"
             self.warnings = [
-                f"{cut + skipped:,} of {total:,} conversations are longer than data.context = {context} tokens"
-                f"{result}; raise it"
+                f"{num_truncated + skipped:,} of {total:,} conversations are longer than data.context = {context}"
+                f" tokens{result}; raise it"
             ]
 
     def train_size(self) -> int:
@@ -144,39 +146,39 @@ class ConversationData(Data):
 
     def _training(self, reader: Reader, first_epoch: int, first_position: int) -> Iterator[LocatedBatch]:
         order = Order(len(self._train), self.batch_size, reader)
-        shuffled = -1
+        shuffled_epoch = -1
         for epoch, position in order.positions(first_epoch, first_position):
-            if epoch != shuffled:
-                shuffled = epoch
-                chosen = order.permutation(epoch).reshape(-1, self.batch_size)
-            yield (epoch, position), self._batch(self._train, chosen[position])
+            if epoch != shuffled_epoch:
+                shuffled_epoch = epoch
+                indices = order.permutation(epoch).reshape(-1, self.batch_size)
+            yield (epoch, position), self._batch(self._train, indices[position])
 
     def _evaluation(
         self, samples: Conversations, most: int | None = None, shard: EvaluationShard = UNSHARDED
     ) -> Iterator[Batch]:
-        """About `test_tokens` tokens at most, in conversations at even distances."""
+        """Yield batches of evenly spaced conversations, limited to about `test_tokens` tokens in total."""
         mean_length = float(np.minimum(samples.lengths, self.shape[0]).mean())
         count = min(len(samples), max(1, int(self._test_tokens / mean_length)), most or len(samples))
-        chosen = np.linspace(0, len(samples) - 1, count).round().astype(np.int64)[shard.of(count)]
-        for at in range(0, len(chosen), self.batch_size):
-            yield self._batch(samples, chosen[at : at + self.batch_size])
+        indices = np.linspace(0, len(samples) - 1, count).round().astype(np.int64)[shard.of(count)]
+        for offset in range(0, len(indices), self.batch_size):
+            yield self._batch(samples, indices[offset : offset + self.batch_size])
 
     def first_samples(self, count: int) -> Iterator[Batch]:
-        """The first conversations without padding, as `input_ids` and `labels`, so that they have their last token."""
+        """Yield the first conversations as unpadded, unshifted `input_ids` and `labels`, including the last token."""
         for start, length in self._train.index[:count, :2]:
-            kept = slice(start, start + min(length, self.shape[0] + 1))
-            tokens = self._train.tokens[kept].astype(np.int64)
-            labels = np.where(self._train.answers[kept], tokens, IGNORED)
+            token_slice = slice(start, start + min(length, self.shape[0] + 1))
+            tokens = self._train.tokens[token_slice].astype(np.int64)
+            labels = np.where(self._train.answers[token_slice], tokens, IGNORED)
             yield {"input_ids": torch.from_numpy(tokens)[None], "labels": torch.from_numpy(labels)[None]}
 
-    def _batch(self, conversations: Conversations, chosen: npt.NDArray[np.int64]) -> Batch:
-        """Return the inputs and targets, int64 [B, T] with T <= context, of the conversations `chosen` [B]."""
+    def _batch(self, conversations: Conversations, indices: npt.NDArray[np.int64]) -> Batch:
+        """Return inputs and targets, int64 [B, T] with T <= context, for the B selected conversations."""
         (context,) = self.shape
-        lengths = np.minimum(conversations.lengths[chosen] - 1, context)
-        padded = min(context, -(-int(lengths.max()) // _LENGTH_STEP) * _LENGTH_STEP)
-        inputs = np.zeros((len(chosen), padded), np.int64)
-        targets = np.full((len(chosen), padded), IGNORED, np.int64)
-        for row, (start, length) in enumerate(zip(conversations.index[chosen, 0], lengths, strict=True)):
+        lengths = np.minimum(conversations.lengths[indices] - 1, context)
+        padded_length = min(context, -(-int(lengths.max()) // _LENGTH_STEP) * _LENGTH_STEP)
+        inputs = np.zeros((len(indices), padded_length), np.int64)
+        targets = np.full((len(indices), padded_length), IGNORED, np.int64)
+        for row, (start, length) in enumerate(zip(conversations.index[indices, 0], lengths, strict=True)):
             tokens = conversations.tokens[start : start + length + 1].astype(np.int64)
             is_answer = conversations.answers[start + 1 : start + length + 1]
             inputs[row, :length] = tokens[:-1]

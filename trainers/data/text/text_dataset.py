@@ -35,7 +35,7 @@ from gosgd.utils.errors import UserError
 _TEXT_CONTEXT = 512
 _CHAT_CONTEXT = 2048
 _LEAST_BATCHES = 8
-"""With `context: null`, a small corpus has so many batches, so that several workers can divide it."""
+"""With `context: null`, sequences are shortened until a small corpus has this many batches for workers to split."""
 
 Source = LocalFiles | HubSplit
 
@@ -100,23 +100,23 @@ class _Corpus(NamedTuple):
         return "index" in self.arrays
 
     def describe(self) -> str:
-        account = self.account
-        documents = counted(account.documents, "conversation" if self.is_chat else "document")
-        if account.is_partial:
+        stats = self.account
+        documents = counted(stats.documents, "conversation" if self.is_chat else "document")
+        if stats.is_partial:
             parts = [f"{documents} at the beginning"]
         else:
-            parts = [counted(account.files, "file"), documents] if account.files else [documents]
-        if account.columns:
-            noun = "column" if len(account.columns) == 1 else "columns"
-            parts.append(f"{noun} {joined([repr(name) for name in account.columns])}")
+            parts = [counted(stats.files, "file"), documents] if stats.files else [documents]
+        if stats.columns:
+            noun = "column" if len(stats.columns) == 1 else "columns"
+            parts.append(f"{noun} {joined([repr(name) for name in stats.columns])}")
         parts.append(counted(len(self.arrays["tokens"]), "token"))
-        parts += [f"with {template}" for template in account.templates if template != OWN_TEMPLATE]
-        return f"{self.name}: {', '.join(parts)}{account.describe_skipped()}"
+        parts += [f"with {template}" for template in stats.templates if template != OWN_TEMPLATE]
+        return f"{self.name}: {', '.join(parts)}{stats.describe_skipped()}"
 
 
 @DATA.register(TextConfig)
 def text(config: TextConfig) -> Data:
-    """Read a corpus. It is tokenized unless the cache has it.
+    """Load a corpus from the token cache, tokenizing it first on a cache miss.
 
     Raises:
         UserError: the corpus or the tokenizer cannot be found or read, or the corpus is too short.
@@ -125,7 +125,7 @@ def text(config: TextConfig) -> Data:
 
 
 def text_preview(config: TextConfig) -> Data:
-    """Like `text`, but of a large corpus that the cache lacks only the beginning is read. It is not for training."""
+    """Like `text`, but read only the start of a large uncached corpus. For inspection only, not for training."""
     return _data(config, is_partial=True)
 
 
@@ -142,8 +142,8 @@ def _data(config: TextConfig, is_partial: bool) -> Data:
     tokenizer = _load_tokenizer(config)
     train = _read(source, config, options, tokenizer)
     if held_out is None and isinstance(source, HubSplit):
-        others = [split for split in HELD_OUT_SPLITS if split in train.account.splits and split != source.split]
-        held_out = dataclasses.replace(source, split=others[0]) if others else None
+        candidates = [split for split in HELD_OUT_SPLITS if split in train.account.splits and split != source.split]
+        held_out = dataclasses.replace(source, split=candidates[0]) if candidates else None
     test = None if held_out is None else _read(held_out, config, options, tokenizer)
     if test is not None and test.is_chat != train.is_chat:
         raise UserError(
@@ -161,18 +161,18 @@ def _data(config: TextConfig, is_partial: bool) -> Data:
         data.bytes_per_token = tokenizers.bytes_per_token(tokenizer, rows)
     data.summary = _summary(config, data, train, test)
     warnings = (test.account.warnings if test else {}) | train.account.warnings
-    accounts = [train.account] if test is None else [train.account, test.account]
-    doubts = [doubt for account in accounts for doubt in account.describe_doubts()]
-    data.warnings = [*warnings.values(), *describe_unused(*accounts), *doubts, *data.warnings]
+    all_stats = [train.account] if test is None else [train.account, test.account]
+    chat_warnings = [warning for stats in all_stats for warning in stats.describe_doubts()]
+    data.warnings = [*warnings.values(), *describe_unused(*all_stats), *chat_warnings, *data.warnings]
     return data
 
 
 def _summary(config: TextConfig, data: Data, train: _Corpus, test: _Corpus | None) -> str:
     (context,) = data.shape
-    sequences = f"tokenizer {config.tokenizer or BYTES}, context {context:,}"
+    tokenizer_note = f"tokenizer {config.tokenizer or BYTES}, context {context:,}"
     if config.context is None and not train.is_chat and context < _context(config, data.tokenizer, _TEXT_CONTEXT):
-        sequences += " (the corpus is small; see data.context)"
-    parts = [train.describe(), sequences]
+        tokenizer_note += " (the corpus is small; see data.context)"
+    parts = [train.describe(), tokenizer_note]
     if test is not None:
         parts.append(f"held out: {test.describe()}")
     elif isinstance(data, ConversationData) and not train.account.is_partial and config.held_out == "test":
@@ -190,15 +190,15 @@ def _summary(config: TextConfig, data: Data, train: _Corpus, test: _Corpus | Non
 
 
 def _standard_library() -> LocalFiles:
-    """The modules that are single files, without those that only some systems have."""
+    """Return the default corpus: the single-file modules of Python's standard library."""
     folder = Path(sysconfig.get_path("stdlib"))
     files = [folder / f"{name}.py" for name in sorted(sys.stdlib_module_names)]
     return LocalFiles(str(folder), [file for file in files if file.is_file()], "texts")
 
 
 def _find(key: str, path: str, config: TextConfig, options: ReadOptions) -> Source:
-    if found := local_files.find_files(path, options):
-        return found
+    if files := local_files.find_files(path, options):
+        return files
     name = Path(path)
     is_file_name = format_by_name(name) != "text" or suffix_of(name) in (".txt", ".md")
     if "/" in path and hub.is_name(path) and not is_file_name and not name.parent.is_dir():
@@ -207,7 +207,7 @@ def _find(key: str, path: str, config: TextConfig, options: ReadOptions) -> Sour
 
 
 def _with_held_out(source: Source, config: TextConfig, options: ReadOptions) -> tuple[Source, Source | None]:
-    """Return the training corpus, and the held-out one if the configuration or the names of files give one."""
+    """Return the training corpus and any held-out corpus, found through `data.test_path` or the file names."""
     held_out: Source | None = None
     if isinstance(source, LocalFiles) and config.path is not None:
         source, held_out = local_files.split_by_names(source, options)
@@ -235,62 +235,62 @@ def _load_tokenizer(config: TextConfig) -> Tokenizer | None:
 
 def _read(source: Source, config: TextConfig, options: ReadOptions, tokenizer: Tokenizer | None) -> _Corpus:
     if tokenizer is None and isinstance(source, LocalFiles) and source.kind == "file":
-        account = ReadStats(files=1, documents=1)
-        file = CorpusFile(source.paths[0], options, account)
-        if file.is_plain and file.head:  # its bytes are the tokens, so it needs no copy in the cache
+        stats = ReadStats(files=1, documents=1)
+        file = CorpusFile(source.paths[0], options, stats)
+        if file.is_plain and file.head:  # the file's bytes are the tokens, so map it directly without caching
             file.check_document()
-            return _Corpus(source.name, {"tokens": map_file(file.path, np.uint8)}, account)
+            return _Corpus(source.name, {"tokens": map_file(file.path, np.uint8)}, stats)
     has_template = config.chat_template is not None
 
-    def tokenize(account: ReadStats) -> Iterator[cache.Arrays]:
-        documents = source.documents(options, account)
+    def tokenize(stats: ReadStats) -> Iterator[cache.Arrays]:
+        documents = source.documents(options, stats)
         if options.is_partial:
-            documents = beginning_of(documents, account)
-        return arrays_of(documents, tokenizer, config.separator, has_template, account)
+            documents = beginning_of(documents, stats)
+        return arrays_of(documents, tokenizer, config.separator, has_template, stats)
 
-    options_of_training = dataclasses.asdict(dataclasses.replace(options, is_partial=False))
-    identity = [source.identity(), options_of_training, config.tokenizer, config.separator, has_template]
+    full_read_options = dataclasses.asdict(dataclasses.replace(options, is_partial=False))
+    identity = [source.identity(), full_read_options, config.tokenizer, config.separator, has_template]
     version = [source.version(), None if tokenizer is None else tokenizers.fingerprint(tokenizer)]
     if options.is_partial:
-        arrays, account = cache.look_up(identity, version) or cache.temporary(tokenize)
+        arrays, stats = cache.look_up(identity, version) or cache.temporary(tokenize)
     else:
-        arrays, account = cache.cached(identity, version, tokenize)
-    if "tokens" not in arrays and account.columns:
-        doubts = "".join(f"; {doubt}" for doubt in [*account.describe_doubts()[:1], *describe_unused(account)[:1]])
-        raise UserError(f"data.path: found no row to train on in {source.name}{account.describe_skipped()}{doubts}")
+        arrays, stats = cache.cached(identity, version, tokenize)
+    if "tokens" not in arrays and stats.columns:
+        hints = "".join(f"; {warning}" for warning in [*stats.describe_doubts()[:1], *describe_unused(stats)[:1]])
+        raise UserError(f"data.path: found no row to train on in {source.name}{stats.describe_skipped()}{hints}")
     if "tokens" not in arrays and isinstance(source, LocalFiles) and source.kind == "file":
-        raise UserError(f"data.path: got {source.name} without rows or text{account.describe_skipped()}")
+        raise UserError(f"data.path: got {source.name} without rows or text{stats.describe_skipped()}")
     if "tokens" not in arrays:
         raise UserError(
-            f"data.path: found no text files in {source.name}, or only empty ones{account.describe_skipped()}"
+            f"data.path: found no text files in {source.name}, or only empty ones{stats.describe_skipped()}"
         )
-    return _Corpus(source.name, arrays, account)
+    return _Corpus(source.name, arrays, stats)
 
 
-def _context(config: TextConfig, tokenizer: Tokenizer | None, suitable: int) -> int:
+def _context(config: TextConfig, tokenizer: Tokenizer | None, default_length: int) -> int:
     if config.context is not None:
         return config.context
     if tokenizer is None or config.tokenizer is None:
-        return suitable
-    return min(suitable, tokenizers.longest_sequence(config.tokenizer, tokenizer))
+        return default_length
+    return min(default_length, tokenizers.longest_sequence(config.tokenizer, tokenizer))
 
 
 def _text_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | None, tokenizer: Tokenizer | None) -> Data:
     train = corpus.arrays["tokens"]
     if held_out is None and corpus.account.is_partial:
-        test = train  # the held-out end has not been read
+        test = train  # a preview never reaches the held-out end of the corpus
     elif held_out is None:
-        cut = len(train) - round(config.test_fraction * len(train))
-        train, test = train[:cut], train[cut:]
+        split_index = len(train) - round(config.test_fraction * len(train))
+        train, test = train[:split_index], train[split_index:]
     else:
         test = held_out.arrays["tokens"]
     if config.held_out == "validation" and not corpus.account.is_partial:
-        cut = len(train) - config.validation_size(len(train))
-        train, test = train[:cut], train[cut:]
-    fitting = max(1, (len(train) - 1) // (_LEAST_BATCHES * config.batch_size))
+        split_index = len(train) - config.validation_size(len(train))
+        train, test = train[:split_index], train[split_index:]
+    max_context = max(1, (len(train) - 1) // (_LEAST_BATCHES * config.batch_size))
     if corpus.account.is_partial:
-        fitting = _TEXT_CONTEXT
-    config = config.model_copy(update={"context": _context(config, tokenizer, min(_TEXT_CONTEXT, fitting))})
+        max_context = _TEXT_CONTEXT
+    config = config.model_copy(update={"context": _context(config, tokenizer, min(_TEXT_CONTEXT, max_context))})
     return TextData(config, train, test, vocab_size=256 if tokenizer is None else len(tokenizer))
 
 
@@ -308,7 +308,7 @@ def _conversation_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | 
         train, test = train.split(config.test_fraction, context)
     if config.held_out == "validation":
         train, test = train.split(config.validation_fraction, context)
-    if INSTRUCTION_TEMPLATE in corpus.account.templates:  # it is saved with the model, which needs it for its prompts
+    if INSTRUCTION_TEMPLATE in corpus.account.templates:  # save the template with the model, for inference
         tokenizer.chat_template = tokenizers.instruction_template(tokenizer)
     data = ConversationData(
         train,

@@ -1,4 +1,4 @@
-"""Sequences of a tokenized text."""
+"""Next-token prediction batches from a tokenized text corpus."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from gosgd.trainers.data.text.token_sequences import NextTokenData, TokenArray
 
 
 class TextData(NextTokenData):
-    """Like `NextTokenData`, for ids that a tokenizer has made. Its held-out part may be shorter than a sequence."""
+    """`NextTokenData` for a corpus that gosgd tokenized. The held-out split may be shorter than one sequence."""
 
     def _check_part(self, tokens: TokenArray, name: str) -> None:
-        # The ids are valid, and reading them all would load the whole corpus into memory.
+        # Skip the range check: tokenizer output is always valid, and scanning it would page in the whole corpus.
         may_be_short = tokens is self._test and tokens.dtype != np.uint8 and len(tokens) > 1
         if not may_be_short:
             self._check_length(tokens, name)

@@ -1,4 +1,4 @@
-"""Conversion between text and token ids, for the commands that show them."""
+"""Encodes and decodes token ids for the CLI commands that display text."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ class Coding(NamedTuple):
 
 
 def choose_coding(own: str | None, tokenizer: Tokenizer | None, is_bytes: bool) -> Coding:
-    """Return the first coding that is known. Without any, the text consists of the ids as numbers.
+    """Use the custom tokenizer, else `tokenizer`, else bytes. As a last resort, text is a list of numeric ids.
 
     Args:
         own: `module:name` of an object with `encode` and `decode`, from the option `--tokenizer`.
 
     Raises:
-        UserError: `own` is no such object.
+        UserError: the custom tokenizer lacks `encode` or `decode`.
     """
     if own is not None:
         return _own_coding(own)
@@ -39,11 +39,11 @@ def choose_coding(own: str | None, tokenizer: Tokenizer | None, is_bytes: bool) 
 
 
 def _own_coding(path: str) -> Coding:
-    found = import_object(path)
-    if not (callable(getattr(found, "encode", None)) and callable(getattr(found, "decode", None))):
-        raise UserError(f"--tokenizer: got a {type(found).__name__}, expected an object with encode and decode")
-    # The library tokenizers returns an object with the attribute `ids`, others return a list.
-    return Coding(lambda text: getattr(encoded := found.encode(text), "ids", encoded), found.decode)
+    tokenizer = import_object(path)
+    if not (callable(getattr(tokenizer, "encode", None)) and callable(getattr(tokenizer, "decode", None))):
+        raise UserError(f"--tokenizer: got a {type(tokenizer).__name__}, expected an object with encode and decode")
+    # The `tokenizers` library returns an object with an `ids` attribute, while other libraries return a list.
+    return Coding(lambda text: getattr(encoded := tokenizer.encode(text), "ids", encoded), tokenizer.decode)
 
 
 def _ids(text: str) -> list[int]:

@@ -1,4 +1,4 @@
-"""Token ids of any tokenizer in one file or many, as nanoGPT, llm.c and `np.save` write them."""
+"""Datasets of pretokenized files, in the formats written by nanoGPT, llm.c and `np.save`."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def tokens(config: TokensConfig) -> NextTokenData:
     """
     train_files, test_files, skipped = _select_files(config)
     train = _join(train_files, config.dtype)
-    read = f"{config.path}: {_describe(train)}"
+    train_summary = f"{config.path}: {_describe(train)}"
     if test_files:
         test = _join(test_files, config.dtype)
         held_out = f"held out: {listed([path.name for path in test_files])} with {counted(len(test), 'token')}"
@@ -59,7 +59,7 @@ def tokens(config: TokensConfig) -> NextTokenData:
         train, test = train.split(len(train) - config.validation_size(len(train)))
         held_out += f"; {validation_note(f'the last {len(test):,} tokens')}"
     data = NextTokenData(config, train, test, vocab_size=vocab_size)
-    data.summary = summary_line([read, held_out], skipped)
+    data.summary = summary_line([train_summary, held_out], skipped)
     return data
 
 
@@ -84,7 +84,7 @@ def _select_files(config: TokensConfig) -> tuple[list[Path], list[Path], list[st
 
 
 def _find(path: Path) -> tuple[list[Path], list[str]]:
-    """Return the files that a path or pattern names, and descriptions of the files of a folder that are skipped."""
+    """Return the token files that match a path or glob, and descriptions of any files skipped in a folder."""
     if path.is_dir():
         listing = list_folder(path, _SUFFIXES)
         if not listing.files:
@@ -102,26 +102,26 @@ def _matches(pattern: Path) -> list[Path]:
 
 
 def _beside(path: Path) -> list[Path]:
-    """Return the files of the path or pattern that has `val` in place of `train` in its last part."""
-    beside = path.parent / path.name.replace("train", "val")
-    if beside == path:
+    """Find the validation files by replacing `train` with `val` in the last component of a path or glob."""
+    val_path = path.parent / path.name.replace("train", "val")
+    if val_path == path:
         return []
-    return list_folder(beside, _SUFFIXES).files if beside.is_dir() else _matches(beside)
+    return list_folder(val_path, _SUFFIXES).files if val_path.is_dir() else _matches(val_path)
 
 
 def _by_name(files: Sequence[Path]) -> tuple[list[Path], list[Path], list[Path]]:
-    """Divide files into those for training, validation and testing, by the words in which their paths differ."""
+    """Group files into (train, validation, test) by the words in their paths, ignoring words that all paths share."""
     folder = os.path.commonpath(files)
-    words = [set(split_names.words(str(file.relative_to(folder)))) for file in files]
-    common = set.intersection(*words)
+    words_per_file = [set(split_names.words(str(file.relative_to(folder)))) for file in files]
+    common_words = set.intersection(*words_per_file)
     train, validation, test = [], [], []
-    for file, of_file in zip(files, words, strict=True):
-        own = of_file - common
-        if own.intersection(split_names.TRAINING):
+    for file, file_words in zip(files, words_per_file, strict=True):
+        distinctive_words = file_words - common_words
+        if distinctive_words.intersection(split_names.TRAINING):
             train.append(file)
-        elif own.intersection(split_names.VALIDATION):
+        elif distinctive_words.intersection(split_names.VALIDATION):
             validation.append(file)
-        elif own.intersection(split_names.TEST):
+        elif distinctive_words.intersection(split_names.TEST):
             test.append(file)
         else:
             train.append(file)
@@ -134,9 +134,10 @@ def _join(paths: Sequence[Path], dtype: str | None) -> JoinedTokens:
     files = [inspect_file(path, dtype) for path in paths]
     headerless = {file.dtype: file.path for file in files if not file.offset}
     if len(headerless) > 1:
-        found = " and ".join(f"{kind} in {path}" for kind, path in headerless.items())
+        dtype_list = " and ".join(f"{file_dtype} in {path}" for file_dtype, path in headerless.items())
         raise UserError(
-            f"the token files seem to have different types ({found}), expected the same type in all; set data.dtype"
+            f"the token files seem to have different types ({dtype_list}), expected the same type in all; set"
+            " data.dtype"
         )
     return JoinedTokens(files)
 

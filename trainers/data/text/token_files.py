@@ -1,4 +1,4 @@
-"""Formats of token files, and one array over many of them that keeps the ids on the disk."""
+"""Detects token file formats, and presents many memory-mapped files as one array."""
 
 from __future__ import annotations
 
@@ -17,23 +17,18 @@ from gosgd.trainers.data.files.read_errors import damaged
 from gosgd.trainers.data.text.token_sequences import map_file
 from gosgd.utils.errors import UserError
 
-# The header of llm.c has 256 numbers of type int32. The first one names the format, the third one counts the ids.
+# An llm.c header has 256 int32 values. The first is the magic number, and the third is the token count.
 _LLMC_HEADER_BYTES = 1024
 _LLMC_TYPES = {20240520: "uint16", 20240801: "uint32"}
 _LLMC_MULTIPLE_CHOICE = 20240522
-# Each mapped file holds a file descriptor, of which a process often has only 1,024.
+# Each mapped file holds a file descriptor, and the per-process limit is often only 1,024.
 _MOST_MAPPED = 128
 _BYTES_INSPECTED = 2**16
 
 
 @dataclass(frozen=True)
 class TokenFile:
-    """Consecutive token ids in a file.
-
-    Attributes:
-        offset: bytes before the first id.
-        count: number of ids.
-    """
+    """A range of `count` consecutive token ids that starts `offset` bytes into a file."""
 
     path: Path
     format: str
@@ -42,12 +37,11 @@ class TokenFile:
     count: int
 
     def part(self, start: int, stop: int) -> TokenFile:
-        """Return the ids from `start` up to `stop`."""
         return replace(self, offset=self.offset + start * self.dtype.itemsize, count=stop - start)
 
 
 def inspect_file(path: Path, dtype: str | None) -> TokenFile:
-    """Find the ids in a file. The content decides on the format, because some tools call headerless files .npy.
+    """Detect a token file's layout from its content, because some tools give headerless files an .npy extension.
 
     Args:
         dtype: type of the ids if the file has no header; None: determine it from the first ids.
@@ -55,14 +49,14 @@ def inspect_file(path: Path, dtype: str | None) -> TokenFile:
     Raises:
         UserError: the file has another format, or is incomplete.
     """
-    with path.open("rb") as opened:
-        found = describe_format(path, opened.read(32))
-    if found == NPY:
+    with path.open("rb") as stream:
+        file_format = describe_format(path, stream.read(32))
+    if file_format == NPY:
         return _inspect_npy(path)
-    if found is not None:
+    if file_format is not None:
         raise UserError(
-            f"{path}: got {found}, expected token ids as .bin or .npy: unpack it, or save its ids with np.save; for a"
-            " text use data.name=text"
+            f"{path}: got {file_format}, expected token ids as .bin or .npy: unpack it, or save its ids with"
+            " np.save; for a text use data.name=text"
         )
     header = np.fromfile(path, "<i4", 3).tolist()
     if len(header) == 3 and header[0] in _LLMC_TYPES:
@@ -90,33 +84,33 @@ def _with_checked_size(file: TokenFile) -> TokenFile:
     size = file.path.stat().st_size
     expected = file.offset + file.count * file.dtype.itemsize
     if size != expected:
-        announced = f"its header announces {file.count:,} ids of type {file.dtype}"
-        raise damaged(file.path, f"got {size:,} bytes, expected {expected:,}, as {announced}")
+        header_note = f"its header announces {file.count:,} ids of type {file.dtype}"
+        raise damaged(file.path, f"got {size:,} bytes, expected {expected:,}, as {header_note}")
     return file
 
 
 def _inspect_headerless(path: Path, dtype: str | None) -> TokenFile:
     size = path.stat().st_size
-    wanted = np.dtype(dtype or _detect_type(path))
+    token_dtype = np.dtype(dtype or _detect_type(path))
     if not size:
         raise damaged(path, "is empty, expected token ids")
-    if size % wanted.itemsize:
+    if size % token_dtype.itemsize:
         raise UserError(
-            f"{path}: got {size:,} bytes, expected a multiple of {wanted.itemsize}: token ids of type {wanted}; for a"
-            " text use data.name=text"
+            f"{path}: got {size:,} bytes, expected a multiple of {token_dtype.itemsize}: token ids of type"
+            f" {token_dtype}; for a text use data.name=text"
         )
     if dtype is None and _is_text(path):
         raise UserError(
             f"{path}: got text, expected binary token ids: use data.name=text, or set data.dtype if these are ids"
         )
-    return TokenFile(path, "no header", wanted, 0, size // wanted.itemsize)
+    return TokenFile(path, "no header", token_dtype, 0, size // token_dtype.itemsize)
 
 
 def _detect_type(path: Path) -> str:
-    """Return the type of the token ids: the upper half of 32-bit ids is zero or small.
+    """Guess whether the ids are uint16 or uint32. The upper 16 bits of uint32 ids are zero or small.
 
     Raises:
-        UserError: the ids have 64 bits, as NumPy's integers by default.
+        UserError: the ids are 64-bit, which is NumPy's default integer type.
     """
     halves = np.fromfile(path, "<u2", _BYTES_INSPECTED // 2)
     lower, upper = (int(halves[start::2].max(initial=0)) for start in (0, 1))
@@ -127,14 +121,14 @@ def _detect_type(path: Path) -> str:
 
 
 def _is_text(path: Path) -> bool:
-    """Return whether a file has no control characters. Every id below 2,304 has a byte that is one."""
+    """Guess whether a file is text. Text has no byte below the tab character, while every id below 2,304 does."""
     start = np.fromfile(path, np.uint8, _BYTES_INSPECTED)
-    with_mark_of_utf_16 = start[:2].tobytes() == b"\xff\xfe"
-    return with_mark_of_utf_16 or bool((start >= ord("\t")).all())
+    has_utf16_bom = start[:2].tobytes() == b"\xff\xfe"
+    return has_utf16_bom or bool((start >= ord("\t")).all())
 
 
 class JoinedTokens:
-    """The ids of several files as one array [N], which is a `TokenArray`."""
+    """A `TokenArray` that concatenates several token files without loading them into memory."""
 
     dtype = np.dtype(np.int64)
 
@@ -149,40 +143,39 @@ class JoinedTokens:
         return int(self._starts[-1])
 
     def __getitem__(self, positions: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-        """Return the ids at the given positions, in the shape of `positions`."""
-        found = np.empty(positions.shape, self.dtype)
-        numbers = np.searchsorted(self._starts, positions, side="right") - 1
-        for number in np.flatnonzero(np.bincount(numbers.ravel())).tolist():
-            inside = numbers == number
-            ids = self._mapped(number)[positions[inside] - self._starts[number]]
-            found[inside] = self._without_negative(ids, number)
-        return found
+        result = np.empty(positions.shape, self.dtype)
+        file_indices = np.searchsorted(self._starts, positions, side="right") - 1
+        for file_index in np.flatnonzero(np.bincount(file_indices.ravel())).tolist():
+            in_file = file_indices == file_index
+            ids = self._mapped(file_index)[positions[in_file] - self._starts[file_index]]
+            result[in_file] = self._without_negative(ids, file_index)
+        return result
 
     def max(self) -> int:
-        """Return the largest id, which reads all files."""
+        """Return the largest token id. This scans all files."""
         return max((int(ids.max()) for ids in self._all_ids()), default=0)
 
     def split(self, cut: int) -> tuple[JoinedTokens, JoinedTokens]:
-        """Return the ids before position `cut`, and the others."""
+        """Split the tokens into `[:cut]` and `[cut:]` without copying."""
         before, after = [], []
         for file, start in zip(self.files, self._starts.tolist(), strict=False):
-            inside = min(max(cut - start, 0), file.count)
-            before.append(file.part(0, inside))
-            after.append(file.part(inside, file.count))
+            local_cut = min(max(cut - start, 0), file.count)
+            before.append(file.part(0, local_cut))
+            after.append(file.part(local_cut, file.count))
         return JoinedTokens(before), JoinedTokens(after)
 
     def _all_ids(self) -> Iterator[npt.NDArray[Any]]:
-        for number in range(len(self.files)):
-            yield self._without_negative(self._mapped(number), number)
+        for file_index in range(len(self.files)):
+            yield self._without_negative(self._mapped(file_index), file_index)
 
-    def _map(self, number: int) -> npt.NDArray[Any]:
-        file = self.files[number]
+    def _map(self, file_index: int) -> npt.NDArray[Any]:
+        file = self.files[file_index]
         return np.frombuffer(map_file(self._folder / file.path, np.uint8), file.dtype, file.count, file.offset)
 
-    def _without_negative(self, ids: npt.NDArray[Any], number: int) -> npt.NDArray[Any]:
+    def _without_negative(self, ids: npt.NDArray[Any], file_index: int) -> npt.NDArray[Any]:
         if ids.dtype.kind == "i" and (smallest := ids.min()) < 0:
             raise UserError(
-                f"{self.files[number].path}: got token id {smallest}, expected 0 or more: save the ids without negative"
-                " padding values, and in a dtype that does not overflow, such as np.uint32"
+                f"{self.files[file_index].path}: got token id {smallest}, expected 0 or more: save the ids without"
+                " negative padding values, and in a dtype that does not overflow, such as np.uint32"
             )
         return ids

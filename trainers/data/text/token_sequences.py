@@ -24,16 +24,16 @@ from gosgd.utils.errors import UserError
 Tokens = npt.NDArray[Any]
 """Token ids, unsigned integers [N]."""
 
-# Largest array of which all token ids are checked at the start, which takes a tenth of a second.
+# Token arrays up to this size are fully range-checked at startup, which takes about 0.1 s.
 MOST_BYTES_CHECKED = 2**30
-# Number of sequences that are shuffled at once; their order takes 8 bytes each.
+# Maximum number of sequences shuffled at once, because the permutation takes 8 bytes per sequence.
 _MOST_SHUFFLED = 2**20
-# The shift between epochs, as a share of the context: multiples of the golden ratio are spread evenly.
+# Sequence boundaries shift by this fraction of the context each epoch. The golden ratio spreads the offsets evenly.
 _SHIFT = (5**0.5 - 1) / 2
 
 
 class TokenArray(Protocol):
-    """Token ids [N] in a NumPy array, or in an object with this part of its interface."""
+    """The subset of the NumPy array interface that a one-dimensional array of token ids must support."""
 
     @property
     def dtype(self) -> np.dtype[Any]: ...
@@ -68,15 +68,15 @@ class NextTokenConfig(SplitConfig):
 
 
 class NextTokenData(Data):
-    """Training sequences in random order, and fixed held-out sequences; the target of a token is the next token.
+    """Next-token prediction dataset with shuffled training sequences and fixed held-out sequences.
 
-    In each epoch the training tokens are cut at other positions, so that a sequence rarely occurs twice.
+    Sequence boundaries shift every epoch, so that the same sequence rarely occurs twice.
 
     Args:
-        train: training tokens; those of 8 bits are the bytes of a text.
+        train: training token ids. A uint8 array is treated as raw text bytes.
 
     Raises:
-        UserError: a part is shorter than a sequence, or a token id is too large.
+        UserError: a split is shorter than one sequence, or a token id is out of range.
     """
 
     task = "language_model"
@@ -106,36 +106,35 @@ class NextTokenData(Data):
         return (len(self._train) - 1) // self.shape[0] if self._subset is None else len(self._subset)
 
     def subset(self, indices: npt.NDArray[np.int64]) -> NextTokenData:
-        """Some sequences of the first epoch. Later epochs do not shift them, which would reach into other shards."""
+        """Return a copy with only the given sequences. Their boundaries never shift, so that shards cannot overlap."""
         data = copy.copy(self)
         data._subset = indices if self._subset is None else self._subset[indices]
         return data
 
     def _batches(self, reader: Reader) -> Batches:
-        order, parts = self._order(reader)
-        return Batches(self._training, reader, order.steps * parts, self.batch_size)
+        order, num_chunks = self._order(reader)
+        return Batches(self._training, reader, order.steps * num_chunks, self.batch_size)
 
     def _order(self, reader: Reader) -> tuple[Order, int]:
-        """Order of the sequences in a part of an epoch, and number of parts."""
+        """Return the sequence order within one shuffle chunk, and the number of chunks per epoch."""
         sequences = self.train_size()
-        parts = -(-sequences // _MOST_SHUFFLED)
-        return Order(sequences // parts, self.batch_size, reader), parts
+        num_chunks = -(-sequences // _MOST_SHUFFLED)
+        return Order(sequences // num_chunks, self.batch_size, reader), num_chunks
 
     def _training(self, reader: Reader, epoch: int, position: int) -> Iterator[LocatedBatch]:
-        """An epoch has several parts, each with every `parts`-th sequence, and each part is shuffled by itself."""
-        order, parts = self._order(reader)
-        # Without a common divisor of the stride and the number of workers, a worker has another shard of each part in
-        # every epoch.
-        stride = next(stride for stride in count(parts) if math.gcd(stride, reader.world_size) == 1)
-        (context,), size, steps = self.shape, self.batch_size, order.steps * parts
-        shuffled = -1
+        """Yield training batches forever. Each epoch consists of interleaved chunks that are shuffled separately."""
+        order, num_chunks = self._order(reader)
+        # A stride coprime to the world size gives each worker a different shard of each chunk in every epoch.
+        stride = next(stride for stride in count(num_chunks) if math.gcd(stride, reader.world_size) == 1)
+        (context,), size, steps = self.shape, self.batch_size, order.steps * num_chunks
+        current_shuffle_id = -1
         for batch in count(epoch * steps + position):
             epoch, position = divmod(batch, steps)
-            part, at = divmod(position, order.steps)
-            if (number := epoch * stride + part) != shuffled:
-                shuffled, indices = number, order.permutation(number)
-                first = order.parts(epoch, parts)[part]
-            sequences = indices[at * size : (at + 1) * size] * parts + first
+            chunk, offset = divmod(position, order.steps)
+            if (shuffle_id := epoch * stride + chunk) != current_shuffle_id:
+                current_shuffle_id, indices = shuffle_id, order.permutation(shuffle_id)
+                first_sequence = order.parts(epoch, num_chunks)[chunk]
+            sequences = indices[offset * size : (offset + 1) * size] * num_chunks + first_sequence
             if self._subset is None:
                 starts = sequences * context + int(epoch * _SHIFT % 1 * context)
             else:
@@ -145,25 +144,25 @@ class NextTokenData(Data):
     def _evaluation(
         self, tokens: TokenArray, most: int | None = None, shard: EvaluationShard = UNSHARDED
     ) -> Iterator[Batch]:
-        """At most `test_tokens` tokens in sequences at even distances, which do not overlap."""
+        """Yield batches of evenly spaced, non-overlapping sequences, with at most `test_tokens` tokens in total."""
         (context,) = self.shape
         sequences = max(1, min(len(tokens) - 1, self._test_tokens) // context)
         sequences = min(sequences, most or sequences)
         starts = np.linspace(0, len(tokens) - 1 - context, sequences).astype(np.int64)[shard.of(sequences)]
-        for at in range(0, len(starts), self.batch_size):
-            yield self._batch(tokens, starts[at : at + self.batch_size])
+        for offset in range(0, len(starts), self.batch_size):
+            yield self._batch(tokens, starts[offset : offset + self.batch_size])
 
     def first_samples(self, count: int) -> Iterator[Batch]:
-        """The first sequences as the first epoch cuts them."""
+        """Yield the first `count` training sequences, using the sequence boundaries of epoch 0."""
         (context,) = self.shape
         for start in range(0, len(self._train) - context, context)[:count]:
             yield self._batch(self._train, np.array([start]))
 
     def _batch(self, tokens: TokenArray, starts: npt.NDArray[np.int64]) -> Batch:
         """Inputs and targets, int64 [B, context], of the sequences that begin at `starts` [B]."""
-        found = tokens[starts[:, None] + np.arange(self.shape[0] + 1)]
-        self._check(found)
-        inputs, targets = (torch.from_numpy(part.astype(np.int64)) for part in (found[:, :-1], found[:, 1:]))
+        windows = tokens[starts[:, None] + np.arange(self.shape[0] + 1)]
+        self._check(windows)
+        inputs, targets = (torch.from_numpy(part.astype(np.int64)) for part in (windows[:, :-1], windows[:, 1:]))
         if pinned_for(self.device):
             inputs, targets = inputs.pin_memory(), targets.pin_memory()
         return to_device((inputs, targets), self.device)
@@ -180,5 +179,5 @@ def map_file(path: Path, dtype: npt.DTypeLike) -> Tokens:
     with path.open("rb") as file:
         mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     if len(mapped) > MOST_BYTES_CHECKED:
-        mapped.madvise(mmap.MADV_RANDOM)  # otherwise each sequence reads 128 KiB of the disk
+        mapped.madvise(mmap.MADV_RANDOM)  # disable readahead, which would fetch 128 KiB for every sequence
     return np.frombuffer(mapped, dtype)

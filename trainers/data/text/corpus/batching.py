@@ -1,4 +1,4 @@
-"""Groups texts, so that the threads of a tokenizer have work and its memory stays bounded."""
+"""Batches texts by size, to keep the tokenizer's threads busy while bounding its memory use."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ Item = TypeVar("Item")
 
 
 def batches_of(items: Iterable[Item], size_of: Callable[[Item], int], size: int) -> Iterator[list[Item]]:
-    """Return the items in lists, each of which ends as soon as it has the size. The last one may be empty."""
+    """Group items into lists, closing each list once its total size reaches `size`. The last list may be empty."""
     batch: list[Item] = []
     total = 0
     for item in items:

@@ -1,4 +1,4 @@
-"""The beginning of a corpus: as much as is tokenized within seconds."""
+"""Truncates a corpus to a preview that can be tokenized within seconds."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from gosgd.trainers.data.text.corpus.document_types import Document, ReadStats, 
 
 _MOST_CHARACTERS = 2_000_000
 _MOST_CONVERSATIONS = 5000
-"""A chat template needs its time also for a short conversation."""
+"""Conversations are also limited by count, because rendering a chat template is slow even for short chats."""
 
 
-def beginning_of(documents: Iterable[Document], account: ReadStats) -> Iterator[Document]:
-    """Return the first documents, of which the last may be cut. The account notes whether anything is left."""
+def beginning_of(documents: Iterable[Document], stats: ReadStats) -> Iterator[Document]:
+    """Yield documents up to the preview limits, and set `stats.is_partial` if the corpus was truncated."""
     characters = 0
 
     def first_blocks(text: Text) -> Iterator[str]:
@@ -22,17 +22,17 @@ def beginning_of(documents: Iterable[Document], account: ReadStats) -> Iterator[
             characters += len(kept)
             yield kept
             if len(kept) < len(block):
-                account.is_partial = True
+                stats.is_partial = True
                 return
 
     conversations = 0
     for document in documents:
         if characters >= _MOST_CHARACTERS or conversations >= _MOST_CONVERSATIONS:
-            account.is_partial = True
+            stats.is_partial = True
             return
         if isinstance(document, Text):
             yield Text(first_blocks(document))
-            if account.is_partial:
+            if stats.is_partial:
                 return
         else:
             conversations += 1

@@ -28,46 +28,45 @@ from gosgd.utils.errors import UserError
 
 FOLDER_VARIABLE = "GOSGD_CACHE_DIR"
 CACHE_TAG = "CACHEDIR.TAG"
-"""The file by which backup programs, and the search for a corpus's files, recognize a cache."""
+"""Marker file that tells backup programs and corpus file discovery to skip the cache directory."""
 _VERSION = 4
-"""Raise it whenever the same files would give other arrays or other warnings."""
+"""Cache format version. Increment it whenever the same input files would produce different arrays or warnings."""
 _ABOUT = "about.json"
 
 Arrays = dict[str, npt.NDArray[Any]]
 """One-dimensional arrays by name."""
 Tokenize = Callable[[ReadStats], Iterable[Arrays]]
-"""Reads a corpus, and returns the parts that are appended to its arrays."""
+"""A function that tokenizes a corpus and yields chunks to append to the cached arrays."""
 
 
 def cache_folder() -> Path:
-    """Return the folder of the cache."""
-    if chosen := os.environ.get(FOLDER_VARIABLE):
-        return Path(chosen).expanduser() / "corpora"
+    if configured := os.environ.get(FOLDER_VARIABLE):
+        return Path(configured).expanduser() / "corpora"
     home = Path(os.path.expanduser("~"))  # noqa: PTH111 (pathlib raises an error for a user without a home)
     return Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache") / "gosgd" / "corpora"
 
 
 def cached(identity: Any, version: Any, tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
-    """Map the arrays of a corpus, which is tokenized first unless the cache has this version of it.
+    """Memory-map a tokenized corpus from the cache, tokenizing it first if the entry is missing or stale.
 
     Args:
-        identity: JSON that names the entry.
-        version: JSON that changes with the content.
+        identity: JSON-serializable cache key.
+        version: JSON-serializable fingerprint of the content.
 
     Raises:
         UserError: the corpus cannot be read, or the disk is full.
     """
-    entry, stamp = _entry(identity), _digest(version)
+    entry, version_hash = _entry(identity), _digest(version)
     with contextlib.ExitStack() as stack:
         try:
             stack.enter_context(_locked(entry))
         except OSError as error:
-            return _open(entry, stamp) or _without_cache(tokenize, error)
-        return _open(entry, stamp) or _write(entry, stamp, tokenize)
+            return _open(entry, version_hash) or _without_cache(tokenize, error)
+        return _open(entry, version_hash) or _write(entry, version_hash, tokenize)
 
 
 def look_up(identity: Any, version: Any) -> tuple[Arrays, ReadStats] | None:
-    """Map the arrays of a corpus if the cache has this version of it. It does not wait for a process that writes."""
+    """Memory-map a cached corpus, or return None on a cache miss. This does not wait for a concurrent writer."""
     return _open(_entry(identity), _digest(version))
 
 
@@ -87,7 +86,7 @@ def _digest(value: Any) -> str:
 
 @contextlib.contextmanager
 def _locked(entry: Path) -> Iterator[None]:
-    """Wait until no other process writes an entry. The system releases the lock if that process is killed."""
+    """Hold an exclusive lock on a cache entry. The OS releases the lock if its holder is killed."""
     tag = private_folder(entry.parent) / CACHE_TAG
     if not tag.exists():
         tag.write_text("Signature: 8a477f597d28d172789f06886806bc55\n")
@@ -98,36 +97,36 @@ def _locked(entry: Path) -> Iterator[None]:
 
 
 def _without_cache(tokenize: Tokenize, error: OSError) -> tuple[Arrays, ReadStats]:
-    arrays, account = temporary(tokenize)
-    account.warn(
+    arrays, stats = temporary(tokenize)
+    stats.warn(
         "cache",
         f"cannot write to {cache_folder()} ({error.strerror}), so every worker reads the corpus again; set"
         f" {FOLDER_VARIABLE} to a writable folder",
     )
-    return arrays, account
+    return arrays, stats
 
 
-def _open(entry: Path, stamp: str) -> tuple[Arrays, ReadStats] | None:
-    """Map an entry. Return None if it is missing, outdated or damaged."""
+def _open(entry: Path, version_hash: str) -> tuple[Arrays, ReadStats] | None:
+    """Memory-map a cache entry. Return None if it is missing, stale or corrupt."""
     try:
-        about = json.loads((entry / _ABOUT).read_text())
-        if about["stamp"] != stamp:
+        metadata = json.loads((entry / _ABOUT).read_text())
+        if metadata["stamp"] != version_hash:
             return None
-        arrays = {name: map_file(entry / name, dtype) for name, (dtype, _) in about["arrays"].items()}
+        arrays = {name: map_file(entry / name, dtype) for name, (dtype, _) in metadata["arrays"].items()}
     except (OSError, ValueError):
         return None
-    if any(len(arrays[name]) != length for name, (_, length) in about["arrays"].items()):
+    if any(len(arrays[name]) != length for name, (_, length) in metadata["arrays"].items()):
         return None
-    return arrays, ReadStats(**about["account"])
+    return arrays, ReadStats(**metadata["account"])
 
 
-def _write(entry: Path, stamp: str, tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
-    account = ReadStats()
+def _write(entry: Path, version_hash: str, tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
+    stats = ReadStats()
     _clear(entry)
     try:
-        shapes = _append_all(entry, tokenize(account))
-        about = json.dumps({"stamp": stamp, "arrays": shapes, "account": dataclasses.asdict(account)})
-        write_atomically(entry / _ABOUT, lambda path: path.write_text(about))
+        shapes = _append_all(entry, tokenize(stats))
+        metadata = json.dumps({"stamp": version_hash, "arrays": shapes, "account": dataclasses.asdict(stats)})
+        write_atomically(entry / _ABOUT, lambda path: path.write_text(metadata))
     except BaseException as error:
         _clear(entry)
         if isinstance(error, OSError):
@@ -136,7 +135,7 @@ def _write(entry: Path, stamp: str, tokenize: Tokenize) -> tuple[Arrays, ReadSta
                 f" {FOLDER_VARIABLE} to another folder"
             ) from error
         raise
-    return {name: map_file(entry / name, dtype) for name, (dtype, _) in shapes.items()}, account
+    return {name: map_file(entry / name, dtype) for name, (dtype, _) in shapes.items()}, stats
 
 
 def _clear(entry: Path) -> None:
@@ -147,13 +146,13 @@ def _clear(entry: Path) -> None:
             path.unlink(missing_ok=True)
 
 
-def _append_all(entry: Path, parts: Iterable[Arrays]) -> dict[str, tuple[str, int]]:
-    """Write one file for each array that is not empty, and return its type and length."""
+def _append_all(entry: Path, chunks: Iterable[Arrays]) -> dict[str, tuple[str, int]]:
+    """Append the chunks to one file per non-empty array, and return each array's dtype and length."""
     shapes: dict[str, tuple[str, int]] = {}
     files: dict[str, IO[bytes]] = {}
     with contextlib.ExitStack() as stack:
-        for part in parts:
-            for name, array in part.items():
+        for chunk in chunks:
+            for name, array in chunk.items():
                 if not len(array):
                     continue
                 if name not in files:
@@ -168,7 +167,7 @@ def _append_all(entry: Path, parts: Iterable[Arrays]) -> dict[str, tuple[str, in
 
 
 def progress_bar(name: str, total: int, unit: str) -> tqdm[Any]:
-    """Return a bar that appears if the work takes more than a moment. In a log file it is updated seldom."""
+    """Return a progress bar that appears after a short delay, and updates rarely if stderr is not a terminal."""
     delay_s, interval_s = (0.5, 0.2) if sys.stderr.isatty() else (2.0, 10.0)
     return tqdm(
         desc=f"tokenizing {name}",

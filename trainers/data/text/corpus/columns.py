@@ -1,4 +1,4 @@
-"""The columns that hold the text, the conversation, or the prompt and its answer."""
+"""Detects which dataset columns hold the text, the conversation, or the prompt and answer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from gosgd.utils.errors import UserError, clip, suggestion
 CHAT_COLUMNS = ("messages", "conversations")
 _RARE_CHAT_COLUMNS = ("conversation", "chat", "dialog", "dialogue", "contents")
 PLAIN_PAIR = ("prompt", "completion")
-"""The columns whose texts are joined without a chat template."""
+"""Prompt-completion columns, which are concatenated without a chat template."""
 _PAIRS = (
     PLAIN_PAIR,
     ("instruction", "output"),
@@ -38,13 +38,13 @@ TOOLS = ("tools", "functions")
 TEMPLATE_OPTIONS = ("chat_template_kwargs",)
 RATING = ("label", "kto_tag", "weight")
 CHOSEN = ("chosen",)
-"""The preferred answer to a conversation that ends with a question."""
+"""Column of preference datasets that holds the preferred answer."""
 COMPANIONS = (*INPUT, *HISTORY, *SYSTEM, *TOOLS, *TEMPLATE_OPTIONS, *RATING, *CHOSEN)
-"""The columns that belong to a conversation, beside its messages."""
+"""Auxiliary columns that are read along with a conversation's messages."""
 _SIGNIFICANT_COLUMNS = (
     *COMPANIONS,
     *("rejected", "rejected_response", "score", "rating", "reward", "labels"),
-    *("documents", "a", "b", "c", "d", "e"),  # the choices of a quiz may be numbers
+    *("documents", "a", "b", "c", "d", "e"),  # multiple-choice options matter even if they are numeric
 )
 _SIGNIFICANT_WORD = re.compile(
     r"(?<![a-z])(system|tool|function|reasoning|think|thought|cot(?![a-z])|weight|loss|mask|image|audio|video"
@@ -52,14 +52,14 @@ _SIGNIFICANT_WORD = re.compile(
 )
 _HARMLESS = ("parallel_tool_calls", "tool_choice", "tool_call_id", "tool_name", "system_fingerprint")
 _ABOUT_MESSAGE = (*_HARMLESS, "id", "name", "type", "model", "finish_reason", "stop_reason", "cache_control")
-"""Fields that the APIs of models add to a message."""
+"""Metadata fields that LLM APIs add to messages, which can be ignored without a warning."""
 
 
 class Columns(NamedTuple):
-    """The columns of a document, with the spelling of the file.
+    """Names of the columns that a document is read from, as spelled in the file.
 
     Attributes:
-        main: has the text, the conversation, or the answer to the prompt.
+        main: the column with the text, the conversation or the answer.
     """
 
     main: str
@@ -67,22 +67,22 @@ class Columns(NamedTuple):
 
     @property
     def names(self) -> list[str]:
-        """The columns in the order of the document."""
+        """The column names, with the prompt column first."""
         return [self.main] if self.prompt is None else [self.prompt, self.main]
 
     @property
     def pair(self) -> tuple[str, ...]:
-        """The names in the spelling of this module."""
+        """The normalized column names, for comparison with the known (prompt, answer) pairs."""
         return tuple(map(normalize_name, self.names))
 
     @property
     def is_known_pair(self) -> bool:
-        """Whether a format such as Alpaca has these two columns."""
+        """Whether these are the prompt and answer columns of a known format such as Alpaca."""
         return self.pair in _PAIRS
 
 
 class MissingColumnError(UserError):
-    """A file has no column with the text."""
+    """Raised when a file has no usable text or conversation column."""
 
     def __init__(self, where: object, options: ReadOptions, found: Iterable[str], fix: str | None = None) -> None:
         names = list(found)
@@ -98,19 +98,18 @@ class MissingColumnError(UserError):
         if {"role", "content"} <= set(names) or {"from", "value"} <= set(names):
             fix = 'these are single messages: save each conversation as {"messages": [...]}'
         missing = next((name for name in wanted if not named(names, [name])), "text")
-        candidates = [
-            name for name in names if wanted or normalize_name(name) not in COMPANIONS
-        ]  # `context` is no `text`
+        # Exclude auxiliary columns, so that `context` is not suggested as a misspelling of `text`.
+        candidates = [name for name in names if wanted or normalize_name(name) not in COMPANIONS]
         super().__init__(f"{where}: got {got}, expected {expected}; {fix}{suggestion(missing, candidates)}")
 
 
 def is_significant_field(name: str, value: Any) -> bool:
-    """Return whether a field of a message could change the training. A warning names it if it is not used."""
+    """Return whether a message field could matter for training, so that ignoring it deserves a warning."""
     return normalize_name(name) not in _ABOUT_MESSAGE and (has_text(value) or _has_significant_word(name))
 
 
 def is_significant_column(name: str) -> bool:
-    """Return whether a column beside a conversation could change the training even if it has no text."""
+    """Return whether an extra column of a chat dataset could matter for training even if it holds no text."""
     return normalize_name(name) in _SIGNIFICANT_COLUMNS or _has_significant_word(name)
 
 
@@ -119,50 +118,50 @@ def _has_significant_word(name: str) -> bool:
 
 
 def named(names: Iterable[str], wanted: Iterable[str]) -> list[str]:
-    """Return the names that are among the wanted ones, in the order of these."""
+    """Return the `names` that match `wanted`, in the order of `wanted`. Exact matches win over normalized ones."""
     names = list(names)
-    found = []
-    for one in wanted:
-        exact = [name for name in names if name == one]
-        found += exact or [name for name in names if normalize_name(name) == normalize_name(one)]
-    return found
+    matches = []
+    for wanted_name in wanted:
+        exact = [name for name in names if name == wanted_name]
+        matches += exact or [name for name in names if normalize_name(name) == normalize_name(wanted_name)]
+    return matches
 
 
 def matching_columns(names: Iterable[str], options: ReadOptions) -> list[Columns]:
-    """Return the columns that can hold the documents, the best first."""
+    """Return the candidate document columns, best match first."""
     names = list(names)
     if options.prompt_column is not None:
         answers = [answer for _, answer in _PAIRS] if options.column is None else [options.column]
         return _pairs(names, [(options.prompt_column, answer) for answer in answers])
     if options.column is not None:
         return [Columns(name) for name in named(names, [options.column])]
-    found = [Columns(name) for name in named(names, ["text", *CHAT_COLUMNS])]
+    matches = [Columns(name) for name in named(names, ["text", *CHAT_COLUMNS])]
     if options.is_data_set:
-        found += known_pairs(names)
-        found += [Columns(name) for name in named(names, _RARE_CHAT_COLUMNS)]
-    return found
+        matches += known_pairs(names)
+        matches += [Columns(name) for name in named(names, _RARE_CHAT_COLUMNS)]
+    return matches
 
 
 def known_pairs(names: Sequence[str]) -> list[Columns]:
-    """Return the columns that are a prompt and its answer in a common format."""
+    """Return the (prompt, answer) column pairs in `names` that match a known dataset format."""
     return _pairs(names, _PAIRS)
 
 
 def _pairs(names: Sequence[str], wanted: Iterable[tuple[str, str]]) -> list[Columns]:
-    found = []
+    matches = []
     for prompt, answer in dict.fromkeys(wanted):
-        found += [Columns(main, asked) for asked in named(names, [prompt]) for main in named(names, [answer])]
-    return [columns for columns in found if columns.main != columns.prompt]
+        matches += [Columns(main, question) for question in named(names, [prompt]) for main in named(names, [answer])]
+    return [columns for columns in matches if columns.main != columns.prompt]
 
 
 def needed_columns(where: object, names: Sequence[str], options: ReadOptions) -> list[str]:
-    """Return the columns that have to be read. Others may be large, such as images.
+    """Return only the columns needed for training, because the rest may be large (images, for example).
 
     Raises:
-        MissingColumnError: none of them holds the text.
+        MissingColumnError: no column holds the text.
     """
-    found = matching_columns(names, options)
-    if not found:
+    matches = matching_columns(names, options)
+    if not matches:
         raise MissingColumnError(where, options, names)
-    needed = [*found[0].names, *named(names, COMPANIONS)]
+    needed = [*matches[0].names, *named(names, COMPANIONS)]
     return [name for name in names if name in needed]

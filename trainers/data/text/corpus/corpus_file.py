@@ -1,4 +1,4 @@
-"""A file of a corpus: whether it holds text, rows or binary data, and how its text is decoded."""
+"""Classifies a corpus file as text, records or binary data, and decodes its text."""
 
 from __future__ import annotations
 
@@ -15,54 +15,53 @@ from gosgd.trainers.data.text.corpus.document_types import ReadOptions, ReadStat
 from gosgd.utils.errors import UserError
 
 _BINARY_WITHIN = 8000
-"""Like git, we take a file for binary if it has a zero byte among so many first bytes."""
+"""As in git, a file counts as binary if it has a zero byte within this many leading bytes."""
 
 
 class CorpusFile(DataFile):
-    """A file with the options of its corpus, and the account that receives its warnings."""
+    """One file of a corpus. Warnings about the file are recorded in the corpus's `ReadStats`."""
 
-    def __init__(self, path: Path, options: ReadOptions, account: ReadStats) -> None:
+    def __init__(self, path: Path, options: ReadOptions, stats: ReadStats) -> None:
         super().__init__(path)
         self._options = options
-        self._account = account
+        self._account = stats
         self._unicode = "utf-8-sig" if self.head.startswith(codecs.BOM_UTF8) else wide_encoding(self.head)
         self._is_decoded = self._unicode is not None or options.encoding is not None
 
     @property
     def is_binary(self) -> bool:
-        """Whether the file is no text in any encoding."""
         if self._unicode is not None or (self._options.encoding or "").startswith(("utf-16", "utf-32")):
             return False
         return b"\0" in self.head[:_BINARY_WITHIN] or self.head.startswith(b"%PDF-")
 
     @property
     def is_plain(self) -> bool:
-        """Whether the bytes on the disk are the bytes of the text."""
+        """Whether the file is uncompressed plain text whose bytes can be used without decoding."""
         return self.compression is None and not self._is_decoded and self.format() == "text"
 
     def format(self) -> Format:
-        """Return the format that the configuration names, else that of the content, else that of the name."""
+        """Return the configured format, or else detect it from the content and the file name."""
         if self._options.format is not None:
             return self._options.format
-        found = format_of(self.path, self.head)
-        return "json" if found == "text" and self._begins_with_record() else found
+        detected = format_of(self.path, self.head)
+        return "json" if detected == "text" and self._begins_with_record() else detected
 
     def text(self) -> TextFile:
-        """Return the text. The model learns it, so the encoding is guessed only if the result is plausible."""
+        """Open the file as text. Guess cp1252 only if it is plausible, because the model would learn garbled text."""
         text = TextFile(self, self._options.encoding, guess="if western", is_partial=self._options.is_partial)
         if text.warning is not None:
             self._account.warn("guessed encoding", text.warning)
         return text
 
     def blocks(self) -> Iterator[str]:
-        """Read a file that is one document."""
+        """Read the whole file as a single document, in blocks of text."""
         if self._options.as_bytes:
             text = TextFile(self, self._options.encoding, guess="never", is_partial=self._options.is_partial)
             return text.verbatim_blocks()
         return self.text().blocks()
 
     def check_document(self) -> None:
-        """Check a file that is one document.
+        """Check that the file is usable as a plain-text document, and warn about binary or non-UTF-8 content.
 
         Raises:
             UserError: a tokenizer would get binary data.
@@ -79,7 +78,7 @@ class CorpusFile(DataFile):
             self._account.warn("encoding", warning)
 
     def _begins_with_record(self) -> bool:
-        """Whether the first line is a JSON object with the column of the text."""
+        """Return whether the first line is a JSON object with a text or conversation column."""
         line = self.head.decode(self._unicode or "utf-8", errors="replace").lstrip().partition("\n")[0]
         try:
             record = json.loads(line) if line.startswith("{") else {}

@@ -17,7 +17,7 @@ from gosgd.utils.errors import UserError
 
 @dataclass(frozen=True)
 class HubSplit:
-    """A split of a data set.
+    """One split of a dataset on the Hugging Face Hub.
 
     Attributes:
         path: `owner/name`, optionally with `@revision`.
@@ -30,38 +30,38 @@ class HubSplit:
 
     @property
     def name(self) -> str:
-        """The name in messages."""
+        """Display name for logs and error messages."""
         return f"{self.path} ({self.split})"
 
     def identity(self) -> Any:
-        """Return what distinguishes this corpus from others."""
+        """Return the key that identifies this corpus in the token cache."""
         return [self.path, self.subset, self.split]
 
     def version(self) -> Any:
-        """Return a constant: a data set is read once, so that workers and resumed runs need no network."""
+        """Return a constant cache version, so that workers and resumed runs reuse the cache without network access."""
         return None
 
-    def documents(self, options: ReadOptions, account: ReadStats) -> Iterator[Document]:
+    def documents(self, options: ReadOptions, stats: ReadStats) -> Iterator[Document]:
         """Download the data set, and read the documents of the split with a progress bar.
 
         Raises:
             UserError: the data set cannot be downloaded, or lacks the subset, the split or the column.
         """
         splits = self._download()
-        account.splits = list(splits)
+        stats.splits = list(splits)
         if self.split not in splits:
             raise UserError(f"data.split: got {self.split!r}, expected one of {', '.join(splits)} for {self.path}")
         table = splits[self.split]
-        unread = unread_values(table.features.arrow_schema)
+        placeholders = unread_values(table.features.arrow_schema)
         table = table.select_columns(needed_columns(self.name, table.column_names, options))
         with progress_bar(self.name, len(table), " rows") as bar:
 
             def rows() -> Iterator[Row]:
                 for number, values in enumerate(table, start=1):
-                    yield f"{self.name}, row {number}", arrow_row(values, unread)
+                    yield f"{self.name}, row {number}", arrow_row(values, placeholders)
                     bar.update()
 
-            yield from documents_in(rows(), self.name, options, account)
+            yield from documents_in(rows(), self.name, options, stats)
 
     def _download(self) -> Any:
         datasets = hub.require(

@@ -1,4 +1,4 @@
-"""A corpus in local files: which files a path or pattern means, which are held out, and their documents."""
+"""Corpora in local files: file discovery, detection of held-out splits, and document reading."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from gosgd.trainers.data.text.corpus.records import rows
 from gosgd.utils.errors import UserError
 
 HELD_OUT_SPLITS = (*VALIDATION, *TEST)
-"""Names of held-out data. Of several, the first is used."""
+"""Names of held-out splits, in order of preference."""
 _RUN = "config.resolved.yaml"
 """File that every run directory contains."""
 _DESCRIPTION = re.compile(
@@ -32,7 +32,7 @@ _DESCRIPTION = re.compile(
     r"|(dataset_infos?|dataset_dict|state)\.json|cache-\w+\.arrow",
     re.IGNORECASE,
 )
-"""Files that accompany a data set, including those that the library datasets writes."""
+"""Matches dataset metadata files, including the files written by the `datasets` library."""
 _PROSE_SUFFIXES = {".txt", ".text", ".md"}
 
 
@@ -43,7 +43,7 @@ class LocalFiles:
     Attributes:
         kind: `file` if the user named one file. Several files are `records` if most of their bytes are in formats with
             columns, and otherwise `texts`, such as a repository of source code.
-        skipped: the reason for each file that its name excludes.
+        skipped: maps each file that was excluded by name to the reason.
     """
 
     name: str
@@ -52,16 +52,16 @@ class LocalFiles:
     skipped: dict[Path, str] = field(default_factory=dict)
 
     def identity(self) -> Any:
-        """Return what distinguishes this corpus from others."""
+        """Return the key that identifies this corpus in the token cache."""
         return [self.name, str(Path.cwd()) if not Path(self.name).is_absolute() else None]
 
     def version(self) -> Any:
-        """Return a value that changes whenever a file does."""
-        states = [path.stat() for path in self.paths]
-        changes = [(state.st_size, state.st_mtime_ns, state.st_ctime_ns) for state in states]
-        return [list(map(str, self.paths)), changes, list(map(str, self.skipped))]
+        """Return a cache fingerprint that changes whenever any of the files changes."""
+        file_stats = [path.stat() for path in self.paths]
+        fingerprints = [(file_stat.st_size, file_stat.st_mtime_ns, file_stat.st_ctime_ns) for file_stat in file_stats]
+        return [list(map(str, self.paths)), fingerprints, list(map(str, self.skipped))]
 
-    def documents(self, options: ReadOptions, account: ReadStats) -> Iterator[Document]:
+    def documents(self, options: ReadOptions, stats: ReadStats) -> Iterator[Document]:
         """Read the documents of all files, with a progress bar.
 
         Raises:
@@ -69,61 +69,61 @@ class LocalFiles:
         """
         options = replace(options, is_data_set=self.kind != "texts")
         for path, reason in self.skipped.items():
-            account.skip(reason, str(path))
+            stats.skip(reason, str(path))
         sizes = [path.stat().st_size for path in self.paths]
         with progress_bar(self.name, sum(sizes), "B") as bar:
-            done = 0
+            bytes_done = 0
             for path, size in zip(self.paths, sizes, strict=True):
                 try:
-                    file = CorpusFile(path, options, account)
+                    file = CorpusFile(path, options, stats)
                 except ArchiveError:
                     if self.kind == "file":
                         raise
-                    account.skip("archive of several files", str(path))
+                    stats.skip("archive of several files", str(path))
                 else:
-                    for document in self._documents_of(file, options, account):
+                    for document in self._documents_of(file, options, stats):
                         if isinstance(document, Text):
-                            document = Text(_with_progress(document, file, bar, done))
+                            document = Text(_with_progress(document, file, bar, bytes_done))
                         yield document
-                        _advance(bar, done + file.position)
-                done += size
+                        _advance(bar, bytes_done + file.position)
+                bytes_done += size
 
-    def _documents_of(self, file: CorpusFile, options: ReadOptions, account: ReadStats) -> Iterator[Document]:
+    def _documents_of(self, file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Iterator[Document]:
         if not file.head:
-            account.skip("file without content", str(file.path))
+            stats.skip("file without content", str(file.path))
             return
         if file.format() != "text":
             try:
-                yield from documents_in(rows(file, options, account), file.path, options, account)
+                yield from documents_in(rows(file, options, stats), file.path, options, stats)
             except UserError as error:
-                if not self._tolerates(file, error, account):
+                if not self._tolerates(file, error, stats):
                     raise
                 if self.kind == "records":
-                    account.skip("file without the column", str(file.path))
+                    stats.skip("file without the column", str(file.path))
                     return
             else:
-                account.files += 1
+                stats.files += 1
                 return
         if file.is_binary and self.kind != "file":
-            account.skip("file of binary data", str(file.path))
+            stats.skip("file of binary data", str(file.path))
             return
         file.check_document()
-        account.files += 1
+        stats.files += 1
         yield Text(file.blocks())
 
-    def _tolerates(self, file: CorpusFile, error: UserError, account: ReadStats) -> bool:
-        """Whether a file that cannot be read as rows is something else, such as the settings of a program."""
+    def _tolerates(self, file: CorpusFile, error: UserError, stats: ReadStats) -> bool:
+        """Return whether a parse error is harmless because the file is probably not a dataset, but e.g. a config."""
         if self.kind == "texts":
             # A .json file may have comments, and a .csv file may have no header.
-            return isinstance(error, MissingColumnError) or (suffix_of(file.path) == ".json" and not account.columns)
+            return isinstance(error, MissingColumnError) or (suffix_of(file.path) == ".json" and not stats.columns)
         has_other_formats = any(format_by_name(path) != "text" and suffix_of(path) != ".json" for path in self.paths)
         return isinstance(error, MissingColumnError) and suffix_of(file.path) == ".json" and has_other_formats
 
 
-def _with_progress(text: Text, file: CorpusFile, bar: tqdm[Any], done: int) -> Iterator[str]:
+def _with_progress(text: Text, file: CorpusFile, bar: tqdm[Any], bytes_done: int) -> Iterator[str]:
     for block in text.blocks:
         yield block
-        _advance(bar, done + file.position)
+        _advance(bar, bytes_done + file.position)
 
 
 def _advance(bar: tqdm[Any], position: int) -> None:
@@ -132,24 +132,24 @@ def _advance(bar: tqdm[Any], position: int) -> None:
 
 
 def find_files(name: str, options: ReadOptions) -> LocalFiles | None:
-    """Return the files of a file, folder or pattern, or None if there is no such file or folder."""
+    """Resolve a file, folder or glob pattern to corpus files, or return None if nothing matches."""
     path = Path(name).expanduser()
     if path.is_file():
         return LocalFiles(str(path), [path], "file")
-    found = matches(path)
-    if not found:
+    paths = matches(path)
+    if not paths:
         return None
-    files = {file for match in found for file in (_files_in(match) if match.is_dir() else [match]) if file.is_file()}
+    files = {file for match in paths for file in (_files_in(match) if match.is_dir() else [match]) if file.is_file()}
     return _classified(str(path), sorted(files), options)
 
 
 def _files_in(folder: Path) -> list[Path]:
-    """Return all files except hidden ones and those of runs, whose logs grow in training."""
+    """List files recursively, skipping hidden files, caches and run directories, whose logs change during training."""
     return [path for path in walk(folder, markers=(_RUN, CACHE_TAG)) if not is_hidden(path)]
 
 
 def _classified(name: str, paths: list[Path], options: ReadOptions) -> LocalFiles:
-    """Decide whether files are a data set with columns, and leave out the files that accompany one."""
+    """Classify the files as records or plain texts. For records, skip metadata files and unrelated formats."""
     if options.format == "text":
         return LocalFiles(name, paths, "texts")
     data = [path for path in paths if not _DESCRIPTION.fullmatch(path.name)]
@@ -171,13 +171,13 @@ def _classified(name: str, paths: list[Path], options: ReadOptions) -> LocalFile
 
 
 def held_out_beside(files: LocalFiles, options: ReadOptions) -> LocalFiles | None:
-    """Return the files whose name has `val` in place of `train`, or None if there are none."""
+    """Find the held-out files by replacing `train` in the name with a split name such as `val`; None if absent."""
     path = Path(files.name)
     if "train" not in path.name:
         return None
     for split in HELD_OUT_SPLITS if _has_splits(files, options) else ("val",):
-        if found := find_files(str(path.with_name(path.name.replace("train", split))), options):
-            return found
+        if held_out := find_files(str(path.with_name(path.name.replace("train", split))), options):
+            return held_out
     return None
 
 
@@ -189,7 +189,7 @@ def split_by_names(files: LocalFiles, options: ReadOptions) -> tuple[LocalFiles,
     splits = {path: _split_of(path.absolute().relative_to(root)) for path in files.paths}
     names = set(splits.values())
     held_out = next((split for split in HELD_OUT_SPLITS if split in names), None)
-    # In a repository of source code, train.py and test_model.py are no splits.
+    # In a source code repository, names such as train.py and test_model.py do not indicate splits.
     if held_out is None or "train" not in names or (files.kind == "texts" and None in names):
         return files, None
     training = [path for path, split in splits.items() if split in ("train", None)]
@@ -200,7 +200,7 @@ def split_by_names(files: LocalFiles, options: ReadOptions) -> tuple[LocalFiles,
 
 
 def _has_splits(files: LocalFiles, options: ReadOptions) -> bool:
-    """Whether all usual names of splits count. Plain text on bytes keeps the batches of earlier releases."""
+    """Return whether to detect all common split names. Byte-level plain text does not, for backward compatibility."""
     return not options.as_bytes or (files.kind != "texts" and format_by_name(files.paths[0]) != "text")
 
 

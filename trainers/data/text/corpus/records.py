@@ -1,4 +1,4 @@
-"""The rows of JSON Lines, JSON, CSV, Parquet and Arrow files, one at a time."""
+"""Streams rows from JSON Lines, JSON, CSV, Parquet and Arrow files."""
 
 from __future__ import annotations
 
@@ -25,156 +25,162 @@ if TYPE_CHECKING:
 _ROWS_AT_ONCE = 256
 
 
-def rows(file: CorpusFile, options: ReadOptions, account: ReadStats) -> Iterator[Row]:
-    """Read the rows of a file.
-
-    Raises:
-        UserError: the file is damaged, or its header lacks the column.
-    """
+def rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Iterator[Row]:
+    """Stream the rows of a file. Raise a `UserError` if it is corrupt or has no usable column."""
     if describe_format(file.path, file.head) == LFS_POINTER:
         raise UserError(f"{file.path}: got {LFS_POINTER}, expected the data")
     match file.format():
         case "json":
-            return _json_rows(file, options, account)
+            return _json_rows(file, options, stats)
         case "csv":
-            return _csv_rows(file, options, account)
+            return _csv_rows(file, options, stats)
     return _columnar_rows(file, options)
 
 
-def _json_rows(file: CorpusFile, options: ReadOptions, account: ReadStats) -> Iterator[Row]:
+def _json_rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Iterator[Row]:
     records = json_records(file.text())
-    first = list(islice(records, 1))
-    if first and options.is_data_set and _lists_of_objects(first[0][1], options):
-        first += islice(records, 1)
-        if len(first) == 1:  # otherwise each object is a row
-            first = [_unwrapped(*first[0], options, account)]
-    for place, value in chain(first, records):
-        yield from _rows_in(value, place, options)
+    first_records = list(islice(records, 1))
+    if first_records and options.is_data_set and _lists_of_objects(first_records[0][1], options):
+        first_records += islice(records, 1)
+        if len(first_records) == 1:  # only a file with a single top-level object can be a wrapper around the rows
+            first_records = [_unwrapped(*first_records[0], options, stats)]
+    for location, value in chain(first_records, records):
+        yield from _rows_in(value, location, options)
 
 
 def _lists_of_objects(value: Any, options: ReadOptions) -> list[str]:
-    """Return the keys that may have the rows in a value such as `{"version": 1, "data": [...]}`."""
+    """Return the keys that may hold the list of rows in a wrapper object such as `{"version": 1, "data": [...]}`."""
     if not isinstance(value, dict) or matching_columns(value, options):
         return []
-    first_entries = {key: inner[0] for key, inner in value.items() if isinstance(inner, list) and inner}
+    first_entries = {key: item[0] for key, item in value.items() if isinstance(item, list) and item}
     return [key for key, entry in first_entries.items() if isinstance(entry, dict) and role_of(entry) is None]
 
 
-def _unwrapped(place: str, document: dict[str, Any], options: ReadOptions, account: ReadStats) -> tuple[str, Any]:
-    """Return the place and the list of the rows in the only object of a file, or else the object itself."""
-    lists = _lists_of_objects(document, options)
-    fitting = [
-        key for key in lists if any(isinstance(row, dict) and matching_columns(row, options) for row in document[key])
+def _unwrapped(location: str, document: dict[str, Any], options: ReadOptions, stats: ReadStats) -> tuple[str, Any]:
+    """Extract (location, rows) from a JSON wrapper object. If no list of rows is found, return the object itself."""
+    list_keys = _lists_of_objects(document, options)
+    matching_keys = [
+        key
+        for key in list_keys
+        if any(isinstance(row, dict) and matching_columns(row, options) for row in document[key])
     ]
-    if len(fitting) > 1:
-        raise MissingColumnError(place, options, document, fix="save each list of rows in a file of its own")
-    if not fitting:  # the error should name the columns of the rows
-        return (place, document[lists[0]]) if len(lists) == 1 else (place, document)
-    (key,) = fitting
+    if len(matching_keys) > 1:
+        raise MissingColumnError(location, options, document, fix="save each list of rows in a file of its own")
+    if not matching_keys:  # unwrap anyway, so that the missing-column error lists the rows' keys
+        return (location, document[list_keys[0]]) if len(list_keys) == 1 else (location, document)
+    (key,) = matching_keys
     for name, value in document.items():
         if name != key and has_text(value):
-            account.leave_unused(name, place)
-    return f"{place}, {key!r}", document[key]
+            stats.leave_unused(name, location)
+    return f"{location}, {key!r}", document[key]
 
 
-def _rows_in(value: Any, place: str, options: ReadOptions) -> Iterator[Row]:
+def _rows_in(value: Any, location: str, options: ReadOptions) -> Iterator[Row]:
     """Return the rows in a JSON value: an object, a text, or an array of them."""
     if isinstance(value, list):
         for number, entry in enumerate(value, start=1):
-            yield from _rows_in(entry, f"{place}, entry {number}", options)
+            yield from _rows_in(entry, f"{location}, entry {number}", options)
     elif isinstance(value, dict):
-        yield place, value
+        yield location, value
     else:
-        yield place, {options.column or "text": value}
+        yield location, {options.column or "text": value}
 
 
-def _csv_rows(file: CorpusFile, options: ReadOptions, account: ReadStats) -> Iterator[Row]:
+def _csv_rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Iterator[Row]:
     text = file.text()
     layout = layout_by_names(text, lambda names: bool(matching_columns(names, options)))
     header = [] if layout.header is None else layout.header.cells
-    found = matching_columns(header, options)
-    if layout.header is None or not found:
+    candidates = matching_columns(header, options)
+    if layout.header is None or not candidates:
         raise MissingColumnError(file.path, options, header)
-    columns, delimiter, header_line = found[0], layout.delimiter, layout.header.line
-    for wanted in columns.names:
-        if header.count(wanted) > 1:
-            raise UserError(f"{file.path}: got several columns named {wanted!r}, expected one; rename the others")
-    named = max(at for at, name in enumerate(header) if name.strip()) + 1
-    # A space before a document does no harm, but the model would learn to begin each answer with it.
+    columns, delimiter, header_line = candidates[0], layout.delimiter, layout.header.line
+    for column_name in columns.names:
+        if header.count(column_name) > 1:
+            raise UserError(f"{file.path}: got several columns named {column_name!r}, expected one; rename the others")
+    num_named_columns = max(index for index, name in enumerate(header) if name.strip()) + 1
+    # Strip the space after delimiters in prompt/answer data, or the model would learn to start answers with a space.
     skip_spaces = columns.prompt is not None and f"{delimiter} " in next(islice(text.lines(), header_line - 1, None))
     names = _distinct_names(header)
     for line in range(1, header_line):
-        account.skip("line above the header", f"{file.path}, line {line}")
+        stats.skip("line above the header", f"{file.path}, line {line}")
     quotes = StrayQuotes(file.path, delimiter, has_spaces=skip_spaces)
     for row in csv_rows(text, delimiter, header_line, strict=True, skip_spaces=skip_spaces):
         if row.cells == header:
             continue
-        if len(row.cells) < named or "".join(row.cells[len(header) :]).strip():
+        if len(row.cells) < num_named_columns or "".join(row.cells[len(header) :]).strip():
             raise wrong_width(
-                file.path, row, named, delimiter, "put quotes around cells that contain the delimiter or line breaks"
+                file.path,
+                row,
+                num_named_columns,
+                delimiter,
+                "put quotes around cells that contain the delimiter or line breaks",
             )
         quotes.check(row)
-        if options.is_partial and len(header) > 1:  # the reader may stop before the end
-            _warn_of(quotes, file, account)
+        if options.is_partial and len(header) > 1:  # warn now, because a preview may stop before the end of the file
+            _warn_of(quotes, file, stats)
         yield f"{file.path}, line {row.line}", dict(zip(names, row.cells, strict=False))
-    _warn_of(quotes, file, account)
+    _warn_of(quotes, file, stats)
 
 
-def _warn_of(quotes: StrayQuotes, file: CorpusFile, account: ReadStats) -> None:
+def _warn_of(quotes: StrayQuotes, file: CorpusFile, stats: ReadStats) -> None:
     if (warning := quotes.warning()) is not None:
-        account.warn(f"quotes in {file.path}", warning)
+        stats.warn(f"quotes in {file.path}", warning)
 
 
 def _distinct_names(header: list[str]) -> list[str]:
-    """Add the position to an empty or repeated name, so that no column hides another."""
-    last = {name: number for number, name in enumerate(header, start=1)}
+    """Make empty or duplicate column names unique by adding the column number."""
+    last_position = {name: number for number, name in enumerate(header, start=1)}
     names = []
     for number, name in enumerate(header, start=1):
         if not name.strip():
             names.append(f"column {number}")
         else:
-            names.append(name if number == last[name] else f"{name} (column {number})")
+            names.append(name if number == last_position[name] else f"{name} (column {number})")
     return names
 
 
 def _columnar_rows(file: CorpusFile, options: ReadOptions) -> Iterator[Row]:
     require_pyarrow(file.path)
-    from gosgd.trainers.data.files.columnar_file import ColumnarFile  # other corpora start without pyarrow
+    from gosgd.trainers.data.files.columnar_file import ColumnarFile  # lazy, so other corpora need no pyarrow
 
     table = ColumnarFile(file, is_parquet=file.format() == "parquet")
     unread = unread_values(table.schema)
     batches = table.batches(_ROWS_AT_ONCE, needed_columns(file.path, table.schema.names, options))
     all_values = (values for batch in batches for values in batch.to_pylist())
     for number, values in enumerate(all_values, start=1):
-        place = f"{file.path}, row {number}"
+        location = f"{file.path}, row {number}"
         if is_too_deep(values):
-            raise too_deep(place)
-        yield place, arrow_row(values, unread)
+            raise too_deep(location)
+        yield location, arrow_row(values, unread)
 
 
 def arrow_row(values: dict[str, Any], unread: dict[str, Unread | None]) -> dict[str, Any]:
-    """Return a row of Arrow as it was written. The columns that were not read have their value in `unread`."""
+    """Convert an Arrow row to JSON-like values, using the placeholders in `unread` for unloaded columns."""
     return unread | {name: _as_written(value) for name, value in values.items()}
 
 
 def unread_values(schema: pa.Schema) -> dict[str, Unread | None]:
-    """Return what the type of each column says about its values."""
+    """Return a placeholder for each column that tells whether its Arrow type can contain text."""
     return {column.name: None if str(column.type) == "null" else _unread(column.type) for column in schema}
 
 
-def _unread(kind: pa.DataType) -> Unread:
-    inner = [kind.field(at).type for at in range(kind.num_fields)]
-    inner += [getattr(kind, wrapped) for wrapped in ("value_type", "storage_type") if hasattr(kind, wrapped)]
-    is_text = Unread.TEXT in map(_unread, inner) if inner else "string" in str(kind) or "binary" in str(kind)
+def _unread(arrow_type: pa.DataType) -> Unread:
+    children = [arrow_type.field(index).type for index in range(arrow_type.num_fields)]
+    children += [getattr(arrow_type, attr) for attr in ("value_type", "storage_type") if hasattr(arrow_type, attr)]
+    is_text = (
+        Unread.TEXT in map(_unread, children)
+        if children
+        else "string" in str(arrow_type) or "binary" in str(arrow_type)
+    )
     return Unread.TEXT if is_text else Unread.OTHER
 
 
 def _as_written(value: Any) -> Any:
-    """Arrow gives each object the keys of all others in its column, has maps as pairs, and converts texts to dates."""
+    """Undo Arrow's conversions: drop null struct fields, and turn maps back into dicts and dates into strings."""
     if isinstance(value, datetime.date):
         return value.isoformat().removesuffix("T00:00:00")
     if isinstance(value, list) and value and isinstance(value[0], tuple):
         value = dict(value)
     if isinstance(value, dict):
-        return {key: _as_written(inner) for key, inner in value.items() if inner is not None}
-    return [_as_written(inner) for inner in value] if isinstance(value, list) else value
+        return {key: _as_written(item) for key, item in value.items() if item is not None}
+    return [_as_written(item) for item in value] if isinstance(value, list) else value

@@ -17,28 +17,28 @@ from gosgd.trainers.hub.tokenizer import Tokenizer, added_tokens, end_texts, pla
 from gosgd.utils.errors import UserError
 
 _PIECE = 1 << 14
-"""Characters after which a long text is cut, so that several threads tokenize it."""
+"""Long texts are split into pieces of at most this many characters, so that they can be tokenized in parallel."""
 _BATCH = 1 << 19
-"""Characters that are tokenized at once. The tokenizer needs about 100 bytes of memory for each."""
+"""Characters per tokenizer batch. The tokenizer needs about 100 bytes of memory per character."""
 _LAST_SPACE_BETWEEN_WORDS = re.compile(r".*\w(?= \w)", re.DOTALL)
 _LAST_LINE_BREAK = re.compile(r".*\w(?=\n)", re.DOTALL)
 _ANCHOR = "a"
-"""Stands for the word before a cut. Many tokenizers treat the beginning of a text in a special way."""
+"""Dummy word prepended to a mid-document piece, because many tokenizers treat the start of a text specially."""
 
 
 def arrays_of(
     documents: Iterator[Document],
     tokenizer: Tokenizer | None,
     separator: str | None,
-    has_given_template: bool,
-    account: ReadStats,
+    has_custom_template: bool,
+    stats: ReadStats,
 ) -> Iterator[Arrays]:
-    """Tokenize a corpus. The array `tokens` has the ids; conversations have further arrays.
+    """Tokenize a corpus in chunks. Each chunk has a `tokens` array, and for conversations `answers` and `index`.
 
     Args:
         tokenizer: None if each byte is a token.
         separator: see `data.separator`.
-        has_given_template: whether `data.chat_template` is set.
+        has_custom_template: whether `data.chat_template` is set.
 
     Raises:
         UserError: the corpus has both texts and conversations, or the tokenizer cannot format conversations.
@@ -46,23 +46,23 @@ def arrays_of(
     first = next(documents, None)
     if first is None:
         return
-    alike = _alike(itertools.chain([first], documents), type(first), account)
+    checked_documents = _alike(itertools.chain([first], documents), type(first), stats)
     if isinstance(first, Conversation):
-        yield from conversation_arrays(alike, tokenizer, has_given_template, account)
+        yield from conversation_arrays(checked_documents, tokenizer, has_custom_template, stats)
     elif tokenizer is None:
-        yield from _bytes(alike, separator)
+        yield from _bytes(checked_documents, separator)
     else:
-        yield from _tokens(alike, tokenizer, separator)
+        yield from _tokens(checked_documents, tokenizer, separator)
 
 
-def _alike(documents: Iterable[Document], kind: type, account: ReadStats) -> Iterator[Any]:
+def _alike(documents: Iterable[Document], document_type: type, stats: ReadStats) -> Iterator[Any]:
     for document in documents:
-        if not isinstance(document, kind):
+        if not isinstance(document, document_type):
             raise UserError(
                 "data.path: got both texts and conversations, expected one kind; select files with a pattern such as"
                 " 'folder/*.jsonl', or set data.column"
             )
-        account.documents += 1
+        stats.documents += 1
         yield document
 
 
@@ -94,50 +94,50 @@ class _Piece(NamedTuple):
 
 def _tokens(texts: Iterable[Text], tokenizer: Tokenizer, separator: str | None) -> Iterator[Arrays]:
     backend = plain_backend(tokenizer)
-    anchor = backend.encode(_ANCHOR, add_special_tokens=False).ids
-    start = start_ids(tokenizer)
+    prefix_ids = backend.encode(_ANCHOR, add_special_tokens=False).ids
+    bos_ids = start_ids(tokenizer)
     if separator is None and tokenizer.eos_token_id is not None:
-        end = [tokenizer.eos_token_id]
+        eos_ids = [tokenizer.eos_token_id]
     else:
-        end = backend.encode("\n" if separator is None else separator, add_special_tokens=False).ids
+        eos_ids = backend.encode("\n" if separator is None else separator, add_special_tokens=False).ids
     if separator is None:
-        own_ends = end_texts(tokenizer)
+        end_markers = end_texts(tokenizer)
     else:
-        own_ends = (separator,) if separator in added_tokens(tokenizer) else ()
-    if start == end:  # one token both ends a document and begins the next
-        start = []
-    last: list[int] = []
+        end_markers = (separator,) if separator in added_tokens(tokenizer) else ()
+    if bos_ids == eos_ids:  # one token both ends a document and begins the next
+        bos_ids = []
+    last_id: list[int] = []
     all_pieces = (piece for text in texts for piece in _pieces(text))
     for pieces in batches_of(all_pieces, lambda piece: len(piece.text), _BATCH):
-        anchored = [_ANCHOR + piece.text if piece.needs_anchor else piece.text for piece in pieces]
+        inputs = [_ANCHOR + piece.text if piece.needs_anchor else piece.text for piece in pieces]
         ids: list[int] = []
-        for piece, encoding in zip(pieces, backend.encode_batch_fast(anchored, add_special_tokens=False), strict=True):
-            own = encoding.ids[len(anchor) :] if piece.needs_anchor else encoding.ids
-            # A document that has its start or end token gets no second one.
-            if piece.begins_document and own[:1] == last == [tokenizer.bos_token_id]:
-                own = own[1:]
-            elif piece.begins_document and own[:1] != start:
-                ids += start
-            ids += own
-            if piece.ends_document and not piece.text.rstrip().endswith(own_ends):
-                ids += end
-            last = ids[-1:] or last
+        for piece, encoding in zip(pieces, backend.encode_batch_fast(inputs, add_special_tokens=False), strict=True):
+            piece_ids = encoding.ids[len(prefix_ids) :] if piece.needs_anchor else encoding.ids
+            # Do not add a BOS or EOS token if the document already has it.
+            if piece.begins_document and piece_ids[:1] == last_id == [tokenizer.bos_token_id]:
+                piece_ids = piece_ids[1:]
+            elif piece.begins_document and piece_ids[:1] != bos_ids:
+                ids += bos_ids
+            ids += piece_ids
+            if piece.ends_document and not piece.text.rstrip().endswith(end_markers):
+                ids += eos_ids
+            last_id = ids[-1:] or last_id
         yield {"tokens": np.array(ids, token_dtype(tokenizer))}
 
 
 def _pieces(text: Text) -> Iterator[_Piece]:
-    """Cut a text after words, where no token spans the cut, so that the pieces have the tokens of the whole text."""
-    rest = ""
-    begins = True
+    """Split a text at word boundaries, so that tokenizing the pieces gives the same ids as tokenizing it whole."""
+    buffer = ""
+    is_first_piece = True
     for block in text.blocks:
-        rest += block
+        buffer += block
         start = 0
-        while len(rest) - start > _PIECE:
+        while len(buffer) - start > _PIECE:
             end = start + _PIECE
-            word = _LAST_SPACE_BETWEEN_WORDS.match(rest, start, end) or _LAST_LINE_BREAK.match(rest, start, end)
+            word = _LAST_SPACE_BETWEEN_WORDS.match(buffer, start, end) or _LAST_LINE_BREAK.match(buffer, start, end)
             cut = end if word is None else word.end()
-            yield _Piece(rest[start:cut], begins, ends_document=False)
-            begins = False
+            yield _Piece(buffer[start:cut], is_first_piece, ends_document=False)
+            is_first_piece = False
             start = cut
-        rest = rest[start:]
-    yield _Piece(rest, begins, ends_document=True)
+        buffer = buffer[start:]
+    yield _Piece(buffer, is_first_piece, ends_document=True)

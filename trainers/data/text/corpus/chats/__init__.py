@@ -1,1 +1,1 @@
-"""Conversations: their messages, their text in a chat template, and the tokens that count in the loss."""
+"""Chat data: message parsing, chat template rendering and assistant-only loss masks."""

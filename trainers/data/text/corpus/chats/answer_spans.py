@@ -1,4 +1,4 @@
-"""The characters of a formatted conversation that the model must write, and the check of them."""
+"""Finds and validates the character spans of the assistant's answers in a rendered conversation."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ _SPACE = re.compile(r"\s*")
 
 
 class Formatted(NamedTuple):
-    """A conversation as the model gets it.
+    """A conversation rendered as training text.
 
     Attributes:
-        spans: the text that counts in the loss.
-        doubts: what the user should know about the result.
+        spans: the character ranges that are included in the loss.
+        doubts: warnings for the user.
     """
 
     text: str
@@ -33,10 +33,10 @@ class Formatted(NamedTuple):
 
 
 def format_conversation(conversation: Conversation, template: ChatTemplate) -> Formatted:
-    """Apply a template, and find the answers with the markers that end them.
+    """Render a conversation with a chat template, and locate the answers, including their end-of-turn tokens.
 
     Raises:
-        UserError: the template refuses the conversation or drops a turn, or the answers cannot be told from the rest.
+        UserError: the template rejects the conversation or drops a turn, or the answers cannot be located.
     """
     try:
         return _Formatting(conversation, template).result()
@@ -68,7 +68,7 @@ class _Formatting:
         if len(self._messages) - 1 in self._answers:
             self._text += self._template.missing_end(has_calls="tool_calls" in self._messages[-1])
         spans = [] if self._template.marks_prompt else self._with_ends(self._marked_spans())
-        if self._misplaced(spans) is not None:  # the template marks nothing, or the wrong text
+        if self._misplaced(spans) is not None:  # the template's `generation` blocks are missing or wrong
             spans = self._with_ends(map(self._compared_span, self._answers))
         if (passage := self._misplaced(spans)) is not None:
             where = "excluded from" if passage.message in self._answers else "included in"
@@ -83,12 +83,12 @@ class _Formatting:
         role = self._conversation.messages[passage.message]["role"]
         return f"the {passage.kind} {describe(passage.text)} of the role `{role}`"
 
-    def _doubt(self, doubt: str) -> None:
-        self._doubts[doubt] = None
+    def _doubt(self, warning: str) -> None:
+        self._doubts[warning] = None
 
     def _check_text(self) -> None:
-        """Refuse a text that lacks a turn. Other omissions also occur when the model is used, and cause a warning."""
-        place = self._conversation.place
+        """Raise an error if the template drops a turn. Smaller omissions also occur at inference, so only warn."""
+        location = self._conversation.place
         for passage in self._tagged.passages:
             if passage.places:
                 if self._is_shortened(passage):
@@ -100,12 +100,12 @@ class _Formatting:
                 self._doubt(f"the chat template drops or changes a system prompt; {_OTHER_TEMPLATE}")
             elif passage.kind == "tool call" and not any(other.kind == "tool call" for other in self._shown):
                 raise UserError(
-                    f"{place}: got a tool call, but the chat template writes no tool calls; {_OTHER_TEMPLATE}"
+                    f"{location}: got a tool call, but the chat template writes no tool calls; {_OTHER_TEMPLATE}"
                 )
             else:
-                is_usual = self._messages[passage.message]["role"] in ROLES
-                fix = _OTHER_TEMPLATE if is_usual else f"use one of the roles {', '.join(ROLES)}"
-                raise UserError(f"{place}: the chat template drops {self._describe(passage)}; {fix}")
+                is_standard_role = self._messages[passage.message]["role"] in ROLES
+                fix = _OTHER_TEMPLATE if is_standard_role else f"use one of the roles {', '.join(ROLES)}"
+                raise UserError(f"{location}: the chat template drops {self._describe(passage)}; {fix}")
         if self._conversation.tools and not self._template.shows_tools:
             self._doubt(f"the chat template drops the descriptions of the tools; {_OTHER_TEMPLATE}")
         if self._answers and self._conversation.trained - self._answers.keys():
@@ -127,78 +127,78 @@ class _Formatting:
         return len("".join(self._text[start:end].split())) < len("".join(passage.text.split()))
 
     def _marked_spans(self) -> list[Span]:
-        """Return what the template marks, without the answers that are not trained."""
+        """Return the spans of the template's `generation` blocks, except for answers excluded from the loss."""
         spans = _merged(self._marked)
-        others = {number for number, message in enumerate(self._messages) if message["role"] == "assistant"}
-        others -= self._answers.keys()
-        if not others:
+        untrained_answers = {index for index, message in enumerate(self._messages) if message["role"] == "assistant"}
+        untrained_answers -= self._answers.keys()
+        if not untrained_answers:
             return spans
-        places = sorted((start, passage.message) for passage in self._shown for start, _ in passage.places)
+        occurrences = sorted((start, passage.message) for passage in self._shown for start, _ in passage.places)
         kept = []
         for start, end in spans:
-            first, last = (bisect.bisect_left(places, (position,)) for position in (start, end))
-            # A span without a passage, such as an end token, belongs to the passage before it.
-            owners = {message for _, message in places[first:last] or places[max(first - 1, 0) : first]}
-            if owners.isdisjoint(others) and not owners.isdisjoint(self._answers):
+            first, last = (bisect.bisect_left(occurrences, (position,)) for position in (start, end))
+            # A span without message text, such as a lone EOS token, belongs to the preceding message.
+            turns = {message for _, message in occurrences[first:last] or occurrences[max(first - 1, 0) : first]}
+            if turns.isdisjoint(untrained_answers) and not turns.isdisjoint(self._answers):
                 kept.append((start, end))
         return kept
 
-    def _compared_span(self, number: int) -> Span:
-        """Return what the template adds to the prompt that asks for an answer.
+    def _compared_span(self, index: int) -> Span:
+        """Locate an answer by comparing the rendered conversation with the generation prompt for that answer.
 
-        Templates change earlier turns when a later one is added, so only the text after the last passage is compared.
-        For the same reason the earlier turns can be left out, which keeps the time linear.
+        Templates may rewrite earlier turns when a turn is added, so only the text after the last message is compared.
+        Earlier turns therefore need not be rendered, which keeps the total time linear.
         """
         messages = self._tagged.messages
-        question = next((at for at in range(number, 0, -1) if messages[at]["role"] == "user"), 0)
-        system = messages[:1] if question and messages[0]["role"] == "system" else []
-        asked = [*system, *messages[question:number]]
-        places = [passage.places[0] for passage in self._answers[number]]
-        start, end = min(places)[0], max(places)[1]
-        if asked:
-            prompt = self._template.render(asked, self._conversation.tools, asks=True).text
-            position, rest = self._tagged.after_last_passage(prompt)
+        question_index = next((turn for turn in range(index, 0, -1) if messages[turn]["role"] == "user"), 0)
+        system = messages[:1] if question_index and messages[0]["role"] == "system" else []
+        prompt_messages = [*system, *messages[question_index:index]]
+        occurrences = [passage.places[0] for passage in self._answers[index]]
+        start, end = min(occurrences)[0], max(occurrences)[1]
+        if prompt_messages:
+            prompt = self._template.render(prompt_messages, self._conversation.tools, asks=True).text
+            position, suffix = self._tagged.after_last_passage(prompt)
             if position <= start:
-                start = min(start, self._template.agreement(rest, self._text, position))
-        answered = self._template.render([*asked, messages[number]], self._conversation.tools).text
-        position, rest = self._tagged.after_last_passage(answered)
+                start = min(start, self._template.agreement(suffix, self._text, position))
+        text_with_answer = self._template.render([*prompt_messages, messages[index]], self._conversation.tools).text
+        position, suffix = self._tagged.after_last_passage(text_with_answer)
         if position >= end:
-            for marker in self._template.stops:  # some templates always append the prompt for another answer
-                rest = "".join(rest.partition(marker)[:2])
-            end = self._template.agreement(rest, self._text, position)
+            for marker in self._template.stops:  # some templates always append a generation prompt
+                suffix = "".join(suffix.partition(marker)[:2])
+            end = self._template.agreement(suffix, self._text, position)
         return start, end
 
     def _with_ends(self, spans: Iterable[Span]) -> list[Span]:
-        """Add the end marker to each span that lacks it, and remove the spaces after a marker that stops the model."""
-        closed = []
+        """Extend each span to include its end-of-turn token, and trim any whitespace after a stop token."""
+        extended_spans = []
         ends = self._template.ends
         for start, end in _merged(spans):
-            written = self._text[start:end].rstrip()
-            if not written.endswith(ends):
+            span_text = self._text[start:end].rstrip()
+            if not span_text.endswith(ends):
                 space = _SPACE.match(self._text, end)
                 assert space is not None
-                if marker := next((one for one in ends if self._text.startswith(one, space.end())), None):
-                    closed.append((start, space.end() + len(marker)))
+                if marker := next((token for token in ends if self._text.startswith(token, space.end())), None):
+                    extended_spans.append((start, space.end() + len(marker)))
                     continue
-            stops = written.endswith(ends) or written.endswith(self._template.special_tokens)
-            closed.append((start, start + len(written) if stops else end))
-        return _merged(closed)
+            ends_with_stop = span_text.endswith(ends) or span_text.endswith(self._template.special_tokens)
+            extended_spans.append((start, start + len(span_text) if ends_with_stop else end))
+        return _merged(extended_spans)
 
     def _misplaced(self, spans: list[Span]) -> Passage | None:
-        """Return a passage of an answer that is not in the spans, or another passage that is in them."""
+        """Return the first passage that `spans` wrongly includes in or excludes from the loss, or None."""
         for passage in self._shown:
-            found = [(place, _span_at(spans, place)) for place in passage.places]
+            overlaps = [(char_range, _span_at(spans, char_range)) for char_range in passage.places]
             if passage.message in self._answers:
-                if not any(span is not None and span[0] <= start and end <= span[1] for (start, end), span in found):
+                if not any(span is not None and span[0] <= start and end <= span[1] for (start, end), span in overlaps):
                     return passage
-            elif any(span is not None for _, span in found):
+            elif any(span is not None for _, span in overlaps):
                 return passage
         return None
 
     def _check_ends(self, spans: list[Span]) -> None:
         for passages in self._answers.values():
-            places = [(place, _span_at(spans, place)) for passage in passages for place in passage.places]
-            (_, last), (_, end) = max((place, span) for place, span in places if span is not None)
+            occurrences = [(bounds, _span_at(spans, bounds)) for passage in passages for bounds in passage.places]
+            (_, last), (_, end) = max((bounds, span) for bounds, span in occurrences if span is not None)
             if self._text.endswith(self._template.special_tokens, 0, end):
                 continue
             markers = self._template.marker.findall(self._text, last, end)
@@ -226,7 +226,7 @@ def _merged(spans: Iterable[Span]) -> list[Span]:
     return merged
 
 
-def _span_at(spans: list[Span], place: Span) -> Span | None:
-    """Return the last of the merged spans that overlaps a place."""
-    number = bisect.bisect_left(spans, (place[1],)) - 1
-    return spans[number] if number >= 0 and spans[number][1] > place[0] else None
+def _span_at(spans: list[Span], char_range: Span) -> Span | None:
+    """Return the last of the sorted, disjoint `spans` that overlaps the given character range, or None."""
+    index = bisect.bisect_left(spans, (char_range[1],)) - 1
+    return spans[index] if index >= 0 and spans[index][1] > char_range[0] else None

@@ -1,4 +1,4 @@
-"""The conversation in a row: its messages or its prompt and answer, and the columns that belong to them."""
+"""Builds a conversation from a dataset row's messages or prompt/answer pair, plus its auxiliary columns."""
 
 from __future__ import annotations
 
@@ -24,59 +24,59 @@ from gosgd.trainers.data.text.corpus.document_types import Conversation, Form, M
 from gosgd.utils.errors import UserError, describe
 
 MOST_MESSAGES = 10_000
-"""Many templates need a time that grows with the square of the number of messages."""
+"""Maximum conversation length, because many chat templates take quadratic time in the number of messages."""
 _TRUTH_VALUES = {"true": True, "false": False}
 
 
 def conversation_in(
-    main: Any, prompt: Any, others: dict[str, Any], columns: Columns, place: str, account: ReadStats
+    main: Any, prompt: Any, others: dict[str, Any], columns: Columns, place: str, stats: ReadStats
 ) -> Conversation | None:
     """Return the conversation of a row, or None if the row is skipped.
 
     Args:
         main, prompt: the values of the two `columns`.
-        others: the values of the other columns that are not empty. Those that are used are removed.
+        others: the row's other non-empty values by column. Consumed columns are removed in place.
 
     Raises:
         UserError: a value has the wrong form.
     """
-    row = _Row(others, place, account)
+    row = _Row(others, place, stats)
     if row.is_rejected():
-        account.skip("row with a rejected answer", place)
+        stats.skip("row with a rejected answer", place)
         return None
     if columns.prompt is None:
         return row.whole_chat(_entries(main, columns.main, place), columns)
     if not row.has_prompt(prompt, columns):
-        account.skip("row without a prompt", place)
+        stats.skip("row without a prompt", place)
         return None
     return row.pair(prompt, main, columns)
 
 
-def _entries(value: Any, column: str, place: str) -> list[Any]:
-    entries = parsed(value, place)
+def _entries(value: Any, column: str, location: str) -> list[Any]:
+    entries = parsed(value, location)
     if not isinstance(entries, list):
-        written = " as JSON or as a Python literal" if isinstance(entries, str) else ""
+        format_hint = " as JSON or as a Python literal" if isinstance(entries, str) else ""
         raise UserError(
-            f"{place}: got {describe(entries)} in {column!r}, expected a list of messages{written}; correct it, or set"
-            " data.column"
+            f"{location}: got {describe(entries)} in {column!r}, expected a list of messages{format_hint}; correct"
+            " it, or set data.column"
         )
     return entries
 
 
-def _repeats(answered: list[Any], asked: list[Any]) -> bool:
-    """Return whether the column of the answer has the whole conversation, as in many data sets of preferences."""
-    return all(message in answered for message in asked) and role_of(answered[0]) != "assistant"
+def _repeats(answer_messages: list[Any], prompt_messages: list[Any]) -> bool:
+    """Return whether the answer column repeats the prompt messages, as in many preference datasets."""
+    return all(message in answer_messages for message in prompt_messages) and role_of(answer_messages[0]) != "assistant"
 
 
 def _truth(value: Any) -> bool | None:
-    """Return the value of a Boolean, which CSV holds as text, or None for other values."""
+    """Parse a bool or a `true`/`false` string from CSV. Return None for any other value."""
     return value if isinstance(value, bool) else _TRUTH_VALUES.get(str(value).strip().lower())
 
 
 def _weight(value: Any) -> float | None:
-    truth = _truth(value)
+    flag = _truth(value)
     try:
-        return float(value if truth is None else truth)
+        return float(value if flag is None else flag)
     except (TypeError, ValueError, OverflowError):
         return None
 
@@ -84,13 +84,13 @@ def _weight(value: Any) -> float | None:
 class _Row:
     """Builds a conversation, and removes the columns that it uses from `unused`."""
 
-    def __init__(self, unused: dict[str, Any], place: str, account: ReadStats) -> None:
+    def __init__(self, unused: dict[str, Any], place: str, stats: ReadStats) -> None:
         self._unused = unused
         self._place = place
-        self._account = account
+        self._account = stats
 
     def _find(self, names: Sequence[str]) -> str | None:
-        """Return the file's spelling of the first of the columns that has a value and is not used yet."""
+        """Return the first non-empty, unconsumed column that matches `names`, as spelled in the file."""
         return next(iter(known.named(self._unused, names)), None)
 
     def _take(self, names: Sequence[str]) -> Any:
@@ -101,7 +101,7 @@ class _Row:
         return self._unused.pop(name)
 
     def is_rejected(self) -> bool:
-        """Return whether a rating excludes the row. A `label` of 0 may be a class, so it has to be `false`."""
+        """Return whether a rating column rejects the row. `label` must be `false` for that, as 0 may be a class."""
         rejected = False
         for name in known.named(self._unused, known.RATING):
             value = self._unused[name]
@@ -113,14 +113,14 @@ class _Row:
 
     def has_prompt(self, prompt: Any, columns: Columns) -> bool:
         if columns.pair == known.PLAIN_PAIR and isinstance(prompt, str):
-            return True  # an empty prompt asks for a whole text
+            return True  # an empty prompt is valid and trains unconditional generation
         return not is_empty(prompt) or self._has_input(columns)
 
     def _has_input(self, columns: Columns) -> bool:
         return columns.is_known_pair and self._find(known.INPUT) is not None
 
     def whole_chat(self, entries: list[Any], columns: Columns) -> Conversation:
-        """Return the conversation of a list of messages. In data of preferences, its answer has a column of its own."""
+        """Build a conversation from a message list, appending the `chosen` answer of a preference dataset."""
         chosen = self._find(known.CHOSEN)
         if chosen is not None and message_list(entries, self._place) and not is_answer(entries[-1]):
             return self.pair(entries, self._take([chosen]), Columns(chosen, prompt=columns.main))
@@ -128,30 +128,30 @@ class _Row:
 
     def pair(self, prompt: Any, answer: Any, columns: Columns) -> Conversation:
         """Return the conversation of a prompt and its answer. Each is a text, a message or a list of messages."""
-        asked = self._as_messages(prompt, columns)
-        answered = self._as_messages(answer, columns)
-        form: Form = "instruction" if asked is None and answered is None else "chat"
+        prompt_messages = self._as_messages(prompt, columns)
+        answer_messages = self._as_messages(answer, columns)
+        form: Form = "instruction" if prompt_messages is None and answer_messages is None else "chat"
         if form == "instruction" and columns.pair == known.PLAIN_PAIR and self._find(known.SYSTEM) is None:
             form = "completion"
-        if answered is None:
-            answered = [{"role": "assistant", "content": self._text(answer, columns.main)}]
-        elif _repeats(answered, asked or [{"role": "user", "content": prompt}]):
-            return self.chat(answered, len(answered))
-        if asked is None:
+        if answer_messages is None:
+            answer_messages = [{"role": "assistant", "content": self._text(answer, columns.main)}]
+        elif _repeats(answer_messages, prompt_messages or [{"role": "user", "content": prompt}]):
+            return self.chat(answer_messages, len(answer_messages))
+        if prompt_messages is None:
             parts = [prompt, self._take(known.INPUT) if form != "completion" and self._has_input(columns) else None]
             names = [columns.names[0], "input"]
             texts = [self._text(part, name) for part, name in zip(parts, names, strict=True) if not is_empty(part)]
-            asked = [{"role": "user", "content": "\n\n".join(texts)}]
+            prompt_messages = [{"role": "user", "content": "\n\n".join(texts)}]
         history = [] if form == "completion" else self._history()
-        entries = [*history, *asked, *answered]
-        return self.chat(entries, len(entries) if history else len(answered), form)
+        entries = [*history, *prompt_messages, *answer_messages]
+        return self.chat(entries, len(entries) if history else len(answer_messages), form)
 
     def _as_messages(self, value: Any, columns: Columns) -> list[Any] | None:
         if not isinstance(value, str):
             return message_list([value] if isinstance(value, dict) else value, self._place)
         if columns.pair[1] in known.CHOSEN and value.lstrip().startswith("{"):
-            value = f"[{value}]"  # a single message in CSV
-        # A text may be the JSON of messages, as in CSV. But an instruction may also ask for an answer in JSON.
+            value = f"[{value}]"  # wrap a single JSON-encoded message from a CSV cell in a list
+        # Strings may be JSON-encoded messages, as in CSV. In instruction data, however, JSON is kept as literal text.
         entries = None if columns.pair[0] == "instruction" else message_list(value, self._place)
         return entries if entries and role_of(entries[0]) in (*ROLES, *ROLE_VARIANTS) else None
 
@@ -161,7 +161,7 @@ class _Row:
         return value if isinstance(value, str) else json.dumps(value)
 
     def _history(self) -> list[Any]:
-        """Return the earlier turns of Alpaca's format, which are pairs of a question and its answer."""
+        """Convert Alpaca's `history` column of [question, answer] pairs to messages."""
         history = parsed(self._take(known.HISTORY), self._place) or []
         if message_list(history, self._place):
             return list(history)
@@ -171,50 +171,50 @@ class _Row:
         return [{"role": role, "content": text} for pair in history for role, text in zip(roles, pair, strict=True)]
 
     def chat(self, entries: list[Any], trained: int, form: Form = "chat") -> Conversation:
-        """Return the conversation of the entries. Only the answers among the last `trained` may count in the loss."""
-        place = self._place
+        """Build a conversation from raw messages. Only answers in the last `trained` entries can enter the loss."""
+        location = self._place
         if len(entries) > MOST_MESSAGES:
             raise UserError(
-                f"{place}: got {len(entries):,} messages, expected at most {MOST_MESSAGES:,}; split the conversation"
+                f"{location}: got {len(entries):,} messages, expected at most {MOST_MESSAGES:,}; split the conversation"
             )
-        converted = [messages_of(entry, f"{place}, message {at}") for at, entry in enumerate(entries, start=1)]
-        messages = [message for of_entry in converted for message in of_entry]
+        converted = [messages_of(entry, f"{location}, message {index}") for index, entry in enumerate(entries, start=1)]
+        messages = [message for entry_messages in converted for message in entry_messages]
         trained = sum(map(len, converted[len(entries) - trained :]))
         for role in dict.fromkeys(message["role"] for message in messages):
             if role not in ROLES and role not in ROLE_VARIANTS:
                 self._account.doubt(
-                    f"the role {describe(role)} is not in the loss; give answers the role `assistant`", place
+                    f"the role {describe(role)} is not in the loss; give answers the role `assistant`", location
                 )
         if form == "completion":
-            return Conversation(messages, frozenset([1]), place, form)
+            return Conversation(messages, frozenset([1]), location, form)
         self._add_system_prompt(messages)
         is_share_gpt = any(isinstance(entry, dict) and "from" in entry for entry in entries)
         has_bare_functions = is_share_gpt or form == "instruction" or self._find(["tools"]) is None
-        tools = tools_of(self._take(known.TOOLS), place, wrap=has_bare_functions)
+        tools = tools_of(self._take(known.TOOLS), location, wrap=has_bare_functions)
         answers = self._trained_answers(messages, len(messages) - trained)
-        return Conversation(messages, answers, place, form, tools, self._template_options())
+        return Conversation(messages, answers, location, form, tools, self._template_options())
 
     def _add_system_prompt(self, messages: list[Message]) -> None:
         name = self._find(known.SYSTEM)
         if name is None:
             return
-        given = self._unused[name]
-        entry = given if isinstance(given, dict) else {"content": given}
+        raw_prompt = self._unused[name]
+        entry = raw_prompt if isinstance(raw_prompt, dict) else {"content": raw_prompt}
         system, *_ = messages_of(entry | {"role": "system"}, f"{self._place}, column {name!r}")
         if not messages or messages[0]["role"] not in ("system", "developer"):
             messages.insert(0, system)
         if messages[0]["content"] == system["content"]:
             self._take([name])
 
-    def _trained_answers(self, messages: list[Message], first: int) -> frozenset[int]:
+    def _trained_answers(self, messages: list[Message], first_trained: int) -> frozenset[int]:
         answers = set()
         weights: set[float | None] = set()
-        for number, message in enumerate(messages):
-            if message["role"] == "assistant" and number >= first:
-                own = {_weight(message[key]) for key in WEIGHT_KEYS if key in message}
-                weights |= own
-                if 0 not in own:
-                    answers.add(number)
+        for index, message in enumerate(messages):
+            if message["role"] == "assistant" and index >= first_trained:
+                message_weights = {_weight(message[key]) for key in WEIGHT_KEYS if key in message}
+                weights |= message_weights
+                if 0 not in message_weights:
+                    answers.add(index)
         if weights - {0, 1}:
             self._account.doubt("an answer has a weight other than 0 or 1, and is trained with weight 1", self._place)
         return frozenset(answers)

@@ -1,4 +1,4 @@
-"""A chat template: it formats messages, in the form that it reads, and may mark the answers."""
+"""Renders Jinja chat templates, and probes them for their stop tokens and the message format they expect."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from gosgd.trainers.hub.tokenizer import Tokenizer, added_tokens, chat_template,
 from gosgd.utils.errors import UserError, clip
 
 Span = tuple[int, int]
-"""The position of the first character, and the position after the last."""
+"""A half-open character range (start, end)."""
 
 _GENERATION_BLOCK = re.compile(r"\{%-?\s*generation\s*-?%\}")
 _MARKER = r"<[^<>\s]{1,40}>|\[/?[A-Z_]{1,40}\]"
-"""The form of special tokens. A tokenizer that was made for another template splits them."""
+"""Matches text that looks like a special token, even if the tokenizer does not have it as a single token."""
 _INLINE_REASONING = re.compile(r"\s*<think>(.*?)</think>(.*)", re.DOTALL)
 
-# The template's behaviour is determined from its text for these messages.
+# Probe messages, which are rendered to discover how a template behaves.
 _QUESTION = {"role": "user", "content": "Probe-question"}
 _REPLY = "Probe-reply"
 _ANSWER = {"role": "assistant", "content": _REPLY}
@@ -39,11 +39,7 @@ class TemplateError(Exception):
 
 
 class Rendering(NamedTuple):
-    """The text of messages.
-
-    Attributes:
-        marked: the text of the template's `generation` blocks.
-    """
+    """Rendered chat text, with the character spans of the template's `generation` blocks."""
 
     text: str
     marked: list[Span]
@@ -56,40 +52,40 @@ class _CallForm(NamedTuple):
 
 class _AnswerStart(NamedTuple):
     follows_prompt: bool
-    """Whether the text before an answer is the whole prompt that the model gets in use."""
+    """Whether the rendered conversation starts with the complete generation prompt used at inference."""
     mark: int
-    """The position of the template's mark, counted from the end of the prompt."""
+    """Offset of the first `generation` block relative to the end of the generation prompt."""
 
 
 class ChatTemplate:
     """A Jinja template with the special tokens of a tokenizer.
 
     Args:
-        options: further variables of the template, such as `enable_thinking`.
+        options: additional template variables, such as `enable_thinking`.
 
     Attributes:
-        special_tokens: the tokenizer's added tokens that are no spaces.
-        stops: those of them that end a text.
-        marker: finds special tokens, and texts of their form.
+        special_tokens: the tokenizer's added tokens, excluding whitespace.
+        stops: the special tokens that end a text.
+        marker: regex that matches special tokens and text that looks like one.
     """
 
     def __init__(self, source: str, tokenizer: Tokenizer, options: dict[str, Any]) -> None:
         self._source = source
         self._tokenizer = tokenizer
         self._variables = tokenizer.special_tokens_map | options
-        # `apply_chat_template` calls this function, but returns the marks only for tokens and not for characters.
+        # Bypass `apply_chat_template`, which returns only a token mask, because character spans are needed.
         self._render = hub.require("transformers.utils.chat_template_utils", "chats").render_jinja_template
         self._has_marks = _GENERATION_BLOCK.search(source) is not None
         self.special_tokens = added_tokens(tokenizer)
         self.stops = end_texts(tokenizer)
-        others = sorted((token for token in self.special_tokens if not re.fullmatch(_MARKER, token)), key=len)
-        self.marker = re.compile("|".join([*map(re.escape, reversed(others)), _MARKER]))
+        irregular_tokens = sorted((token for token in self.special_tokens if not re.fullmatch(_MARKER, token)), key=len)
+        self.marker = re.compile("|".join([*map(re.escape, reversed(irregular_tokens)), _MARKER]))
 
     def render(self, messages: list[Message], tools: list[Any] | None = None, *, asks: bool = False) -> Rendering:
-        """Format messages. With `asks`, the text ends where the next answer begins.
+        """Render messages as text. With `asks`, append the prompt for the assistant's next turn.
 
         Raises:
-            TemplateError: the template refuses the messages, or has a mistake.
+            TemplateError: the template rejects the messages or has a bug.
         """
         try:
             texts, marked = self._render(
@@ -111,16 +107,16 @@ class ChatTemplate:
             return ""
 
     def agreement(self, expected: str, text: str, start: int = 0) -> int:
-        """Return the position up to which the text from `start` is the expected one. It is not inside a marker."""
+        """Return the offset at which `text`, from `start`, stops matching `expected`, never inside a special token."""
         if text.startswith(expected, start):
             return start + len(expected)
-        same = 0
-        while text.startswith(expected[same], start + same):
-            marker = self.marker.match(text, start + same)
-            if marker is not None and not expected.startswith(marker[0], same):
+        matched_length = 0
+        while text.startswith(expected[matched_length], start + matched_length):
+            marker = self.marker.match(text, start + matched_length)
+            if marker is not None and not expected.startswith(marker[0], matched_length):
                 break
-            same += 1 if marker is None else len(marker[0])
-        return start + same
+            matched_length += 1 if marker is None else len(marker[0])
+        return start + matched_length
 
     @cached_property
     def _start(self) -> _AnswerStart:
@@ -135,24 +131,24 @@ class ChatTemplate:
 
     @property
     def marks_prompt(self) -> bool:
-        """Whether the marks include text that the model gets and does not write, such as the header of its turn."""
+        """Whether the `generation` blocks wrongly include prompt text, such as the assistant turn's header."""
         return self._start.mark < 0
 
     def is_replaced_by(self, other: ChatTemplate) -> bool:
-        """Whether another version gives a plain chat the same text and loss, or adds a missing end of the prompt."""
+        """Return whether `other` gives plain chats the same text and loss mask, or fixes their generation prompt."""
         if other._start.follows_prompt and not self._start.follows_prompt:
             return True
         return self.plain_text == other.plain_text and other._start.mark == 0
 
     def reads(self, key: str) -> bool:
-        """Return whether the template may read a key of a message."""
+        """Return whether the template source appears to access the message field `key`."""
         return re.search(rf"[.'\"]{re.escape(key)}\b", self._source) is not None
 
     def adapted(self, messages: list[Message]) -> list[Message]:
-        """Return the messages with the roles, the reasoning and the tool calls in the form that the template reads."""
-        adapted = []
-        for given in messages:
-            message = dict(given)
+        """Convert the roles, reasoning and tool calls of `messages` to the format that this template expects."""
+        converted = []
+        for original in messages:
+            message = dict(original)
             role = message["role"]
             if role in ROLE_VARIANTS and not re.search(f"role.{{1,60}}['\"]{role}['\"]", self._source):
                 message["role"] = ROLE_VARIANTS[role]
@@ -161,14 +157,14 @@ class ChatTemplate:
                 message = self._with_reasoning(message)
             if "tool_calls" in message:
                 message = _with_calls(message, self._call_form)
-            adapted.append(message)
-        start = self._tokenizer.bos_token
-        if start and adapted[0]["content"].startswith(start) and start in self.plain_text:
-            adapted[0]["content"] = adapted[0]["content"].removeprefix(start)
-        return adapted
+            converted.append(message)
+        bos_token = self._tokenizer.bos_token
+        if bos_token and converted[0]["content"].startswith(bos_token) and bos_token in self.plain_text:
+            converted[0]["content"] = converted[0]["content"].removeprefix(bos_token)
+        return converted
 
     def _without_end(self, answer: str) -> str:
-        """Remove an end token that the data have, if the template adds one."""
+        """Strip a trailing end-of-turn token from an answer if the template appends its own."""
         for end in self._removed_ends:
             if answer.rstrip().endswith(end):
                 return answer.rstrip().removesuffix(end)
@@ -195,48 +191,48 @@ class ChatTemplate:
 
     @cached_property
     def _needs_reasoning_key(self) -> bool:
-        """Whether reasoning in the content would be dropped, or written beside the template's own form of it."""
-        by_key = self._text_with_reasoning_key
+        """Whether inline `<think>` text must move to `reasoning_content` to avoid lost reasoning or duplicate tags."""
+        keyed = self._text_with_reasoning_key
         inline = self._probe(_ANSWER | {"content": f"<think>\n{_THOUGHT}\n</think>\n\n{_REPLY}"})
-        return _THOUGHT in by_key and (_THOUGHT not in inline or inline.count("</think>") > by_key.count("</think>"))
+        return _THOUGHT in keyed and (_THOUGHT not in inline or inline.count("</think>") > keyed.count("</think>"))
 
     @cached_property
     def _call_form(self) -> _CallForm:
-        forms = [_CallForm(as_text, without) for without in (False, True) for as_text in (False, True)]
-        for form in forms:
-            text = self._probe(_with_calls(_CALLING, form))
-            if _FUNCTION in text and "{'key'" not in text:  # this is how Python prints a mapping, and no JSON
-                return form
-        return forms[0]
+        call_formats = [_CallForm(as_text, omit_content) for omit_content in (False, True) for as_text in (False, True)]
+        for call_format in call_formats:
+            text = self._probe(_with_calls(_CALLING, call_format))
+            if _FUNCTION in text and "{'key'" not in text:  # single quotes mean a Python repr instead of JSON
+                return call_format
+        return call_formats[0]
 
     @cached_property
     def shows_tools(self) -> bool:
-        """Whether the descriptions of the tools are in the text."""
+        """Whether the template renders the tool schemas."""
         text = self._probe(_ANSWER, tools=[_TOOL])
         return not text or _FUNCTION in text
 
     @cached_property
     def plain_text(self) -> str:
-        """The text of two questions and answers, without tools and reasoning."""
+        """The rendering of a two-round probe chat without tools or reasoning."""
         return self._probe(_ANSWER, _QUESTION, _ANSWER)
 
     @cached_property
     def ends(self) -> tuple[str, ...]:
-        """The markers that end an answer. Some templates have another one for the last answer."""
-        found = self._markers_after_replies(self.plain_text)
-        return tuple(filter(None, dict.fromkeys([*found, self.missing_end(has_calls=True)])))
+        """End-of-turn tokens of assistant messages. Some templates use a different token for the final answer."""
+        markers = self._markers_after_replies(self.plain_text)
+        return tuple(filter(None, dict.fromkeys([*markers, self.missing_end(has_calls=True)])))
 
     @property
     def last_ends(self) -> list[str]:
-        """The markers after which a model that is used has finished its answer."""
-        written = self._markers_after_replies(self._probe(_ANSWER))
-        return list(filter(None, dict.fromkeys([*written, *self._next_turns])))
+        """Stop tokens for generation."""
+        markers = self._markers_after_replies(self._probe(_ANSWER))
+        return list(filter(None, dict.fromkeys([*markers, *self._next_turns])))
 
     def _markers_after_replies(self, text: str) -> list[str]:
         return re.findall(rf"{_REPLY}\s*({self.marker.pattern})", text)
 
     def missing_end(self, *, has_calls: bool) -> str:
-        """Return the marker that ends the last answer, if the template writes it only to begin the next turn."""
+        """Return the stop token to append to the last answer, for templates that emit it only with the next turn."""
         return self._next_turns[has_calls]
 
     @cached_property
@@ -246,38 +242,38 @@ class ChatTemplate:
         calling = _with_calls(_CALLING, self._call_form)
         return self._next_turn(_ANSWER, _QUESTION, _REPLY), self._next_turn(calling, _RESULT, _FUNCTION)
 
-    def _next_turn(self, answer: Message, following: Message, word: str) -> str:
-        rest_of_answer = self._probe(answer).partition(word)[2].rstrip()
-        rest = self._probe(answer, following).partition(word)[2]
+    def _next_turn(self, answer: Message, next_message: Message, probe_text: str) -> str:
+        rest_of_answer = self._probe(answer).partition(probe_text)[2].rstrip()
+        rest = self._probe(answer, next_message).partition(probe_text)[2]
         marker = self.marker.match(rest.removeprefix(rest_of_answer).lstrip())
         return "" if marker is None else marker[0]
 
 
 def stop_markers(tokenizer: Tokenizer) -> list[str]:
-    """Return the markers with which a tokenizer's template ends an answer. A base model does not list them as ends."""
+    """Return the stop tokens of the tokenizer's chat template, which base models do not list as EOS tokens."""
     if not tokenizer.chat_template:
         return []
     try:
         source = chat_template(tokenizer, has_tools=False)
-    except UserError:  # none of its templates is the default
+    except UserError:  # the tokenizer has several templates and no default
         return []
     return ChatTemplate(source, tokenizer, {}).last_ends
 
 
 def _with_all_reasoning_keys(message: Message) -> Message:
-    """Templates differ in the key that they read."""
+    """Copy the reasoning to every known reasoning key, because templates disagree on the key's name."""
     reasoning = message.get("reasoning_content")
     return message if reasoning is None else message | dict.fromkeys(REASONING_KEYS, reasoning)
 
 
-def _with_calls(message: Message, form: _CallForm) -> Message:
+def _with_calls(message: Message, call_format: _CallForm) -> Message:
     calls = []
     for call in message["tool_calls"]:
         arguments = call["function"]["arguments"]
-        if not form.arguments_as_text:
+        if not call_format.arguments_as_text:
             arguments = parsed(arguments, "")
         elif not isinstance(arguments, str):
             arguments = json.dumps(arguments, ensure_ascii=False, default=str)
         calls.append(call | {"function": call["function"] | {"arguments": arguments}})
-    content = None if form.without_content and not message["content"] else message["content"]
+    content = None if call_format.without_content and not message["content"] else message["content"]
     return message | {"content": content, "tool_calls": calls}

@@ -1,4 +1,4 @@
-"""Token ids of conversations, and which of them count in the loss."""
+"""Tokenizes conversations and builds their assistant-only loss masks."""
 
 from __future__ import annotations
 
@@ -28,17 +28,16 @@ _TEMPLATES_KEPT = 16
 
 
 def conversation_arrays(
-    conversations: Iterable[Conversation], tokenizer: Tokenizer | None, has_given_template: bool, account: ReadStats
+    conversations: Iterable[Conversation], tokenizer: Tokenizer | None, has_custom_template: bool, stats: ReadStats
 ) -> Iterator[Arrays]:
     """Tokenize conversations.
 
     Args:
-        has_given_template: whether the user has chosen the template, which then also formats prompts and completions.
+        has_custom_template: whether `data.chat_template` is set, which then also applies to prompt-completion pairs.
 
     Returns:
-        Parts of three arrays: the `tokens` of all conversations; `answers`, which is true for the tokens that the
-        assistant writes; and `index`, with three numbers for each conversation: the position of its first token, its
-        length, and the number of its tokens before the first answer.
+        Chunks of three arrays: `tokens`, the concatenated token ids; `answers`, the loss mask; and `index`, which holds
+        (token offset, length, tokens before the first answer) for each conversation.
 
     Raises:
         UserError: there is no chat template, or it does not fit a conversation.
@@ -48,46 +47,44 @@ def conversation_arrays(
             "the data contains conversations or prompt-completion pairs, which need a tokenizer with a chat template"
             " or an EOS token; set data.tokenizer, or data.format=text to train on the file as it is"
         )
-    formatter = _Formatter(tokenizer, has_given_template, account)
+    formatter = _Formatter(tokenizer, has_custom_template, stats)
     backend = tokenizers.plain_backend(tokenizer)
     dtype = tokenizers.token_dtype(tokenizer)
     position = 0
     samples = map(formatter.sample, conversations)
-    # The place counts too, because a sample without an answer has no text.
-    for batch in batches_of(samples, lambda one: len(one.formatted.text) + len(one.place), _CHARACTERS_AT_ONCE):
+    # Count the location string too, so that a run of empty (answerless) samples cannot grow a batch without bound.
+    for batch in batches_of(samples, lambda item: len(item.formatted.text) + len(item.place), _CHARACTERS_AT_ONCE):
         texts = [without_surrogates(sample.formatted.text) for sample in batch]
         for sample, encoding in zip(batch, backend.encode_batch(texts, add_special_tokens=False), strict=True):
             ids = encoding.ids
             start = [] if ids[:1] == sample.start else sample.start
-            answers = np.concatenate(
-                [np.zeros(len(start), bool), _overlapping(encoding.offsets, sample.formatted.spans)]
-            )
-            answers[:1] = False  # nothing predicts the first token
-            for doubt in sample.formatted.doubts:
-                account.doubt(doubt, sample.place)
-            if not answers.any():
-                account.documents -= 1
-                account.skip("conversation without an answer to train on", sample.place)
+            mask = np.concatenate([np.zeros(len(start), bool), _overlapping(encoding.offsets, sample.formatted.spans)])
+            mask[:1] = False  # the first token has no context, so it cannot be a target
+            for warning in sample.formatted.doubts:
+                stats.doubt(warning, sample.place)
+            if not mask.any():
+                stats.documents -= 1
+                stats.skip("conversation without an answer to train on", sample.place)
                 continue
-            index = np.array([position, len(answers), answers.argmax()], np.int64)
-            yield {"tokens": np.array(start + ids, dtype), "answers": answers, "index": index}
-            position += len(answers)
+            index = np.array([position, len(mask), mask.argmax()], np.int64)
+            yield {"tokens": np.array(start + ids, dtype), "answers": mask, "index": index}
+            position += len(mask)
 
 
 class _Sample(NamedTuple):
     formatted: Formatted
     place: str
     start: list[int]
-    """The ids that precede the text."""
+    """Token ids to prepend to the text, such as BOS."""
 
 
 class _Formatter:
-    """Chooses the template for each conversation, and notes it in the account."""
+    """Renders each conversation with the appropriate template, and records the choice in the `ReadStats`."""
 
-    def __init__(self, tokenizer: Tokenizer, has_given_template: bool, account: ReadStats) -> None:
+    def __init__(self, tokenizer: Tokenizer, has_custom_template: bool, stats: ReadStats) -> None:
         self._tokenizer = tokenizer
-        self._has_given_template = has_given_template
-        self._account = account
+        self._has_given_template = has_custom_template
+        self._account = stats
         self._start = tokenizers.start_ids(tokenizer)
         self._ends = tokenizers.end_texts(tokenizer)
         self._template = lru_cache(_TEMPLATES_KEPT)(self._make_template)
@@ -119,16 +116,16 @@ class _Formatter:
             self._account.use_template(INSTRUCTION_TEMPLATE)
             return self._template(tokenizers.instruction_template(self._tokenizer), options)
         source = tokenizers.chat_template(self._tokenizer, bool(conversation.tools))
-        own = self._template(source, options)
+        model_template = self._template(source, options)
         if (training_source := self._training_source(source)) is not None:
-            for_training = self._template(training_source, options)
-            # TRL also changes the text of some plain chats, which the model's own template formats correctly.
-            if not _is_plain(conversation) or own.is_replaced_by(for_training):
-                has_own_text = _is_plain(conversation) and own.plain_text == for_training.plain_text
-                self._account.use_template(OWN_TEMPLATE if has_own_text else _TRAINING_TEMPLATE)
-                return for_training
+            trl_template = self._template(training_source, options)
+            # TRL's training template alters some plain chats, so keep the model's template for those.
+            if not _is_plain(conversation) or model_template.is_replaced_by(trl_template):
+                renders_same_text = _is_plain(conversation) and model_template.plain_text == trl_template.plain_text
+                self._account.use_template(OWN_TEMPLATE if renders_same_text else _TRAINING_TEMPLATE)
+                return trl_template
         self._account.use_template(OWN_TEMPLATE)
-        return own
+        return model_template
 
     def _make_template(self, source: str, options: str) -> ChatTemplate:
         return ChatTemplate(source, self._tokenizer, json.loads(options))
@@ -143,10 +140,10 @@ def _is_plain(conversation: Conversation) -> bool:
 
 
 def _overlapping(offsets: list[Span], spans: list[Span]) -> npt.NDArray[np.bool_]:
-    """Return for each token whether it has a character of a span. Some tokenizers give a space no width."""
+    """Return a mask of the tokens that overlap any span, allowing for whitespace tokens with zero-width offsets."""
     starts, ends = np.array(offsets, np.int64).reshape(-1, 2).T
-    found = np.zeros(len(ends), bool)
+    mask = np.zeros(len(ends), bool)
     for start, end in spans:
         last = max(starts.searchsorted(end), ends.searchsorted(end, "right"))
-        found[ends.searchsorted(start, "right") : last] = True
-    return found
+        mask[ends.searchsorted(start, "right") : last] = True
+    return mask

@@ -1,4 +1,4 @@
-"""Converts the messages and tools of OpenAI, Anthropic, Gemini and ShareGPT to those that chat templates read."""
+"""Converts OpenAI, Anthropic, Gemini and ShareGPT messages and tools to the Hugging Face chat format."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from gosgd.utils.errors import UserError, describe
 
 ROLES = ("system", "user", "assistant", "tool")
 ROLE_VARIANTS = {"developer": "system", "ipython": "tool", "function": "tool"}
-"""Roles that only some templates know, and the usual role for the others."""
+"""Maps roles that only some templates support to the standard role used as a fallback."""
 _SYNONYMS = {
     "human": "user",
     "prompter": "user",
@@ -28,7 +28,7 @@ _ROLE_KEYS = ("role", "from")
 _CONTENT_KEYS = ("content", "value", "text", "parts", "refusal")
 REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
 WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "loss", "label")
-"""Keys of a message with which OpenAI and other trainers exclude it from the loss."""
+"""Message fields that OpenAI and other fine-tuning formats use to exclude a message from the loss."""
 _TEXT_PARTS = ("text", "input_text", "output_text")
 _REASONING_PARTS = ("thinking", "reasoning")
 _CALL_PARTS = ("tool_use", "tool_call")
@@ -38,9 +38,9 @@ _LIST_OF_OBJECTS = re.compile(r"\s*\[\s*\{")
 
 
 def parsed(value: Any, place: str) -> Any:
-    """Return the list or mapping in a text, and other values as they are.
+    """Parse a string that encodes a list or dict. Return any other value unchanged.
 
-    CSV and some Parquet files store nested values as JSON, and pandas writes them as Python does.
+    CSV and some Parquet files store nested values as JSON, while pandas writes them as Python literals.
     """
     if not isinstance(value, str) or not value.lstrip().startswith(("[", "{")):
         return value
@@ -51,16 +51,16 @@ def parsed(value: Any, place: str) -> Any:
     except ValueError:
         with contextlib.suppress(ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # about the escape sequences of a text that is no Python
+                warnings.simplefilter("ignore")  # arbitrary text may trigger invalid-escape warnings
                 literal = ast.literal_eval(value.strip().replace("}\n {", "}, {"))  # NumPy prints no commas
-            value = json.loads(json.dumps(literal))  # without the types that JSON lacks
+            value = json.loads(json.dumps(literal))  # the round trip leaves only JSON types
     if is_too_deep(value):
         raise too_deep(place)
     return value
 
 
 def message_list(value: Any, place: str) -> list[Any] | None:
-    """Return the entries of a list that begins with a message, or of its text. Return None for other values."""
+    """Return `value` as a list of messages, parsing it if it is a string, or None if it is not such a list."""
     if isinstance(value, str) and _LIST_OF_OBJECTS.match(value):
         value = parsed(value, place)
     first = value[0] if isinstance(value, list) and value else None
@@ -69,7 +69,7 @@ def message_list(value: Any, place: str) -> list[Any] | None:
 
 
 def role_of(entry: Any) -> str | None:
-    """Return the role of an entry under its usual name, or None if it has none."""
+    """Return a raw message's canonical role, such as `user` for `human`, or None if it has no role."""
     role = next((entry[key] for key in _ROLE_KEYS if entry.get(key)), None) if isinstance(entry, dict) else None
     if not isinstance(role, str):
         return None
@@ -78,17 +78,16 @@ def role_of(entry: Any) -> str | None:
 
 
 def is_answer(entry: Any) -> bool:
-    """Return whether the assistant has written an entry."""
     return role_of(entry) in ("assistant", *_CALL_ROLES)
 
 
 def messages_of(entry: Any, place: str) -> list[Message]:
-    """Convert an entry. The reasoning of an answer gets the key `reasoning_content`.
+    """Convert a raw message to standard messages, moving any reasoning to `reasoning_content`.
 
-    Anthropic and Gemini send the results of tools as parts of the user's turn. Each becomes a message of its own.
+    Anthropic and Gemini embed tool results in the user's turn. Each result becomes a separate message.
 
     Raises:
-        UserError: the entry is no message, or has no text.
+        UserError: the entry is not a message, or has no text.
     """
     entry = parsed(entry, place)
     if role_of(entry) is None:
@@ -98,72 +97,72 @@ def messages_of(entry: Any, place: str) -> list[Message]:
                 f"{place}: got {describe(roles[0])} as the role, expected a string such as `user` or `assistant`"
             )
         raise UserError(f"{place}: got {_with_keys(entry)}, expected an object with `role` and `content`")
-    rest = dict(entry)
-    parts = _pop_first(rest, _CONTENT_KEYS)
+    shared_fields = dict(entry)
+    parts = _pop_first(shared_fields, _CONTENT_KEYS)
     if is_answer(entry) or not isinstance(parts, list) or not any(map(_is_result, parts)):
         return [_message(entry, place)]
     entries = []
     for are_results, group in itertools.groupby(parts, _is_result):
         if are_results:
-            entries += [rest | _result_of(part, place) for part in group]
+            entries += [shared_fields | _result_of(part, place) for part in group]
         else:
-            entries.append(rest | {"content": list(group)})
-    return [_message(one, place) for one in entries]
+            entries.append(shared_fields | {"content": list(group)})
+    return [_message(split_entry, place) for split_entry in entries]
 
 
 def other_fields(message: Message) -> list[str]:
-    """Return the keys of a converted message that have a value, and that only a template could use."""
+    """Return a message's non-empty, non-standard fields, which have no effect unless the template reads them."""
     used = ("role", "content", "tool_calls", *REASONING_KEYS, *WEIGHT_KEYS)
     return [key for key, value in message.items() if key not in used and not is_empty(value)]
 
 
-def _message(entry: dict[str, Any], place: str) -> Message:
+def _message(entry: dict[str, Any], location: str) -> Message:
     role = role_of(entry)
     assert role is not None
-    # Templates ask whether a key is present.
+    # Drop null fields, because templates test whether a key is present.
     message = {key: value for key, value in entry.items() if value is not None and key not in _ROLE_KEYS}
     content = _pop_first(message, _CONTENT_KEYS)
     calls = _pop_first(message, ("tool_calls", "function_call"))
     reasoning = _pop_first(message, REASONING_KEYS)
     if role == "assistant" and isinstance(content, list) and not reasoning:
-        reasoning = [_reasoning_of(part, place) for part in content if _is_reasoning(part)]
+        reasoning = [_reasoning_of(part, location) for part in content if _is_reasoning(part)]
         content = [part for part in content if not _is_reasoning(part)]
     if role == "assistant" and isinstance(content, list) and not calls:
         calls = [_call_of(part) for part in content if _is_call(part)]
         content = [part for part in content if not _is_call(part)]
     if role in _CALL_ROLES:
         role, calls, content = "assistant", content, None
-    if calls := parsed(calls, place):
-        message["tool_calls"] = [_call(call, place) for call in (calls if isinstance(calls, list) else [calls])]
+    if calls := parsed(calls, location):
+        message["tool_calls"] = [_call(call, location) for call in (calls if isinstance(calls, list) else [calls])]
     if reasoning and not isinstance(reasoning, bool):
-        message["reasoning_content"] = _text(reasoning, place)
+        message["reasoning_content"] = _text(reasoning, location)
     if content is None and (calls or reasoning):
         content = ""
     elif content is None:
-        raise UserError(f"{place}: got {_with_keys(entry)} and no text, expected text in `content`")
+        raise UserError(f"{location}: got {_with_keys(entry)} and no text, expected text in `content`")
     elif ROLE_VARIANTS.get(role, role) == "tool" and not isinstance(content, str) and not _has_parts(content):
         content = json.dumps(content, ensure_ascii=False, default=str)
-    return message | {"role": role, "content": _text(content, place)}
+    return message | {"role": role, "content": _text(content, location)}
 
 
 def _pop_first(message: Message, keys: tuple[str, ...]) -> Any:
-    """Remove the first of the keys that has a value. In a merged data set, a message also has empty ones."""
+    """Pop the first of `keys` that is present, preferring non-empty values, as merged datasets have empty fields."""
     present = [key for key in keys if key in message]
-    filled = [key for key in present if not is_empty(message[key])]
-    return message.pop((filled or present)[0]) if present else None
+    nonempty = [key for key in present if not is_empty(message[key])]
+    return message.pop((nonempty or present)[0]) if present else None
 
 
 def _is_reasoning(part: Any) -> bool:
     return isinstance(part, dict) and (part.get("type") in _REASONING_PARTS or part.get("thought") is True)
 
 
-def _reasoning_of(part: dict[str, Any], place: str) -> str:
+def _reasoning_of(part: dict[str, Any], location: str) -> str:
     reasoning = _pop_first(dict(part), (*REASONING_KEYS, *_CONTENT_KEYS))
     if reasoning is None:
         raise UserError(
-            f"{place}: got {_with_keys(part)} in a reasoning block of the message, expected `type` and `text`"
+            f"{location}: got {_with_keys(part)} in a reasoning block of the message, expected `type` and `text`"
         )
-    return _text(reasoning, place)
+    return _text(reasoning, location)
 
 
 def _is_call(part: Any) -> bool:
@@ -171,7 +170,7 @@ def _is_call(part: Any) -> bool:
 
 
 def _call_of(part: dict[str, Any]) -> Any:
-    """Return the call that a part is, or that it holds."""
+    """Extract the tool call from a content part, which either is the call or wraps it."""
     fields = {key: value for key, value in part.items() if key != "type"}
     if fields.get("name") or fields.get("function"):
         return fields
@@ -184,13 +183,13 @@ def _is_result(part: Any) -> bool:
     )
 
 
-def _result_of(part: dict[str, Any], place: str) -> dict[str, Any]:
-    """Return a part with the result of a tool as an entry."""
+def _result_of(part: dict[str, Any], location: str) -> dict[str, Any]:
+    """Convert a tool-result content part to a raw message with the role `tool`."""
     fields = {key: value for key, value in (part.get("functionResponse") or part).items() if key != "type"}
     call_id = _pop_first(fields, ("tool_use_id", "id", "tool_call_id"))
     content = _pop_first(fields, (*_CONTENT_KEYS, "response"))
     if isinstance(content, list):
-        content = _text(content, place)
+        content = _text(content, location)
     return fields | {"role": "tool", "tool_call_id": call_id, "content": "" if content is None else content}
 
 
@@ -203,55 +202,59 @@ def _has_parts(content: Any) -> bool:
     return isinstance(first, dict) and first.get("type") in _TEXT_PARTS
 
 
-def _text(content: Any, place: str) -> str:
+def _text(content: Any, location: str) -> str:
     if isinstance(content, list):
-        return "".join(_text_of_part(part, place) for part in content)
+        return "".join(_text_of_part(part, location) for part in content)
     if isinstance(content, bool) or not isinstance(content, str | int | float):
-        raise UserError(f"{place}: got {describe(content)} as the content, expected text")
+        raise UserError(f"{location}: got {describe(content)} as the content, expected text")
     return str(content)
 
 
-def _text_of_part(part: Any, place: str) -> str:
+def _text_of_part(part: Any, location: str) -> str:
     if isinstance(part, str):
         return part
-    kind = part.get("type", "text") if isinstance(part, dict) else "text"
-    if kind not in _TEXT_PARTS:
+    part_type = part.get("type", "text") if isinstance(part, dict) else "text"
+    if part_type not in _TEXT_PARTS:
         raise UserError(
-            f"{place}: got a content part of type {describe(kind)}, expected only text; remove the part or convert it"
-            " to text"
+            f"{location}: got a content part of type {describe(part_type)}, expected only text; remove the part or"
+            " convert it to text"
         )
     texts = [part[key] for key in _CONTENT_KEYS if isinstance(part.get(key), str)] if isinstance(part, dict) else []
     if not texts:
-        raise UserError(f"{place}: got {_with_keys(part)} in a content part of the message, expected `type` and `text`")
+        raise UserError(
+            f"{location}: got {_with_keys(part)} in a content part of the message, expected `type` and `text`"
+        )
     return str(texts[0])
 
 
-def _call(entry: Any, place: str) -> dict[str, Any]:
-    """Convert a call of a tool. Its arguments stay a mapping or JSON, because templates differ in what they read."""
-    call = parsed(entry, place)
+def _call(entry: Any, location: str) -> dict[str, Any]:
+    """Normalize a tool call. Its arguments stay a dict or a JSON string, because templates differ in what they need."""
+    call = parsed(entry, location)
     if isinstance(call, dict) and "function" not in call:
         call = {"function": call, **({"id": call["id"]} if "id" in call else {})}
     function = call["function"] if isinstance(call, dict) else None
     if not isinstance(function, dict) or not isinstance(function.get("name"), str) or not function["name"].strip():
-        raise UserError(f"{place}: got a tool call without a name, expected an object with `name` and `arguments`")
+        raise UserError(f"{location}: got a tool call without a name, expected an object with `name` and `arguments`")
     fields = call | function
     arguments: Any = next((fields[key] for key in _ARGUMENT_KEYS if fields.get(key)), {})
     if not fields.keys() & _ARGUMENT_KEYS and any(value for key, value in fields.items() if key not in _CALL_KEYS):
-        found = _with_keys({key: value for key, value in fields.items() if key != "function"})
-        raise UserError(f"{place}: got {found} in a tool call, expected `name` and `arguments`")
-    if not isinstance(parsed(arguments, place), dict):
-        raise UserError(f"{place}: got {describe(arguments)} as the arguments of a tool call, expected a JSON object")
+        key_list = _with_keys({key: value for key, value in fields.items() if key != "function"})
+        raise UserError(f"{location}: got {key_list} in a tool call, expected `name` and `arguments`")
+    if not isinstance(parsed(arguments, location), dict):
+        raise UserError(
+            f"{location}: got {describe(arguments)} as the arguments of a tool call, expected a JSON object"
+        )
     return {"type": "function", **call, "function": {"name": function["name"], "arguments": arguments}}
 
 
 def tools_of(value: Any, place: str, *, wrap: bool) -> list[Any] | None:
-    """Convert the descriptions of a row's tools.
+    """Convert a row's tool schemas to the format that chat templates expect.
 
     Args:
-        wrap: whether bare functions get the outer object that transformers expects.
+        wrap: whether to wrap bare function schemas in `{"type": "function", "function": ...}`.
 
     Raises:
-        UserError: the value is no list of objects.
+        UserError: the value is not a list of objects.
     """
     tools = parsed(value, place)
     if not tools:
@@ -264,9 +267,9 @@ def tools_of(value: Any, place: str, *, wrap: bool) -> list[Any] | None:
 
 
 def _in_common_form(tool: dict[str, Any], wrap: bool) -> list[Any]:
-    if "input_schema" in tool:  # Anthropic's name
+    if "input_schema" in tool:  # Anthropic format
         functions = [{"parameters" if key == "input_schema" else key: value for key, value in tool.items()}]
-    elif isinstance(tool.get("functionDeclarations"), list):  # Gemini's list
+    elif isinstance(tool.get("functionDeclarations"), list):  # Gemini format
         functions = tool["functionDeclarations"]
     elif wrap and "function" not in tool:
         functions = [tool]

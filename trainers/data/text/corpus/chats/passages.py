@@ -1,7 +1,7 @@
-"""Finds where a template has put the text of each message.
+"""Locates the text of each message in the output of a chat template.
 
-A search would confuse an answer with a question that has the same words. So the messages are formatted a second time,
-with a numbered tag before and after each passage.
+A substring search could confuse an answer with a question that has the same words. Instead, the messages are rendered
+a second time with numbered tags around each passage of text.
 """
 
 from __future__ import annotations
@@ -17,21 +17,21 @@ from gosgd.trainers.data.text.corpus.document_types import Message
 
 Kind = Literal["content", "reasoning", "tool call", "argument"]
 
-# Digits pass through the filters of templates, such as `tojson` and `upper`. The first one occurs only once in the
-# prefix, so the digits of a message cannot shift a match.
+# Tags consist of digits, which survive Jinja filters such as `tojson` and `upper`. The prefix's first digit occurs
+# only once in it, so adjacent digits in a message cannot shift a match.
 _PREFIX = "80319742650713"
 _TAG = re.compile(_PREFIX + r"(\d{8})([01])")
 _READ_BY_TEMPLATES = re.compile(r"(</?think>|</?tool_response>)")
-"""Templates split the content at these texts, or test whether it begins with one."""
+"""Delimiters that templates split on or test for, so they must stay outside the tagged passages."""
 
 
 @dataclass
 class Passage:
-    """A text of a message that templates keep together, without outer spaces. Of a tool call it is the name.
+    """A whitespace-stripped piece of message text that templates never split. For a tool call, it is the tool name.
 
     Attributes:
-        message: the number of the message.
-        places: in the formatted conversation. There are none if the template drops the passage.
+        message: index of the message that contains the passage.
+        places: character spans in the rendered conversation; empty if the template drops the passage.
     """
 
     message: int
@@ -41,95 +41,91 @@ class Passage:
 
 
 class TaggedMessages:
-    """The passages of messages.
-
-    Attributes:
-        messages: copies with the tags.
-    """
+    """Copies of chat messages in which every passage of text is wrapped in numbered tags."""
 
     def __init__(self, messages: list[Message]) -> None:
         self.passages: list[Passage] = []
-        self.messages = [self._tagged_message(number, message) for number, message in enumerate(messages)]
+        self.messages = [self._tagged_message(message_index, message) for message_index, message in enumerate(messages)]
 
-    def _tagged_message(self, number: int, message: Message) -> Message:
+    def _tagged_message(self, message_index: int, message: Message) -> Message:
         tagged = dict(message)
         if "reasoning_content" in message:
-            tagged["reasoning_content"] = self._tagged_parts(number, "reasoning", message["reasoning_content"])
+            tagged["reasoning_content"] = self._tagged_parts(message_index, "reasoning", message["reasoning_content"])
         if content := message["content"]:
             start = content.rfind("</think>") if message["role"] == "assistant" else -1
             reasoning, rest = content[: max(start, 0)], content[max(start, 0) :]
-            tagged["content"] = self._tagged_parts(number, "reasoning", reasoning)
-            tagged["content"] += self._tagged_parts(number, "content", rest)
+            tagged["content"] = self._tagged_parts(message_index, "reasoning", reasoning)
+            tagged["content"] += self._tagged_parts(message_index, "content", rest)
         if "tool_calls" in message:
-            tagged["tool_calls"] = [self._tagged_call(number, call) for call in message["tool_calls"]]
+            tagged["tool_calls"] = [self._tagged_call(message_index, call) for call in message["tool_calls"]]
         return tagged
 
-    def _tagged_call(self, number: int, call: dict[str, Any]) -> dict[str, Any]:
-        name = self._tagged(number, "tool call", call["function"]["name"])
+    def _tagged_call(self, message_index: int, call: dict[str, Any]) -> dict[str, Any]:
+        name = self._tagged(message_index, "tool call", call["function"]["name"])
         arguments = call["function"]["arguments"]
         if isinstance(arguments, dict):
             arguments = {
-                key: self._tagged(number, "argument", value) if isinstance(value, str) else value
+                key: self._tagged(message_index, "argument", value) if isinstance(value, str) else value
                 for key, value in arguments.items()
             }
         return call | {"function": {"name": name, "arguments": arguments}}
 
-    def _tagged_parts(self, number: int, kind: Kind, text: str) -> str:
+    def _tagged_parts(self, message_index: int, kind: Kind, text: str) -> str:
         parts = _READ_BY_TEMPLATES.split(text)
-        parts[::2] = [self._tagged(number, kind, part) for part in parts[::2]]
+        parts[::2] = [self._tagged(message_index, kind, part) for part in parts[::2]]
         return "".join(parts)
 
-    def _tagged(self, number: int, kind: Kind, text: str) -> str:
-        core = text.strip()
-        if not core:
+    def _tagged(self, message_index: int, kind: Kind, text: str) -> str:
+        stripped = text.strip()
+        if not stripped:
             return text
         tag = f"{_PREFIX}{len(self.passages):08d}"
-        self.passages.append(Passage(number, kind, core))
+        self.passages.append(Passage(message_index, kind, stripped))
         start = len(text) - len(text.lstrip())
-        return f"{text[:start]}{tag}0{core}{tag}1{text[start + len(core) :]}"
+        return f"{text[:start]}{tag}0{stripped}{tag}1{text[start + len(stripped) :]}"
 
     def locate(self, text: str, tagged_text: str) -> None:
-        """Set the places of the passages in `text`, from the text of the tagged messages."""
+        """Record each passage's spans in `text`, using `tagged_text`, the rendering of the tagged messages."""
         untagged = _TAG.sub("", tagged_text)
-        # The texts differ if a template prints the time, or reacts to the words of a message.
-        same_start = len(text) if untagged == text else _common_length(text, untagged)
-        same_end = _common_length(text[same_start:][::-1], untagged[same_start:][::-1])
+        # The two renderings can differ if the template prints the time or branches on message content.
+        prefix_length = len(text) if untagged == text else _common_length(text, untagged)
+        suffix_length = _common_length(text[prefix_length:][::-1], untagged[prefix_length:][::-1])
         shift = len(text) - len(untagged)
-        searched = same_start
+        search_start = prefix_length
         for passage, start, end in self._tagged_places(tagged_text):
-            if end <= same_start:
+            if end <= prefix_length:
                 passage.places.append((start, end))
-            elif start >= len(untagged) - same_end:
+            elif start >= len(untagged) - suffix_length:
                 passage.places.append((start + shift, end + shift))
-            elif (found := text.find(untagged[start:end], min(start, searched))) >= 0:
-                searched = found + end - start
-                passage.places.append((found, searched))
+            elif (match_start := text.find(untagged[start:end], min(start, search_start))) >= 0:
+                search_start = match_start + end - start
+                passage.places.append((match_start, search_start))
 
     def _tagged_places(self, tagged_text: str) -> Iterator[tuple[Passage, int, int]]:
-        """Return each passage that has both of its tags, with its place in the text without tags."""
-        removed = 0
-        opened = None
+        """Yield (passage, start, end) for each complete pair of tags, with offsets into the untagged text."""
+        removed_chars = 0
+        open_index = None
         start = 0
         for tag in _TAG.finditer(tagged_text):
-            number, position = int(tag[1]), tag.start() - removed
-            removed += len(tag[0])
+            passage_index, position = int(tag[1]), tag.start() - removed_chars
+            removed_chars += len(tag[0])
             if tag[2] == "0":
-                opened, start = number, position
-            elif number == opened and number < len(self.passages):
-                yield self.passages[number], start, position
+                open_index, start = passage_index, position
+            elif passage_index == open_index and passage_index < len(self.passages):
+                yield self.passages[passage_index], start, position
 
     def after_last_passage(self, tagged_text: str) -> tuple[int, str]:
-        """Take the text of some tagged messages. Return where its last passage ends in the conversation, and the rest.
+        """Find the last passage in `tagged_text`. Return its end offset in the full rendering, and the text after it.
 
-        If it has no passage of the conversation, the position is 0 and the rest is the whole text.
+        Return (0, tagged_text) if there is no such passage.
         """
         tag = _TAG.match(tagged_text, max(0, tagged_text.rfind(_PREFIX)))
         if tag is None or int(tag[1]) >= len(self.passages):
             return 0, tagged_text
-        # Some templates repeat the name of a tool.
+        # Some templates render a tool name several times, so select the matching occurrence.
         places = self.passages[int(tag[1])].places[: tagged_text.count(tag[0])]
         return (places[-1][1], tagged_text[tag.end() :]) if places else (0, tagged_text)
 
 
-def _common_length(one: str, other: str) -> int:
-    return len(os.path.commonprefix([one, other]))  # noqa: RUF071 (these are no paths)
+def _common_length(first: str, second: str) -> int:
+    return len(os.path.commonprefix([first, second]))  # noqa: RUF071 (these are no paths)
