@@ -29,18 +29,18 @@ def build(
     encoding: Encoding | None = None,
     regression: bool = False,
 ) -> Data:
-    """Load the data set of a configuration; its batches are on `device`.
+    """Load the configured dataset, whose batches will be placed on `device`.
 
     Args:
-        workers: of the job. With `data.partition.name=own`, a process that is no worker loads the shard of the first.
-        encoding: the classes, categories and statistics of a model; by default they are fitted on the training set.
-        regression: whether the task `regression` gets the targets.
+        workers: world size. With `data.partition.name=own`, a non-worker process loads the shard of rank 0.
+        encoding: a trained model's classes, categories and statistics. By default they are fitted on the training set.
+        regression: whether to treat the targets as regression targets.
 
     Raises:
         UserError: files or packages are missing, files are damaged, an option is invalid for the data, or the data does
             not fit the encoding.
     """
-    if encoding is not None and encoding.task == "language_model":  # nothing is fitted on a corpus
+    if encoding is not None and encoding.task == "language_model":  # text corpora have no fitted preprocessing
         encoding = None
     if encoding is not None and regression != (encoding.preprocessing.target_scale is not None):
         got, expected = ("regression", "another task") if regression else ("another task", "regression")
@@ -75,26 +75,26 @@ def _build_registered(config: DataConfig, encoding: Encoding | None, regression:
             )
         config = config.model_copy(update={"target_type": "numbers"})
     if encoding is None:
-        found = DATA.get(name)(config)
-        return found if isinstance(found, Data) else MapStyleData(found, config, None, regression)
+        loaded = DATA.get(name)(config)
+        return loaded if isinstance(loaded, Data) else MapStyleData(loaded, config, None, regression)
     return _resumed(config, name, encoding)
 
 
 def _resumed(config: DataConfig, name: str, encoding: Encoding) -> Data:
     fitted = encoding.preprocessing
-    kinds = isinstance(config, TableConfig), isinstance(config, ImageConfig)
-    if kinds != (fitted.table is not None, fitted.images is not None):
+    table_and_image_flags = isinstance(config, TableConfig), isinstance(config, ImageConfig)
+    if table_and_image_flags != (fitted.table is not None, fitted.images is not None):
         raise UserError(
             f"data.name: got {name}, expected the same kind of data (images, a table or custom data) that the model was"
             " trained on"
         )
     if isinstance(config, TableConfig) and fitted.table is not None:
-        found = table_dataset.split_table(config, fitted.table, encoding.class_names, is_resumed=True)
+        loaded = table_dataset.split_table(config, fitted.table, encoding.class_names, is_resumed=True)
     elif isinstance(config, ImageFolderConfig) and fitted.images is not None:
-        found = image_folder.images_to_resume(config, fitted.images, encoding.names_or_numbers())
+        loaded = image_folder.images_to_resume(config, fitted.images, encoding.names_or_numbers())
     else:
-        found = DATA.get(name)(config)
-    data = found if isinstance(found, Data) else MapStyleData(found, config, fitted)
+        loaded = DATA.get(name)(config)
+    data = loaded if isinstance(loaded, Data) else MapStyleData(loaded, config, fitted)
     if isinstance(config, TableConfig | ImageFolderConfig) and encoding.samples not in (None, data.train_size()):
         data.warnings = [
             *data.warnings,

@@ -16,7 +16,7 @@ from gosgd.configs.schema_base import Config, Field
 from gosgd.utils.errors import UserError
 
 Box = tuple[int, int, int, int]
-"""Left, top, right and bottom of a part of an image."""
+"""A crop rectangle in pixels: (left, top, right, bottom)."""
 
 _WIDEST = 4 / 3
 _ATTEMPTS = 10
@@ -46,30 +46,30 @@ class Augment(Config):
 
 
 def random_box(min_area: float, seed: int, width: int, height: int) -> Box:
-    """Draw the part of an image for a random resized crop (Szegedy et al. 2015), with torchvision's distribution."""
+    """Sample the box of a random resized crop (Szegedy et al. 2015), like torchvision's `RandomResizedCrop`."""
     generator = np.random.default_rng(seed)
     for _ in range(_ATTEMPTS):
         area = width * height * generator.uniform(min_area, 1)
         ratio = _WIDEST ** generator.uniform(-1, 1)
-        across, down = round(math.sqrt(area * ratio)), round(math.sqrt(area / ratio))
-        if 0 < across <= width and 0 < down <= height:
-            left, top = generator.integers([width - across + 1, height - down + 1]).tolist()
+        crop_width, crop_height = round(math.sqrt(area * ratio)), round(math.sqrt(area / ratio))
+        if 0 < crop_width <= width and 0 < crop_height <= height:
+            left, top = generator.integers([width - crop_width + 1, height - crop_height + 1]).tolist()
             break
-    else:  # the largest part in the centre that has an allowed ratio
-        across, down = min(width, round(height * _WIDEST)), min(height, round(width * _WIDEST))
-        left, top = (width - across) // 2, (height - down) // 2
-    return left, top, left + across, top + down
+    else:  # fall back to the largest centre crop with an allowed aspect ratio
+        crop_width, crop_height = min(width, round(height * _WIDEST)), min(height, round(width * _WIDEST))
+        left, top = (width - crop_width) // 2, (height - crop_height) // 2
+    return left, top, left + crop_width, top + crop_height
 
 
 class Crops:
-    """Possible crops and flips of images of one shape.
+    """Crop geometry and flip settings for images of a fixed shape.
 
     Args:
-        shape: of a sample without padding, (C, H, W), or (F,) for features, which cannot be augmented.
+        shape: unpadded sample shape, (C, H, W). Feature vectors have shape (F,) and cannot be augmented.
 
     Attributes:
-        shape: of a sample after cropping.
-        positions: number of possible top and of possible left positions of the crop in a padded image.
+        shape: sample shape after cropping.
+        positions: number of possible (vertical, horizontal) crop offsets in a padded image.
 
     Raises:
         UserError: the crop is larger than the padded image.
@@ -88,27 +88,26 @@ class Crops:
         padded = [side + 2 * augment.padding for side in sides]
         height, width = (augment.crop or side for side in sides)
         if height > padded[0] or width > padded[1]:
-            added = f" padded by {augment.padding}" if augment.padding else ""
+            padding_note = f" padded by {augment.padding}" if augment.padding else ""
             raise UserError(
                 f"got data.augment.crop {augment.crop}, expected {min(padded)} or less"
-                f" for {sides[0]}x{sides[1]} images{added}"
+                f" for {sides[0]}x{sides[1]} images{padding_note}"
             )
         self.shape = (channels, height, width)
         self.positions = (padded[0] - height + 1, padded[1] - width + 1)
 
     @property
     def random(self) -> bool:
-        """Whether training samples are cropped or flipped at random."""
         return self.flip or self.positions != (1, 1) or self.min_area is not None
 
     def draw(self, count: int, generator: np.random.Generator) -> Tensor:
-        """Uniform top, left and flip (0 or 1) of `count` samples, int64 [3, count].
+        """Sample a uniform top offset, left offset and flip flag for each of `count` images, as int64 [3, count].
 
-        A resized crop depends on the size of its file, so it gets a seed for `random_box` in place of the top.
+        Random resized crops depend on each image's size, so for them the first row holds seeds for `random_box`.
         """
         positions = self.positions if self.min_area is None else (2**62, 1)
-        sides = (*positions, 2 if self.flip else 1)
-        return torch.from_numpy(np.stack([generator.integers(side, size=count) for side in sides]))
+        upper_bounds = (*positions, 2 if self.flip else 1)
+        return torch.from_numpy(np.stack([generator.integers(bound, size=count) for bound in upper_bounds]))
 
     def centre(self, padded: Tensor) -> Tensor:
         """The centre crop of padded images [N, C, H, W], as a view."""
@@ -122,7 +121,7 @@ class Crops:
 class RandomCrops:
     """Random crops of padded images [N, C, H, W].
 
-    NumPy copies and flips the crops on the CPU, because torch takes twice as long for a batch of 16.
+    On the CPU, cropping and flipping use NumPy, because torch takes twice as long for a batch of 16.
     """
 
     def __init__(self, crops: Crops, padded: Tensor) -> None:
@@ -135,11 +134,11 @@ class RandomCrops:
         )
 
     def __call__(self, indices: Tensor, moves: Tensor) -> Tensor:
-        """Return a new batch [B, *crops.shape].
+        """Return the cropped and flipped images as a new tensor of shape [B, *crops.shape].
 
         Args:
-            indices: of the images, int64 [B], on the device of the images.
-            moves: top, left and flip of each image, int64 [3, B], on the same device; see `Crops.draw`.
+            indices: image indices, int64 [B], on the same device as the images.
+            moves: top offset, left offset and flip flag of each image, int64 [3, B], on that device too.
         """
         if not self._on_cpu:
             batch: Tensor = self._windows[indices, :, moves[0], moves[1]]

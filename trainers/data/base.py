@@ -64,7 +64,7 @@ class SplitConfig(Config):
         """Return how many of `size` training samples or tokens become the validation split.
 
         Raises:
-            UserError: none would be left for training.
+            UserError: no training data would remain.
         """
         count = max(1, round(self.validation_fraction * size))
         if count >= size:
@@ -142,30 +142,30 @@ class CustomData(Custom):
         lt=1,
         description="fraction of the samples for testing if there is a single Dataset, not a pair (train, test)",
     )
-    # A function may have parameters of these names with any meaning, so `split_options` checks the values.
+    # A custom function may give these names its own meaning, so they are validated later, in `split_options`.
     partition: Any = Field(default=None, description=_UNLESS_PARAMETER)
     held_out: Any = Field(default=None, description=_UNLESS_PARAMETER)
     validation_fraction: Any = Field(default=None, description=_UNLESS_PARAMETER)
 
 
 def split_options(config: SplitConfig | CustomData) -> SplitConfig:
-    """Return how the trainer divides a data set. It leaves an option to a custom function that has it as a parameter.
+    """Return the split options that the trainer applies, omitting any that a custom data function takes itself.
 
-    This imports the function. Load the data first, which seeds the generators for that import.
+    This imports the custom function. Load the data first, so that the RNGs are seeded before that import.
 
     Raises:
         UserError: an option of custom data is invalid.
     """
     if isinstance(config, SplitConfig):
         return config
-    given = {name: value for name, value in config if name in SplitConfig.model_fields and value is not None}
-    if given and callable(function := import_object(config.path)):
-        given = {name: value for name, value in given.items() if name not in signature(function).parameters}
-    return SplitConfig.of(**given)
+    options = {name: value for name, value in config if name in SplitConfig.model_fields and value is not None}
+    if options and callable(function := import_object(config.path)):
+        options = {name: value for name, value in options.items() if name not in signature(function).parameters}
+    return SplitConfig.of(**options)
 
 
 DATA: Registry[Callable[[Any], Any]] = Registry("data set", custom=CustomData)
-"""Functions that return samples as `RawData`, or `Data` that makes its own batches."""
+"""Registry of dataset builders. Each returns either `RawData` samples or a `Data` object that does its own batching."""
 
 
 class ImageConfig(DataConfig):
@@ -184,11 +184,11 @@ class FilesConfig(ImageConfig):
 
 
 class StreamPosition(TypedDict):
-    """Position in a stream of batches: the next one is batch `position` of epoch `epoch`.
+    """Checkpointed state of a batch stream. The next batch is number `position` of epoch `epoch`.
 
     Attributes:
-        incarnation: of the reader, which determines the order.
-        samples: of the data set for each batch of this worker, including those that other workers take.
+        incarnation: the worker's restart count, which is part of the shuffle seed.
+        samples: dataset samples consumed per batch of this worker, including samples that go to other workers.
     """
 
     epoch: int
@@ -199,21 +199,20 @@ class StreamPosition(TypedDict):
 
 
 LocatedBatch = tuple[tuple[int, int], Batch]
-"""((epoch, position), batch)"""
+"""A batch together with its position in the stream: ((epoch, index in the epoch), batch)."""
 
 
 class Batches:
-    """Endless stream of training batches of one worker on the device; see `Batch`.
+    """Infinite, resumable iterator over one worker's training batches, which are already on the device.
 
     Args:
-        start: returns the endless batches of a reader from (epoch, position) onwards; equal arguments return equal
-            batches.
-        steps: batches in an epoch of this worker; None if unknown.
-        parts: number of workers among which an epoch without known length is split.
+        start: deterministic factory that returns an infinite batch iterator, given (reader, epoch, position).
+        steps: batches per epoch on this worker; None if unknown.
+        parts: number of workers that split a dataset of unknown length among themselves.
 
     Attributes:
-        open_parts: returns the `Data.batch_parts` of the data set and the seed that these batches have.
-        start_of_part: like `start`, but reads only the range `part` of each batch; None if that would save nothing.
+        open_parts: calls `Data.batch_parts` with this stream's seed.
+        start_of_part: like `start`, but loads only the slice `part` of each batch; None if that would save no work.
     """
 
     def __init__(
@@ -245,9 +244,9 @@ class Batches:
         return batch
 
     def restrict_to_part(self, index: int, count: int) -> bool:
-        """Read only one of `count` equal parts of each batch from now on. Return False if batches stay whole."""
-        size, rest = divmod(self.batch_size, count)
-        if self.start_of_part is None or rest:
+        """From now on, load only slice `index` of `count` equal slices of each batch. Return False if unsupported."""
+        size, remainder = divmod(self.batch_size, count)
+        if self.start_of_part is None or remainder:
             return False
         self.close()
         self._start = partial(self.start_of_part, part=range(index * size, (index + 1) * size))
@@ -255,7 +254,7 @@ class Batches:
 
     @property
     def steps_per_epoch(self) -> int:
-        """Batches in an epoch of this worker.
+        """Number of batches per epoch on this worker.
 
         Raises:
             UserError: the user's loader has no length.
@@ -268,7 +267,7 @@ class Batches:
 
     @property
     def job_epoch(self) -> float:
-        """Batches of each worker in an epoch of the job. It is `steps_per_epoch` unless the workers have shards."""
+        """Batches per worker in one global epoch. This equals `steps_per_epoch` unless the data is partitioned."""
         return self._job_epoch or self.steps_per_epoch
 
     @job_epoch.setter
@@ -276,7 +275,6 @@ class Batches:
         self._job_epoch = batches
 
     def state_dict(self) -> StreamPosition:
-        """Position of the next batch."""
         epoch, position = self._next
         return {
             "epoch": epoch,
@@ -287,75 +285,74 @@ class Batches:
         }
 
     def load_state_dict(self, state: StreamPosition) -> None:
-        """Continue at a saved position, also with another batch size or other workers.
+        """Resume from a saved position, even if the batch size or world size has changed.
 
-        The same share of the epoch is complete; if its length is unknown, the same number of samples. If only one of
-        the two data sets has a known length, the present one starts at its beginning.
+        The completed fraction of the epoch is preserved, or the sample count if the epoch length is unknown. The state
+        is ignored if only one of the saved and the current dataset has a known length.
         """
-        before, now = state["steps_per_epoch"], self._steps
-        if (before is None) != (now is None):
+        old_length, new_length = state["steps_per_epoch"], self._steps
+        if (old_length is None) != (new_length is None):
             return
         self.close()
-        if before is None or now is None:
-            before, now = self._samples, state.get("samples", self._samples)
-        self._next = (state["epoch"], state["position"] * now // before)
-        # Older files have neither `samples` nor `incarnation`.
+        if old_length is None or new_length is None:
+            old_length, new_length = self._samples, state.get("samples", self._samples)
+        self._next = (state["epoch"], state["position"] * new_length // old_length)
+        # Older checkpoints store neither `samples` nor `incarnation`.
         self._reader = self._reader._replace(incarnation=state.get("incarnation", self._reader.incarnation))
 
     def join(self, step: int) -> None:
-        """Start at the step of a running job if epochs have no known length: most such data are only read once."""
+        """On joining a running job, skip ahead to `step` if the data has no length, as it is usually single-pass."""
         if self._steps is None and self._next == (0, 0):
             self._next = (0, step)
 
     def position_of(self, index: int) -> StreamPosition:
-        """Position of a batch, counted from the first one of the stream."""
+        """Return the stream state at batch number `index`, counted across epochs."""
         state = self.state_dict()
         state["epoch"], state["position"] = divmod(index, self._steps) if self._steps else (0, index)
         return state
 
     def seek(self, index: int) -> None:
-        """Continue with a batch, counted from the first one of the stream that this object was built with."""
+        """Jump to batch number `index`, counted across epochs, and restore the original shuffle order."""
         self.close()
         position = self.position_of(index)
         self._next = (position["epoch"], position["position"])
         self._reader = self._first_reader
 
     def close(self) -> None:
-        """End the loader processes; the next batch starts new ones."""
+        """Shut down the DataLoader workers. Requesting another batch restarts them."""
         self._iterator = None
 
 
 class Data(ABC):
-    """Data set for training.
+    """Base class of the datasets that provide the trainer with training and evaluation batches.
 
     Args:
-        shape: of one model input: (C, H, W) after cropping, (F,), or (context length,).
-        classes: number of values of a target: classes, or tokens of the vocabulary. For regression, the number of
-            targets.
+        shape: shape of one model input: (C, H, W) after cropping, (F,), or (context length,).
+        classes: number of classes, vocabulary size, or number of regression targets.
     """
 
     task: str | None = "classification"
-    """Task that trains on this data by default; None if the configuration must name one."""
+    """Default task for this dataset; None if the configuration must specify the task."""
     bytes_per_token: float | None = None
-    """Mean length of a token in a text; None if unknown."""
+    """Mean number of text bytes per token; None if unknown."""
     tokenizer: Any = None
-    """Tokenizer of transformers that has made the token ids; None if there is none, or if it is unknown."""
+    """The Hugging Face tokenizer that produced the token ids, if known."""
     is_chat: bool = False
-    """Whether the chat template of the tokenizer has formatted the samples."""
+    """Whether the samples were formatted with the tokenizer's chat template."""
     summary: str | None = None
-    """One line that says what was read from the user's files and what was skipped; the launcher prints it once."""
+    """One-line summary of the loaded and skipped data, which the launcher prints once."""
     warnings: Sequence[str] = ()
-    """Doubts about the user's files, one line each. Every worker reads the files, so readers do not log them."""
+    """Warnings about the data files. They are collected instead of logged, because every worker would repeat them."""
     class_names: Sequence[str] = ()
-    """Names of the classes in the user's files; empty if they have none."""
+    """Class names found in the data files; empty if the classes are unnamed."""
     renumbering: str | None = None
-    """The warning that a custom task gets class indices for numeric targets without having asked for them."""
+    """Warning to show if numeric targets were implicitly converted to class indices for a custom task."""
     feature_names: Sequence[str] = ()
-    """Names of the inputs of a table; empty for other data."""
+    """Feature names of a tabular dataset; empty for other data."""
     loader_workers: int = 0
-    """Loader processes that gosgd starts for each worker."""
+    """Number of DataLoader workers that gosgd starts per training process."""
     preprocessing: Preprocessing = Preprocessing()
-    """How raw samples have become the held-out inputs. It is stored with the final model."""
+    """Evaluation-time preprocessing of raw samples, which is saved with the final model."""
     _train: Any
     _test: Any
 
@@ -375,14 +372,14 @@ class Data(ABC):
         """Training batches of one worker; see `Reader` for the arguments.
 
         Raises:
-            UserError: an epoch of one worker is smaller than a batch.
+            UserError: the worker has fewer samples per epoch than one batch.
         """
         batches = self._batches(Reader(rank, world_size, seed, incarnation, sampling))
         batches.open_parts = lambda: self.batch_parts(seed)
         return batches
 
     def encoding(self) -> Encoding:
-        """The record with which other data is read for the same model."""
+        """Return the classes and preprocessing needed to load other data for a model trained on this dataset."""
         return Encoding(
             task=self.task,
             classes=self.classes,
@@ -396,10 +393,10 @@ class Data(ABC):
         self.preprocessing = self.preprocessing.model_copy(update={"target_scale": scale})
 
     def with_batch_size(self, samples: int) -> Data:
-        """The same data set with training batches of another size.
+        """Return a shallow copy with a different training batch size.
 
         Raises:
-            UserError: the size of its batches cannot be chosen.
+            UserError: the dataset's batch size cannot be changed.
         """
         data = copy.copy(self)
         data.batch_size = samples
@@ -412,23 +409,23 @@ class Data(ABC):
         return data
 
     def loader_queues(self) -> tuple[LoaderQueue, LoaderQueue]:
-        """The `DataLoader` queues for training and for evaluation, which are in shared memory."""
+        """Describe the training and evaluation `DataLoader` prefetch queues, to estimate shared-memory use."""
         return LoaderQueue(), LoaderQueue()
 
     def train_size(self) -> int | None:
-        """Number of training samples; None without random access."""
+        """Return the number of training samples, or None if the dataset has no random access."""
         return None
 
     def train_labels(self) -> Integers | None:
-        """Class of each training sample; None if they have none, or would all have to be read."""
+        """Return the training class labels, or None if there are none or finding them would load every sample."""
         return None
 
     def subset(self, indices: Integers) -> Data:
-        """The same data set, whose training batches have only these samples. Every set with a `train_size` has this."""
+        """Return a copy that trains only on the given samples. Datasets with a `train_size` must implement this."""
         raise NotImplementedError
 
     def batch_parts(self, seed: int) -> BatchParts | None:
-        """Access to parts of the batches that a single worker would get; None if only whole ones can be read."""
+        """Return a loader for slices of each global batch, or None if only whole batches can be loaded."""
         return None
 
     @abstractmethod
@@ -438,13 +435,13 @@ class Data(ABC):
         """One pass over the test samples in a fixed order without augmentation; the last batch may be smaller.
 
         Args:
-            most: number of samples, at even distances if the data set has random access; all by default.
-            shard: the part of these samples to read. Only a data set with a `test_size` can be sharded.
+            most: maximum number of samples, which are evenly spaced if the dataset has random access.
+            shard: this worker's slice of the samples. Only a dataset with a `test_size` can be sharded.
         """
         return self._evaluation(self._test, most, shard)
 
     def test_size(self) -> int | None:
-        """Number of held-out samples or tokens; None without random access."""
+        """Return the number of held-out samples or tokens, or None if the dataset has no random access."""
         return len(self._test)
 
     def train_eval_batches(self, most: int | None = None) -> Iterator[Batch]:
@@ -452,7 +449,7 @@ class Data(ABC):
         return self._evaluation(self._train, most)
 
     def first_samples(self, count: int) -> Iterator[Batch]:
-        """The first training samples in the order of the data set, each as a batch of its own."""
+        """Yield the first `count` training samples in dataset order, as batches of size 1."""
         samples = (
             part_of(batch, index, len(targets_of(batch)))
             for batch in self.train_eval_batches()
@@ -466,10 +463,10 @@ class Data(ABC):
     ) -> Iterator[Batch]: ...
 
     def example(self) -> Batch:
-        """Two samples of the type and shape of the data set, to check a model."""
+        """Return a batch of two samples, used to check that a model accepts this data."""
         return map_tensors(lambda tensor: tensor[:2], next(self.test_batches()))
 
     def to(self, device: torch.device | str) -> Data:
-        """Move the data set: later streams return batches on `device`."""
+        """Set the device on which future batch iterators place their batches."""
         self.device = torch.device(device)
         return self

@@ -1,4 +1,4 @@
-"""Batches of tensors: inputs, targets and number of samples."""
+"""Helpers to access, transform and move batches, which are (inputs, targets) pairs or dictionaries."""
 
 from __future__ import annotations
 
@@ -12,29 +12,28 @@ from torch import Tensor
 Batch = Any
 """Pair (inputs, targets), whose inputs are a tensor or a tuple of tensors; or a dictionary of tensors.
 
-The first dimension of every tensor is the samples.
+Dimension 0 of every tensor is the batch dimension.
 """
 
 IGNORED = -100
-"""Target that the loss and the metrics leave out, as in torch's cross-entropy."""
+"""Target value that the loss and the metrics ignore, like `ignore_index` in torch's cross-entropy."""
 
 
 def inputs_of(batch: Batch) -> Any:
-    """Inputs of a batch: a tensor, several tensors, or all tensors but the labels by name."""
+    """Return the model inputs: a tensor, a tuple of tensors, or a dictionary without the labels."""
     if isinstance(batch, dict):
-        labels = _label_name(batch)
-        return {name: tensor for name, tensor in batch.items() if name != labels}
+        label_key = _label_name(batch)
+        return {name: tensor for name, tensor in batch.items() if name != label_key}
     return batch[0]
 
 
 def targets_of(batch: Batch) -> Tensor:
-    """Targets of a batch; in a dictionary the entry `labels` or `label`, else the last one."""
+    """Return the targets. A dictionary batch holds them under `labels` or `label`, or else in its last entry."""
     targets: Tensor = batch[_label_name(batch)] if isinstance(batch, dict) else batch[1]
     return targets
 
 
 def with_targets(batch: Batch, targets: Tensor) -> Batch:
-    """The batch with other targets."""
     return batch | {_label_name(batch): targets} if isinstance(batch, dict) else (batch[0], targets)
 
 
@@ -43,54 +42,53 @@ def _label_name(batch: dict[str, Tensor]) -> str:
 
 
 def default_task(batch: Batch) -> str | None:
-    """Task for the targets of a batch: one class a sample, or as many token ids as inputs; None for other targets."""
+    """Infer from the targets whether the task is classification or language modelling; None if it is neither."""
     targets = targets_of(batch)
     if targets.is_floating_point() or targets.is_complex():
         return None
     if targets.dim() == 1:
         return "classification"
     inputs = batch.get("input_ids") if isinstance(batch, dict) else batch[0]
-    tokens = isinstance(inputs, Tensor) and inputs.dtype == torch.long and inputs.shape == targets.shape
-    return "language_model" if tokens else None
+    has_token_inputs = isinstance(inputs, Tensor) and inputs.dtype == torch.long and inputs.shape == targets.shape
+    return "language_model" if has_token_inputs else None
 
 
 def reads_token_ids(batch: Batch) -> bool:
-    """Whether an input consists of integers, such as token ids."""
+    """Return whether any input tensor is int64, which suggests token ids."""
     inputs = inputs_of(batch)
     parts = inputs.values() if isinstance(inputs, dict) else inputs if isinstance(inputs, tuple) else [inputs]
     return any(part.dtype == torch.long for part in parts)
 
 
 def map_numbers(function: Callable[[Tensor], Tensor], batch: Batch) -> Batch:
-    """Apply a function to inputs that are one tensor of numbers, not to token ids or several inputs."""
+    """Apply `function` to the input tensor. Language-model, multi-input and dictionary batches are left unchanged."""
     if isinstance(batch, dict) or not isinstance(batch[0], Tensor) or default_task(batch) == "language_model":
         return batch
     return function(batch[0]), batch[1]
 
 
 def input_shape(batch: Batch) -> tuple[int, ...]:
-    """Shape of one input; () if there are several."""
+    """Return the input shape without the batch dimension, or () for multi-input and dictionary batches."""
     return () if isinstance(batch, dict) or not isinstance(batch[0], Tensor) else tuple(batch[0].shape[1:])
 
 
 def pinned_for(device: torch.device) -> bool:
-    """Whether `device` can copy batches from pinned memory while it computes."""
+    """Return whether `device` supports asynchronous copies from pinned memory."""
     return device.type in ("cuda", "xpu")
 
 
 def start_method(processes: int) -> str | None:
-    """`fork` for loader processes, unless the user has chosen a method: they share the samples in memory.
+    """Return `fork` as the start method of DataLoader workers, unless the user has chosen another method.
 
-    Since Python 3.14 they would be new interpreters by default, for which torch copies the samples to /dev/shm.
+    Forked workers share in-memory samples. With the default since Python 3.14, torch would copy them to /dev/shm.
     """
-    # Whoever creates a lock, such as tqdm, selects the default, which is the first of all methods.
-    unchosen = (None, multiprocessing.get_all_start_methods()[0])
-    return "fork" if processes and multiprocessing.get_start_method(allow_none=True) in unchosen else None
+    # Creating a lock, as tqdm does, implicitly sets the default method (listed first), which is not a user's choice.
+    default_methods = (None, multiprocessing.get_all_start_methods()[0])
+    return "fork" if processes and multiprocessing.get_start_method(allow_none=True) in default_methods else None
 
 
 def to_device(batch: Batch, device: torch.device) -> Batch:
-    """The batch on a device, which need not wait for a copy from pinned memory."""
-    non_blocking = device.type != "cpu"  # the CPU would read a copy from a GPU before it is complete
+    non_blocking = device.type != "cpu"  # after a non-blocking copy to the CPU, the data could be read too early
     return map_tensors(lambda tensor: tensor.to(device, non_blocking=non_blocking), batch)
 
 
@@ -102,12 +100,11 @@ def is_on_cpu(batch: Batch) -> bool:
 
 
 def map_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
-    """Apply a function to every tensor of a batch."""
     if isinstance(value, dict):
-        return {name: map_tensors(function, inner) for name, inner in value.items()}
-    return tuple(map_tensors(function, inner) for inner in value) if isinstance(value, tuple) else function(value)
+        return {name: map_tensors(function, item) for name, item in value.items()}
+    return tuple(map_tensors(function, item) for item in value) if isinstance(value, tuple) else function(value)
 
 
 def part_of(batch: Batch, index: int, count: int) -> Batch:
-    """One of `count` parts of a batch, whose lengths differ by one sample at most."""
+    """Split a batch into `count` nearly equal chunks and return chunk `index`."""
     return map_tensors(lambda tensor: tensor.tensor_split(count)[index], batch)

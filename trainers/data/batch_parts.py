@@ -1,4 +1,4 @@
-"""Reads only a worker's part of each whole batch, for data sets whose samples are costly to read."""
+"""Loads only a worker's slice of each global batch, for datasets whose samples are expensive to load."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ from itertools import count
 from gosgd.trainers.data.batch import Batch, map_tensors
 
 PartKey = tuple[int, int, int]
-"""The step, and start and stop of some samples of its batch."""
+"""(step, start, stop), which identifies the samples `start:stop` of that step's global batch."""
 
 _MARGIN = 8
-"""Loader processes read an eighth more on each side of a part, so that a small change of the split costs nothing."""
+"""Prefetch an extra 1/8 on each side of the slice, so that small load-balancing shifts cause no prefetch miss."""
 
 
 class BatchParts:
-    """The parts of the whole batches that one worker computes.
+    """Loads and prefetches the slice of each global batch that this worker processes.
 
     Args:
-        size: samples of a whole batch.
-        read: returns some samples of a batch.
-        read_ahead: returns the samples for keys, which it takes in advance; None without loader processes.
+        size: global batch size.
+        read: loads one slice synchronously.
+        read_ahead: prefetches the slices for an iterator of keys; None without DataLoader workers.
 
     Attributes:
-        missed: whether the loader processes had not read a part of this step, so that this process had to.
+        missed: whether a slice of this step was not prefetched and had to be loaded synchronously.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class BatchParts:
         self.missed = False
 
     def begin(self, step: int) -> None:
-        """Begin a step, and wait for the samples that this worker will probably compute: those of its last step."""
+        """Start a step and wait for its prefetched slice, whose range is predicted from the previous step."""
         if step != self._step + 1 or not self._used:
             self.close()
         if self._used:
@@ -58,22 +58,22 @@ class BatchParts:
             self._batch = next(self._loader)
             self._ready = self._requested.pop(step)
 
-    def _keys(self, first: int) -> Iterator[PartKey]:
-        for step in count(first):
+    def _keys(self, first_step: int) -> Iterator[PartKey]:
+        for step in count(first_step):
             self._requested[step] = self._expected
             yield step, self._expected.start, self._expected.stop
 
     def part(self, start: int, stop: int) -> Batch:
-        """Return some samples of the batch of this step."""
-        if not self._used or start == self._used.stop:  # other samples are those of a worker that has died
+        """Return the samples `start:stop` of the current global batch."""
+        if not self._used or start == self._used.stop:  # a non-adjacent slice was taken over from a failed worker
             self._used = range(self._used.start if self._used else start, stop)
-        first = self._ready.start
-        if first <= start and stop <= self._ready.stop:
-            return map_tensors(lambda tensor: tensor[start - first : stop - first], self._batch)
+        offset = self._ready.start
+        if offset <= start and stop <= self._ready.stop:
+            return map_tensors(lambda tensor: tensor[start - offset : stop - offset], self._batch)
         self.missed = self._read_ahead is not None
         return self._read((self._step, start, stop))
 
     def close(self) -> None:
-        """End the loader processes."""
+        """Shut down the DataLoader workers."""
         self._loader = None
         self._requested.clear()

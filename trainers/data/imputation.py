@@ -11,10 +11,10 @@ from gosgd.utils.errors import UserError
 
 
 def feature_means(x: Tensor, names: Sequence[str]) -> list[float]:
-    """Return the mean of the values that each feature of the training rows [N, F] has.
+    """Return the mean of each feature of the training rows [N, F], ignoring NaNs.
 
     Raises:
-        UserError: a feature has no value.
+        UserError: a feature is missing in every row.
     """
     means = torch.stack([column.nanmean() for column in x.unbind(1)])  # by column, so that the table is not copied
     if len(empty := means.isnan().nonzero()):
@@ -26,7 +26,7 @@ def feature_means(x: Tensor, names: Sequence[str]) -> list[float]:
 
 
 def impute(x: Tensor, means: Sequence[float] | None) -> None:
-    """Replace each NaN of the features [N, F] in place.
+    """Replace each NaN in the features [N, F] with its column mean, in place.
 
     Raises:
         UserError: a value is missing, and the means are unknown.

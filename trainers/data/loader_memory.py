@@ -17,14 +17,14 @@ from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import UserError
 
 DEV_SHM = Path("/dev/shm")
-"""Used by torch and NCCL, whatever $GOSGD_SHM_DIR says."""
+"""torch and NCCL always use this directory, regardless of $GOSGD_SHM_DIR."""
 
 
 class LoaderQueue(NamedTuple):
-    """The prefetched batches of a `DataLoader`.
+    """Dimensions of a `DataLoader` prefetch queue, used to estimate its shared-memory use.
 
     Attributes:
-        samples: in one pass; None if the loader is endless or has no length.
+        samples: number of samples per pass; None if the loader is infinite or has no length.
         held: batches that the consumer still holds while it receives the next one.
     """
 
@@ -39,12 +39,11 @@ class LoaderQueue(NamedTuple):
         """Return the shared memory in use when the queue is full."""
         if not self.workers:
             return 0
-        queued = (self.workers * self.prefetch_factor + self.held + 1) * self.batch_size
-        return min(queued, self.samples or queued) * self.sample_bytes
+        queued_samples = (self.workers * self.prefetch_factor + self.held + 1) * self.batch_size
+        return min(queued_samples, self.samples or queued_samples) * self.sample_bytes
 
 
 def bytes_per_sample(batch: Any) -> int:
-    """Return the size of one sample of a collated batch."""
     return sum(tensor.nbytes // len(tensor) for tensor in _tensors(batch) if tensor.dim() and len(tensor))
 
 
@@ -71,9 +70,10 @@ def collate_and_share(collate: Callable[[Any], Any], samples: Any) -> Any:
     except RuntimeError as error:
         if os.strerror(errno.ENOSPC) not in str(error):
             raise
-        needed = LoaderQueue(worker.num_workers, 1, sum(tensor.nbytes for tensor in tensors)).peak_bytes()
+        needed_bytes = LoaderQueue(worker.num_workers, 1, sum(tensor.nbytes for tensor in tensors)).peak_bytes()
         raise UserError(
             f"out of shared memory: {DEV_SHM} ({size(shutil.disk_usage(DEV_SHM).total)}) is full, and each DataLoader"
-            f" on this host needs {size(needed)}; enlarge {DEV_SHM}, or lower data.loader_workers or the batch size"
+            f" on this host needs {size(needed_bytes)}; enlarge {DEV_SHM}, or lower data.loader_workers or the"
+            " batch size"
         ) from None
     return batch

@@ -52,12 +52,11 @@ from gosgd.utils.errors import UserError
 
 
 class MapStyleData(Data):
-    """Data set with random access.
+    """Shuffles, augments, normalizes and batches a map-style (random-access) dataset.
 
     Args:
-        config: with augmentation if it is an `ImageConfig`.
-        fitted: has the statistics of a model's training; by default they are fitted on the training samples.
-        regression: whether the task `regression` gets the targets.
+        fitted: a trained model's preprocessing. By default the statistics are fitted on the training samples.
+        regression: whether to treat the targets as regression targets.
 
     Raises:
         UserError: `train_samples` or the crop is too large, or a label is out of range.
@@ -69,24 +68,24 @@ class MapStyleData(Data):
         if config.held_out == "validation" and not raw.is_validation:
             raw = _with_validation_split(raw, config)
         train, test = first_samples(raw.train, config.train_samples), raw.test
-        for half, name in ((train, "training"), (test, "test")):
-            if not len(half):
+        for split, name in ((train, "training"), (test, "test")):
+            if not len(split):
                 raise UserError(f"the {name} set is empty")
-            if (labels := classes_of(half)) is not None:
+            if (labels := classes_of(split)) is not None:
                 check_classes(labels, raw.classes, f"the {name} set")
         examples = train[:1], test[:1]
         shape, test_shape = map(input_shape, examples)
         self._is_on_cpu = is_on_cpu(examples)
-        one_shape = not isinstance(train, DatasetSource) or train.collate is default_collate  # others may pad
-        if one_shape and test_shape != shape:
+        fixed_shape = not isinstance(train, DatasetSource) or train.collate is default_collate  # a collate_fn may pad
+        if fixed_shape and test_shape != shape:
             raise UserError(f"got test samples of shape {list(test_shape)}, expected {list(shape)} as in training")
         augment = config.augment if isinstance(config, ImageConfig) else Augment()
         self._crops = Crops(shape, augment)
         super().__init__(self._crops.shape, raw.classes, batch_size=config.batch_size)
-        has_quantities = train.labels is not None and train.labels.is_floating_point()
-        if has_quantities and config.balanced:
+        has_float_targets = train.labels is not None and train.labels.is_floating_point()
+        if has_float_targets and config.balanced:
             raise UserError("data.balanced needs classes, but the target is numeric; set data.balanced to false")
-        self.task = "regression" if has_quantities else default_task(train[:1])
+        self.task = "regression" if has_float_targets else default_task(train[:1])
         self.summary = raw.summary
         self.warnings = raw.warnings
         self.class_names = raw.class_names
@@ -99,22 +98,22 @@ class MapStyleData(Data):
                 " forked processes cannot use CUDA; set data.loader_workers=0, or keep the samples on the CPU"
             )
         self._labels = train.labels.numpy() if config.balanced and train.labels is not None else None
-        self.preprocessing = _preprocessing(raw, train, shape if one_shape else (), config, augment, fitted)
+        self.preprocessing = _preprocessing(raw, train, shape if fixed_shape else (), config, augment, fitted)
         if fitted is None and isinstance(config.normalize, GivenStatistics):
             self.warnings = [*self.warnings, *config.normalize.warnings(self.shape[-1])]
         self._scaling = scaling_of(self.preprocessing)
-        train, test = (normalized_table(half, self.preprocessing) for half in (train, test))
+        train, test = (normalized_table(split, self.preprocessing) for split in (train, test))
         self._train, self._test = train.padded(augment.padding), test.padded(augment.padding)
         if fitted is not None and fitted.target_scale is not None:
             self._use_for_regression(fitted.target_scale)
         elif regression:
-            some = map(targets_of, self._evaluation(train, SAMPLES_FOR_MOMENTS))
-            self._use_for_regression(fit_target_scale(some if train.labels is None else [train.labels]))
-        elif has_quantities:  # the losses of torch need targets of the model's type
-            self._train, self._test = (TensorSource(one.x, one.labels.float()) for one in (self._train, self._test))
+            sampled_targets = map(targets_of, self._evaluation(train, SAMPLES_FOR_MOMENTS))
+            self._use_for_regression(fit_target_scale(sampled_targets if train.labels is None else [train.labels]))
+        elif has_float_targets:  # torch's losses need targets in the model's dtype
+            self._train, self._test = (TensorSource(src.x, src.labels.float()) for src in (self._train, self._test))
 
     def to(self, device: torch.device | str) -> MapStyleData:
-        """Move the samples in memory, except training samples that loader processes read."""
+        """Move in-memory samples to `device`. Training samples stay on the CPU if DataLoader workers read them."""
         super().to(device)
         self._scaling, self._test = self._scaling.to(self.device), self._test.to(self.device)
         if not self.loader_workers:
@@ -161,11 +160,11 @@ class MapStyleData(Data):
         order = self._order(reader)
         batches = TrainingBatches(self._train, self._crops, order, part)
         loaded = self._load(self._train, batches, order.positions(epoch, position), self.loader_workers)
-        for at, raw in zip(order.positions(epoch, position), loaded, strict=True):
-            yield at, map_numbers(self._scaling, raw)
+        for batch_position, raw in zip(order.positions(epoch, position), loaded, strict=True):
+            yield batch_position, map_numbers(self._scaling, raw)
 
     def batch_parts(self, seed: int) -> BatchParts | None:
-        """Parts of the batches of a `Dataset`. Samples in memory cost too little to be worth it."""
+        """Return a loader for batch slices, or None for in-memory samples, where whole batches are cheap to load."""
         if not isinstance(self._train, DatasetSource):
             return None
         batches = PartsOfBatches(self._train, self._crops, self._order(Reader(0, 1, seed)))
@@ -184,13 +183,16 @@ class MapStyleData(Data):
     ) -> Iterator[Batch]:
         size, workers = self._eval_batch_size, 0 if isinstance(source, TensorSource) else self.loader_workers
         count = len(source) if most is None else min(most, len(source))
-        own = shard.of(count)
-        ranges = [slice(start, min(start + size, own.stop)) for start in range(own.start, own.stop, size)]
-        parts: Sequence[Tensor | slice] = ranges
+        shard_range = shard.of(count)
+        ranges = [
+            slice(start, min(start + size, shard_range.stop))
+            for start in range(shard_range.start, shard_range.stop, size)
+        ]
+        batch_keys: Sequence[Tensor | slice] = ranges
         if count < len(source):
-            chosen = torch.arange(count, device=source.device) * len(source) // count
-            parts = [chosen[one] for one in ranges]
-        for raw in self._load(source, source, parts, workers):
+            sample_indices = torch.arange(count, device=source.device) * len(source) // count
+            batch_keys = [sample_indices[batch_range] for batch_range in ranges]
+        for raw in self._load(source, source, batch_keys, workers):
             yield map_numbers(self._central, raw)
 
     def _central(self, raw: Tensor) -> Tensor:
@@ -200,27 +202,27 @@ class MapStyleData(Data):
         return map_numbers(self._central, to_device(self._test[:2], self.device))
 
     def image_files(self) -> list[ImageFiles]:
-        """The lists of image files that are decoded for each batch. Two splits may share one."""
+        """Return the distinct `ImageFiles` datasets behind the training and test splits."""
         datasets = [source.dataset for source in (self._train, self._test) if isinstance(source, DatasetSource)]
         return list(dict.fromkeys(dataset for dataset in datasets if isinstance(dataset, ImageFiles)))
 
     def class_counts(self) -> tuple[list[int], list[int]] | None:
-        """Number of training samples and of test samples in each class; None if they would all have to be read."""
+        """Return the per-class sample counts of the training and test sets, or None if the labels are not known."""
         train, test = classes_of(self._train), classes_of(self._test)
         if train is None or test is None:
             return None
         return train.bincount(minlength=self.classes).tolist(), test.bincount(minlength=self.classes).tolist()
 
     def _load(self, source: Source, batches: Any, keys: Iterable[Any], workers: int) -> Iterator[Batch]:
-        """`batches[key]` on the device for each key."""
+        """Yield `batches[key]` for each key, moved to the device."""
         pin_memory = self._is_on_cpu and source.device.type == "cpu" and pinned_for(self.device)
-        own = (source.worker_init_fn, source.dataset) if isinstance(source, DatasetSource) else (None, None)
-        for raw in load(batches, keys, workers, pin_memory, partial(init_worker, *own)):
+        init_args = (source.worker_init_fn, source.dataset) if isinstance(source, DatasetSource) else (None, None)
+        for raw in load(batches, keys, workers, pin_memory, partial(init_worker, *init_args)):
             yield to_device(raw, self.device)
 
 
 def _with_validation_split(raw: RawData, config: DataConfig) -> RawData:
-    """Replace the test samples by a part of the training samples."""
+    """Replace the test set with a validation set split off the training set."""
     train, validation = split_off(raw.train, config.validation_size(len(raw.train)))
     summary = raw.summary and f"{raw.summary}; {validation_note(counted(len(validation), 'sample'))}"
     return replace(raw, train=train, test=validation, summary=summary, is_validation=True)
@@ -234,13 +236,13 @@ def _preprocessing(
     augment: Augment,
     fitted: Preprocessing | None,
 ) -> Preprocessing:
-    """Return the preprocessing for the samples that are trained on. Unlike the statistics, the crops may change."""
-    first = inputs_of(train[:1])
-    full_scale = raw.full_scale if isinstance(first, Tensor) and first.dtype == torch.uint8 else None
+    """Fit the preprocessing on `train`, or reuse the statistics in `fitted`. Crops always follow `augment`."""
+    first_input = inputs_of(train[:1])
+    full_scale = raw.full_scale if isinstance(first_input, Tensor) and first_input.dtype == torch.uint8 else None
     images = raw.images
     if images is None and isinstance(config, ImageConfig):
         images = ImageFormat(size=shape[-1], grayscale=shape[0] == 1)
-    own = Preprocessing(
+    result = Preprocessing(
         raw_shape=shape,
         padding=augment.padding,
         crop=augment.crop,
@@ -250,22 +252,22 @@ def _preprocessing(
         table=raw.table,
     )
     if fitted is not None and (fitted.images or fitted.table):
-        if own.images and (shape[0], full_scale) != (fitted.raw_shape[0], fitted.full_scale):
+        if result.images and (shape[0], full_scale) != (fitted.raw_shape[0], fitted.full_scale):
             raise UserError(
                 f"got {shape[0]}-channel images with pixel values up to {full_scale}, expected"
                 f" {fitted.raw_shape[0]}-channel images with values up to {fitted.full_scale}, as in training"
             )
-        return own.model_copy(update={name: getattr(fitted, name) for name in ("mean", "std", "imputed", "table")})
+        return result.model_copy(update={name: getattr(fitted, name) for name in ("mean", "std", "imputed", "table")})
     imputed = None
     if raw.table is not None and isinstance(train, TensorSource):
         imputed = feature_means(train.x, raw.feature_names)
         impute(train.x, imputed)
     mean, std = statistics(train, config.normalize, full_scale)
-    return own.model_copy(update={"mean": mean, "std": std, "imputed": imputed})
+    return result.model_copy(update={"mean": mean, "std": std, "imputed": imputed})
 
 
 class TrainingBatches:
-    """Augmented training batches of one worker, addressed by (epoch, position) in every loader process."""
+    """Map-style dataset of one worker's augmented training batches, indexed by (epoch, position)."""
 
     def __init__(self, source: Source, crops: Crops, order: Order, part: range | None = None) -> None:
         self._source, self._crops, self.order = source, crops, order
@@ -278,10 +280,10 @@ class TrainingBatches:
         return self.part(epoch, position, self._part.start, self._part.stop)
 
     def part(self, epoch: int, position: int, start: int, stop: int) -> Batch:
-        """Some samples of a batch."""
+        """Load and augment the samples `start:stop` of one batch."""
         if epoch != self._epoch:
             self._epoch = epoch
-            # The host draws the boxes of resized crops, and would wait for a GPU to read their seeds.
+            # Resized-crop boxes are sampled on the CPU, so keeping their seeds on a GPU would force a sync.
             device = self._source.device if self._crops.min_area is None else "cpu"
             self._indices = torch.from_numpy(self.order.permutation(epoch)).to(device)
             if self._crops.random:
@@ -289,22 +291,22 @@ class TrainingBatches:
         if get_worker_info() is not None:
             seed_cpu(self.order.loading_seed(epoch, position) + start)
         size = self.order.batch_size
-        here = slice(position * size + start, position * size + stop)
-        indices = self._indices[here]
+        batch_slice = slice(position * size + start, position * size + stop)
+        indices = self._indices[batch_slice]
         if not self._crops.random:
             return self._source[indices]
-        moves = self._moves[:, here]
+        crop_params = self._moves[:, batch_slice]
         if self._crops.min_area is not None:
-            return resized_crops(self._source, self._crops, indices, moves)
+            return resized_crops(self._source, self._crops, indices, crop_params)
         if isinstance(self._source, TensorSource):
             self._crop = self._crop or RandomCrops(self._crops, self._source.x)
-            return self._crop(indices, moves), self._source.labels.index_select(0, indices)
+            return self._crop(indices, crop_params), self._source.labels.index_select(0, indices)
         padded, y = self._source[indices]
-        return RandomCrops(self._crops, padded)(torch.arange(len(indices)), moves), y
+        return RandomCrops(self._crops, padded)(torch.arange(len(indices)), crop_params), y
 
 
 class PartsOfBatches:
-    """Parts of the training batches, addressed by a `PartKey` in every loader process."""
+    """Map-style dataset of training batch slices, indexed by (step, start, stop)."""
 
     def __init__(self, source: Source, crops: Crops, order: Order) -> None:
         self._batches = TrainingBatches(source, crops, order)
@@ -321,12 +323,7 @@ def load(
     pin_memory: bool,
     worker_init_fn: Callable[[int], None] | None = None,
 ) -> Iterator[Batch]:
-    """Iterate over `batches[key]` for all keys in order; deleting the iterator ends its loader processes.
-
-    Args:
-        workers: number of loader processes; 0: load in this process.
-        pin_memory: see `pinned_for`.
-    """
+    """Yield `batches[key]` for each key in order. Deleting the iterator shuts down its DataLoader workers."""
     if not workers and not pin_memory:
         return (batches[key] for key in keys)
     return iter(

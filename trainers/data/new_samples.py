@@ -1,4 +1,4 @@
-"""Turns images, rows and arrays without classes into inputs of a trained model."""
+"""Preprocesses unlabelled images, table rows and arrays for inference with a trained model."""
 
 from __future__ import annotations
 
@@ -27,25 +27,22 @@ _log = logging.getLogger("gosgd")
 
 
 def inputs_of_samples(samples: Any, preprocessing: Preprocessing, config: Any) -> Tensor:
-    """Return a batch of inputs; see `Run.preprocess`.
-
-    Args:
-        config: the options of the run's data.
+    """Convert raw samples to a batch of model inputs, using the run's data `config`; see `Run.preprocess`.
 
     Raises:
-        UserError: the samples do not have the form of those in training.
+        UserError: the samples do not match the format of the training data.
     """
-    several = list(samples) if isinstance(samples, list | tuple) else [samples]
-    if not several:
+    sample_list = list(samples) if isinstance(samples, list | tuple) else [samples]
+    if not sample_list:
         raise UserError("got no samples in the list to preprocess, expected at least one")
-    if preprocessing.table is not None and _has_columns(several[0]):
+    if preprocessing.table is not None and _has_columns(sample_list[0]):
         raw = _read_rows(samples, config, preprocessing.table)
-    elif all(map(_is_image, several)):
-        raw = read_images(several, preprocessing)
+    elif all(map(_is_image, sample_list)):
+        raw = read_images(sample_list, preprocessing)
     else:
         raw = _as_batch(samples, preprocessing)
-        if preprocessing.table is not None and (missing := int(raw.isnan().sum())):
-            _log.warning("imputed %s with the training mean", counted(missing, "missing value"))
+        if preprocessing.table is not None and (num_missing := int(raw.isnan().sum())):
+            _log.warning("imputed %s with the training mean", counted(num_missing, "missing value"))
             raw = raw.clone()
     return model_inputs(raw, preprocessing)
 
@@ -68,12 +65,12 @@ def _has_columns(sample: Any) -> bool:
 
 
 def _is_image(sample: Any) -> bool:
-    return isinstance(sample, str | os.PathLike) or hasattr(sample, "getpixel")  # Pillow may be missing
+    return isinstance(sample, str | os.PathLike) or hasattr(sample, "getpixel")  # duck typing, as Pillow is optional
 
 
 def _read_rows(rows: Any, config: TableConfig, layout: TableLayout) -> Tensor:
     require_pyarrow(layout.path)
-    from gosgd.trainers.data.tables.reading import open_features  # other data sets work without pyarrow
+    from gosgd.trainers.data.tables.reading import open_features  # lazy, so that other datasets need no pyarrow
 
     reader = open_features(rows, config, layout)
     features = np.concatenate([block for block, _ in reader.feature_blocks()])
@@ -90,8 +87,8 @@ def read_images(images: list[Any], preprocessing: Preprocessing) -> Tensor:
             "got a file or an image, which this run's preprocessing cannot read; expected an array or a tensor in the"
             " format of the samples in the run's data set"
         )
-    opened = [Path(image).expanduser() if isinstance(image, str | os.PathLike) else image for image in images]
-    pixels = torch.stack([decode(image, image_format) for image in opened])
+    sources = [Path(image).expanduser() if isinstance(image, str | os.PathLike) else image for image in images]
+    pixels = torch.stack([decode(image, image_format) for image in sources])
     return (pixels * (preprocessing.full_scale / 255)).round()
 
 
@@ -112,7 +109,7 @@ def _as_batch(samples: Any, preprocessing: Preprocessing) -> Tensor:
     shape = preprocessing.raw_shape
     if not shape:
         return raw
-    accepted = [shape, shape[1:]] if len(shape) == 3 and shape[0] == 1 else [shape]
-    if raw.shape not in accepted and raw.shape[1:] not in accepted:
+    accepted_shapes = [shape, shape[1:]] if len(shape) == 3 and shape[0] == 1 else [shape]
+    if raw.shape not in accepted_shapes and raw.shape[1:] not in accepted_shapes:
         raise UserError(f"got an array of shape {list(raw.shape)}, expected one or more samples of shape {list(shape)}")
     return raw.reshape(-1, *shape)

@@ -20,7 +20,7 @@ from gosgd.trainers.data.sampling.samples import Source, TensorSource
 from gosgd.trainers.hub.image_processor import images_of_model
 from gosgd.utils.errors import UserError
 
-# Number of samples for mean and standard deviation if samples are read one by one; sufficient for two digits.
+# Samples used to estimate the mean and standard deviation of a lazily loaded dataset; enough for two digits.
 SAMPLES_FOR_MOMENTS = 2000
 _SAMPLES_AT_ONCE = 32
 _CELLS_AT_ONCE = 2**14
@@ -47,10 +47,10 @@ class GivenStatistics(Config):
         return self
 
     def of_channels(self, channels: int) -> tuple[list[float], list[float]]:
-        """Return mean and standard deviation.
+        """Return the per-channel mean and standard deviation.
 
         Raises:
-            UserError: they are for another number of channels.
+            UserError: the statistics are for a different number of channels.
         """
         mean, std = (self.mean or [], self.std or []) if self.model is None else images_of_model(self.model)[:2]
         if len(mean) != channels:
@@ -61,15 +61,18 @@ class GivenStatistics(Config):
         return mean, std
 
     def warnings(self, side: int) -> list[str]:
-        """Return a warning if images are much smaller than those of the model."""
-        if self.model is None or 2 * side >= (usual := images_of_model(self.model).side):
+        """Return a warning if the images are less than half the size that the model was pretrained on."""
+        if self.model is None or 2 * side >= (pretrained_side := images_of_model(self.model).side):
             return []
-        return [f"{self.model} was trained on images of {usual} pixels, and gets {side}; see data.size of image_folder"]
+        return [
+            f"{self.model} was trained on images of {pretrained_side} pixels, and gets {side}; see data.size of"
+            " image_folder"
+        ]
 
 
 @dataclass
 class Scaling:
-    """Conversion to float32: raw · gain + shift, both [C, 1, 1] or [F].
+    """Converts inputs to float32 and computes `raw * gain + shift`. Gain and shift have shape [C, 1, 1] or [F].
 
     Without a gain, floating-point samples become float32, and others, such as token ids, are not changed.
     """
@@ -82,7 +85,6 @@ class Scaling:
         return x if self.gain is None else (x * self.gain).add_(self.shift)
 
     def to(self, device: torch.device) -> Scaling:
-        """The same scaling on another device."""
         gain = None if self.gain is None else self.gain.to(device)
         return Scaling(gain, self.shift.to(device) if isinstance(self.shift, Tensor) else self.shift)
 
@@ -102,10 +104,10 @@ def moments(x: Tensor) -> tuple[Tensor, Tensor]:
 def _moments_of_bytes(batches: Iterable[Tensor]) -> tuple[Tensor, Tensor]:
     histograms = [torch.stack([channel.flatten().bincount(minlength=256) for channel in x.unbind(1)]) for x in batches]
     counts = torch.stack(histograms).sum(0).double()
-    shares = counts / counts[0].sum().item()
+    probabilities = counts / counts[0].sum().item()
     values = torch.arange(256, dtype=torch.float64)
-    mean = shares @ values
-    return _with_std(mean, (shares * (values - mean[:, None]) ** 2).sum(1))
+    mean = probabilities @ values
+    return _with_std(mean, (probabilities * (values - mean[:, None]) ** 2).sum(1))
 
 
 def _with_std(mean: Tensor, variance: Tensor) -> tuple[Tensor, Tensor]:
@@ -114,7 +116,7 @@ def _with_std(mean: Tensor, variance: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def fit_target_scale(batches: Iterable[Tensor]) -> TargetScale:
-    """Return the statistics of batches of regression targets; see `target_matrix`."""
+    """Compute the mean and standard deviation of each regression target over `batches`."""
     variance, mean = torch.var_mean(target_matrix(batches), 0, correction=0)
     return target_scale(mean, variance)
 
@@ -126,32 +128,34 @@ def target_matrix(batches: Iterable[Tensor]) -> Tensor:
         UserError: a target is NaN or infinite.
     """
     targets = torch.cat([batch.reshape(len(batch), -1).cpu().double() for batch in batches])
-    if invalid := int((~targets.isfinite()).sum()):
-        raise UserError(f"got NaN or infinity in {invalid:,} of the targets, expected numbers; remove these samples")
+    if num_invalid := int((~targets.isfinite()).sum()):
+        raise UserError(
+            f"got NaN or infinity in {num_invalid:,} of the targets, expected numbers; remove these samples"
+        )
     return targets
 
 
 def target_scale(mean: Tensor, variance: Tensor) -> TargetScale:
-    """Return the standardization for moments [K]. A constant target is only centred."""
+    """Build a `TargetScale` from per-target means and variances [K]. A constant target is only centred."""
     mean, std = _with_std(mean, variance)
     return TargetScale(mean=mean.tolist(), std=std.tolist())
 
 
 def eight_bit(x: Tensor) -> Scaling:
-    """Scaling of uint8 samples to 0 ... 1; for others see `Scaling`."""
+    """Return a `Scaling` that maps uint8 inputs to [0, 1] and does not rescale other dtypes."""
     return Scaling(torch.tensor(1 / 255, device=x.device)) if x.dtype == torch.uint8 else Scaling()
 
 
 def statistics(
     train: Source, normalize: bool | Literal["symmetric"] | GivenStatistics, full_scale: float | None
 ) -> tuple[list[float], list[float]] | tuple[None, None]:
-    """Return `mean` and `std` of a `Preprocessing`.
+    """Return the normalization mean and standard deviation that the `normalize` option selects.
 
     Args:
-        full_scale: None if the samples are no 8-bit images.
+        full_scale: maximum pixel value; None unless the samples are 8-bit images.
 
     Raises:
-        UserError: the option needs 8-bit images.
+        UserError: the `normalize` setting requires 8-bit images.
     """
     if normalize is False:
         return (None, None) if full_scale is None else ([0.0], [full_scale])
@@ -179,7 +183,7 @@ def _moments_of_source(source: Source) -> tuple[Tensor, Tensor]:
 
 
 def scaling_of(preprocessing: Preprocessing) -> Scaling:
-    """Return what normalizes each batch of 8-bit images. Tables are normalized once; see `normalized_table`."""
+    """Return the per-batch normalization of 8-bit images. Tables are normalized up front by `normalized_table`."""
     if preprocessing.full_scale is None:
         return Scaling()
     mean, std = torch.tensor([preprocessing.mean, preprocessing.std], dtype=torch.float64)
@@ -188,7 +192,7 @@ def scaling_of(preprocessing: Preprocessing) -> Scaling:
 
 
 def normalized_table(source: Source, preprocessing: Preprocessing) -> Source:
-    """Impute and normalize floating-point samples in float64, and leave others as they are."""
+    """Impute and standardize tabular features in float64. Other sources are returned unchanged."""
     if preprocessing.table is not None and isinstance(source, TensorSource):
         impute(source.x, preprocessing.imputed or preprocessing.mean)
     if preprocessing.mean is None or preprocessing.full_scale is not None:
@@ -204,7 +208,7 @@ def standardized(x: Tensor, preprocessing: Preprocessing) -> Tensor:
         UserError: there is not enough memory for the result.
     """
     try:
-        result = torch.from_numpy(np.empty(x.shape, np.float32))  # torch has no exception of its own for this case
+        result = torch.from_numpy(np.empty(x.shape, np.float32))  # unlike torch, NumPy raises MemoryError
     except MemoryError as error:
         raise UserError(f"the table does not fit into memory ({error}); use fewer rows or columns") from error
     mean, std = torch.tensor([preprocessing.mean, preprocessing.std], dtype=torch.float64)

@@ -1,4 +1,4 @@
-"""What a data set has derived from its training samples, and must apply to any other sample for the same model."""
+"""Preprocessing state that is fitted on the training set and saved with the model, for use on new samples."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from gosgd.configs.schema_base import Config
 from gosgd.trainers.data.summary_line import listed
 
 FITTED_OPTIONS = ("normalize", "categorical")
-"""Options that only take effect when the encoding is fitted."""
+"""Data options that only affect fitting the preprocessing, and are ignored when a saved `Encoding` is reused."""
 
 
 class StoredEntry(Config):
-    """An entry in the metadata of a final model. A later release may add attributes."""
+    """Base class of records saved in a model's metadata. Unknown fields are ignored for forward compatibility."""
 
     model_config = ConfigDict(extra="ignore")
 
 
 class ImageFormat(StoredEntry):
-    """How image files become pixels; the options of `image_folder` have the same names."""
+    """Settings for decoding image files. The fields match the `image_folder` options of the same names."""
 
     size: int
     grayscale: bool = False
@@ -31,15 +31,15 @@ class ImageFormat(StoredEntry):
 
 
 class TableLayout(StoredEntry):
-    """The columns of the training file of a table.
+    """Column layout of a tabular training file.
 
     Attributes:
-        names: of all columns; None if the file has no header.
-        width: the number of all columns.
-        target, features, empty: numbers of columns; see `Columns`.
-        categories: the values of each feature that holds categories.
-        currencies: the symbol or code of each column that holds prices.
-        allows_new_categories: whether training rows may have categories that the encoding lacks.
+        names: all column names; None if the file has no header.
+        width: total number of columns.
+        target, features, empty: column indices; see `Columns`.
+        categories: the values of each categorical column.
+        currencies: the currency symbol or code of each price column.
+        allows_new_categories: whether training rows may contain values that are not in `categories`.
     """
 
     path: str
@@ -63,7 +63,7 @@ class TargetScale(StoredEntry):
     """Mean and standard deviation of each regression target in the training set.
 
     Attributes:
-        of_one_shard: whether the workers have yet to pool the statistics of their own shards.
+        of_one_shard: whether the statistics cover only the local shard and must still be pooled across workers.
     """
 
     mean: list[float]
@@ -72,21 +72,20 @@ class TargetScale(StoredEntry):
 
 
 class Preprocessing(StoredEntry):
-    """How a raw sample becomes an input of the model: it is padded, cropped at the centre, and normalized.
+    """Parameters that turn a raw sample into a model input by padding, centre cropping and normalization.
 
     Attributes:
-        raw_shape: of a sample before it is padded and cropped; empty if it is unknown.
-        padding: black pixels that are added on each side of an image.
-        crop: side of the square that is kept; None for the image's own size.
-        full_scale: raw value of the brightest pixel; None if the samples are no 8-bit images.
-        mean: an input is (raw − mean) / std, with one value for each channel or feature, or one for all. None if the
-            values stay as they are.
-        std: see `mean`.
-        feature_names: of the inputs of a table.
-        imputed: the value that replaces a missing one in each of these features, before normalization.
-        images: how image files were read, if the data set consists of such.
-        table: the columns of a table.
-        target_scale: the standardization of the targets of the task `regression`; None for other tasks.
+        raw_shape: sample shape before padding and cropping; empty if unknown.
+        padding: black pixels added on each side of an image.
+        crop: side length of the square crop; None keeps the image size.
+        full_scale: maximum raw pixel value; None unless the samples are 8-bit images.
+        mean, std: inputs are (raw − mean) / std. Each holds one value per channel or feature, or a single shared
+            value. None disables normalization.
+        feature_names: feature names of a tabular dataset.
+        imputed: the fill value for each feature's missing entries, before normalization.
+        images: decoding settings of an image dataset.
+        table: column layout of a tabular dataset.
+        target_scale: standardization of regression targets; None for other tasks.
     """
 
     raw_shape: tuple[int, ...] = ()
@@ -114,10 +113,10 @@ class Preprocessing(StoredEntry):
 
 
 class Encoding(StoredEntry):
-    """What the inputs and outputs of a model mean. It is fitted once, when a run starts.
+    """The input preprocessing and output classes of a model, fitted once at the start of a run.
 
     Attributes:
-        task, classes, class_names, preprocessing: those of the `Data`.
+        task, classes, class_names, preprocessing: copied from the `Data` attributes of the same names.
         samples: the size of the training set; None if it is unknown.
     """
 
@@ -128,8 +127,7 @@ class Encoding(StoredEntry):
     samples: int | None = None
 
     def to_json(self) -> str:
-        """Serialize the record."""
-        return json.dumps(self.model_dump())  # pydantic rejects names of folders that are not UTF-8
+        return json.dumps(self.model_dump())  # pydantic's serializer rejects folder names that are not valid UTF-8
 
     @classmethod
     def from_json(cls, text: str) -> Self:
@@ -137,17 +135,20 @@ class Encoding(StoredEntry):
         return cls.model_validate(json.loads(text), strict=False)
 
     def names_or_numbers(self) -> list[str]:
-        """Return the names of the classes, or their numbers as text if they have none."""
+        """Return the class names, or the class indices as strings if the classes are unnamed."""
         return list(self.class_names) or [str(number) for number in range(self.classes)]
 
     def difference(self, other: Encoding) -> str | None:
-        """Describe the first class or feature that has another position in `other`; None if there is none."""
-        for what, expected, got in (
+        """Describe the first mismatch with the class or feature names of `other`, or return None if they match."""
+        for noun, expected, got in (
             ("classes", self.class_names, other.class_names),
             ("features", self.preprocessing.feature_names, other.preprocessing.feature_names),
         ):
             if got and expected and got != expected:
                 pairs = enumerate(zip(got, expected, strict=False))
-                first = next((at for at, (one, own) in pairs if one != own), min(len(got), len(expected)) - 1)
-                return f"got the {what} {listed(got[first:])}, expected {listed(expected[first:])}"
+                first_mismatch = next(
+                    (index for index, (name, expected_name) in pairs if name != expected_name),
+                    min(len(got), len(expected)) - 1,
+                )
+                return f"got the {noun} {listed(got[first_mismatch:])}, expected {listed(expected[first_mismatch:])}"
         return None

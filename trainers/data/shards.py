@@ -1,4 +1,4 @@
-"""The shards of a data set with `data.partition`: their batches, their sizes and their classes."""
+"""Batches, sizes and class counts of the per-worker data shards that `data.partition` creates."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from gosgd.utils.errors import UserError
 
 @dataclass(frozen=True)
 class ShardContents:
-    """The number of samples in a shard, and in each of its classes. Either is None if it is unknown."""
+    """Total and per-class sample counts of a data shard; None where unknown."""
 
     samples: int | None
     classes: list[int] | None
 
 
 def contents_of(data: Data, indices: Integers | None = None) -> ShardContents:
-    """Count some training samples, or all of them."""
+    """Count the training samples at `indices` (all by default), in total and per class."""
     labels = data.train_labels()
     if labels is not None and indices is not None:
         labels = labels[indices]
@@ -30,11 +30,7 @@ def contents_of(data: Data, indices: Integers | None = None) -> ShardContents:
 
 
 def shard_indices(data: Data, partition: AnyPartition, workers: int, seed: int) -> list[Integers]:
-    """Return the indices of each worker's training samples.
-
-    Raises:
-        UserError: the partition does not exist for this data set.
-    """
+    """Return each worker's training sample indices, or raise a `UserError` if the data cannot be partitioned."""
     size = data.train_size()
     if size is None:
         raise UserError(
@@ -45,10 +41,10 @@ def shard_indices(data: Data, partition: AnyPartition, workers: int, seed: int) 
 
 
 def shard_batches(data: Data, partition: AnyPartition, reader: Reader) -> Batches:
-    """Return the batches of one worker's shard, in a new order in each pass.
+    """Return the batches of one worker's data shard, reshuffled on every pass.
 
-    An epoch of the job has as many samples as all shards together. With `own`, the shards count as equal until the
-    workers have compared them.
+    A global epoch has as many samples as all shards together. With `data.partition=own`, the shards are assumed to be
+    equally large until the workers have exchanged their sizes.
     """
     rank, workers, seed, incarnation, _ = reader
     if isinstance(partition, OwnConfig) and data.train_size() is None:

@@ -1,7 +1,7 @@
 """Shares the in-memory data set that a launcher has loaded with its workers.
 
-The data lies in an anonymous file, which needs no room in /dev/shm and disappears with the last process. Workers map it
-copy-on-write, so an in-place operation of one worker does not affect the others.
+The data is stored in a memfd, which takes no space in /dev/shm and is freed when the last process exits. Workers map
+it copy-on-write, so one worker's in-place operations do not affect other workers.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _PATH = "GOSGD_SHARED_DATA"
 
 
 class SharedDataset:
-    """The launcher's side. It shares only built-in data sets, because the user's code may depend on the rank."""
+    """Shares the launcher's dataset with its workers. Custom datasets are excluded, as they may depend on the rank."""
 
     def __init__(self, config: DataConfig | CustomData, data: Data) -> None:
         is_built_in = isinstance(config, DataConfig) and type(config).__module__.startswith("gosgd.trainers.data.")
@@ -30,7 +30,7 @@ class SharedDataset:
         """Move the data into shared memory, and yield the environment variables with which workers find it."""
         with contextlib.ExitStack() as stack:
             path = ""
-            # After a failure, as under `ulimit -f`, each worker loads the data itself.
+            # If writing fails, for example under `ulimit -f`, each worker loads the data itself.
             with contextlib.suppress(OSError, RuntimeError):
                 if self._data is not None and hasattr(os, "memfd_create"):
                     descriptor = os.memfd_create("gosgd-data")
@@ -42,12 +42,11 @@ class SharedDataset:
             yield {_PATH: path}
 
     def release(self) -> None:
-        """Free the launcher's own copy."""
         self._data = None
 
 
 def map_shared_dataset() -> Data | None:
-    """Return the data set of this worker's launcher, or None if it shares none."""
+    """Memory-map the dataset shared by the launcher, or return None if no dataset is shared."""
     path = os.environ.get(_PATH, "")
     if not os.access(path, os.R_OK):
         return None

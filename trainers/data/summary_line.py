@@ -1,4 +1,4 @@
-"""Wording of the line that says what was read from the user's files."""
+"""Formatting helpers for the one-line dataset summary and for error messages."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def counted(count: int, noun: str, plural: str | None = None) -> str:
 
 
 def listed(names: Sequence[str]) -> str:
-    """Return the first names of a list, separated by commas."""
+    """Join the first few names with commas, and abbreviate the rest as `...`."""
     shown = [clip(name, 40) for name in names[:_NAMES_SHOWN]]
     if len(names) > _NAMES_SHOWN:
         shown.append("...")
@@ -31,12 +31,12 @@ def joined(names: Sequence[str]) -> str:
 
 
 def validation_note(amount: str) -> str:
-    """Return the statement that a part of the training set is evaluated in place of the held-out data."""
+    """Return the summary note that `amount` of the training set is used for validation instead of the test set."""
     return f"evaluated instead, for validation: {amount} of the training set"
 
 
 def summary_line(parts: Sequence[str], skipped: Sequence[str]) -> str:
-    """Join the statements about what was read and the list of what was skipped."""
+    """Join the descriptions of the loaded and the skipped data into one line."""
     if skipped:
         parts = [*parts, f"skipped: {', '.join(skipped)}"]
     return "; ".join(parts)

@@ -1,4 +1,4 @@
-"""Standardization of regression targets if each worker loads its own shard, which no other host may be able to read."""
+"""Pools regression target statistics across workers that each load a private data shard."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gosgd.trainers.data.preprocessing import TargetScale
 
 
 class TargetMoments(TypedDict):
-    """The statistics of one shard, with a value for each target."""
+    """Sample count and per-target mean and variance of one data shard."""
 
     samples: int
     mean: list[float]
@@ -22,7 +22,7 @@ class TargetMoments(TypedDict):
 
 
 def target_moments(data: Data) -> TargetMoments:
-    """Return the statistics of this worker's shard. A shard of unknown size counts the samples that were read."""
+    """Estimate the local shard's target statistics. If its size is unknown, report the number of samples read."""
     targets = target_matrix(map(targets_of, data.train_eval_batches(SAMPLES_FOR_MOMENTS)))
     variance, mean = torch.var_mean(targets, 0, correction=0)
     return {"samples": data.train_size() or len(targets), "mean": mean.tolist(), "variance": variance.tolist()}
@@ -33,6 +33,6 @@ def pooled_scale(shards: Sequence[TargetMoments]) -> TargetScale:
     samples = torch.tensor([shard["samples"] for shard in shards], dtype=torch.float64)
     means = torch.tensor([shard["mean"] for shard in shards], dtype=torch.float64)
     variances = torch.tensor([shard["variance"] for shard in shards], dtype=torch.float64)
-    shares = samples / samples.sum()
-    mean = shares @ means
-    return target_scale(mean, shares @ (variances + (means - mean).square()))
+    weights = samples / samples.sum()
+    mean = weights @ means
+    return target_scale(mean, weights @ (variances + (means - mean).square()))
