@@ -1,4 +1,4 @@
-"""Exchange of weights between workers, for any training loop: `attach` and `build`."""
+"""Entry points that add weight exchange between workers to any training loop: `attach` and `build`."""
 
 from __future__ import annotations
 
@@ -123,48 +123,50 @@ def attach(
     Raises:
         UserError: the method or an option is unknown or out of range, or `optimizer` is not an optimizer of this model.
     """
-    given = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
-    # Accelerate's wrapper has no hooks; it calls `step` of the optimizer inside.
-    optimizers = [getattr(one, "optimizer", one) if _is_wrapper(one) else one for one in given]
-    for one in optimizers:
-        if not isinstance(one, Optimizer):
-            raise UserError(f"got {type(one).__name__} as optimizer, expected a torch.optim.Optimizer")
+    outer_optimizers = list(optimizer) if isinstance(optimizer, Sequence) else [optimizer]
+    # Accelerate's optimizer wrapper does not support step hooks, so register them on the wrapped optimizer.
+    optimizers = [getattr(optim, "optimizer", optim) if _is_wrapper(optim) else optim for optim in outer_optimizers]
+    for optim in optimizers:
+        if not isinstance(optim, Optimizer):
+            raise UserError(f"got {type(optim).__name__} as optimizer, expected a torch.optim.Optimizer")
     models = [model] if isinstance(model, nn.Module) else model
     for module in models:
-        reshard(module)  # after a forward pass of FSDP2 the model has other parameters than the optimizer
-    weights = {id(parameter) for module in models for parameter in module.parameters()}
-    trained = {id(parameter) for one in optimizers for group in one.param_groups for parameter in group["params"]}
-    if not trained & weights and not _has_master_copies(models, optimizers):
+        reshard(module)  # after a forward pass, FSDP2 may expose gathered parameters that the optimizer does not know
+    model_param_ids = {id(parameter) for module in models for parameter in module.parameters()}
+    optimizer_param_ids = {
+        id(parameter) for optim in optimizers for group in optim.param_groups for parameter in group["params"]
+    }
+    if not optimizer_param_ids & model_param_ids and not _has_master_copies(models, optimizers):
         raise UserError(
             "the optimizer does not update this model's parameters; build it from model.parameters() after fully_shard"
             " and other calls that replace parameters"
         )
     exchange = build(method, model, job=job, seed=seed, process_group=process_group, **options)
     try:
-        for one in optimizers:
-            exchange.overlap(one)
+        for optim in optimizers:
+            exchange.overlap(optim)
     except UserError:
         exchange.abandon()
         raise
-    for one in given:
-        exchange.watch(one)
+    for optim in outer_optimizers:
+        exchange.watch(optim)
     exchange.step_after(optimizers[-1])
-    outside = len(trained - weights)
-    if outside and not exchange.exchanges_further_tensors:
+    num_unexchanged = len(optimizer_param_ids - model_param_ids)
+    if num_unexchanged and not exchange.exchanges_further_tensors:
         _log.warning(
             "%d optimizer parameters are outside the exchanged modules, so each worker keeps its own; to exchange"
             " them, pass attach([model, other], optimizer)",
-            outside,
+            num_unexchanged,
         )
     return exchange
 
 
 def _has_master_copies(models: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -> bool:
-    """Return whether the optimizers train copies of the parameters in a wider dtype, which the script copies back."""
+    """Return whether the optimizers update higher-precision master copies of the parameters."""
     weights = [parameter for module in models for parameter in module.parameters() if parameter.requires_grad]
-    copies = [tensor for one in optimizers for group in one.param_groups for tensor in group["params"]]
+    copies = [tensor for item in optimizers for group in item.param_groups for tensor in group["params"]]
     same_size = sum(map(torch.numel, weights)) == sum(map(torch.numel, copies))
-    return same_size and min(one.element_size() for one in copies) > min(one.element_size() for one in weights)
+    return same_size and min(item.element_size() for item in copies) > min(item.element_size() for item in weights)
 
 
 def _is_wrapper(optimizer: Any) -> bool:

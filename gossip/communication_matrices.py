@@ -1,10 +1,11 @@
-"""Linear moves of weights, schedules of moves, and their communication matrices K.
+"""Linear mixing operations, communication schedules, and their communication (mixing) matrices K.
 
-W(t+1) = K(t) W(t+1/2) with the stacked state W = [w~; w_1; ...; w_M] (thesis (2.9), (2.10)): row 0 is the central
-variable w~, rows 1 to M are the workers. Methods with a server also have accumulators of updates, rows M + 1 to 2 M.
+An exchange computes W(t+1) = K(t) W(t+1/2) on the stacked state W = [w~; w_1; ...; w_M] (thesis (2.9), (2.10)). Row 0
+holds the central weights w~, and rows 1 to M hold the workers' weights. Parameter-server methods also have update
+accumulators in rows M + 1 to 2 M.
 
-The options of each exchange method define its schedule: which moves are made, and when. Matrices, costs, expected
-errors and simulations are derived from the schedule.
+Each method's options define a schedule that says which mixing operations run at which steps. Mixing matrices,
+communication costs, expected consensus errors and simulations are all derived from that schedule.
 """
 
 from __future__ import annotations
@@ -24,29 +25,29 @@ from gosgd.gossip import periods
 
 Matrix = NDArray[np.float64]
 Row = Hashable
-"""Index of a row of the stacked state; a replay uses the names of workers and messages instead."""
+"""Row index into the stacked weights. Trace replay uses worker and message names as indices."""
 CENTER = 0
-"""Row of the central variable w~."""
+"""Index of the row that holds the central weights."""
 _TOLERANCE = 1e-6
 
 
 class StackedState(Protocol):
-    """The stacked state: an array with one vector [D] per row, or a mapping from rows to vectors."""
+    """The weights of all workers: an array with one weight vector [D] per row, or a mapping from rows to vectors."""
 
     def __getitem__(self, row: Any, /) -> Any: ...
 
 
 class MixingOp(ABC):
-    """A linear map W <- K W."""
+    """A mixing operation W <- K W, where W stacks the workers' weights and K is the mixing matrix."""
 
     @property
     def vectors(self) -> int:
-        """Weight vectors that are sent for this move."""
+        """Number of weight vectors that this operation sends."""
         return 1
 
     @property
     def key(self) -> Hashable:
-        """A value that equal moves share."""
+        """Hashable key that is the same for equal operations."""
         return repr(self)
 
     @property
@@ -56,17 +57,17 @@ class MixingOp(ABC):
 
     @property
     def is_identity(self) -> bool:
-        """Whether the move is known to change nothing."""
+        """Whether the operation is known to be a no-op."""
         return False
 
     @abstractmethod
     def apply(self, state: StackedState) -> None:
-        """Change the rows in place."""
+        """Apply the operation to the rows of `state` in place."""
 
 
 @dataclass(frozen=True)
 class Copy(MixingOp):
-    """target <- source."""
+    """Overwrites the `target` row with the `source` row."""
 
     target: Row
     source: Row
@@ -77,7 +78,7 @@ class Copy(MixingOp):
 
 @dataclass(frozen=True)
 class Merge(MixingOp):
-    """target <- (1 - a) target + a source, the merge of a message with weight a (thesis alg. 4)."""
+    """Merges a message: target <- (1 - weight) * target + weight * source (thesis alg. 4)."""
 
     target: Row
     source: Row
@@ -90,7 +91,7 @@ class Merge(MixingOp):
 
 @dataclass(frozen=True)
 class Average(MixingOp):
-    """All `rows`, and `center` if it is given, <- the mean of `rows` (thesis alg. 1 and 2).
+    """Sets all `rows`, and `center` if given, to the mean of `rows` (thesis alg. 1 and 2).
 
     Attributes:
         weights: relative weights of the rows in the mean; equal by default.
@@ -116,10 +117,12 @@ class Average(MixingOp):
 
 @dataclass(frozen=True)
 class Elastic(MixingOp):
-    """w_m <- w_m - alpha (w_m - w~) and w~ <- w~ + alpha sum_m (w_m - w~), both from the old values (EASGD).
+    """The EASGD update, which pulls each worker's weights w_m and the central weights w~ towards each other.
+
+    It computes w_m <- w_m - alpha (w_m - w~) and w~ <- w~ + alpha sum_m (w_m - w~), both from the old values.
 
     Attributes:
-        replicated: whether every worker keeps a replica of w~, so that an all-reduce replaces the server.
+        replicated: whether every worker keeps a replica of w~, so that an all-reduce replaces the parameter server.
     """
 
     rows: Sequence[Row]
@@ -142,7 +145,7 @@ class Elastic(MixingOp):
 
 @dataclass(frozen=True)
 class Flush(MixingOp):
-    """w~ <- w~ + accumulator, accumulator <- 0, a push of downpour (Dean et al. 2012)."""
+    """A Downpour push: adds the update accumulator to the central weights, then zeroes it (Dean et al. 2012)."""
 
     center: Row
     accumulator: Row
@@ -155,7 +158,7 @@ class Flush(MixingOp):
 
 @dataclass(frozen=True)
 class ShareUpdate(MixingOp):
-    """d = sender - w~ and sender <- w~; then w~ and all `rows` += share d. This is a packet of async_diloco."""
+    """An async DiLoCo update: delta = sender - center, sender <- center, then center and `rows` += share * delta."""
 
     sender: Row
     rows: Sequence[Row]
@@ -176,7 +179,7 @@ class ShareUpdate(MixingOp):
 
 @dataclass(frozen=True)
 class Mix(MixingOp):
-    """rows <- K rows for any matrix K [n, n]."""
+    """Multiplies the given rows by an arbitrary mixing matrix of shape [n, n]."""
 
     rows: Sequence[Row]
     matrix: NDArray[Any]
@@ -189,7 +192,7 @@ class Mix(MixingOp):
 
     @functools.cached_property
     def all_reduce_shares(self) -> Matrix | None:
-        """The shares c [M] if K[r, s] = c[s] > 0 for all workers r != s, so that an all-reduce replaces `messages`."""
+        """Coefficients c [M] if a weighted all-reduce can apply K (K[r, s] = c[s] > 0 for all r != s), else None."""
         workers = len(self.rows) - 1
         if workers <= 2 or list(self.rows) != list(range(workers + 1)) or self.uses_center or isinstance(self, Push):
             return None
@@ -199,18 +202,18 @@ class Mix(MixingOp):
 
     @functools.cached_property
     def messages(self) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
-        """The reading worker and the source of each message, as rows in ascending order.
+        """Receiver and source row indices of all point-to-point messages, sorted by receiver.
 
-        Each worker receives the rows with a coefficient in its row of K. Worker 1 also stores w~.
+        Worker r receives row s if K[r, s] is nonzero. Worker 1 also stores the central weights (row 0).
         """
         rows = np.array(self.rows, int)
-        keepers = np.maximum(rows, 1)
+        owners = np.maximum(rows, 1)
         targets, sources = np.nonzero(self.matrix)
-        needs = np.zeros((keepers.max() + 1, keepers.max() + 1), bool)
-        needs[keepers[targets], rows[sources]] = True
-        needs[keepers, rows] = False
-        readers, read = np.nonzero(needs)
-        return readers, read
+        needs = np.zeros((owners.max() + 1, owners.max() + 1), bool)
+        needs[owners[targets], rows[sources]] = True
+        needs[owners, rows] = False
+        readers, source_rows = np.nonzero(needs)
+        return readers, source_rows
 
     @functools.cached_property
     def key(self) -> Hashable:
@@ -231,13 +234,13 @@ class Mix(MixingOp):
 
     @property
     def uses_center(self) -> bool:
-        """Whether the first row, which is w~ in a move of all rows, reads or is read."""
+        """Whether row 0, the central weights in a full-size matrix, is mixed with any other row."""
         return bool(self.matrix[0, 1:].any() or self.matrix[1:, 0].any())
 
     def apply(self, state: StackedState) -> None:
         if isinstance(state, np.ndarray) and list(self.rows) == list(range(len(self.rows))):
             matrix = np.asarray(self.matrix, state.dtype)
-            # A simulation has the shape [rows, repeats, D]. One product for each repeat stays in the cache.
+            # The simulator's state is [rows, repeats, D]. One matmul per repeat keeps the data in the CPU cache.
             for block in state.swapaxes(0, 1) if state.ndim == 3 else [state]:
                 block[: len(matrix)] = matrix @ block[: len(matrix)]
             return
@@ -251,22 +254,22 @@ class Mix(MixingOp):
 
 
 class Push(Mix):
-    """A column-stochastic matrix P. `gosgd.gossip.schedules.push_sum.Masses` turns it into a move of the weights."""
+    """A column-stochastic push-sum matrix. `push_sum.Masses` converts it to a row-stochastic mixing matrix."""
 
 
 @dataclass(frozen=True)
 class MixingRule(ABC):
-    """One kind of exchange in a communication schedule: a linear update of the weights (a move) and its rate.
+    """One entry of a communication schedule: a mixing operation and how often it runs.
 
-    With a rate r there is an exchange at step t, counted from 0, iff floor((t + 1) r) > floor(t r). A rate of 1 / n
-    means every n-th step.
+    With rate r, an exchange runs at the zero-based step t iff floor((t + 1) r) > floor(t r). A rate of 1 / n means
+    every n-th step.
 
     Attributes:
-        event: description of the first such exchange in `gosgd explain`.
-        move: the move, or a function that returns it.
-        rate: exchanges of a worker per local step.
-        before: whether the move uses the weights before the local step instead of those after it.
-        offset: steps by which all exchanges are earlier.
+        event: description of the first such exchange, shown by `gosgd explain`.
+        move: the mixing operation, or a function that returns it.
+        rate: exchanges per worker and local step.
+        before: whether to mix the weights from before the optimizer step instead of the updated weights.
+        offset: shifts all exchanges this many steps earlier.
     """
 
     event: str
@@ -276,31 +279,31 @@ class MixingRule(ABC):
     offset: int = 0
 
     def due(self, step: int) -> bool:
-        """Whether there is an exchange at a step."""
+        """Return whether an exchange is scheduled at `step`."""
         numerator, denominator = self.rate.as_integer_ratio()
         step += self.offset
         return (step + 1) * numerator // denominator > step * numerator // denominator
 
     def next_due(self, step: int) -> int:
-        """The first step with an exchange from `step` on, for a rate above 0."""
+        """Return the first step at or after `step` that has an exchange. The rate must be positive."""
         numerator, denominator = self.rate.as_integer_ratio()
         count = (step + self.offset) * numerator // denominator + 1
         return -(-count * denominator // numerator) - 1 - self.offset
 
     @abstractmethod
     def moves(self) -> list[tuple[float, MixingOp]]:
-        """Moves with their frequency per step: of all workers, or of worker 1 as an example."""
+        """Return (frequency per step, mixing operation) pairs. Asynchronous rules use worker 1 as a representative."""
 
 
 @dataclass(frozen=True)
 class SyncMixing(MixingRule):
-    """A synchronous exchange: all workers apply one mixing step together.
+    """A synchronous exchange: all workers apply one mixing operation together.
 
     Attributes:
-        move: the move, or a function of the step that returns a move or None.
-        always: whether the workers are equal at all times, because gradients are averaged instead of weights.
-        period: the steps after which a function returns the same moves again. By default it is searched for.
-        delay: the steps after which the move of a snapshot is applied, as with `exchange.overlap_steps`.
+        move: the mixing operation, or a function that maps a step to an operation or None.
+        always: whether the workers' weights are always equal, because gradients are averaged instead of weights.
+        period: the period in steps, if `move` is a function. By default it is detected automatically.
+        delay: steps between snapshotting the weights and applying the mixed result, as with `exchange.overlap_steps`.
     """
 
     always: bool = False
@@ -308,24 +311,24 @@ class SyncMixing(MixingRule):
     delay: int = 0
 
     def at(self, step: int) -> MixingOp | None:
-        """The move at a step, counted from 0."""
+        """Return the mixing operation at a zero-based step, or None if there is no exchange."""
         if not self.due(step):
             return None
-        found: MixingOp | None = self.move(step) if callable(self.move) else self.move
-        return found
+        op: MixingOp | None = self.move(step) if callable(self.move) else self.move
+        return op
 
     def moves(self) -> list[tuple[float, MixingOp]]:
         if not callable(self.move):
             return [(float(self.rate), self.move)]
-        return [(1 / self.exchanges.steps, move) for move in self.exchanges.moves]
+        return [(1 / self.exchanges.steps, op) for op in self.exchanges.moves]
 
     @functools.cached_property
     def exchanges(self) -> periods.Exchanges[Any]:
-        """The moves of one period, or of the first steps if no period is found."""
+        """The mixing operations in one period of the schedule, or in its first steps if no period is detected."""
         return self.search(periods.MOST_MOVES)
 
     def search(self, most_moves: int) -> periods.Exchanges[Any]:
-        """Return `exchanges`, inspecting at most the given number of moves."""
+        """Detect the schedule's period, inspecting at most the given number of mixing operations."""
         if self.period is not None:
             return periods.of_known_period(self.at, self._due_steps(), self.period)
         return periods.search(self.at, self._due_steps(), most_moves)
@@ -339,10 +342,10 @@ class SyncMixing(MixingRule):
 
 @dataclass(frozen=True)
 class ServerMixing(MixingRule):
-    """Each worker exchanges with the central variable, at its own pace.
+    """Each worker exchanges asynchronously with the parameter server.
 
     Attributes:
-        move: function of the worker's row.
+        move: maps the worker's row index to a mixing operation.
     """
 
     def moves(self) -> list[tuple[float, MixingOp]]:
@@ -354,8 +357,8 @@ class PeerMixing(MixingRule):
     """Each worker exchanges with a random other worker, with probability `rate` after each local step.
 
     Attributes:
-        move: function of the worker's row and the other worker's.
-        exact: False if the weights of the live method also depend on a state, such as masses.
+        move: maps the row indices of the worker and its peer to a mixing operation.
+        exact: False if the real method's mixing coefficients also depend on state, such as push-sum weights.
     """
 
     exact: bool = True
@@ -368,60 +371,57 @@ Schedule = Sequence[MixingRule]
 
 
 def all_workers(workers: int) -> range:
-    """Rows 1 to M."""
+    """Return the row indices of all workers. Row 0 is reserved for the central weights."""
     return range(1, workers + 1)
 
 
 def matrix(moves: Iterable[MixingOp], workers: int) -> Matrix:
-    """K [M + 1, M + 1] of successive moves, the product of their matrices with the last one on the left.
-
-    Accumulators are assumed to be empty.
-    """
+    """Return the combined mixing matrix [M + 1, M + 1] of operations applied in order, assuming empty accumulators."""
     state = np.eye(2 * workers + 1, workers + 1)
-    for move in moves:
-        move.apply(state)
+    for op in moves:
+        op.apply(state)
     return state[: workers + 1]
 
 
 def matrix_at(schedule: Schedule, step: int, workers: int) -> Matrix | None:
-    """K [M + 1, M + 1] after a step, counted from 0, of a schedule whose moves all workers make together."""
-    moves = []
+    """Return the mixing matrix [M + 1, M + 1] of a synchronous schedule at a step, or None if there is no exchange."""
+    ops = []
     for rule in schedule:
         if not isinstance(rule, SyncMixing) or rule.before:
             raise TypeError(
                 f"cannot compute a mixing matrix: got {rule} in the schedule, expected a synchronous exchange of all"
                 " workers after the optimizer step"
             )
-        moves.append(rule.at(step))
-    made = [move for move in moves if move is not None]
-    return matrix(made, workers) if made else None
+        ops.append(rule.at(step))
+    active_ops = [op for op in ops if op is not None]
+    return matrix(active_ops, workers) if active_ops else None
 
 
 def as_one_rule(schedule: Schedule, workers: int) -> SyncMixing:
-    """Return a rule that makes the moves of a step as one `Mix` of all rows; see `matrix_at`."""
+    """Combine a synchronous schedule into one rule that applies a single full-size mixing matrix per step."""
     rows = range(workers + 1)
     first = schedule[0] if len(schedule) == 1 else None
     if not isinstance(first, SyncMixing) or first.before:
 
         def product(step: int) -> Mix | None:
-            found = matrix_at(schedule, step, workers)
-            return None if found is None else Mix(rows, found)
+            step_matrix = matrix_at(schedule, step, workers)
+            return None if step_matrix is None else Mix(rows, step_matrix)
 
         return SyncMixing("the first exchange", product)
 
-    def whole(step: int) -> Mix | None:
-        move = first.at(step)
-        if move is None or (isinstance(move, Mix) and isinstance(move.rows, range) and move.rows == rows):
-            return move
-        return Mix(rows, matrix([move], workers))
+    def full_size_op(step: int) -> Mix | None:
+        op = first.at(step)
+        if op is None or (isinstance(op, Mix) and isinstance(op.rows, range) and op.rows == rows):
+            return op
+        return Mix(rows, matrix([op], workers))
 
-    return replace(first, move=whole)
+    return replace(first, move=full_size_op)
 
 
 def is_sequence_of_matrices(schedule: Schedule) -> bool:
-    """Return whether all workers make all moves together after their step, and some move is a function of the step."""
-    together = all(isinstance(rule, SyncMixing) and not rule.before and not rule.always for rule in schedule)
-    return together and any(callable(rule.move) for rule in schedule)
+    """Return whether the schedule has step-dependent matrices, all applied synchronously after the optimizer step."""
+    is_synchronous = all(isinstance(rule, SyncMixing) and not rule.before and not rule.always for rule in schedule)
+    return is_synchronous and any(callable(rule.move) for rule in schedule)
 
 
 def are_ones(sums: NDArray[Any]) -> bool:
@@ -430,31 +430,31 @@ def are_ones(sums: NDArray[Any]) -> bool:
 
 
 def first_exchange(schedule: Schedule, workers: int) -> tuple[str, Matrix]:
-    """The description of the first exchange of a schedule, and its K [M + 1, M + 1]."""
+    """Return the description and the mixing matrix [M + 1, M + 1] of the schedule's first exchange."""
     for rule in schedule:
-        for _, move in rule.moves():
-            return rule.event, matrix([move], workers)
+        for _, op in rule.moves():
+            return rule.event, matrix([op], workers)
     return "no exchange", np.eye(workers + 1)
 
 
 def expected_matrix(schedule: Schedule, workers: int) -> Matrix:
-    """E K [M + 1, M + 1] of one step of every worker, the mean over random choices and steps of the schedule."""
+    """Return the expected mixing matrix E[K] for one step of every worker, averaged over random choices and steps."""
     identity = total = np.eye(workers + 1)
     for rule in schedule:
-        changes = (rate * (matrix([move], workers) - identity) for rate, move in rule.moves())
+        changes = (rate * (matrix([op], workers) - identity) for rate, op in rule.moves())
         step = sum(changes, start=identity)
-        if not isinstance(rule, SyncMixing):  # M steps of random workers
+        if not isinstance(rule, SyncMixing):  # model an asynchronous round as M steps by randomly chosen workers
             step = np.linalg.matrix_power(symmetrized(step), workers)
         total = step @ total
     return total
 
 
 def symmetrized(matrix: Matrix) -> Matrix:
-    """The mean of a matrix [M + 1, M + 1] over all orders of the workers."""
+    """Average a mixing matrix [M + 1, M + 1] over all permutations of the workers."""
     workers = len(matrix) - 1
-    own, block = matrix[1:, 1:].trace(), matrix[1:, 1:].sum()
-    mean = np.full_like(matrix, (block - own) / max(1, workers * (workers - 1)))
-    np.fill_diagonal(mean, own / workers)
+    diagonal_sum, total = matrix[1:, 1:].trace(), matrix[1:, 1:].sum()
+    mean = np.full_like(matrix, (total - diagonal_sum) / max(1, workers * (workers - 1)))
+    np.fill_diagonal(mean, diagonal_sum / workers)
     mean[0, 1:], mean[1:, 0], mean[0, 0] = matrix[0, 1:].mean(), matrix[1:, 0].mean(), matrix[0, 0]
     return mean
 
@@ -463,15 +463,15 @@ def messages(schedule: Schedule, workers: int) -> float:
     """Mean number of weight vectors that a worker sends, or receives from a server, per local step."""
     total = 0.0
     for rule in schedule:
-        sent = sum(rate * move.vectors for rate, move in rule.moves())
+        sent = sum(rate * op.vectors for rate, op in rule.moves())
         total += sent / workers if isinstance(rule, SyncMixing) else sent
     return total
 
 
 def spectral_gap(matrix: Matrix) -> float:
-    """1 - |lambda_2| of a matrix [M + 1, M + 1] with row sums of 1.
+    """Return the spectral gap 1 - |lambda_2| of a row-stochastic matrix [M + 1, M + 1].
 
-    It is 0 for the identity and 1 if one application makes all workers equal. w~ is ignored if no worker reads it.
+    The gap is 0 for the identity and 1 for an exact average. The central weights are ignored if no worker reads them.
     """
     block = matrix if matrix[1:, 0].any() else matrix[1:, 1:]
     moduli = np.sort(np.abs(np.linalg.eigvals(block)))[::-1]

@@ -1,4 +1,4 @@
-"""Finds the period of a schedule that is a function of the step."""
+"""Detects the period of a communication schedule that is given as a function of the step."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from gosgd.utils.errors import UserError
 
 MOST_MOVES = 10_000
 _CALLS_PER_MOVE = 10
-"""A call that returns no move is cheap, so the search makes more of them."""
+"""Steps without an exchange are cheap to inspect, so the step limit is this multiple of the operation limit."""
 _MOST_CHANGES = 2000
-"""From one move to another. This ends the search early for random schedules, whose moves are costly to make."""
+"""Limit on how often the matrix may change. It stops the search early for random schedules, which are slow to build."""
 _MOST_ENTRIES = 30_000_000
-"""Entries of all matrices that the search looks at, which bounds its time and memory for many workers."""
+"""Limit on the total number of matrix entries inspected, which bounds time and memory with many workers."""
 _FEWEST_MOVES = 64
 _REPETITIONS = 3
-"""How often a period must have been seen."""
+"""Number of times that a pattern must repeat to count as the period."""
 
 
 class ScheduleEndedError(UserError):
-    """A schedule has no entry for a step. That is no mistake if the job ends before it."""
+    """A communication schedule has no entry for a step. This is harmless if training ends before that step."""
 
 
 class Comparable(Protocol):
-    """What the search needs to know of a move."""
+    """The part of `MixingOp` that period detection uses."""
 
     @property
     def key(self) -> Hashable: ...
@@ -44,12 +44,12 @@ AnyMove = TypeVar("AnyMove", bound=Comparable)
 
 @dataclass(frozen=True)
 class Exchanges(Generic[AnyMove]):
-    """The exchanges of one period, or all that were seen if there is no period.
+    """The exchanges in one period of a schedule, or all inspected exchanges if the schedule is not periodic.
 
     Attributes:
-        intervals: for each move, the steps until the next one, or until the end of the search.
-        steps: the length of the period, or else of the search.
-        searched: the steps that the search has looked at; None if the period was known.
+        intervals: number of steps from each exchange to the next, or to the end of the search.
+        steps: length of the period, or of the search if there is no period.
+        searched: number of steps inspected, or None if the period was given.
     """
 
     moves: Sequence[AnyMove]
@@ -59,40 +59,40 @@ class Exchanges(Generic[AnyMove]):
     searched: int | None
 
 
-def of_known_period(move_at: Callable[[int], AnyMove | None], steps: Iterable[int], period: int) -> Exchanges[AnyMove]:
-    """Return the exchanges at those of the ascending `steps` that lie in the first period."""
-    made = {step: move_at(step) for step in itertools.takewhile(lambda step: step < period, steps)}
-    moves = {step: move for step, move in made.items() if move is not None and not move.is_identity}
-    return Exchanges(list(moves.values()), _intervals(moves, period + min(moves, default=0)), period, True, None)
+def of_known_period(op_at: Callable[[int], AnyMove | None], steps: Iterable[int], period: int) -> Exchanges[AnyMove]:
+    """Return the exchanges in the first period. `steps` lists the candidate steps in ascending order."""
+    op_by_step = {step: op_at(step) for step in itertools.takewhile(lambda step: step < period, steps)}
+    ops = {step: op for step, op in op_by_step.items() if op is not None and not op.is_identity}
+    return Exchanges(list(ops.values()), _intervals(ops, period + min(ops, default=0)), period, True, None)
 
 
-def search(move_at: Callable[[int], AnyMove | None], steps: Iterable[int], most_moves: int) -> Exchanges[AnyMove]:
-    """Look at the first of the ascending `steps`, and return the shortest period that fits all of them."""
-    moves: dict[int, AnyMove] = {}
-    different: dict[Hashable, AnyMove] = {}
+def search(op_at: Callable[[int], AnyMove | None], steps: Iterable[int], most_moves: int) -> Exchanges[AnyMove]:
+    """Inspect a prefix of `steps`, which must be ascending, and return the exchanges of the shortest period."""
+    ops: dict[int, AnyMove] = {}
+    unique_ops: dict[Hashable, AnyMove] = {}
     searched = count = changes = entries = 0
     last_key: Hashable = None
     with contextlib.suppress(ScheduleEndedError):
         for step in itertools.islice(steps, _CALLS_PER_MOVE * most_moves):
-            move = move_at(step)
+            op = op_at(step)
             searched = step + 1
-            if move is None:
+            if op is None:
                 continue
-            if not move.is_identity:
-                moves[step] = different.setdefault(move.key, move)
+            if not op.is_identity:
+                ops[step] = unique_ops.setdefault(op.key, op)
             count += 1
-            changes += move.key != last_key
-            last_key = move.key
-            entries += move.entries
+            changes += op.key != last_key
+            last_key = op.key
+            entries += op.entries
             is_too_large = entries > _MOST_ENTRIES and count >= _FEWEST_MOVES
             if is_too_large or count >= most_moves or changes >= _MOST_CHANGES:
                 break
-    seen, intervals = list(moves.values()), _intervals(moves, searched)
-    # The search has cut the last interval short, so that one only must not be too long.
-    length = _shortest_period([(move.key, interval) for move, interval in zip(seen[:-1], intervals, strict=False)])
+    seen, intervals = list(ops.values()), _intervals(ops, searched)
+    # The end of the search truncates the last interval, so it may be shorter than the period predicts.
+    length = _shortest_period([(op.key, interval) for op, interval in zip(seen[:-1], intervals, strict=False)])
     if 0 < _REPETITIONS * length <= len(seen):
-        ends_alike = seen[-1] is seen[-1 - length] and intervals[-1] <= intervals[-1 - length]
-        if ends_alike:
+        tail_matches = seen[-1] is seen[-1 - length] and intervals[-1] <= intervals[-1 - length]
+        if tail_matches:
             return Exchanges(seen[:length], intervals[:length], sum(intervals[:length]), True, searched)
     return Exchanges(seen, intervals, searched, False, searched)
 
@@ -102,8 +102,8 @@ def _intervals(steps: Iterable[int], end: int) -> list[int]:
 
 
 def _shortest_period(items: Sequence[Hashable]) -> int:
-    """Return the smallest p with items[i + p] == items[i] for all i, by the prefix function of Knuth, Morris, Pratt."""
-    borders = [0]  # for each prefix, the length of its longest end that is also its beginning
+    """Return the smallest p with items[i + p] == items[i] for all i, using the Knuth-Morris-Pratt prefix function."""
+    borders = [0]  # borders[i] is the length of the longest proper prefix of items[: i + 1] that is also its suffix
     for item in items[1:]:
         border = borders[-1]
         while border and item != items[border]:
