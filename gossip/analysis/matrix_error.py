@@ -1,9 +1,9 @@
-"""Expected consensus error of any sequence of matrices, from the covariance of the workers' differences.
+"""Expected consensus error of any sequence of mixing matrices, computed from the full covariance matrix.
 
-A local step adds Q = diag(1 / mass^2) to the covariance C [M + 1, M + 1], and an exchange makes it K C K^T. The error
-is the trace over the workers. All values are divided by the dimension and the variance of the updates.
+A local step adds Q = diag(1 / mass^2) to the covariance C [M + 1, M + 1], and an exchange maps C to K C K^T. The error
+is the trace of the workers' block. All values are divided by the parameter count and the update variance.
 
-The updates do not depend on the weights, so once a delayed exchange is applied, C is the same as after a blocking one.
+Updates are independent of the weights, so a delayed exchange, once applied, gives the same C as a blocking exchange.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from gosgd.gossip.schedules.mixing import centered, rate_of, reads_center
 from gosgd.gossip.schedules.push_sum import Masses
 
 MOST_WORKERS = 1024
-"""An exchange takes 4 M^3 operations."""
+"""Bounds the run time, because updating the covariance costs 4 M^3 operations per exchange."""
 _SETTLED = 1e-3
-"""The share of its long-run value that the error may still lack when its measurement begins."""
+"""Measurement starts once the error is within this relative distance of its steady-state value."""
 _BATCHES = 10
 _DOUBLINGS = 50
 
 
 class _Covariance:
-    """C of the differences from the workers' mean, beginning at a consensus."""
+    """Covariance of the workers' deviations from their mean, starting from equal weights."""
 
     def __init__(self, workers: int, with_center: bool = True, delay: int = 0) -> None:
         self._delay = delay
@@ -43,19 +43,19 @@ class _Covariance:
         return float((1 - 1 / len(self.masses.values)) * (self.masses.values**-2).sum())
 
     def exchange(self, steps: int, move: Mix) -> Matrix:
-        """Make local steps and then an exchange. Return the factor on the differences."""
+        """Advance by `steps` local steps and one exchange, and return the centered mixing matrix."""
         before = self.matrix + np.diag(np.append(0.0, steps * self.masses.values**-2))
         factor = centered(self.masses.advance(move).matrix, self._with_center)
         self.matrix = factor @ before @ factor.T
         return factor
 
     def sums(self, exchanges: Exchanges[Mix]) -> NDArray[np.float64]:
-        """Make all exchanges, and return the sum of the errors over the interval after each."""
+        """Apply all exchanges, and return the error summed over the steps between each exchange and the next."""
         sums = []
-        for index, move in enumerate(exchanges.moves):
+        for index, op in enumerate(exchanges.moves):
             before, after = exchanges.intervals[index - 1], exchanges.intervals[index]
             in_flight = self._sum_of_errors(before, before + self._delay)
-            self.exchange(before, move)
+            self.exchange(before, op)
             sums.append(in_flight + self._sum_of_errors(self._delay, after))
         return np.array(sums)
 
@@ -65,25 +65,24 @@ class _Covariance:
 
 
 def expected(rule: SyncMixing, workers: int, steps: int, per_round: int) -> NDArray[np.float64]:
-    """[steps], the error after each step. In `per_round` steps, each worker makes one update on average."""
+    """Return the expected consensus error after each step. Each worker updates on average every `per_round` steps."""
     covariance = _Covariance(workers)
     errors = np.empty(steps)
     last_exchange = 0
-    for done in range(1, steps + 1):
-        rounds, rest = divmod(done, per_round)
+    for steps_done in range(1, steps + 1):
+        rounds, rest = divmod(steps_done, per_round)
         rounds -= rule.delay
-        if not rest and rounds > 0 and isinstance(move := rule.at(rounds - 1), Mix):
-            covariance.exchange(rounds - last_exchange, move)
+        if not rest and rounds > 0 and isinstance(op := rule.at(rounds - 1), Mix):
+            covariance.exchange(rounds - last_exchange, op)
             last_exchange = rounds
-        errors[done - 1] = covariance.error() + (done / per_round - last_exchange) * covariance.growth()
+        errors[steps_done - 1] = covariance.error() + (steps_done / per_round - last_exchange) * covariance.growth()
     return errors
 
 
 def stationary(exchanges: Exchanges[Mix], workers: int, delay: int = 0) -> tuple[float, float | None] | None:
-    """Return the long-run mean of the error, and its standard error if there is no period.
+    """Return the steady-state consensus error and, for an aperiodic schedule, its standard error.
 
-    Returns:
-        None if the exchanges that were seen are too few for the error to settle.
+    Returns None if there are too few exchanges to reach the steady state.
     """
     factor = rate_of(exchanges).factor
     if factor == 1:
@@ -92,7 +91,7 @@ def stationary(exchanges: Exchanges[Mix], workers: int, delay: int = 0) -> tuple
     if exchanges.is_periodic:
         return _periodic(covariance, exchanges), None
     half = len(exchanges.moves) // 2
-    if exchanges.intervals[-1] > exchanges.steps / 2:  # the exchanges have ended
+    if exchanges.intervals[-1] > exchanges.steps / 2:  # the schedule has stopped communicating
         return math.inf, None
     if half < _BATCHES or factor ** (2 * half) > _SETTLED:
         return None
@@ -103,12 +102,12 @@ def stationary(exchanges: Exchanges[Mix], workers: int, delay: int = 0) -> tuple
 
 
 def _periodic(covariance: _Covariance, exchanges: Exchanges[Mix]) -> float:
-    """A period makes C into A C A^T + B. Its fixed point is the sum of A^n B A^nT, whose terms double in each turn."""
-    if any(isinstance(move, Push) for move in exchanges.moves):
+    """Return the steady-state error. One period maps C to A C A^T + B; repeated squaring finds the fixed point."""
+    if any(isinstance(op, Push) for op in exchanges.moves):
         covariance.masses.settle(exchanges.moves)
     period = np.eye(len(covariance.matrix))
-    for index, move in enumerate(exchanges.moves):
-        period = covariance.exchange(exchanges.intervals[index - 1], move) @ period
+    for index, op in enumerate(exchanges.moves):
+        period = covariance.exchange(exchanges.intervals[index - 1], op) @ period
     for _ in range(_DOUBLINGS):
         if np.abs(period).max() < np.finfo(np.float64).eps:
             break

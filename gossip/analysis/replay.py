@@ -1,8 +1,8 @@
-"""Replays the recorded moves of all workers in an order that is consistent with their traces.
+"""Replays the recorded updates and exchanges of all workers in a causally consistent order.
 
-The events of one worker are in order. Three rules order those of different workers: a message is pushed before it is
-merged, all workers make a collective move together, and the moves of the central variable are numbered. Every order
-that satisfies these rules leads to the same weights.
+Each worker's events are already ordered. Three constraints order events across workers: a message is pushed before it
+is merged, all workers run a collective together, and parameter-server updates follow their sequence numbers. Every
+order that satisfies these constraints gives the same weights.
 """
 
 from __future__ import annotations
@@ -29,8 +29,7 @@ State = dict[Row, Array]
 CENTER = "center"
 Event = dict[str, Any]
 LocalStep = Callable[[str, int, float], None]
-"""Makes a local step. It gets the name of the worker in the trace, the step of the learning-rate schedule from 0, and
-the factor on the learning rate."""
+"""Callback that takes one optimizer step, given the worker name, zero-based scheduler step and learning-rate factor."""
 
 
 @dataclass
@@ -39,10 +38,10 @@ class Trace:
 
     Attributes:
         name: rank.generation of the worker process.
-        about: the first event, which describes the job.
-        events: the other events; a vector is an array [D].
+        about: the header event, with metadata of the job.
+        events: all events after the header.
         next: index of the next event to replay.
-        parts_moved: number of parts of the central variable that the next event has moved already.
+        parts_moved: number of parameter-server shards to which the next event has already been applied.
     """
 
     name: str
@@ -58,11 +57,7 @@ class Trace:
 
 
 def read(folder: Path) -> list[Trace]:
-    """The traces of all worker processes of a job.
-
-    Raises:
-        UserError: there are no traces, or they are damaged or of a newer format.
-    """
+    """Read the traces of all workers. Raises `UserError` if they are missing, corrupt or in a newer format."""
     check_versions(folder)
     traces = []
     for path in folder.glob("*.jsonl"):
@@ -84,32 +79,32 @@ def _read(path: Path) -> Trace:
     events = list(_lines(path))
     if not events or events[0].get("do") != "begin":
         raise UserError(f"{path}: got a file without a start record, expected the trace of a worker")
-    about = events[0]
-    dimension, dtype = about["dimension"], np.dtype(about["dtype"])
+    header = events[0]
+    numel, dtype = header["dimension"], np.dtype(header["dtype"])
     if dtype.kind != "f":  # numpy would use the bytes of an object array as addresses
         raise UserError(f"{path}: got vectors of {dtype}, expected floating-point numbers")
     vectors = path.with_suffix(".vectors")
-    named = [event for event in events if event.get("vector")]
-    if vectors.stat().st_size < len(named) * dimension * dtype.itemsize:
+    vector_events = [event for event in events if event.get("vector")]
+    if vectors.stat().st_size < len(vector_events) * numel * dtype.itemsize:
         raise UserError(
             f"{vectors}: the file is truncated: it has fewer vectors than the trace refers to; copy or record it again"
         )
-    if named:  # mapped, not read: they may be larger than memory
-        stored = np.memmap(vectors, dtype, "r", shape=(len(named), dimension))
-        for event, vector in zip(named, stored, strict=True):
+    if vector_events:  # memory-map the vectors, because they may not fit in RAM
+        stored = np.memmap(vectors, dtype, "r", shape=(len(vector_events), numel))
+        for event, vector in zip(vector_events, stored, strict=True):
             event["vector"] = vector
-    if about.get(format_versions.KEY, 1) == 1:
-        _complete_version_1(events, dimension)
-    return Trace(f"{about['member'][0]}.{about['member'][1]}", about, events[1:])
+    if header.get(format_versions.KEY, 1) == 1:
+        _complete_version_1(events, numel)
+    return Trace(f"{header['member'][0]}.{header['member'][1]}", header, events[1:])
 
 
-def _complete_version_1(events: list[Event], dimension: int) -> None:
-    """Add the fields that version 1 lacks. A trace without a number may be of version 2, and then has them."""
+def _complete_version_1(events: list[Event], numel: int) -> None:
+    """Fill in the fields missing from format version 1. Unversioned traces may be version 2 and already have them."""
     for event in events:
         if event["do"] == "update":
-            event.setdefault("job_step", event["step"] - 1)  # the learning rate followed the worker's own steps
+            event.setdefault("job_step", event["step"] - 1)  # in version 1 the scheduler used the local step
         elif event["do"] in ("push", "merge"):
-            event.setdefault("part", [0, dimension])  # a message held all weights
+            event.setdefault("part", [0, numel])  # in version 1 every message contained all weights
 
 
 def _lines(path: Path) -> Iterator[Event]:
@@ -138,13 +133,12 @@ class Replay:
     """Replays the traces of one job.
 
     Args:
-        traces: of all worker processes.
-        state: weights [D] of the workers by name, changed in place; by default new arrays of float64.
-        local: makes the local steps; required for `trace: events`, which does not store them.
+        state: flat weights by worker name, updated in place. By default, new float64 arrays are allocated.
+        local: recomputes the local steps. Required for `trace: events`, which does not store the updates.
 
     Attributes:
-        moves: number of moves of each kind.
-        deviations: of the workers that finished.
+        moves: number of replayed events of each type.
+        deviations: replay error of each worker that finished.
     """
 
     def __init__(self, traces: list[Trace], state: State | None = None, local: LocalStep | None = None) -> None:
@@ -155,23 +149,19 @@ class Replay:
         self.moves: Counter[str] = Counter()
         self.deviations: list[Deviation] = []
         self._turn = 0
-        self._central: Counter[int] = Counter()  # the moves made with each part of the central variable
+        self._central: Counter[int] = Counter()  # number of updates applied to each parameter-server shard
         self._accumulates = any(event["do"] == "flush" for trace in traces for event in trace.events)
         self._moves_before_updates = any("order" in event for trace in traces for event in trace.events)
         self._before: dict[str, Array] = {}
-        # A message has two readers if the receiver died between merge and receipt, so that the sender reclaimed it.
+        # A message is merged twice if its receiver died before acknowledging it and the sender then reclaimed it.
         merges = (event for trace in traces for event in trace.events if event["do"] == "merge")
         self._readers = Counter(event["message"] for event in merges)
 
     def run(self) -> None:
-        """Make every recorded move.
-
-        Raises:
-            UserError: the traces do not belong to one complete job.
-        """
+        """Replay all events. Raises `UserError` if the traces do not come from one complete job."""
         while waiting := [trace for trace in self._traces.values() if trace.event is not None]:
-            central_moves = self._central.total()
-            replayed = sum([self._advance(trace) for trace in waiting]) or self._central.total() > central_moves
+            server_updates = self._central.total()
+            replayed = sum([self._advance(trace) for trace in waiting]) or self._central.total() > server_updates
             if not replayed and not self._collective_move(waiting):
                 raise UserError(self._contradiction(waiting))
 
@@ -180,8 +170,8 @@ class Replay:
         weights += weight * (received - weights)
 
     def _contradiction(self, waiting: list[Trace]) -> str:
-        moves = [event for trace in waiting for event in trace.events[trace.next :] if "at" in event]
-        for index, parts in enumerate(zip(*map(_central_parts, moves), strict=True)):
+        server_events = [event for trace in waiting for event in trace.events[trace.next :] if "at" in event]
+        for index, parts in enumerate(zip(*map(_central_parts, server_events), strict=True)):
             missing = self._central[index] + 1
             if all(number != missing for number, _ in parts) and any(number > missing for number, _ in parts):
                 killed = "its worker was killed before it recorded the update"
@@ -191,7 +181,7 @@ class Replay:
         return f"got inconsistent traces: {waits}; expected those of one complete job"
 
     def _advance(self, trace: Trace) -> int:
-        """Replay events of a worker until one depends on another worker; returns their number."""
+        """Replay a worker's events until it has to wait for another worker, and return how many were replayed."""
         count = 0
         while (event := trace.event) is not None and self._replay_event(trace, event):
             trace.next += 1
@@ -201,37 +191,38 @@ class Replay:
 
     def _replay_event(self, trace: Trace, event: Event) -> bool:
         """Replay an event unless it depends on another worker; returns whether it was replayed."""
-        row, do = trace.name, event["do"]
+        row, event_type = trace.name, event["do"]
         if "turn" in event:
             return False
         if "at" in event:
             return self._central_move(trace, event)
-        if do == "place":
+        if event_type == "place":
             self._place(row, event["vector"])
-        elif do == "center":
+        elif event_type == "center":
             self._set(CENTER, event["vector"])
-        elif do == "update":
+        elif event_type == "update":
             self._update(row, event)
-        elif do == "push":
+        elif event_type == "push":
             if self._readers[event["message"]]:
                 self._set(event["message"], self.state[row][slice(*event["part"])])
-        elif do == "merge":
+        elif event_type == "merge":
             if event["message"] not in self.state:
                 return False
             self.merge(self.state[row][slice(*event["part"])], self.state[event["message"]], event["weight"])
             self._readers[event["message"]] -= 1
             if not self._readers[event["message"]]:
                 del self.state[event["message"]]
-        elif do == "blend":
+        elif event_type == "blend":
             others = [self._traces[name] for name in event["terms"] if name != row]
             if any(other.event is not None for other in others):
                 return False
             self._set(row, sum(share * self.state[name] for name, share in event["terms"].items()))
-        elif do == "end":
+        elif event_type == "end":
             self._end(row, event["vector"])
         else:
             raise UserError(
-                f"unknown event {do!r} in the trace of worker {row}; replay it with the gosgd version that recorded it"
+                f"unknown event {event_type!r} in the trace of worker {row}; replay it with the gosgd version that"
+                " recorded it"
             )
         return True
 
@@ -255,7 +246,7 @@ class Replay:
         if isinstance(update, np.ndarray):
             self.state[row] += update
         elif self._local is not None:
-            self._local(row, event["job_step"], event.get("lr_factor", 1.0))  # traces have it from version 3 on
+            self._local(row, event["job_step"], event.get("lr_factor", 1.0))  # recorded since trace format version 3
             update = self.state[row] - before
         else:
             raise UserError(
@@ -265,12 +256,12 @@ class Replay:
             self.state[_accumulator(row)] += update
 
     def _central_move(self, trace: Trace, event: Event) -> bool:
-        """Move each part of the central variable for which this is the next move; returns whether all are moved."""
+        """Apply an event to each server shard where it is next in sequence. Return whether all shards are done."""
         parts = _central_parts(event)
         for index, (number, coordinates) in enumerate(parts):
             if number == self._central[index] + 1:
-                for part, move in _central_moves(trace.name, event, coordinates):
-                    self._move([trace.name], event, move, part)
+                for part, op in _central_moves(trace.name, event, coordinates):
+                    self._move([trace.name], event, op, part)
                 self._central[index] = number
                 trace.parts_moved += 1
         if trace.parts_moved < len(parts):
@@ -279,7 +270,7 @@ class Replay:
         return True
 
     def _collective_move(self, waiting: list[Trace]) -> bool:
-        """Make a collective move if it is the next event of every worker."""
+        """Replay a collective operation if it is the next event of every worker."""
         events = [trace.event for trace in waiting if trace.event is not None]
         turns = {event.get("turn") for event in events}
         workers = waiting[0].about["workers"]
@@ -293,8 +284,8 @@ class Replay:
             trace.next += 1
         return True
 
-    def _move(self, rows: Sequence[str], event: Event, move: MixingOp, part: slice | None = None) -> None:
-        """Move some coordinates: K (W - eta V), or K W - eta V if the move uses the weights before the local step."""
+    def _move(self, rows: Sequence[str], event: Event, op: MixingOp, part: slice | None = None) -> None:
+        """Mix a slice of the weights. If the event uses pre-step weights, undo the local update and reapply it."""
         part = slice(None) if part is None else part
         state = {row: vector[part] for row, vector in self.state.items()}
         updates = {}
@@ -302,20 +293,20 @@ class Replay:
             updates = {row: state[row] - self._before[row][part] for row in rows}
             for row in rows:
                 state[row][...] = self._before[row][part]
-        move.apply(state)
+        op.apply(state)
         for row, update in updates.items():
             state[row] += update
 
     def _end(self, row: str, vector: Array) -> None:
-        real = vector.astype(np.float64)
-        largest = float(np.abs(self.state[row] - real).max())
-        self.deviations.append(Deviation(row, largest, largest / max(float(np.abs(real).max()), 1e-300)))
+        recorded = vector.astype(np.float64)
+        largest = float(np.abs(self.state[row] - recorded).max())
+        self.deviations.append(Deviation(row, largest, largest / max(float(np.abs(recorded).max()), 1e-300)))
 
 
 def _central_parts(event: Event) -> list[tuple[int, slice]]:
-    """Number of a move and its coordinates, for each part of the central variable.
+    """Return the event's sequence number and weight slice for each parameter-server shard.
 
-    Only version 1 has several parts: each server of `exchange.server: sharded` made the moves in its own order.
+    Only version 1 traces have several shards (`exchange.server: sharded`), each with its own update order.
     """
     if "cuts" not in event:
         return [(event["at"], slice(0, sys.maxsize))]
@@ -323,14 +314,14 @@ def _central_parts(event: Event) -> list[tuple[int, slice]]:
 
 
 def _central_moves(row: str, event: Event, part: slice) -> list[tuple[slice, MixingOp]]:
-    """Moves of a part with their coordinates: a flush adds up parameters, but averages the buffers behind them."""
+    """Return (slice, mixing operation) pairs for a server event. A flush sums parameters but averages buffers."""
     if event["do"] == "elastic":
         return [(part, Elastic([row], CENTER, event["alpha"]))]
     if event["do"] == "fetch":
         return [(part, Copy(row, CENTER))]
     assert event["do"] == "flush"
-    border = min(max(event["parameters"], part.start), part.stop)
-    added, averaged = slice(part.start, border), slice(border, part.stop)
+    first_buffer_index = min(max(event["parameters"], part.start), part.stop)
+    added, averaged = slice(part.start, first_buffer_index), slice(first_buffer_index, part.stop)
     return [(added, Flush(CENTER, _accumulator(row))), (averaged, Merge(CENTER, row, event["share"]))]
 
 

@@ -1,8 +1,8 @@
 """Simulation of exchange methods: M workers in one process, with Gaussian updates in place of gradients.
 
-With the clock `round`, a step is a local step and the exchanges of every worker, in random order; with `tick`, those of
-one random worker (thesis 2.4). Messages are merged when they are sent (delivery `instant`) or at the receiver's next
-step (`queued`).
+With the `round` clock, every worker takes a local step and exchanges, in random order, in each simulation step. With
+the `tick` clock, only one random worker does (thesis 2.4). Messages are merged when they are sent (`instant` delivery)
+or at the receiver's next step (`queued` delivery).
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from gosgd.utils.usable_processors import usable_processors
 Clock = Literal["round", "tick"]
 DeliveryName = Literal["instant", "queued"]
 Pair = tuple[int, int]
-"""A repeat and a worker, both counted from 0."""
+"""A (repeat index, worker index) pair, both zero-based."""
 _BLOCK = 1 << 18
-"""Numbers that fit into the cache. So many are measured at a time, and drawn at a time with the clock `tick`."""
+"""Elements per chunk when measuring errors or drawing noise for the `tick` clock, chosen to fit the CPU cache."""
 _FEW = 1000
-"""Largest number of workers whose weights are summed in their own precision."""
+"""With more workers than this, their weights are summed in float64 to limit rounding errors."""
 
 
 @dataclass(frozen=True)
@@ -41,13 +41,12 @@ class ConsensusSimConfig:
     """Settings of a simulation.
 
     Attributes:
-        workers: M.
-        dimension: D.
-        steps: rounds or ticks.
-        variance: sigma^2 of each coordinate of an update.
-        repeats: R, independent runs side by side.
-        slow: the first worker makes one local step while every other one makes this many.
-        dtype: of the weights; errors are added up in float64.
+        dimension: number of parameters, D.
+        steps: number of rounds or ticks, depending on `clock`.
+        variance: per-coordinate variance of the random updates.
+        repeats: number of independent runs, R, simulated as a batch.
+        slow: slowdown factor of the first worker, which acts as a straggler.
+        dtype: dtype of the weights. Errors are accumulated in float64.
     """
 
     workers: int
@@ -73,18 +72,15 @@ class ConsensusSimConfig:
 
 
 class Turn:
-    """The active workers of a step: all workers, all but the slow first one, or one in each repeat.
+    """The workers that are active in one simulation step: all, all except the straggler, or one per repeat.
 
     Args:
-        step: counted from 0.
-        counts: [R, M], local steps that each worker has made.
-        generator: for the order and the random choices of workers.
-        active: [R], the active worker of each repeat; None for all workers.
-        first: the first active worker, if `active` is None.
+        counts: number of local steps that each worker has taken, shape [R, M].
+        active: the active worker of each repeat, shape [R]. If None, all workers from index `first` on are active.
 
     Attributes:
-        rows: index of the active workers in an array [R, M, ...].
-        round: the round that ends with this step, counted from 0, or None.
+        rows: index that selects the active workers from an array of shape [R, M, ...].
+        round: zero-based index of the round that this step completes, or None.
     """
 
     def __init__(
@@ -102,75 +98,71 @@ class Turn:
         self.round = None if rest else done - 1
 
     def due(self, test: Callable[[int], bool]) -> list[Pair]:
-        """Active workers whose number of earlier local steps passes a test, in random order."""
+        """Return the active workers whose step count satisfies the predicate, in random order."""
         if self._active is None:
             chosen = np.full(self._counts.shape, test(self._step))
-            chosen[:, 0] = test(int(self._counts[0, 0]))  # the only worker that may have made fewer steps
+            chosen[:, 0] = test(int(self._counts[0, 0]))  # worker 0 may be a straggler with a lower step count
             return self.pairs(chosen[self.rows])
         return [pair for pair in enumerate(self._active) if test(int(self._counts[pair]))]
 
     def selected(self, probability: float) -> list[Pair]:
-        """Active workers, each selected with a probability, in random order."""
+        """Sample each active worker with the given probability, and return the sample in random order."""
         dtype = np.float32 if self._active is None else np.float64
         draws = self._generator.random(self._counts[self.rows].shape, dtype=dtype)
         return self.pairs(np.less(draws, probability))
 
     def pairs(self, chosen: NDArray[Any]) -> list[Pair]:
-        """The chosen ones among the active workers, in random order; `chosen` is laid out as an array at `rows`."""
+        """Convert a boolean mask over the active workers to (repeat, worker) pairs in random order."""
         if self._active is not None:
-            return [pair for pair, one in zip(enumerate(self._active), chosen.tolist(), strict=True) if one]
-        found = np.argwhere(chosen)
-        found[:, 1] += self._first
-        return self._generator.permutation(found).tolist() if len(found) else []
+            return [pair for pair, is_chosen in zip(enumerate(self._active), chosen.tolist(), strict=True) if is_chosen]
+        indices = np.argwhere(chosen)
+        indices[:, 1] += self._first
+        return self._generator.permutation(indices).tolist() if len(indices) else []
 
     def active_among(self, repeat: int, workers: Collection[int]) -> list[int]:
-        """The active ones among some workers of a repeat."""
+        """Return the subset of `workers` that is active in the given repeat."""
         if self._active is None:
             return [worker for worker in workers if worker >= self._first]
         return [self._active[repeat]] if self._active[repeat] in workers else []
 
 
 class Simulation:
-    """All workers of a method, which follow its schedule. Methods with further state, such as masses, have subclasses.
+    """Simulates workers that follow a communication schedule. Stateful methods, such as GoSGD, subclass this.
 
     Attributes:
-        state: [R, 1 + M, D], w~ and the workers in every repeat; [R, 1 + 2 M, D] with accumulators of updates.
-        weights: [R, M, D], the workers' part of the state.
-        sent: number of sent weight vectors in all repeats.
-        events: number of local steps in all repeats.
-        seconds: processor time of these steps.
+        state: central and worker weights, shape [R, 1 + M, D], or [R, 1 + 2 M, D] with update accumulators.
+        weights: view of the workers' rows of `state`, shape [R, M, D].
+        sent: number of weight vectors sent, summed over repeats.
+        events: number of local steps, summed over repeats.
+        seconds: CPU time spent in these steps.
     """
 
     def __init__(self, schedule: Schedule, settings: ConsensusSimConfig) -> None:
         self.settings = settings
         self.sent, self.events, self.seconds = 0.0, 0, 0.0
         may_flush = [rule for rule in schedule if isinstance(rule, ServerMixing) or not callable(rule.move)]
-        accumulates = any(isinstance(move, Flush) for rule in may_flush for _, move in rule.moves())
+        accumulates = any(isinstance(op, Flush) for rule in may_flush for _, op in rule.moves())
         rows = 1 + settings.workers * (1 + accumulates)
         self.state = np.zeros((settings.repeats, rows, settings.dimension), settings.dtype)
         self.weights = self.state[:, 1 : settings.workers + 1]
         self._accumulators = self.state[:, settings.workers + 1 :] if accumulates else None
         self._schedule = schedule
         self._push_sum = Masses(settings.workers)
-        self._in_flight: tuple[int, MixingOp, NDArray[Any]] | None = (
-            None  # the round in which it is due, and the snapshot
-        )
+        self._in_flight: tuple[int, MixingOp, NDArray[Any]] | None = None  # (due round, operation, weight snapshot)
         self._counts = np.zeros((settings.repeats, settings.workers), np.int64)
         self._generator = np.random.default_rng([settings.seed, 1])
         self.peers = random.Random(repr((settings.seed, "peers")))
 
     @property
     def nbytes(self) -> int:
-        """Memory of the simulated state."""
         return self.state.nbytes + self._counts.nbytes
 
     def step(self, step: int, updates: NDArray[Any], active: NDArray[Any] | None = None) -> None:
-        """Make a local step of every worker, or of one in each repeat, with the exchanges around it.
+        """Apply one local update to the active workers, and run the exchanges before and after it.
 
         Args:
-            step: counted from 0.
-            updates: [R, M, D], or [R, D] with `active`.
-            active: [R], the worker of each repeat.
+            updates: shape [R, M, D], or [R, D] if `active` is given.
+            active: the single active worker of each repeat, shape [R]. By default all workers are active.
         """
         start_time = time.thread_time()
         first = int(active is None and step % self.settings.slow > 0)
@@ -202,17 +194,17 @@ class Simulation:
     def _exchange(self, rule: MixingRule, turn: Turn) -> None:
         workers = self.settings.workers
         if isinstance(rule, SyncMixing):
-            move = rule.at(turn.round or 0) if rule.always or turn.round is not None else None
-            if self._in_flight is not None and (turn.round == self._in_flight[0] or move is not None):
+            op = rule.at(turn.round or 0) if rule.always or turn.round is not None else None
+            if self._in_flight is not None and (turn.round == self._in_flight[0] or op is not None):
                 self._apply_delayed(*self._in_flight[1:])
-            if move is not None:
+            if op is not None:
                 if rule.delay:
-                    self._in_flight = (turn.round or 0) + rule.delay, move, self.state.copy()
+                    self._in_flight = (turn.round or 0) + rule.delay, op, self.state.copy()
                 else:
-                    self._push_sum.advance(move).apply(self.state.swapaxes(0, 1))
-                # With the clock `tick`, a step belongs to one worker, and so does a move with `always`.
+                    self._push_sum.advance(op).apply(self.state.swapaxes(0, 1))
+                # Gradient averaging runs on every tick, but a tick is one worker's step, so count 1 / M of the traffic.
                 steps = workers if rule.always and self.settings.clock == "tick" else 1
-                self.sent += len(self.state) * move.vectors / steps
+                self.sent += len(self.state) * op.vectors / steps
         elif isinstance(rule, ServerMixing):
             for repeat, worker in turn.due(rule.due):
                 self._apply(rule.move(worker + 1), repeat)
@@ -221,33 +213,33 @@ class Simulation:
                 peer = int(self.peers.random() * (workers - 1))
                 self._apply(rule.move(worker + 1, peer + (peer >= worker) + 1), repeat)
 
-    def _apply_delayed(self, move: MixingOp, snapshot: NDArray[Any]) -> None:
-        """w <- K s + a (w - s); see gosgd.gossip.schedules.delayed_mixing."""
+    def _apply_delayed(self, op: MixingOp, snapshot: NDArray[Any]) -> None:
+        """Mix an earlier snapshot and add the local progress made since; see gosgd.gossip.schedules.delayed_mixing."""
         self._in_flight = None
         masses = self._push_sum.values
         self.state -= snapshot
-        self._push_sum.advance(move).apply(snapshot.swapaxes(0, 1))
+        self._push_sum.advance(op).apply(snapshot.swapaxes(0, 1))
         self.weights *= (masses / self._push_sum.values)[:, None]
         self.state += snapshot
 
-    def _apply(self, move: MixingOp, repeat: int) -> None:
-        move.apply(self.state[repeat])
-        self.sent += move.vectors
+    def _apply(self, op: MixingOp, repeat: int) -> None:
+        op.apply(self.state[repeat])
+        self.sent += op.vectors
 
     def effective_workers(self) -> float:
-        """1 / sum lambda_m^2, mean over the repeats: M if all workers have the same weight in w~."""
+        """Return the effective sample size of the push-sum weights, which is M if all workers are weighted equally."""
         return float(self.settings.workers**2 / (self._push_sum.values**2).sum())
 
     def error(self) -> NDArray[np.float64]:
-        """[R], the consensus error epsilon = sum_m ||w_m - mean||^2 (thesis section 2.5.1)."""
-        together = max(1, _BLOCK // self.weights[0].size)
-        starts = range(0, len(self.weights), together)
-        return np.concatenate([_errors(self.weights[start : start + together]) for start in starts])
+        """Return the consensus error sum_m ||w_m - mean||^2 of each repeat (thesis section 2.5.1)."""
+        repeats_per_chunk = max(1, _BLOCK // self.weights[0].size)
+        starts = range(0, len(self.weights), repeats_per_chunk)
+        return np.concatenate([_errors(self.weights[start : start + repeats_per_chunk]) for start in starts])
 
 
 def _errors(weights: NDArray[Any]) -> NDArray[np.float64]:
-    """[R], the consensus errors of weights [R, M, D]."""
-    # sum ||g_m||^2 - ||sum g_m||^2 / M with the gaps g to the first worker, which stay small when w~ does not.
+    """Return the consensus error of each repeat, for weights of shape [repeats, workers, D]."""
+    # Subtract the first worker's weights to avoid cancellation in sum ||g_m||^2 - ||sum g_m||^2 / M.
     gaps = weights - weights[:, :1]
     total = gaps.sum(1, dtype=gaps.dtype if gaps.shape[1] <= _FEW else np.float64)
     squares = np.einsum("rmd,rmd->rm", gaps, gaps).sum(1, dtype=np.float64)
@@ -259,11 +251,11 @@ class Method(Protocol):
     """Interface of `gosgd.gossip.methods.base.MethodConfig` that analyses use."""
 
     def exchanges(self, workers: int) -> Schedule:
-        """The schedule of moves for M workers."""
+        """Return the communication schedule for this number of workers."""
         ...
 
     def simulation(self, settings: ConsensusSimConfig) -> Simulation:
-        """A simulation of the method."""
+        """Create a consensus simulation of the method."""
         ...
 
 
@@ -272,13 +264,13 @@ class Result:
     """Measurements of a simulated method.
 
     Attributes:
-        steps: [T], numbers of steps after which the error was measured.
-        errors: [R, T], consensus error of each repeat.
-        events: number of local steps in all repeats.
-        messages: sent weight vectors per local step.
-        effective: effective number of workers, mean over the second half of the measurements.
-        seconds: processor time of the steps, without the measurements.
-        nbytes: memory of the simulated state.
+        steps: step counts at which the error was measured, shape [T].
+        errors: consensus error of each repeat, shape [R, T].
+        events: number of local steps, summed over repeats.
+        messages: weight vectors sent per local step.
+        effective: effective number of workers, averaged over the second half of the measurements.
+        seconds: CPU time of the steps, excluding the measurements.
+        nbytes: size of the simulated state.
     """
 
     steps: NDArray[np.int64]
@@ -291,17 +283,17 @@ class Result:
 
     @property
     def mean(self) -> NDArray[np.float64]:
-        """[T], the mean over the repeats."""
+        """Consensus error averaged over the repeats, shape [T]."""
         return np.asarray(self.errors.mean(0))
 
     @property
     def sem(self) -> NDArray[np.float64] | None:
-        """[T], the standard error of the mean; None with a single repeat."""
+        """Standard error of the mean, shape [T], or None with a single repeat."""
         repeats = len(self.errors)
         return np.asarray(self.errors.std(0, ddof=1) / repeats**0.5) if repeats > 1 else None
 
     def level(self, since: int = 0) -> tuple[float, float | None]:
-        """The mean error from step `since` on and its standard error, None with a single repeat."""
+        """Return the mean error from step `since` on, and its standard error (None with a single repeat)."""
         levels = self.errors[:, self.steps >= since].mean(1)
         return float(levels.mean()), float(levels.std(ddof=1) / len(levels) ** 0.5) if len(levels) > 1 else None
 
@@ -317,8 +309,8 @@ def compare(
     """Simulate methods with the same random updates, which reduces the noise of their differences.
 
     Args:
-        methods: options, such as `GoSGDConfig(rho=0.1)`.
-        measure: numbers of steps, from 1, after which the consensus error is measured; every step by default.
+        methods: method configurations, such as `GoSGDConfig(rho=0.1)`.
+        measure: one-based steps after which to measure the consensus error. Defaults to every step.
 
     Raises:
         UserError: the options do not fit the number of workers, or a step is out of range.
@@ -333,28 +325,28 @@ def compare(
     effective: list[list[float]] = [[] for _ in simulations]
     due = {*measured}
     for step, (updates, active) in enumerate(_updates(settings)):
-        for simulation, found, workers in zip(simulations, errors, effective, strict=True):
+        for simulation, method_errors, workers in zip(simulations, errors, effective, strict=True):
             simulation.step(step, updates, active)
             if step + 1 in due:
-                found.append(simulation.error())
+                method_errors.append(simulation.error())
                 workers.append(simulation.effective_workers())
     return [
         Result(
             steps=np.array(measured, np.int64),
-            errors=np.array(found, np.float64).reshape(len(measured), settings.repeats).T,
+            errors=np.array(method_errors, np.float64).reshape(len(measured), settings.repeats).T,
             events=simulation.events,
             messages=simulation.sent / simulation.events,
             effective=float(np.mean(workers[len(workers) // 2 :])) if workers else settings.workers,
             seconds=simulation.seconds,
             nbytes=simulation.nbytes,
         )
-        for simulation, found, workers in zip(simulations, errors, effective, strict=True)
+        for simulation, method_errors, workers in zip(simulations, errors, effective, strict=True)
     ]
 
 
 @contextlib.contextmanager
 def _one_free_processor() -> Iterator[None]:
-    """Keep BLAS from using all processors, because its threads spin between two products."""
+    """Keep one CPU free of BLAS threads, which busy-wait between matrix products."""
     blas = ThreadpoolController().select(user_api="blas")
     threads = min([usable_processors() - 1, *(library["num_threads"] for library in blas.info())])
     with blas.limit(limits=max(1, threads)):
@@ -362,13 +354,13 @@ def _one_free_processor() -> Iterator[None]:
 
 
 def _updates(settings: ConsensusSimConfig) -> Iterator[tuple[NDArray[Any], NDArray[Any] | None]]:
-    """Random updates of each step and, with the clock `tick`, the active workers [R]."""
+    """Yield each step's random updates and, with the `tick` clock, the active worker of each repeat."""
     generator = np.random.Generator(np.random.SFC64([settings.seed, 0]))
     ticks = settings.clock == "tick"
     block = max(1, min(settings.steps, _BLOCK // (settings.repeats * settings.dimension))) if ticks else 1
     shape = (block, settings.repeats, *([] if ticks else [settings.workers]), settings.dimension)
     buffers = itertools.cycle(np.empty((2, *shape), settings.dtype))
-    choices = (settings.workers - 1) * settings.slow + 1  # one for the first worker, `slow` for every other
+    choices = (settings.workers - 1) * settings.slow + 1  # the straggler is drawn `slow` times less often than others
 
     def draw(noise: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any] | None]:
         draws = generator.integers(choices, size=(block, settings.repeats)) if ticks else None
@@ -377,12 +369,12 @@ def _updates(settings: ConsensusSimConfig) -> Iterator[tuple[NDArray[Any], NDArr
             noise *= math.sqrt(settings.variance)
         return noise, None if draws is None else -(-draws // settings.slow)
 
-    # Drawing takes half of the time of a large simulation, so a thread draws the next block meanwhile.
+    # Generating noise takes half the time of a large simulation, so a background thread prefetches the next block.
     is_large = math.prod(shape) > _BLOCK
     with ThreadPoolExecutor(1) as thread, _one_free_processor() if is_large else contextlib.nullcontext():
-        ahead = None
+        prefetched = None
         for start in range(0, settings.steps, block):
-            noise, active = ahead.result() if ahead else draw(next(buffers))
-            ahead = thread.submit(draw, next(buffers)) if is_large else None
+            noise, active = prefetched.result() if prefetched else draw(next(buffers))
+            prefetched = thread.submit(draw, next(buffers)) if is_large else None
             for index in range(min(block, settings.steps - start)):
                 yield noise[index], None if active is None else active[index]
