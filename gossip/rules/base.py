@@ -12,7 +12,7 @@ State = dict[str, Any]
 
 
 class MixFunction(Protocol):
-    """The argument `mix` of a rule. All workers must call it equally often, with equal shapes and dtypes."""
+    """Type of the `mix` argument of rule hooks. All workers must make the same calls, with equal shapes and dtypes."""
 
     def __call__(self, *tensors: Tensor, decode: Callable[..., Tensor] | None = None) -> Tensor:
         """Return sum_s K[r, s] t_s on worker r as a new tensor, for the mixing matrix K of the current round.
@@ -31,7 +31,8 @@ class Message(NamedTuple):
         weights: a flat copy [D] of the sender's parameters.
         sender: the sender's rank.
         staleness: the steps that the sender has taken since it sent the message.
-        share: the message's part of the combined mass (push-sum weight) of the message and the receiver.
+        share: the default merge coefficient: the message's push-sum weight divided by the sum of the message's and
+            the receiver's push-sum weights.
     """
 
     weights: Tensor
@@ -52,16 +53,16 @@ class UpdateRule:
     Attributes:
         rank: rank of this worker.
         workers: number of workers.
-        step: index of the current optimizer step, from 0. `exchange` sees that of the step which it follows.
+        step: zero-based index of the current optimizer step. In `exchange`, this is the step that just finished.
         lr: learning rate of that step, in the optimizer's first parameter group.
         tau: steps per round, the option `exchange.tau` of `matrix`.
         shapes: parameter shapes by name, in the order of the flat vectors.
     """
 
     needs_constant_matrix: ClassVar[bool] = False
-    """Whether the rule is wrong if the mixing matrix changes between rounds. Such topologies are then rejected."""
+    """Whether the rule requires the same mixing matrix in every round. Time-varying topologies are then rejected."""
     gradient_needs_mix: ClassVar[bool] = False
-    """Whether `gradient` calls `mix`. GoSGD has no `mix`, and then rejects the rule before the job starts."""
+    """Whether `gradient` calls `mix`. GoSGD does not provide `mix`, so it rejects such a rule before the job starts."""
     rank: int
     workers: int
     step: int

@@ -46,9 +46,9 @@ class Choco(UpdateRule, ABC):
         self.size = len(weights)
         if self.start == "zero":
             return {"public": torch.zeros_like(weights), "mixed": torch.zeros_like(weights)}
-        # Only at step 0 do all workers have the same weights. Later, K public takes one uncompressed message.
-        is_common = getattr(self, "step", 0) == 0
-        return {"public": weights.clone(), "mixed": weights.clone() if is_common else None}
+        # Workers are only known to have equal weights at step 0. A later start needs one uncompressed exchange.
+        weights_are_equal = getattr(self, "step", 0) == 0
+        return {"public": weights.clone(), "mixed": weights.clone() if weights_are_equal else None}
 
     def exchange(self, weights: Tensor, state: State, mix: MixFunction) -> Tensor:
         if state["mixed"] is None:

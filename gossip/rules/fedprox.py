@@ -1,4 +1,4 @@
-"""FedProx."""
+"""The FedProx update rule, which adds a proximal term to the local loss."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class FedProx(UpdateRule):
         each step:      x <- x - lr (g + mu (x - anchor))
         each exchange:  x, anchor <- K x
 
-    Li et al. 2020, Federated optimization in heterogeneous networks. The paper has the complete graph.
+    Li et al. 2020, Federated optimization in heterogeneous networks. The paper uses the complete graph.
     """
 
     def __init__(self, mu: float = 0.01) -> None:

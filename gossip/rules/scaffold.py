@@ -1,4 +1,4 @@
-"""SCAFFOLD."""
+"""The SCAFFOLD update rule, which corrects client drift with control variates."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from gosgd.gossip.rules.base import MixFunction, State, UpdateRule
 
 
 class Scaffold(UpdateRule):
-    """Corrects the drift of local steps with control variates: c_i estimates the worker's gradient, c that of all.
+    """Corrects client drift with control variates: c_i estimates the local gradient, and c the global gradient.
 
         each step:      y <- y - lr (g - c_i + c)
         each exchange:  c_i' = mean of g in this round
@@ -19,7 +19,7 @@ class Scaffold(UpdateRule):
     Only the correction c - c_i is stored. With plain SGD, c_i' equals c_i - c + (x - y) / (tau lr).
 
     Karimireddy et al. 2020, SCAFFOLD: Stochastic controlled averaging for federated learning, algorithm 1 with option
-    II. The paper has the complete graph. On other graphs, each worker has its own x and c.
+    II. The paper uses the complete graph. On other graphs, each worker has its own x and c.
     """
 
     def __init__(self, global_lr: float = 1.0) -> None:
@@ -37,7 +37,7 @@ class Scaffold(UpdateRule):
         return gradient
 
     def exchange(self, weights: Tensor, state: State, mix: MixFunction) -> Tensor:
-        mean = state["sum"].div_(state["steps"])  # c + c_i' - c_i
+        mean = state["sum"].div_(state["steps"])  # mean corrected gradient of this round, c + c_i' - c_i
         state["correction"] += mix(mean).sub_(mean)
         x = mix(state["x"].lerp_(weights, self.global_lr))
         state.update(x=x, sum=mean.zero_(), steps=0)

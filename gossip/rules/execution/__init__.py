@@ -1,1 +1,1 @@
-"""Runs an update rule in a worker: its creation, its hooks in the optimizer, its messages and its state."""
+"""Runs an update rule on a worker: loading, optimizer hooks, communication and checkpointing."""

@@ -1,9 +1,9 @@
-"""Checks that the workers make the same calls of `mix`, before any of them waits for a message that never comes.
+"""Detects mismatched `mix` calls between workers before they cause a deadlock.
 
-A worker describes each call, and the end of each hook, to the next rank. If the workers disagree, then some worker is
-in a call that its predecessor has not made, and raises an error. Calls are also compared with the neighbours in the
-topology, because gloo aborts on a message of the wrong size and NCCL does not notice it. Unlike an all-reduce, this
-does not make a worker wait for all others.
+Each worker sends a description of every `mix` call and hook exit to the next rank. If the workers disagree, at least
+one differs from its predecessor and raises an error. Calls are also compared with the neighbours in the topology,
+because gloo aborts on a message size mismatch and NCCL does not detect it. Unlike an all-reduce, this check does not
+synchronize all workers.
 """
 
 from __future__ import annotations
@@ -30,12 +30,7 @@ class _CallComparison(NamedTuple):
 
 
 class CallCheck:
-    """The comparisons of one worker.
-
-    Args:
-        name: of the rule.
-        group: a gloo group of all workers without other point-to-point messages.
-    """
+    """Compares this worker's `mix` calls with its peers'. `group` must be a gloo group with no other P2P traffic."""
 
     def __init__(self, name: str, group: dist.ProcessGroup) -> None:
         self._name = name
@@ -43,39 +38,36 @@ class CallCheck:
         self._pending: deque[_CallComparison] = deque()
 
     def announce(self, description: str, neighbours: Iterable[int] = ()) -> None:
-        """Begin to compare what this worker does now, without waiting for the others."""
+        """Start a non-blocking comparison of the current call's description with the neighbouring ranks."""
         group = self._group
         text = description.encode()
         if len(text) > _DESCRIPTION_BYTES:
             text = text[: _DESCRIPTION_BYTES - 12] + b"... %08x" % zlib.crc32(text)
-        own = torch.frombuffer(bytearray(text.ljust(_DESCRIPTION_BYTES)), dtype=torch.uint8)
+        local_call = torch.frombuffer(bytearray(text.ljust(_DESCRIPTION_BYTES)), dtype=torch.uint8)
         received = {}
-        # The predecessor comes first, because only it is certain to send something.
+        # Check the previous rank first: it is the only rank that is sure to send, even if the calls are mismatched.
         for rank in dict.fromkeys([(group.rank() - 1) % group.size(), *neighbours]):
-            theirs = torch.empty_like(own)
-            received[rank] = group.recv([theirs], rank, 0), theirs
-        sends = [group.send([own], rank, 0) for rank in {(group.rank() + 1) % group.size(), *neighbours}]
-        self._pending.append(_CallComparison(own, received, sends))
+            peer_call = torch.empty_like(local_call)
+            received[rank] = group.recv([peer_call], rank, 0), peer_call
+        sends = [group.send([local_call], rank, 0) for rank in {(group.rank() + 1) % group.size(), *neighbours}]
+        self._pending.append(_CallComparison(local_call, received, sends))
         if len(self._pending) > _MOST_PENDING:
             self._check_oldest()
 
     def wait(self) -> None:
-        """Finish all comparisons.
-
-        Raises:
-            ConfigError: another worker has done something else.
-        """
+        """Wait for all pending comparisons. Raises `ConfigError` if another worker made a different call."""
         while self._pending:
             self._check_oldest()
 
     def _check_oldest(self) -> None:
-        own, received, sends = self._pending.popleft()
-        for rank, (work, theirs) in received.items():
+        local_call, received, sends = self._pending.popleft()
+        for rank, (work, peer_call) in received.items():
             work.wait()
-            if not torch.equal(own, theirs):
+            if not torch.equal(local_call, peer_call):
                 raise ConfigError(
-                    f"rule {self._name}: got {_text(own)} on worker {self._group.rank()}, but {_text(theirs)} on worker"
-                    f" {rank}; expected the same calls of mix on all workers, with equal shapes and dtypes"
+                    f"rule {self._name}: got {_text(local_call)} on worker {self._group.rank()}, but"
+                    f" {_text(peer_call)} on worker {rank}; expected the same calls of mix on all workers, with equal"
+                    " shapes and dtypes"
                 )
         for work in sends:
             work.wait()

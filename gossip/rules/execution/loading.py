@@ -1,4 +1,4 @@
-"""Turns the option `rule` into an `UpdateRule`, and checks that the rule suits a topology."""
+"""Builds an `UpdateRule` from the `rule` option, and checks that the rule supports the topology."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Method = Literal["matrix", "gosgd"]
 
 
 def names_rule(given: Any) -> bool:
-    """Return whether the value of an option stands for an update rule."""
+    """Return whether an option value refers to an update rule."""
     try:
         _find(given)
     except UserError:
@@ -42,24 +42,24 @@ def names_rule(given: Any) -> bool:
 
 
 def create_rule(given: Any, method: Method = "matrix") -> UpdateRule:
-    """Return the rule for `module:Class`, a class or an instance, or for a mapping of its `name` and options.
+    """Build a rule from a `module:Class` string, a class, an instance, or a mapping with `name` and options.
 
     Raises:
-        UserError: it is no rule, rejects an option, or has a hook with the wrong parameters or for another method.
+        UserError: the value is not a rule, an option is invalid, or a hook has the wrong signature or is unsupported.
     """
-    found, options = _find(given)
-    if isinstance(found, UpdateRule):
+    target, options = _find(given)
+    if isinstance(target, UpdateRule):
         if options:
             raise UserError(
                 f"rule: the options {sorted(options)} cannot be applied to an instance; pass them to its constructor,"
                 " or pass the class"
             )
-        rule = copy.copy(found)  # the user may pass one instance to several exchanges
+        rule = copy.copy(target)  # the user may pass one instance to several exchanges
     else:
-        name = getattr(found, "func", found).__name__
-        check_call("rule", name, found, **options)
+        name = getattr(target, "func", target).__name__
+        check_call("rule", name, target, **options)
         try:
-            rule = found(**options)
+            rule = target(**options)
         except (TypeError, ValueError) as error:
             raise UserError(f"rule {name} with {options}: {message(error)}") from error
     _check_method(rule, method)
@@ -68,7 +68,6 @@ def create_rule(given: Any, method: Method = "matrix") -> UpdateRule:
 
 
 def overrides(rule: UpdateRule, hook: str) -> bool:
-    """Return whether a rule has its own version of a hook."""
     return getattr(getattr(rule, hook), "__func__", None) is not getattr(UpdateRule, hook)
 
 
@@ -82,31 +81,35 @@ def accepts(rule: UpdateRule, hook: str, arguments: int) -> bool:
 
 
 def has_merge_hook(given: Any) -> bool:
-    """Return whether a rule is written for GoSGD. Rules from before that hook may have a helper named `merge`."""
-    found, _ = _find(given)
-    found = found.func if isinstance(found, functools.partial) else found
-    kind: Any = found if isinstance(found, type) else type(found)
-    if kind.merge is UpdateRule.merge or not inspect.isfunction(kind.merge):
+    """Return whether a rule implements GoSGD's `merge` hook. A `merge` that the rule calls itself is only a helper."""
+    target, _ = _find(given)
+    target = target.func if isinstance(target, functools.partial) else target
+    rule_class: Any = target if isinstance(target, type) else type(target)
+    if rule_class.merge is UpdateRule.merge or not inspect.isfunction(rule_class.merge):
         return False
-    others = (member for base in kind.__mro__ for name, member in vars(base).items() if name != "merge")
-    return not any(_uses_merge(inspect.unwrap(one).__code__) for one in others if inspect.isfunction(one))
+    other_members = (member for base in rule_class.__mro__ for name, member in vars(base).items() if name != "merge")
+    return not any(
+        _uses_merge(inspect.unwrap(function).__code__) for function in other_members if inspect.isfunction(function)
+    )
 
 
 def _uses_merge(code: CodeType) -> bool:
-    return "merge" in code.co_names or any(_uses_merge(one) for one in code.co_consts if isinstance(one, CodeType))
+    return "merge" in code.co_names or any(
+        _uses_merge(constant) for constant in code.co_consts if isinstance(constant, CodeType)
+    )
 
 
-def _find(given: Any) -> tuple[Any, dict[str, Any]]:
-    options = dict(given) if isinstance(given, Mapping) else {"name": given}
+def _find(spec: Any) -> tuple[Any, dict[str, Any]]:
+    options = dict(spec) if isinstance(spec, Mapping) else {"name": spec}
     name = options.pop("name", None)
-    found = import_object(name) if isinstance(name, str) and ":" in name else name
-    made = found.func if isinstance(found, functools.partial) else found
-    if not issubclass(made if isinstance(made, type) else type(made), UpdateRule):
-        bundled = ", ".join(f"gosgd:{one}" for one in rules.__all__ if one != "UpdateRule")
+    target = import_object(name) if isinstance(name, str) and ":" in name else name
+    unwrapped = target.func if isinstance(target, functools.partial) else target
+    if not issubclass(unwrapped if isinstance(unwrapped, type) else type(unwrapped), UpdateRule):
+        bundled = ", ".join(f"gosgd:{rule_name}" for rule_name in rules.__all__ if rule_name != "UpdateRule")
         raise UserError(
             f"rule: got the name {describe(name)}, expected 'module:Class' of a gosgd.UpdateRule, or one of {bundled}"
         )
-    return found, options
+    return target, options
 
 
 def _check_method(rule: UpdateRule, method: Method) -> None:
@@ -136,8 +139,8 @@ def _check_interface(rule: UpdateRule, method: Method) -> None:
             )
         omits_mix = hook == "gradient" and accepts(rule, hook, len(parameters) - 1)
         if not omits_mix and not accepts(rule, hook, len(parameters)):
-            found = signature(getattr(rule, hook))
-            raise UserError(f"rule {name}: got {hook}{found}, expected {hook}({', '.join(parameters)})")
+            actual_signature = signature(getattr(rule, hook))
+            raise UserError(f"rule {name}: got {hook}{actual_signature}, expected {hook}({', '.join(parameters)})")
     for reserved in ("rank", "workers", "step", "lr", "shapes"):
         if hasattr(rule, reserved):  # such as the rank of a low-rank compressor, or a server's learning rate
             raise UserError(
@@ -146,11 +149,7 @@ def _check_interface(rule: UpdateRule, method: Method) -> None:
 
 
 def check_matrix(rule: UpdateRule, move: Mix, first: Mix) -> None:
-    """Check a matrix of the topology whose first one is `first`.
-
-    Raises:
-        UserError: the rule has no meaning with it.
-    """
+    """Raise `UserError` if the rule does not support this mixing matrix. `first` is the first round's matrix."""
     name = f"rule {type(rule).__name__}"
     if isinstance(move, Push):
         raise UserError(

@@ -1,4 +1,4 @@
-"""The function `mix` that a rule receives."""
+"""Implements the `mix` function that is passed to the hooks of an update rule."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class Mixer:
     """Implements `MixFunction` for one call of a hook.
 
     Attributes:
-        where: the hook and the step, for messages.
-        calls: None if this is the only worker.
+        where: names the hook and the step in error messages.
+        calls: detects mismatched calls between workers; None with a single worker.
     """
 
     where: str
@@ -64,23 +64,23 @@ class Mixer:
             self.calls.wait()
 
     def _mix_decoded(self, tensors: Sequence[Tensor], decode: Callable[..., Tensor]) -> Tensor:
-        shares = self.move.matrix[self.rank + 1].tolist()
+        coefficients = self.move.matrix[self.rank + 1].tolist()
         message = _pack(tensors)
-        own = decode(*_unpack(message, tensors))
-        if not isinstance(own, Tensor) or not own.is_floating_point():
+        local_term = decode(*_unpack(message, tensors))
+        if not isinstance(local_term, Tensor) or not local_term.is_floating_point():
             raise ConfigError(
-                f"rule: got {describe_tensor(own)} from decode in {self.where}, expected a floating-point tensor"
+                f"rule: got {describe_tensor(local_term)} from decode in {self.where}, expected a floating-point tensor"
             )
-        dtype = own.dtype
-        total: Tensor = own.to(summation_dtype(dtype)) * shares[self.rank + 1]
-        del own  # it has the size of the weights
+        dtype = local_term.dtype
+        total: Tensor = local_term.to(summation_dtype(dtype)) * coefficients[self.rank + 1]
+        del local_term  # free this model-sized tensor before decoding the next message
         for source, received in self.neighbours.gather(self.move, message):
-            total.add_(decode(*_unpack(received, tensors)), alpha=shares[source])
+            total.add_(decode(*_unpack(received, tensors)), alpha=coefficients[source])
         return total.to(dtype)
 
 
 class NoMixer:
-    """The argument `mix` with GoSGD."""
+    """Placeholder for `mix` that raises an error, because GoSGD has no synchronous mixing."""
 
     def __call__(self, *tensors: Tensor, **options: object) -> NoReturn:
         raise ConfigError(f"rule: {NO_MIX}")
@@ -96,14 +96,14 @@ def _check_tensors(call: str, tensors: Sequence[Tensor]) -> None:
 
 
 def describe_tensor(value: object) -> str:
-    """Return a text such as `float32[10]`, or the type of anything but a tensor."""
+    """Format a tensor's dtype and shape, such as `float32[10]`. Other values are shown by type name."""
     if not isinstance(value, Tensor):
         return type(value).__name__
     return f"{str(value.dtype).removeprefix('torch.')}{list(value.shape)}"
 
 
 def _pack(tensors: Sequence[Tensor]) -> Tensor:
-    """Join the bytes of tensors, so that each neighbour gets one message."""
+    """Concatenate tensors into one byte tensor, so that each neighbour gets a single message."""
     dense = [tensors[0].new_empty(tensor.shape, dtype=tensor.dtype).copy_(tensor) for tensor in tensors]
     return torch.cat([tensor.view(-1).view(torch.uint8) for tensor in dense])
 

@@ -31,7 +31,7 @@ class ParameterVectors:
     def set_weights(self, vector: Tensor) -> None:
         torch._foreach_copy_(self._flat.parameters, self._split(vector))
         self._flat.synchronize()
-        self._flat.write_back(slice(0, self._flat.parameter_size))  # a replicated worker broadcasts what has changed
+        self._flat.write_back(slice(0, self._flat.parameter_size))  # marks the range for broadcast to the DDP replicas
 
     def set_gradient(self, vector: Tensor) -> None:
         torch._foreach_copy_(self._dense_gradients(), self._split(vector))

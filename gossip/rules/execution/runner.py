@@ -27,15 +27,15 @@ from gosgd.utils.errors import ConfigError, UserError
 
 
 class RuleRunner:
-    """The update rule of one worker.
+    """Runs an update rule on one worker.
 
     Args:
-        neighbours: None for GoSGD.
-        show: prints a line for the user.
+        neighbours: communicates with the neighbours in the topology; None for GoSGD.
+        show: prints a message for the user.
 
     Attributes:
         hooks_updates: whether `attach` installs an `UpdateHook`.
-        after_gradient: is called when the rule has replaced the gradients.
+        after_gradient: callback that runs after the rule has replaced the gradients.
     """
 
     def __init__(
@@ -66,18 +66,18 @@ class RuleRunner:
         self._gradient_step: int | None = None
 
     def overrides(self, hook: str) -> bool:
-        """Return whether the rule has its own version of a hook. The default ones need no copies of the weights."""
+        """Return whether the rule overrides a hook. Default hooks are skipped to avoid copying the weights."""
         return overrides(self._rule, hook)
 
     def attach(self, optimizer: Optimizer, before_update: Callable[[], None]) -> None:
         """Call `before_update` in every step of an optimizer.
 
         Raises:
-            UserError: the rule changes gradients, and this is not the one optimizer of the exchanged parameters.
+            UserError: the rule changes gradients, but this is a second optimizer or does not train the model.
         """
         if optimizer in self._optimizers:
             return
-        trains_model = any(self._flat.exchanges(one) for group in optimizer.param_groups for one in group["params"])
+        trains_model = any(self._flat.exchanges(param) for group in optimizer.param_groups for param in group["params"])
         if self.overrides("gradient") and (self._hooks or not trains_model):
             got = "a second optimizer" if self._hooks else "an optimizer of other tensors"
             raise UserError(
@@ -90,7 +90,7 @@ class RuleRunner:
 
     @torch.no_grad()
     def start(self, step: int, group: dist.ProcessGroup | None) -> None:
-        """Create the initial state. `group` is for `CallCheck`, and None for a single worker."""
+        """Create the rule's initial state. `group` is used to detect mismatched calls, and is None for one worker."""
         self._calls = None if group is None else CallCheck(self._name, group)
         for hook in self._hooks:
             hook.take_over_scaling()
@@ -99,7 +99,7 @@ class RuleRunner:
             self._state = self._rule.init(self._vectors.weights()) if self.overrides("init") else {}
         if not isinstance(self._state, dict):
             raise ConfigError(f"rule {self._name}: got {describe_tensor(self._state)} from init, expected a dict")
-        self._split_state()  # fails now instead of at the first checkpoint
+        self._split_state()  # reject unserializable state now instead of at the first checkpoint
         self._attributes = self._attribute_versions()
 
     def _without_autocast(self) -> torch.autocast:
@@ -115,13 +115,13 @@ class RuleRunner:
             self._rule.lr = float(lr)
 
     def check_matrix(self, move: Mix) -> None:
-        """Raise a `UserError` if the rule has no meaning with the matrix of a round."""
+        """Raise `UserError` if the rule does not support this round's mixing matrix."""
         self._first_move = self._first_move or move
         check_matrix(self._rule, move, self._first_move)
 
     @torch.no_grad()
     def change_gradient(self, move: Mix | None) -> None:
-        """Replace the gradients by those of the rule. `move` is None if the schedule leaves this round out."""
+        """Run the rule's `gradient` hook and write back the result. `move` is None in rounds without an exchange."""
         if self._gradient_step == self._rule.step:
             raise ConfigError(
                 f"rule {self._name}: got a second gradient in step {self._rule.step}, expected one; call"
@@ -135,7 +135,7 @@ class RuleRunner:
         self.after_gradient()
 
     def end_step(self, step: int) -> None:
-        """Check that the update has used the rule's gradient."""
+        """Check that the rule's `gradient` hook ran during this optimizer step."""
         self._rule.step = step
         if self.overrides("gradient") and self._gradient_step != step:
             raise ConfigError(
@@ -145,28 +145,27 @@ class RuleRunner:
 
     @torch.no_grad()
     def exchange(self, move: Mix) -> None:
-        """Replace the weights by those of the rule, and mix the buffers."""
+        """Update the parameters with the rule's `exchange` hook, and apply the plain mixing matrix to the buffers."""
         assert self._neighbours is not None
-        mixed_as_usual = self._flat.vector
+        default_mixed = self._flat.vector
         if self.overrides("exchange"):
             mix = self._mixer("exchange", move)
             self._vectors.set_weights(self._call("exchange", self._vectors.weights(), self._state, mix))
-            mixed_as_usual = mixed_as_usual[self._flat.parameter_size :]
-        if self._calls is not None and len(mixed_as_usual):
+            default_mixed = default_mixed[self._flat.parameter_size :]
+        if self._calls is not None and len(default_mixed):
             self._calls.wait()
-        self._neighbours.mix(move, {self._rule.rank + 1: mixed_as_usual})
+        self._neighbours.mix(move, {self._rule.rank + 1: default_mixed})
 
     @torch.no_grad()
     def merge(self, load: Callable[[], Event | None], sender: int, staleness: int, share: float) -> Event | None:
-        """Merge a GoSGD message with the rule, and its buffers as usual.
+        """Merge a GoSGD message: parameters with the rule's `merge` hook, buffers by linear interpolation.
 
-        Args:
-            load: decodes the message into the model, whatever its quantization. Its result is returned.
+        `load` must copy the dequantized message into the model. Its event is returned.
         """
         buffers = self._flat.vector[self._flat.parameter_size :]
-        weights, own_buffers = self._vectors.weights(), buffers.clone()
+        weights, local_buffers = self._vectors.weights(), buffers.clone()
         event = load()
-        buffers.copy_(own_buffers.lerp_(buffers, share))
+        buffers.copy_(local_buffers.lerp_(buffers, share))
         self._flat.write_back()
         message = Message(self._vectors.weights(), sender, staleness, share)
         self._vectors.set_weights(self._call("merge", weights, message, self._state))
@@ -175,10 +174,10 @@ class RuleRunner:
     def _where(self, hook: str) -> str:
         return f"`{hook}` of step {self._rule.step}"
 
-    def _mixer(self, hook: str, move: Mix) -> Mixer | NoMixer:
+    def _mixer(self, hook: str, op: Mix) -> Mixer | NoMixer:
         if self._neighbours is None:
             return NoMixer()
-        return Mixer(self._where(hook), move, self._rule.rank, self._neighbours, self._calls)
+        return Mixer(self._where(hook), op, self._rule.rank, self._neighbours, self._calls)
 
     def _call(self, hook: str, *arguments: object) -> Tensor:
         where = self._where(hook)
@@ -193,28 +192,28 @@ class RuleRunner:
             self._calls.announce(f"the end of {where}")
         return result
 
-    # ---- end
+    # ---- shutdown
 
     def announce_end(self) -> None:
-        """Give an error to the workers that call `mix` after the last step of this one."""
+        """Announce the end of training, so that peers that still call `mix` raise an error instead of hanging."""
         if self._calls is not None:
             self._calls.announce("the end of the training")
 
     def wait_for_end(self) -> None:
-        """Finish the comparisons with the other workers."""
+        """Wait for the pending checks that all workers made the same `mix` calls."""
         if self._calls is not None:
             self._calls.wait()
             self._calls = None
 
     def close(self) -> None:
-        """Leave the optimizers as they were."""
+        """Remove the optimizer hooks."""
         while self._hooks:
             self._hooks.pop().remove()
 
     # ---- checkpoints
 
     def state_dict(self) -> dict[str, Any]:
-        """Return a copy of the state in host memory, with what it belongs to."""
+        """Return a CPU copy of the rule's state, tagged with the rule name, rank and world size."""
         self._warn_about_attributes()
         tree, tensors = self._split_state()
         constant = self._first_move if self._rule.needs_constant_matrix else None
@@ -226,13 +225,13 @@ class RuleRunner:
         }
 
     def can_restore(self, saved: dict[str, Any] | None, move: Mix | None) -> bool:
-        """Return whether `saved` is from this rule and worker, and suits the topology's matrix if that is known."""
+        """Return whether `saved` matches this rule, rank and world size and, if known, the mixing matrix."""
         if saved is None or saved["owner"] != self._owner:
             return False
         return move is None or saved["matrix"] is None or np.array_equal(saved["matrix"].cpu().numpy(), move.matrix)
 
     def restore(self, saved: dict[str, Any]) -> None:
-        """Continue with the result of `state_dict`."""
+        """Load a state returned by `state_dict`."""
         self._state = saved["state"]
         tree, tensors = self._split_state()
         for name, tensor in tensors.items():
@@ -255,7 +254,9 @@ class RuleRunner:
         return {name: _version(value) for name, value in vars(self._rule).items() if name not in ("step", "lr")}
 
     def _warn_about_attributes(self) -> None:
-        changed = [name for name, now in self._attribute_versions().items() if self._attributes.get(name) != now]
+        changed = [
+            name for name, version in self._attribute_versions().items() if self._attributes.get(name) != version
+        ]
         if changed and self._attributes and self._rule.rank == 0:
             self._attributes = {}
             self._show(
@@ -265,7 +266,7 @@ class RuleRunner:
 
 
 def _version(value: object) -> object:
-    """Return something that differs after an attribute has been changed, without copying tensors."""
+    """Return a fingerprint that changes when the value is modified, without copying tensors."""
     if isinstance(value, Tensor):
         return id(value), value._version
     if isinstance(value, torch.Generator):

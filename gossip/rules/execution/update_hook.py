@@ -16,8 +16,8 @@ _HANDLES_SCALING = "_step_supports_amp_scaling"
 class UpdateHook:
     """Calls `before_update` in each step of an optimizer.
 
-    After an overflow, a `GradScaler` leaves out the step on one worker while its neighbours wait in `mix`. So the
-    optimizer declares that it handles loss scaling, and this hook does that: it removes the gradients of such a step.
+    After an overflow, `GradScaler` would skip the step on one worker while its neighbours block in `mix`. This hook
+    therefore takes over loss scaling: the step always runs, but its gradients are discarded after an overflow.
     """
 
     def __init__(self, optimizer: Optimizer, before_update: Callable[[], None]) -> None:
@@ -29,17 +29,17 @@ class UpdateHook:
         self.take_over_scaling()
 
     def take_over_scaling(self) -> None:
-        """Let a `GradScaler` call every step. Restoring the optimizer from a checkpoint may undo this."""
+        """Make `GradScaler` call `optimizer.step()` even after an overflow. Loading a checkpoint may undo this."""
         setattr(self.optimizer, _HANDLES_SCALING, True)
 
     def remove(self) -> None:
-        """Leave the optimizer as it was."""
+        """Remove the hooks and restore the optimizer's loss-scaling flag."""
         setattr(self.optimizer, _HANDLES_SCALING, self._handled_scaling)
         for handle in self._handles:
             handle.remove()
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
-        if self._in_step:  # the hooks run twice if the step of a subclass calls that of its base
+        if self._in_step:  # step hooks run twice if an optimizer subclass calls super().step()
             return None
         self._in_step = True
         closure = closure_in(args, kwargs)
@@ -60,7 +60,7 @@ class UpdateHook:
         self._in_step = False
 
     def _prepare_gradients(self) -> None:
-        optimizer: Any = self.optimizer  # the scaler adds two attributes for the duration of the step
+        optimizer: Any = self.optimizer  # GradScaler sets `found_inf` and `grad_scale` during the step
         found_inf, scale = getattr(optimizer, "found_inf", None), getattr(optimizer, "grad_scale", None)
         if found_inf is None:
             self._before_update()
@@ -71,8 +71,8 @@ class UpdateHook:
             self._before_update()
             optimizer.zero_grad(set_to_none=True)
             return
-        if scale is not None:  # otherwise the loop has unscaled the gradients to clip them
-            for parameter in (one for group in optimizer.param_groups for one in group["params"]):
+        if scale is not None:  # None if the training loop has already called scaler.unscale_()
+            for parameter in (param for group in optimizer.param_groups for param in group["params"]):
                 if parameter.grad is not None:
                     parameter.grad.div_(scale)
         self._before_update()
