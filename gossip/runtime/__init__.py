@@ -1,1 +1,1 @@
-"""What every method needs around its algorithm: the job, devices, start-up, shutdown and recovery."""
+"""Runtime support shared by all exchange methods: job setup, devices, startup, shutdown and recovery."""

@@ -1,4 +1,4 @@
-"""Regular search for tensors that training changes although they are not in the exchanged vector."""
+"""Periodically looks for tensors that change during training but are missing from the exchanged flat vector."""
 
 from __future__ import annotations
 
@@ -12,15 +12,14 @@ from gosgd.gossip.weights.added_tensors import AddedTensor, AddedTensors
 _log = logging.getLogger("gosgd")
 _SEARCHED_EVERY = 20
 _COMPARED_EVERY = 100
-"""Steps between two searches, and between two that compare frozen values. Both also follow steps 1, 2, 4, 8 and 16."""
+"""Steps between checks that frozen parameters are unchanged. They are also checked after steps 1, 2, 4, 8 and 16."""
 
 
 class AddedTensorSearch:
-    """Warns about such tensors, for methods that cannot exchange them. `AddedTensorGroups` exchanges them instead.
+    """Warns about trained tensors outside the flat vector. The subclass `AddedTensorGroups` exchanges them instead.
 
     Attributes:
-        exchanges_them: whether the tensors are exchanged.
-        harmless: reasons for which tensors stay equal on all workers without an exchange.
+        harmless: `AddedTensor.reason` values that need no warning, because such tensors stay equal on all workers.
     """
 
     exchanges_them = False
@@ -36,25 +35,24 @@ class AddedTensorSearch:
         return {}
 
     def load_by_name(self, values: dict[str, Tensor]) -> None:
-        """Restore `values_by_name` of any worker, also in tensors that this worker's script has not unfrozen yet."""
-        present = {added.name: added.find() for added in self.tensors.search(compare_values=False)}
-        for name, tensor in (present | self.values_by_name()).items():
+        """Load tensors saved by any worker's `values_by_name`, including tensors that are still frozen here."""
+        current = {added.name: added.find() for added in self.tensors.search(compare_values=False)}
+        for name, tensor in (current | self.values_by_name()).items():
             if tensor is not None and name in values:
                 tensor.data.copy_(values[name])
 
     def after_step(self, process_steps: int) -> None:
-        """Search if it is due."""
         early = process_steps in (1, 2, 4, 8, 16)
         if early or process_steps % _SEARCHED_EVERY == 0:
             self.update(compare_values=early or process_steps % _COMPARED_EVERY == 0)
 
     def update(self, compare_values: bool) -> None:
-        """Search now, unless this worker is the only one that the job can have."""
+        """Search for added tensors now. This is skipped in jobs that are limited to a single worker."""
         if self._job.directory.capacity > 1:
             self._handle({added.name: added for added in self.tensors.search(compare_values)})
 
-    def _handle(self, present: dict[str, AddedTensor]) -> None:
-        for added in present.values():
+    def _handle(self, current: dict[str, AddedTensor]) -> None:
+        for added in current.values():
             if added.reason:
                 self._warn(added)
 

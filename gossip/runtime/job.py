@@ -1,7 +1,7 @@
-"""Rank, device and job directory of this process.
+"""The rank, device and shared-memory directory of this process.
 
-`gosgd train` passes them to its workers in environment variables. Under plain torchrun the workers agree on the
-directories through torchrun's store.
+`gosgd train` passes them in environment variables. Under plain torchrun, the workers set up the directories through
+torchrun's rendezvous store.
 """
 
 from __future__ import annotations
@@ -36,43 +36,43 @@ from gosgd.utils.errors import UserError
 Result = TypeVar("Result")
 
 JOB = "GOSGD_JOB"
-"""Environment variable with the job directory's path, set by the launcher for its workers."""
+"""Environment variable in which the launcher passes the path of the shared-memory directory to its workers."""
 
 REPLICA = "GOSGD_REPLICA"
-"""Environment variable with the folder in which the processes of a worker find each other in a job on several hosts."""
+"""Environment variable with the rendezvous directory for the processes of one worker in a multi-host job."""
 
 _log = logging.getLogger("gosgd")
 _SLOW_S = 10.0
 _FEW_WORKERS = 16
 SILENCE_S = 300.0
-"""Time after which a collective operation fails because a worker does not take part."""
+"""Timeout of collective operations, in seconds."""
 
 _stores: list[Store] = []
-"""One per exchange; kept, because the object of rank 0 may be the server of the store."""
+"""Keeps each exchange's rendezvous store alive, because rank 0's store object may own the TCPStore server."""
 
 
 _provided: list[Callable[[], Job]] = []
 
 
-def provide_job(find: Callable[[], Job]) -> None:
-    """Let `Job.from_environment` call `find` from now on, because the environment is that which a script expects."""
-    _provided.append(find)
+def provide_job(factory: Callable[[], Job]) -> None:
+    """Override `Job.from_environment` with a factory, for when the environment variables are set up for a script."""
+    _provided.append(factory)
 
 
 @dataclass(frozen=True)
 class Job:
-    """A job, as one of its workers sees it.
+    """A worker's view of the distributed job.
 
     Attributes:
-        rank: the number of this worker. It is below `workers`, unless the worker has joined later.
-        workers: M, the number of workers that the job was started with.
-        local_rank: index among the workers of this host.
-        directory: the folder in shared memory through which the workers of this host find each other.
-        supervised: whether a launcher owns the directory and removes it; otherwise the last worker does.
-        hosts: the hosts of the job, or None if there is only one.
-        shard: the position of this process in its worker, if a worker is a group of processes that hold one model.
-        server: arguments of the interpreter that start a server process, for jobs without a launcher.
-        clock: the wall clock, or the simulated time of this worker.
+        rank: rank of this worker. It is below `workers`, unless the worker joined the job later.
+        workers: the initial number of workers, M.
+        local_rank: index among the workers on this host.
+        directory: the shared-memory directory through which the workers on this host find each other.
+        supervised: whether a launcher owns and removes the directory. Otherwise the last worker removes it.
+        hosts: the hosts of the job, or None on a single host.
+        shard: this process's position within its worker, if the worker's model spans several processes.
+        server: Python command-line arguments that start the parameter server in jobs without a launcher.
+        clock: the wall clock, or this worker's simulated clock.
     """
 
     rank: int
@@ -82,15 +82,15 @@ class Job:
     supervised: bool
     hosts: Hosts | None = None
     shard: Shard | None = None
-    server: tuple[str, ...] = ("-m", "gosgd.gossip.central.server_process")  # a released default; see _compat.py
+    server: tuple[str, ...] = ("-m", "gosgd.gossip.central.server_process")  # old path, resolved by _compat.py
     clock: Clock = WALL_CLOCK
 
     @classmethod
     def from_environment(cls, shard: Shard | None = None) -> Job:
-        """The job that the environment variables of the launcher or of torchrun describe; without them, one worker.
+        """Create the job from the environment variables of gosgd or torchrun. Without them, the job has one worker.
 
         Args:
-            shard: this process's model shard, if the model is sharded. A job then consists of one shard per replica.
+            shard: this process's model shard, if any. The job then connects the same shard of every replica.
 
         Raises:
             UserError: the environment is incomplete, or the store at MASTER_ADDR cannot be reached.
@@ -99,17 +99,19 @@ class Job:
         if _provided and shard is None:
             return _provided[-1]()
         rank, workers = _integer("RANK", 0), _integer("WORLD_SIZE", 1)
-        joined = JOB in os.environ and rank >= workers > 0  # it was added to a running job
+        joined = JOB in os.environ and rank >= workers > 0  # this worker was added to a running job
         if not (joined or 0 <= rank < workers):
             raise UserError(f"got RANK={rank} and WORLD_SIZE={workers}, expected 0 <= RANK < WORLD_SIZE")
         count = shard.count if shard else 1
         local_rank, replicas = _integer("LOCAL_RANK", rank) // count, workers // count
         if JOB in os.environ:
             directory = ShmDirectory.open(os.environ[JOB])
-            relayed = supervised_hosts(directory, rank // count, shard.index if shard else 0)
+            launcher_hosts = supervised_hosts(directory, rank // count, shard.index if shard else 0)
             if shard and shard.index:
                 directory = directory.of_shard(shard.index)
-            return cls(rank // count, replicas, local_rank, directory, supervised=True, hosts=relayed, shard=shard)
+            return cls(
+                rank // count, replicas, local_rank, directory, supervised=True, hosts=launcher_hosts, shard=shard
+            )
         if replicas == 1:
             if "WORLD_SIZE" not in os.environ and dist.is_initialized() and dist.get_world_size() > 1:
                 raise UserError(
@@ -121,8 +123,8 @@ class Job:
                 _log.warning("all %d ranks form a single worker, so there is no peer to exchange weights with", workers)
             return cls(0, 1, local_rank, ShmDirectory.create(1, 1), supervised=False, shard=shard)
         directory, hosts = _agree(rank, workers, shard)
-        several = len(hosts.ranks) > 1
-        return cls(rank // count, replicas, local_rank, directory, False, hosts if several else None, shard)
+        is_multi_host = len(hosts.ranks) > 1
+        return cls(rank // count, replicas, local_rank, directory, False, hosts if is_multi_host else None, shard)
 
     @property
     def local_ranks(self) -> Sequence[int]:
@@ -131,20 +133,20 @@ class Job:
 
     @property
     def elastic(self) -> bool:
-        """Whether hosts may join and leave the job. Each of them has a run directory of its own then."""
+        """Whether hosts may join and leave the job. Each host then has its own run directory."""
         return self.hosts is not None and self.hosts.elastic
 
     @property
     def is_large_simulation(self) -> bool:
-        """Whether so many workers share the CPUs that communication between all pairs would dominate the cost."""
+        """Whether this is a simulation with so many workers that all-to-all communication would dominate CPU time."""
         return self.clock.simulated and self.workers > _FEW_WORKERS
 
     def started_at(self) -> float:
-        """Time when the first worker of the job began to train, in seconds since 1970; now, if this is the first."""
+        """Return the Unix time at which training started. The first worker to call this records the current time."""
         return self.directory.record_beginning(time.time())
 
     def abort(self) -> None:
-        """Remove the directory of a failed job without a launcher."""
+        """Remove the shared-memory directory after a failure, unless a launcher is responsible for it."""
         if not self.supervised and self.rank == min(self.local_ranks):
             self.directory.remove()
 
@@ -159,21 +161,21 @@ class Job:
 
         Args:
             name: prefix of the keys.
-            own_replica: whether only the processes of this worker use it, which are on one host.
+            own_replica: whether the store is only for this worker's processes, which share a host.
         """
         if self.hosts is None or self.supervised or own_replica:  # torchrun's store may be on a host that fails
-            # One file for each name: a process that is killed while it writes leaves a file that blocks its readers.
+            # Use a separate file per store, because a process killed during a write blocks all readers of that file.
             folder = Path(os.environ.get(REPLICA) or self.directory.of_all_shards().path)
             path = folder / f"store-{name}"
-            path.touch(mode=0o600)  # torch would let other users read it
+            path.touch(mode=0o600)  # FileStore would create the file world-readable
             return FileStore(str(path))
-        # torchrun keeps its store over restarts, with the addresses of dead workers.
+        # torchrun's store survives restarts, so a per-attempt prefix hides the addresses of dead workers.
         return PrefixStore(f"{_attempt(None)}/{name}", _stores[-1])
 
     def process_group(self, device: torch.device, own_replica: bool = False) -> None:
-        """Join torch.distributed's default group: with NCCL if every process has a GPU of its own, otherwise with gloo.
+        """Initialize the default process group, with NCCL if every process has its own GPU and with gloo otherwise.
 
-        NCCL refuses two ranks on one GPU.
+        NCCL does not support two ranks on one GPU.
 
         Args:
             own_replica: whether the group consists of the processes of this worker, not of the whole job.
@@ -183,28 +185,28 @@ class Job:
         if own_replica:
             rank, size = shard.index, shard.count
         if self.supervised or own_replica:
-            for library in ("GLOO", "NCCL"):  # not reachable from other hosts, whose name need not resolve
+            for library in ("GLOO", "NCCL"):  # loopback is private and works even if the hostname does not resolve
                 os.environ.setdefault(f"{library}_SOCKET_IFNAME", "lo")
         elif self.hosts is not None and (name := interface(os.environ["MASTER_ADDR"])):
             os.environ.setdefault("GLOO_SOCKET_IFNAME", name)  # a host's name often resolves to its loopback interface
         if self.is_large_simulation:  # connect two workers only when they first communicate
             os.environ.setdefault("TORCH_GLOO_LAZY_INIT", "1")
         store = self.store(f"replica-{shard.start}" if own_replica else "group", own_replica)
-        own_gpu = self._has_own_gpu(device, store, rank, size)
-        backend = dist.get_default_backend_for_device(device) if own_gpu else "gloo"
-        if own_gpu and self.shard:  # which also agrees on numbers on the CPU
+        has_exclusive_gpu = self._has_own_gpu(device, store, rank, size)
+        backend = dist.get_default_backend_for_device(device) if has_exclusive_gpu else "gloo"
+        if has_exclusive_gpu and self.shard:  # multi-process workers also run collectives on CPU tensors
             backend = f"cpu:gloo,{device.type}:{backend}"
         dist.init_process_group(
             backend,
             store=store,
-            device_id=device if own_gpu else None,
+            device_id=device if has_exclusive_gpu else None,
             rank=rank,
             world_size=size,
             timeout=GROUP_TIMEOUT if own_replica or self.workers == 1 else timedelta(seconds=SILENCE_S),
         )
 
     def _has_own_gpu(self, device: torch.device, store: Store, rank: int, size: int) -> bool:
-        """Whether every process of a group has an accelerator of its own; all get the same answer."""
+        """Return whether every process in the group has its own accelerator. All ranks get the same result."""
         name = f"{self.directory.host()}/{device}"
         if device.type == "cuda":
             name = str(torch.cuda.get_device_properties(device).uuid)
@@ -224,40 +226,42 @@ def _integer(name: str, default: int) -> int:
 
 
 def _attempt(shard: Shard | None) -> str:
-    """Key prefix for this start of the workers and the newest exchange of this process."""
+    """Return a store key prefix that is unique to this restart attempt and the most recently created exchange."""
     exchange = f"{len(_stores)}.{shard.index}" if shard else str(len(_stores))
     return f"gosgd/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}/{exchange}"
 
 
 def _agree(rank: int, workers: int, shard: Shard | None) -> tuple[ShmDirectory, Hosts]:
-    """Agree with all workers on job directories, through torchrun's store; each exchange has its own."""
+    """Rendezvous through torchrun's store and create this exchange's shared-memory directory on each host."""
     if "MASTER_ADDR" not in os.environ or "MASTER_PORT" not in os.environ:
         raise UserError(
             f"got WORLD_SIZE={workers} without MASTER_ADDR and MASTER_PORT, expected the environment that torchrun"
             " sets; start the program with torchrun --nproc-per-node=N"
         )
     key = job_key()
-    # torchrun serves its store before it starts the workers. Without it, worker 0 may start much later than this one.
+    # torchrun's store is up before any worker starts. Otherwise rank 0 hosts the store and may start much later.
     connect_s = PATIENCE_S if _torchrun_serves() else dist.constants.default_pg_timeout.total_seconds()
     with _warn_if_slow(rank, workers):
         try:
-            shared, _, _ = _use_store(rank, connect_s, lambda: next(iter(rendezvous("env://", rank, workers))))
+            store, _, _ = _use_store(rank, connect_s, lambda: next(iter(rendezvous("env://", rank, workers))))
         except dist.DistError as error:
-            why = str(error).partition("\n")[0]
-            raise UserError(f"the rendezvous at {_where()} failed ({why}); check MASTER_ADDR and MASTER_PORT") from None
-        _stores.append(shared)
+            reason = str(error).partition("\n")[0]
+            raise UserError(
+                f"the rendezvous at {_where()} failed ({reason}); check MASTER_ADDR and MASTER_PORT"
+            ) from None
+        _stores.append(store)
         count = shard.count if shard else 1
-        group = partial(group_by_host, shared, key, _attempt(shard), rank // count, workers // count)
-        return _use_store(rank, 3 * PATIENCE_S, group)  # its own waits for workers end earlier, and name them
+        group = partial(group_by_host, store, key, _attempt(shard), rank // count, workers // count)
+        return _use_store(rank, 3 * PATIENCE_S, group)  # outlasts the inner timeouts, which name the missing workers
 
 
 def _use_store(rank: int, seconds: float, call: Callable[[], Result]) -> Result:
-    """Make a call that would wait forever for a store or a resolver that hangs."""
-    silence = TimeoutError(
+    """Run a store operation with a timeout, because an unresponsive store or DNS resolver would block forever."""
+    timeout_error = TimeoutError(
         f"worker {rank}: the store at {_where()} has not answered within {seconds:.0f} s; check that this host can"
         " resolve MASTER_ADDR, and that torchrun or worker 0, which hosts the rendezvous store, is running there"
     )
-    return call_within(seconds, call, silence)
+    return call_within(seconds, call, timeout_error)
 
 
 def _torchrun_serves() -> bool:
@@ -271,11 +275,11 @@ def _where() -> str:
 
 @contextlib.contextmanager
 def _warn_if_slow(rank: int, workers: int) -> Iterator[None]:
-    """Log what this worker waits for if the block takes long."""
-    serves = rank == 0 and not _torchrun_serves()
+    """Log a warning if the rendezvous inside this context is slow."""
+    hosts_store = rank == 0 and not _torchrun_serves()
     text = f"worker {rank}: waiting at {_where()} for the others of {workers} workers, expected all to be started with"
     text += f" the same WORLD_SIZE, MASTER_ADDR, MASTER_PORT and {SECRET}"
-    if serves:
+    if hosts_store:
         text += "; worker 0 cannot rejoin a running job alone: end the other workers and restart all"
     timer = threading.Timer(_SLOW_S, _log.warning, [text])
     timer.daemon = True

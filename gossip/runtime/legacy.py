@@ -1,4 +1,4 @@
-"""Adapters with the signatures of earlier releases, which only the old names in gosgd/_compat.py refer to."""
+"""Backward-compatibility adapters for old constructor signatures, reachable only through gosgd/_compat.py."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gosgd.gossip.runtime.traits.with_server import ParameterServerTraits
 
 
 class ServerSupervision(ParameterServerTraits):
-    """`ParameterServerTraits`, with its option as an argument."""
+    """Legacy form of `ParameterServerTraits` that takes `restarts_server` as a constructor argument."""
 
     def __init__(self, method: str, restarts_server: bool = True) -> None:
         super().__init__(method)
@@ -19,7 +19,7 @@ class ServerSupervision(ParameterServerTraits):
 
 
 class Coordination(MethodTraits):
-    """`MethodTraits`, built for one worker."""
+    """Legacy form of `MethodTraits` whose constructor binds it to a worker's exchange."""
 
     def __init__(self, exchange: Participant) -> None:
         super().__init__()
@@ -27,15 +27,15 @@ class Coordination(MethodTraits):
 
 
 class RejoiningCoordination(Coordination, RejoiningTraits):
-    """`RejoiningTraits`, built for one worker."""
+    """Legacy form of `RejoiningTraits` whose constructor binds it to a worker's exchange."""
 
 
 class GossipCoordination(RejoiningCoordination, GossipTraits):
-    """`GossipTraits`, built for one worker."""
+    """Legacy form of `GossipTraits` whose constructor binds it to a worker's exchange."""
 
 
 class CollectiveCoordination(Coordination, LockstepTraits):
-    """`LockstepTraits`, built for one worker."""
+    """Legacy form of `LockstepTraits` whose constructor binds it to a worker's exchange."""
 
     def __init__(self, exchange: CollectiveParticipant, equal_weights: bool = False) -> None:
         super().__init__(exchange)

@@ -28,39 +28,33 @@ _log = logging.getLogger("gosgd")
 
 
 def row(member: WorkerId) -> str:
-    """Name of a worker's row in the stacked state."""
+    """Return the name that identifies a worker process in traces."""
     return f"{member.rank}.{member.generation}"
 
 
 def message(message_id: MessageId) -> str:
-    """Name of a message's row in the stacked state."""
+    """Return the name that identifies a message in traces."""
     sender, receiver, sequence, block = message_id
     return f"{row(sender)}>{receiver.rank}#{sequence}" + (f".{block}" if block else "")
 
 
 def check_versions(folder: Path) -> None:
-    """Check that no later release has written a trace in this folder.
-
-    Raises:
-        NewerFormatError: a trace has a newer format.
-    """
+    """Raise `NewerFormatError` if the folder contains a trace in a newer format."""
     for path in sorted(folder.glob("*.jsonl")):
-        first = None
-        with contextlib.suppress(OSError, ValueError), path.open("rb") as file:  # damage is reported by a replay
-            first = json.loads(file.readline())
-        if isinstance(first, dict):
-            TRACE.check_object(path, first)
+        header = None
+        with contextlib.suppress(OSError, ValueError), path.open("rb") as file:  # replay reports corrupt files
+            header = json.loads(file.readline())
+        if isinstance(header, dict):
+            TRACE.check_object(path, header)
 
 
 class Recorder:
     """Writes the events of one worker process.
 
     Args:
-        folder: of the traces; created if it is missing.
-        member: the recorded worker process.
-        updates: whether to store every local update too, D elements per step.
-        about: further data for the replay: dimension, dtype and number of workers.
-        job_step: returns the step of the learning-rate schedule in a local update; None for the local step.
+        updates: whether to also store every local update, which costs one weight vector per step.
+        about: header fields for the replay: parameter count, dtype and number of workers.
+        job_step: returns the current step of the learning-rate schedule. If None, the local step is used.
 
     Raises:
         NewerFormatError: the folder has traces of a later release, which would be overwritten.
@@ -77,34 +71,34 @@ class Recorder:
         self._updates, self._job_step = updates, job_step
         self._broken = False
         self._before = torch.empty(0, device="cpu")
-        begin = {"do": "begin", format_versions.KEY: TRACE.version, "member": list(member), "updates": updates}
-        self._write(begin | about)
+        header = {"do": "begin", format_versions.KEY: TRACE.version, "member": list(member), "updates": updates}
+        self._write(header | about)
 
     def place(self, vector: Tensor, step: int) -> None:
-        """Record weights that did not come from an exchange: initial ones, or a published snapshot."""
+        """Record weights that were loaded directly, such as the initial weights or a published snapshot."""
         self._write({"do": "place", "step": step}, vector)
         self._keep(vector)
 
     def center(self, vector: Tensor) -> None:
-        """Record the initial central variable of a resumed run."""
+        """Record the initial central weights of a resumed run."""
         self._write({"do": "center"}, vector)
 
     def update(self, vector: Tensor, step: int, lr_factor: float = 1.0) -> None:
-        """Record the weights after local step `step`, counted from 1, and the factor on its learning rate."""
+        """Record a local optimizer step (one-based) and its learning-rate multiplier."""
         job_step = self._job_step() if self._job_step else step - 1
         event = {"do": "update", "step": step, "job_step": job_step, "lr_factor": lr_factor}
         self._write(event, vector - self._before if self._updates else None)
         self._keep(vector)
 
-    def move(self, do: str, vector: Tensor, **fields: Any) -> None:
-        """Record the weights after a linear move of the stacked state (see gosgd.gossip.communication_matrices).
+    def move(self, event_type: str, vector: Tensor, **fields: Any) -> None:
+        """Record a mixing operation (see gosgd.gossip.communication_matrices) that resulted in `vector`.
 
         Args:
-            do: `push`, `merge`, `average`, `elastic`, `fetch`, `flush`, `mix` or `blend`.
-            fields: `message`, the `part` of the weights in it, and `weight`; `turn` of a collective move; `at`, the
-                number of a move of the central variable; `terms` of a blend, by worker.
+            event_type: the event type: `push`, `merge`, `average`, `elastic`, `fetch`, `flush`, `mix` or `blend`.
+            fields: event data. Messages have `message`, `part` (element range) and `weight`. `turn` and `at` are the
+                sequence numbers of collectives and server updates. `terms` has a blend's coefficients by worker.
         """
-        self._write({"do": do, **fields})
+        self._write({"do": event_type, **fields})
         self._keep(vector)
 
     def end(self, vector: Tensor) -> None:
@@ -135,6 +129,6 @@ class Recorder:
 
 
 def _write_all(file: FileIO, data: memoryview) -> None:
-    """Write to an unbuffered file, in parts: one call writes at most 2 GiB, and less if the disk is nearly full."""
+    """Write all bytes to an unbuffered file. A single write is partial above 2 GiB or on a nearly full disk."""
     while data:
         data = data[file.write(data) :]

@@ -1,4 +1,4 @@
-"""Tracing of the changes of a worker's weights, which is off until the user asks for it."""
+"""Optional tracing of every change to a worker's weights."""
 
 from __future__ import annotations
 
@@ -16,14 +16,10 @@ from gosgd.utils.errors import UserError
 
 
 class Tracer:
-    """Passes the changes of a worker's weights to a `Recorder`. Before `begin`, all methods do nothing.
-
-    Args:
-        member: the worker process.
-        workers: number of workers with which the job started.
+    """Forwards weight changes to a `Recorder`. All methods are no-ops until `begin` is called.
 
     Attributes:
-        lr_factor: returns the factor that the method has applied to the learning rate of the last update.
+        lr_factor: returns the learning-rate multiplier that the exchange method applied to the last update.
     """
 
     def __init__(self, member: WorkerId, flat: FlatParameters, workers: int) -> None:
@@ -50,12 +46,12 @@ class Tracer:
                 "a bfloat16 model cannot be traced, because traces are replayed with NumPy; use float16, float32 or"
                 " float64"
             )
-        about = {
+        metadata = {
             "dimension": self._flat.dimension,
             "dtype": str(dtype).removeprefix("torch."),
             "workers": self._workers,
         }
-        self._recorder = Recorder(folder, self._member, updates, about, job_step)
+        self._recorder = Recorder(folder, self._member, updates, metadata, job_step)
 
     def place(self, step: int) -> None:
         """Record weights that did not come from an exchange."""
@@ -63,7 +59,7 @@ class Tracer:
             self._recorder.place(self._flat.vector, step)
 
     def center(self, center: Tensor, step: int) -> None:
-        """Record the initial central variable on worker 0. A new job needs no record, because it equals the weights."""
+        """Record the initial central weights on worker 0. Skipped at step 0, where they equal the initial weights."""
         if self._recorder is not None and self._member == WorkerId(0, 0) and step > 0:
             self._recorder.center(center)
 
@@ -72,10 +68,10 @@ class Tracer:
         if self._recorder is not None:
             self._recorder.update(self._flat.vector, step, self.lr_factor())
 
-    def move(self, do: str, **fields: Any) -> None:
-        """Record a move of the stacked state that has changed the weights; see `Recorder.move`."""
+    def move(self, event_type: str, **fields: Any) -> None:
+        """Record a mixing operation; see `Recorder.move`."""
         if self._recorder is not None:
-            self._recorder.move(do, self._flat.vector, **fields)
+            self._recorder.move(event_type, self._flat.vector, **fields)
 
     def end(self) -> None:
         """Record the final weights and close the files."""

@@ -1,4 +1,4 @@
-"""A worker's access to the consensus during training: it publishes its weights, and borrows the mean of all."""
+"""Gives a worker access to the consensus model (the average of all workers' weights) during training."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from gosgd.utils.errors import UserError
 
 
 class ConsensusSource(Protocol):
-    """The part of `Exchange` that a reader uses."""
+    """The part of `Exchange` that `ConsensusReader` uses."""
 
     kind: ClassVar[MethodTraits]
     job: Job
@@ -48,13 +48,13 @@ class ConsensusSource(Protocol):
 
 
 class ConsensusReader:
-    """Publishes the weights of one worker, and lends its model those of the consensus.
+    """Publishes a worker's weights, and temporarily loads the consensus weights into its model.
 
     Attributes:
-        schedule: decides when the worker publishes without being asked to.
-        masses: mass of every block, by which published weights count. It is empty for methods without mass.
-        in_model: whether the model has the consensus weights now.
-        averaged: whether these differ from the worker's own.
+        schedule: decides when the worker publishes automatically.
+        masses: push-sum weight of each block, used for the weighted average. Empty for methods without push-sum.
+        in_model: whether the consensus weights are currently loaded in the model.
+        averaged: whether the consensus weights differ from the local weights.
     """
 
     def __init__(self, exchange: ConsensusSource, guard: WeightGuard) -> None:
@@ -72,20 +72,19 @@ class ConsensusReader:
     # ---- publishing
 
     def publish(self) -> None:
-        """Publish the weights, unless the worker has none yet, or has those of others in its model."""
+        """Publish the local weights, unless the worker is still joining or has the consensus weights loaded."""
         exchange = self._exchange
         if exchange.status.state != State.JOINING and not self.in_model and self._guard.check(exchange.steps):
             exchange.publishing.publish(exchange.steps, exchange.job_step, self.masses)
 
     def publish_if_due(self) -> None:
-        """Publish the weights if the schedule says so."""
         self.schedule.after_step(lambda: self._exchange.job_step, self.publish)
 
     def all_published(self, job_step: int) -> bool:
-        """Return whether all workers that train and are reachable have published since this step of the job."""
+        """Return whether all active, reachable workers have published weights at or after this global step."""
         exchange = self._exchange
         if not exchange.kind.rejoins and exchange.view.awaited_founders():
-            return False  # workers without exchange do not wait for each other at the start
+            return False  # independent workers have no startup barrier, so some may not have started yet
         if exchange.kind.pushes and exchange.job.hosts is not None:
             exchange.published()  # requests the weights of other hosts
         complete = exchange.view.all_published(job_step)
@@ -94,20 +93,20 @@ class ConsensusReader:
         return complete
 
     def confirm(self, job_step: int) -> None:
-        """Let the next consensus use the weights of this step at any age, because the script has waited for them."""
+        """Exempt weights from this step from the staleness limit once, because the script has waited for them."""
         self._recent.confirm(job_step)
 
     # ---- reading
 
     @contextlib.contextmanager
     def weights(self, has_left: bool) -> Iterator[list[int]]:
-        """Give the model the consensus weights inside a block; see `Exchange.consensus_weights`."""
+        """Temporarily load the consensus weights into the model; see `Exchange.consensus_weights`."""
         if self.in_model:
             yield self._ranks
             return
         if not has_left and self._exchange.listener.has_lent_consensus():
             self.averaged = False
-            yield [member.rank for member in self._exchange.view.contributors()]
+            yield [worker_id.rank for worker_id in self._exchange.view.contributors()]
             return
         flat = self._exchange.flat
         vector, self._ranks = self._final() if has_left else self._compute()
@@ -120,7 +119,7 @@ class ConsensusReader:
             self.in_model = False
 
     def refuse_in_block(self, call: str) -> None:
-        """Raise a `UserError` for a call that would spread or lose the consensus weights in the model."""
+        """Raise `UserError` if the consensus weights are loaded, because `call` would send or overwrite them."""
         if self.in_model:
             raise UserError(
                 f"{call} is not possible inside `with exchange.consensus_weights()`; move it after the block"
@@ -135,7 +134,7 @@ class ConsensusReader:
         return None, [self._exchange.job.rank]
 
     def _compute(self) -> tuple[Tensor | None, list[int]]:
-        """Return a copy of the consensus, or None if it is this worker's model, and the ranks that it averages."""
+        """Return the consensus weights (None to use the local weights) and the ranks included in the average."""
         exchange = self._exchange
         if not exchange.status.started:
             exchange.start()

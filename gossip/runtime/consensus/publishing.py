@@ -1,4 +1,4 @@
-"""Publishing of a worker's weights, and the consensus of the weights that all workers have published."""
+"""Publishes weight snapshots for other workers to read, and averages the snapshots into the consensus model."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from gosgd.gossip.weights.consensus_error import Consensus, consensus_error
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _ATTEMPTS = 3
-"""Number of times that a block is read if its owner overwrites it meanwhile."""
+"""Maximum attempts to read a published block, which its owner may overwrite during the read."""
 
 
 class Publishing:
-    """Publishes the weights of one worker, and reads those of all. No call waits for another worker."""
+    """Publishes this worker's weights and reads every worker's published weights, without blocking on peers."""
 
     def __init__(self, transport: Transport, view: JobView, flat: FlatParameters) -> None:
         self._transport = transport
@@ -36,42 +36,41 @@ class Publishing:
 
     @property
     def allocated(self) -> bool:
-        """Whether this worker has memory for published weights."""
+        """Whether the buffer for published weights has been allocated."""
         return self._publisher is not None
 
     def allocate(self) -> Publisher:
-        """Allocate the shared memory for published weights at the first call, and return the access to it."""
+        """Return the publisher, allocating its shared memory on the first call."""
         if self._publisher is None:
-            with torch.inference_mode(False):  # later publications write to this memory outside of an evaluation
+            with torch.inference_mode(False):  # the buffer is later updated in place outside inference mode
                 self._publisher = Publisher(self._transport)
         return self._publisher
 
     def publish(self, step: int, job_step: int, masses: Sequence[int]) -> None:
-        """Publish a copy of the weights, or warn once if there is no memory for it.
+        """Publish a snapshot of the weights, or warn once if there is not enough shared memory.
 
-        Args:
-            step: local steps that the weights contain.
-            job_step: step of the job.
-            masses: mass of every block; empty for methods without mass.
+        `step` is the local step and `job_step` the global step. `masses` has each block's push-sum weight, if any.
         """
         if self._publisher is None and not self._has_no_room:
             self._publisher = publisher_if_room(self._transport)
             self._has_no_room = self._publisher is None
         if self._publisher is not None:
             self._publisher.publish(self._flat.vector, step, masses)
-        self._transport.status.set_published_at(job_step)  # also without weights, so that no worker waits for them
+        self._transport.status.set_published_at(job_step)  # even if allocation failed, so that peers stop waiting
 
     def published(self, block: int) -> list[Published]:
         """Return the newest version of a block from every worker that contributes to the consensus."""
-        found = [self._reader.newest(member, block) for member in self._view.contributors()]
-        return [one for one in found if one is not None]
+        snapshots = [self._reader.newest(worker_id, block) for worker_id in self._view.contributors()]
+        return [snapshot for snapshot in snapshots if snapshot is not None]
 
     def newest_weights(self) -> Published | None:
-        """Return a copy of the newest weights that any member has published, including dead members."""
-        found = [self._reader.newest(member) for member in self._view.all_members()]
-        candidates = [one for one in found if one is not None]
-        # The step of the job comes first, because a fast worker has made more steps of its own.
-        candidates.sort(key=lambda one: (self._view.status(one.member).published_at, one.step), reverse=True)
+        """Return a copy of the newest weights that any worker has published, including failed workers."""
+        snapshots = [self._reader.newest(worker_id) for worker_id in self._view.all_members()]
+        candidates = [snapshot for snapshot in snapshots if snapshot is not None]
+        # Sort by global step first: a fast worker's higher local step count does not mean that its weights are newer.
+        candidates.sort(
+            key=lambda snapshot: (self._view.status(snapshot.member).published_at, snapshot.step), reverse=True
+        )
         for candidate in candidates:
             weights = self._reader.read(candidate.member)
             if weights is not None:
@@ -79,7 +78,7 @@ class Publishing:
         return None
 
     def mean(self, published: Callable[[int], list[Published]]) -> Tensor | None:
-        """Return the mean [D] by mass, like `consensus`, but without the time that the consensus error takes."""
+        """Return the weighted mean of the published weights. Faster than `consensus`, which also computes the error."""
         spec = self._transport.spec
         vector = torch.empty(spec.dimension, dtype=spec.dtype, device="cpu")
         for block in range(spec.blocks):
@@ -88,21 +87,20 @@ class Publishing:
                 if not versions:
                     continue
                 vector[spec.part(block)] = consensus_of(versions)
-                if all(one.intact() for one in versions):
+                if all(snapshot.intact() for snapshot in versions):
                     break
             else:
                 return None
         return vector
 
     def consensus(self, published: Callable[[int], list[Published]], central: Tensor | None) -> Consensus | None:
-        """Compute w~ and the consensus error block by block, with one vector [D] for any number of workers.
+        """Compute the consensus weights and consensus error block by block, allocating at most one weight vector.
+
+        Returns None if no weights have been published, or if they are overwritten faster than they can be read.
 
         Args:
-            published: returns the workers' versions of a block.
-            central: w~ if the method has a central variable. Otherwise w~ is the weighted mean of the workers.
-
-        Returns:
-            None without published weights, or if they are overwritten faster than they can be read.
+            published: returns every worker's published version of a block.
+            central: the method's central weights, if any. Otherwise the workers' weighted mean is used.
         """
         spec = self._transport.spec
         vector = torch.empty(spec.dimension, dtype=spec.dtype, device="cpu") if central is None else central
@@ -110,18 +108,18 @@ class Publishing:
         versions: list[Published] = []
         for block in range(spec.blocks):
             part = spec.part(block)
-            parameters = max(0, self._flat.parameter_size - part.start)  # buffers do not count in the error
+            parameters = max(0, self._flat.parameter_size - part.start)  # the consensus error excludes buffers
             for _ in range(_ATTEMPTS):
                 versions = published(block)
                 if not versions:
                     continue
                 if central is None:
                     vector[part] = consensus_of(versions)
-                distance = consensus_error([one.vector[:parameters] for one in versions])
-                if all(one.intact() for one in versions):
+                distance = consensus_error([snapshot.vector[:parameters] for snapshot in versions])
+                if all(snapshot.intact() for snapshot in versions):
                     error += distance
                     break
             else:
                 return None
-        steps = [self._view.status(one.member).published_at for one in versions]
+        steps = [self._view.status(snapshot.member).published_at for snapshot in versions]
         return Consensus(vector, error, steps)

@@ -1,6 +1,6 @@
-"""The consensus model during training, for scripts: regular publications, and the mean of the recent ones.
+"""Provides the consensus model to custom training loops by averaging recently published weights.
 
-The worker that wants the consensus must not wait for the others, so they publish their weights in advance.
+Reading the consensus model must not block on other workers, so all workers publish their weights periodically.
 """
 
 from __future__ import annotations
@@ -20,32 +20,31 @@ from gosgd.gossip.runtime.job import Job
 _log = logging.getLogger("gosgd")
 
 _SMALL_BYTES = 32 << 20
-"""Weights of up to this size in host memory are published from the start, because that costs almost nothing."""
+"""CPU models up to this size are published periodically from the start, because the cost is negligible."""
 _PAUSE = 200
-"""Time between two publications on one host, as a multiple of the duration of a publication."""
+"""On a single host, the interval between weight snapshots as a multiple of the time that a snapshot takes."""
 _LOOK_S = 0.1
-"""Time between two looks for a request, which need a system call."""
+"""Seconds between checks for the request file. Each check costs a system call."""
 _REQUEST = "consensus-requested"
-"""File in the job directory with which a worker asks the others of its host to publish regularly."""
+"""Marker file in the shared-memory directory that asks all workers on this host to publish weights periodically."""
 
 
 def oldest_usable(job_step: int) -> int:
-    """Return the earliest step of the job whose published weights still count in the consensus at `job_step`."""
+    """Return the oldest global step whose published weights are fresh enough for the consensus model at `job_step`."""
     return job_step - max(4, job_step // 5)
 
 
 class PublicationSchedule:
-    """Decides when a worker publishes its weights without a call of the script.
+    """Decides when a worker publishes its weights automatically.
 
-    A publication is due when the last one has half the age at which it would no longer count. On one host it is also
-    due as often as 0.5 % of the time allows. Between hosts it is not, because it may cross a slow link.
+    A new snapshot is due when the last one reaches half the staleness limit. On a single host, workers also publish as
+    often as a 0.5% time overhead allows. Multi-host jobs do not, because the snapshots may cross a slow link.
 
-    Publications need shared memory, for which a script under torchrun may have no room. So they begin with the first
-    request of a worker, unless the weights are small or a launcher runs the job.
+    Snapshots need shared memory, which may be scarce under torchrun. Publishing therefore starts only when a worker
+    requests it, unless the model is small or the gosgd launcher runs the job.
 
     Args:
-        vector: the weights of this worker [D].
-        needed: whether the consensus of this method is computed from published weights.
+        needed: whether the method computes its consensus model from published weights.
     """
 
     def __init__(self, job: Job, vector: Tensor, needed: bool) -> None:
@@ -59,13 +58,13 @@ class PublicationSchedule:
         self._due_step = 0
         self._steps_to_skip = 0
 
-    def choose(self, on: bool) -> None:
-        """Follow the explicit choice of the script from now on."""
-        self._on = on and self._needed
+    def choose(self, enabled: bool) -> None:
+        """Explicitly enable or disable periodic publishing, overriding the automatic choice."""
+        self._on = enabled and self._needed
         self._chosen = True
 
     def leave_to_script(self) -> None:
-        """End the regular publications, unless the script has asked for them. They would replace its own ones."""
+        """Stop periodic publishing unless explicitly enabled, so that it cannot overwrite the script's snapshots."""
         if not self._chosen:
             self.choose(False)
 
@@ -78,13 +77,13 @@ class PublicationSchedule:
         if not self._on and (self._chosen or not self._requested()):
             return
         start_time = time.monotonic()
-        affordable = self._job.hosts is None and start_time >= self._due_at
+        within_time_budget = self._job.hosts is None and start_time >= self._due_at
         self._steps_to_skip -= 1
-        if not affordable and self._steps_to_skip > 0:
+        if not within_time_budget and self._steps_to_skip > 0:
             return
         step = job_step()
-        if not affordable and step < self._due_step:
-            # To read the step of the job takes a while, and it rarely advances 8 times as fast as this worker.
+        if not within_time_budget and step < self._due_step:
+            # Reading the global step is slow, so skip checks. It rarely advances over 8 times as fast as local steps.
             self._steps_to_skip = (self._due_step - step) // 8
             return
         publish()
@@ -110,11 +109,11 @@ class RecentConsensus:
         self._reported: list[int] = []
 
     def confirm(self, job_step: int) -> None:
-        """Let the next consensus use the weights of this step at any age, because the script has waited for them."""
+        """Exempt weights from this step from the staleness limit once, because the script has waited for them."""
         self._confirmed = job_step
 
     def compute(self, job_step: int) -> tuple[Tensor | None, list[int]]:
-        """Return the mean [D] by mass, or None if nothing can be read, and the ranks whose weights it contains."""
+        """Return the weighted mean of the recent snapshots (None if none is readable) and the contributing ranks."""
         oldest = oldest_usable(job_step)
         if self._confirmed is not None:
             oldest = min(oldest, self._confirmed)
@@ -123,8 +122,8 @@ class RecentConsensus:
 
         def recent(block: int) -> list[Published]:
             versions = self._publishing.published(block)
-            versions = [one for one in versions if self._view.status(one.member).published_at >= oldest]
-            included.update(one.member.rank for one in versions)
+            versions = [snapshot for snapshot in versions if self._view.status(snapshot.member).published_at >= oldest]
+            included.update(snapshot.member.rank for snapshot in versions)
             return versions
 
         mean = self._publishing.mean(recent)
@@ -134,7 +133,7 @@ class RecentConsensus:
 
     def _warn_about_missing(self, ranks: list[int], job_step: int) -> None:
         view = self._view
-        expected = {member.rank for member in view.contributors() if view.status(member).state == State.ACTIVE}
+        expected = {worker_id.rank for worker_id in view.contributors() if view.status(worker_id).state == State.ACTIVE}
         expected |= set(view.awaited_founders())
         missing = sorted(expected - set(ranks))
         if missing and missing != self._reported:

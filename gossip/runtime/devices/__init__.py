@@ -1,1 +1,1 @@
-"""The devices of a worker: which accelerator it uses, and the processes over which its model is sharded."""
+"""Device assignment, memory statistics and helpers for workers that span several processes."""

@@ -28,18 +28,18 @@ class BackgroundQueue:
         self._error: Exception | None = None
         self._thread: threading.Thread | None = None
         if in_thread:
-            # Unlike the thread of an executor, a daemon lets a failed worker exit while its peer is unresponsive.
+            # Unlike a ThreadPoolExecutor, a daemon thread lets a failed worker exit while its peer is unresponsive.
             self._thread = threading.Thread(target=self._serve, name="gosgd-overlap", daemon=True)
             self._thread.start()
 
     def submit(self, function: Callable[[], object]) -> Callable[[], None]:
-        """Start a function. Return one that makes the current stream wait for its results, or raises its error."""
+        """Enqueue `function`. The returned callable makes the current stream wait for it, or re-raises its error."""
         ready = None if self._stream is None else torch.accelerator.current_stream(self._device).record_event()
         future: Future[torch.Event | None] = Future()
 
         def call() -> None:
             try:
-                if self._error is not None:  # the peers' next messages would not match
+                if self._error is not None:  # after a failure, later messages would be out of sync with the peers
                     raise self._error
                 future.set_result(self._run(function, ready))
             except Exception as error:
@@ -74,4 +74,4 @@ class BackgroundQueue:
         self._error = RuntimeError("the exchange was closed with a transfer in flight")
         if self._thread is not None:
             self._calls.put(None)
-            self._thread.join(_LAST_CALL_S)  # a return from gloo during the interpreter's shutdown aborts the process
+            self._thread.join(_LAST_CALL_S)  # the process aborts if gloo returns during interpreter shutdown

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-# Exchanges average buffers; DDP would broadcast those of rank 0 in every forward pass. torch 2.13 renamed the option.
+# Disable DDP's buffer broadcast from rank 0, because the exchange averages buffers. torch 2.13 renamed the option.
 _DDP_OPTIONS = inspect.signature(DistributedDataParallel).parameters
 _NO_BUFFER_BROADCAST: dict[str, Any] = {
     "forward_sync_buffers" if "forward_sync_buffers" in _DDP_OPTIONS else "broadcast_buffers": False
@@ -32,7 +32,7 @@ class _ModelWithOthers(nn.Module):
 def data_parallel(
     model: nn.Module, others: Sequence[nn.Module], group: dist.ProcessGroup | None, find_unused_parameters: bool
 ) -> DistributedDataParallel:
-    """Wrap a model, so that its gradients and those of the other modules are averaged over a group (None: all)."""
+    """Wrap the model and any additional modules in DDP. `group=None` selects the default process group."""
     return DistributedDataParallel(
         _ModelWithOthers(model, others) if others else model,
         process_group=group,

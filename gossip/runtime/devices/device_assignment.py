@@ -26,8 +26,8 @@ class Accelerators:
 
     Attributes:
         kind: device type, such as `cuda`.
-        names: models of the usable accelerators, by device index.
-        unusable: reason why others cannot be used; empty if all can.
+        names: device names of the usable accelerators, by device index.
+        unusable: why the remaining devices cannot be used; empty if all are usable.
     """
 
     kind: str = "cpu"
@@ -35,21 +35,21 @@ class Accelerators:
     unusable: str = ""
 
     def __str__(self) -> str:
-        """Such as `2 H200 and 1 T400`, or `the CPU`."""
+        """Return a summary such as `2 H200 and 1 T400` or `the CPU`."""
         counts = Counter(name.removeprefix("NVIDIA ") for name in self.names.values())
         return " and ".join(f"{count} {name}" for name, count in counts.items()) or "the CPU"
 
 
 @functools.cache
 def find_accelerators() -> Accelerators:
-    """Ask torch and the driver, once per process. This initialises CUDA, so a process that forks must not call it."""
+    """Detect the usable accelerators. This initialises CUDA, so do not call it before forking."""
     current, count = torch.accelerator.current_accelerator(), torch.accelerator.device_count()
     if current is None or not count:
         return Accelerators()
     if current.type != "cuda":
         return Accelerators(current.type, dict.fromkeys(range(count), current.type))
     try:
-        with warnings.catch_warnings():  # about GPUs without kernels, which are excluded below
+        with warnings.catch_warnings():  # torch warns about unsupported GPUs, which are filtered out below
             warnings.simplefilter("ignore")
             torch.cuda.init()  # type: ignore[no-untyped-call, unused-ignore]
     except RuntimeError as error:  # the driver is too old, or error 802: the fabric manager is not running
@@ -57,34 +57,30 @@ def find_accelerators() -> Accelerators:
         return Accelerators(unusable=f"{count} GPU{'s' * (count > 1)}: {reason and reason[0]}")
     names, unusable = {}, []
     for index in range(count):
-        about = torch.cuda.get_device_properties(index)
-        if _has_kernels(about.major, about.minor):
-            names[index] = about.name
+        properties = torch.cuda.get_device_properties(index)
+        if _has_kernels(properties.major, properties.minor):
+            names[index] = properties.name
         else:
-            unusable.append(f"{about.name}: torch {torch.__version__} has no kernels for it")
+            unusable.append(f"{properties.name}: torch {torch.__version__} has no kernels for it")
     return Accelerators("cuda" if names else "cpu", names, "; ".join(unusable))
 
 
 def _has_kernels(major: int, minor: int) -> bool:
-    """Whether torch was built for a compute capability: binaries run on one major version, PTX on later ones too."""
+    """Return whether torch supports a compute capability. Cubins need the same major version; PTX does not."""
     built_for = [match for name in torch.cuda.get_arch_list() if (match := _BUILT_FOR.fullmatch(name))]
-    fitting = [one for one in built_for if one[1] == "compute" or int(one[2]) == major]
-    return not built_for or any((int(one[2]), int(one[3])) <= (major, minor) for one in fitting)
+    compatible = [arch for arch in built_for if arch[1] == "compute" or int(arch[2]) == major]
+    return not built_for or any((int(arch[2]), int(arch[3])) <= (major, minor) for arch in compatible)
 
 
 def require_gpu(
     setting: str = "run.device: cuda", alternative: str = "set run.device=auto to train on the CPU"
 ) -> None:
-    """Check that this host has a usable GPU. This initialises CUDA if the driver reports one.
-
-    Raises:
-        UserError: it has none; the message gives the reason.
-    """
-    found = find_accelerators()
-    if found.names:
+    """Raise `UserError` with the reason if this host has no usable GPU. This may initialise CUDA."""
+    accelerators = find_accelerators()
+    if accelerators.names:
         return
-    if found.unusable:
-        reason = found.unusable
+    if accelerators.unusable:
+        reason = accelerators.unusable
     elif not torch.backends.cuda.is_built():  # type: ignore[no-untyped-call, unused-ignore]
         reason = f"torch {torch.__version__} is built without CUDA"
     elif (visible := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
@@ -102,20 +98,20 @@ def own_device(local_rank: int, workers: int, per_device: int | Literal["auto"] 
 
     Args:
         local_rank: index among the workers of this host.
-        workers: number that this host started with; workers that join later take the devices in turn.
-        per_device: number of workers with neighbouring ranks that share a device; `auto` spreads them evenly.
+        workers: initial number of workers on this host. Workers that join later get devices round-robin.
+        per_device: number of consecutive ranks that share a device; `auto` spreads them evenly.
 
     Raises:
         UserError: there are more workers than `per_device` allows.
     """
-    found = find_accelerators()
-    if not found.names:
+    accelerators = find_accelerators()
+    if not accelerators.names:
         return torch.device("cpu")
-    count = len(found.names)
-    place = local_rank if per_device == "auto" else local_rank // per_device
-    if per_device != "auto" and place >= count and local_rank < workers:
+    count = len(accelerators.names)
+    device_index = local_rank if per_device == "auto" else local_rank // per_device
+    if per_device != "auto" and device_index >= count and local_rank < workers:
         raise UserError(
-            f"run.workers_per_device: got {per_device} for {workers} workers on {found}, expected at least"
+            f"run.workers_per_device: got {per_device} for {workers} workers on {accelerators}, expected at least"
             f" {-(-workers // count)} or auto; or train on the CPU with run.device: cpu"
         )
-    return torch.device(found.kind, [*found.names][place % count])
+    return torch.device(accelerators.kind, [*accelerators.names][device_index % count])

@@ -1,4 +1,4 @@
-"""How much memory a GPU has left, and how a failed allocation shows on any device."""
+"""GPU memory statistics and detection of out-of-memory errors."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ import torch
 
 
 class DeviceMemory(NamedTuple):
-    """The memory of torch's allocator on a GPU, in bytes.
+    """Memory statistics of torch's GPU allocator, in bytes.
 
     Attributes:
-        peak: the most that has been allocated, since the start or since the script has reset the statistics.
-        usable: the most that can be allocated, beside other processes and libraries.
+        peak: peak allocated memory since the statistics were last reset.
+        usable: maximum that torch can allocate, given the memory used by other processes and libraries.
     """
 
     allocated: int
@@ -22,18 +22,18 @@ class DeviceMemory(NamedTuple):
 
     @classmethod
     def of(cls, device: torch.device) -> DeviceMemory:
-        """Read the present figures. This does not wait for the device."""
+        """Read the current memory statistics without synchronizing the device."""
         module = torch.get_device_module(device)
         statistics = module.memory_stats_as_nested_dict(device)
         allocated, reserved = (statistics[name]["all"] for name in ("allocated_bytes", "reserved_bytes"))
         free, total = module.mem_get_info(device)
         usable = free + reserved["current"]
-        with contextlib.suppress(AttributeError):  # not every backend can be limited
+        with contextlib.suppress(AttributeError):  # not every backend has a per-process memory fraction
             usable = min(usable, int(total * module.get_per_process_memory_fraction(device)))
         return cls(allocated["current"], allocated["peak"], usable)
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Return whether an allocation has failed. The allocator of the CPU raises a plain `RuntimeError`."""
-    is_of_cpu = "DefaultCPUAllocator: can't allocate memory" in str(error)
-    return is_of_cpu or isinstance(error, torch.OutOfMemoryError | MemoryError)
+    """Return whether `error` is an out-of-memory error. The CPU allocator raises a plain `RuntimeError`."""
+    is_cpu_oom = "DefaultCPUAllocator: can't allocate memory" in str(error)
+    return is_cpu_oom or isinstance(error, torch.OutOfMemoryError | MemoryError)

@@ -1,4 +1,4 @@
-"""Broadcast of plain Python values. torch's `broadcast_object_list` would run any code that arrives on a socket."""
+"""Broadcasts built-in Python values safely. torch's `broadcast_object_list` can unpickle arbitrary code."""
 
 from __future__ import annotations
 
@@ -19,16 +19,15 @@ class _PlainUnpickler(pickle.Unpickler):
 
 
 def broadcast_plain(value: Any, group: dist.ProcessGroup, source: int = 0) -> Any:
-    """Return the value of the group's rank `source`. It travels on the CPU, so no rank waits for its GPU.
+    """Broadcast `value` from group rank `source`, using CPU tensors to avoid a GPU synchronization.
 
-    Args:
-        value: None, a number, a string or bytes, or tuples, lists, sets and dictionaries of them.
+    Only None, numbers, strings, bytes and built-in containers of them are supported.
     """
-    sends = group.rank() == source
-    encoded = bytearray(pickle.dumps(value) if sends else b"")
+    is_source = group.rank() == source
+    encoded = bytearray(pickle.dumps(value) if is_source else b"")
     length = torch.tensor(len(encoded), device="cpu")
     dist.broadcast(length, group=group, group_src=source)
-    if not sends:
+    if not is_source:
         encoded = bytearray(int(length))
     dist.broadcast(torch.frombuffer(encoded, dtype=torch.uint8), group=group, group_src=source)
-    return value if sends else _PlainUnpickler(io.BytesIO(encoded)).load()
+    return value if is_source else _PlainUnpickler(io.BytesIO(encoded)).load()

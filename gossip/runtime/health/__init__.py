@@ -1,1 +1,1 @@
-"""Weights that diverge: detection and recovery."""
+"""Detection of and recovery from diverged weights."""

@@ -1,4 +1,4 @@
-"""Recovery of a worker whose weights have diverged, and the error that ends a job in which it is impossible."""
+"""Recovers a worker whose weights have diverged, or raises `DivergedError` if recovery is impossible."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MOST_RECOVERIES = 3
 WITHIN_STEPS = 1000
 """A worker recovers at most `MOST_RECOVERIES` times within this many of its steps."""
 _REPORT = "diverged"
-"""File in the job directory with the text of the error, which tells a launcher that a restart is of no use."""
+"""File in the shared-memory directory that holds the divergence error and tells the launcher not to restart."""
 
 
 class DivergedError(ArithmeticError):
@@ -31,7 +31,7 @@ class DivergedError(ArithmeticError):
 
 
 class RecoveryResult(Enum):
-    """Result of an attempt to replace diverged weights by good ones."""
+    """Result of an attempt to replace diverged weights with healthy weights."""
 
     DONE = auto()
     PENDING = auto()
@@ -48,14 +48,10 @@ def reported_divergence(directory: ShmDirectory) -> str | None:
 
 
 class Recovery:
-    """Reacts to diverged weights of one worker.
+    """Replaces a worker's diverged weights and resets its optimizers, whose state contains the bad gradients.
 
     Args:
-        replace: tries to give the worker the weights of a peer or a server; None if the method has no such weights.
-
-    Attributes:
-        optimizers: whose state is reset in a recovery, because it contains the bad gradients.
-        count: recoveries so far.
+        replace: tries to load weights from a peer or the parameter server; None if the method cannot do so.
     """
 
     def __init__(self, job: Job, watch: DivergenceWatch, replace: Callable[[], RecoveryResult] | None) -> None:
@@ -70,14 +66,14 @@ class Recovery:
 
     @property
     def pending(self) -> bool:
-        """Whether the worker still waits for good weights."""
+        """Whether the worker is still waiting for replacement weights."""
         return self._divergence is not None
 
     def run(self, step: int) -> bool:
-        """Examine the weights, replace them if they have diverged, and return whether they are good now.
+        """Check the weights, replace them if they have diverged, and return whether they are now healthy.
 
         Raises:
-            DivergedError: they are not finite and cannot be replaced, or have been replaced too often.
+            DivergedError: the weights are non-finite and cannot be replaced, or the recovery limit is exceeded.
         """
         if self._divergence is None:
             self._divergence = self._watch.examine()
@@ -95,7 +91,7 @@ class Recovery:
             raise self._error("this exchange method cannot replace the weights of a worker")
         elif not finite:
             raise self._error("no other worker has finite weights")
-        self._watch.accept()  # large weights are no mistake if all workers have them
+        self._watch.accept()  # reset the threshold, because large weights are normal if all workers have them
         return True
 
     def _report(self, divergence: Divergence, step: int) -> None:
@@ -125,12 +121,12 @@ class Recovery:
 
 
 def reset_state(optimizer: Optimizer) -> None:
-    """Give an optimizer the state that it has before its first step, and remove its gradients."""
+    """Reset an optimizer to its initial state and clear its gradients."""
     optimizer.zero_grad()
     if not isinstance(optimizer, SGD):
         optimizer.state.clear()
         return
-    # A fused SGD would leave new buffers uninitialized if loss scaling skips the next step.
+    # Zero the momentum in place: fused SGD leaves new buffers uninitialized if GradScaler skips the next step.
     with torch.no_grad():
         for state in optimizer.state.values():
             if state.get("momentum_buffer") is not None:

@@ -1,4 +1,4 @@
-"""Keeps the weights of a worker usable: notices that they have diverged, and has them replaced."""
+"""Connects divergence detection to weight recovery."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from gosgd.gossip.weights.sharded_replicas import Shard
 
 
 class WeightGuard:
-    """Guards the weights of one worker.
+    """Monitors a worker's weights and triggers recovery when they diverge.
 
     Args:
-        replace: tries to give the worker the weights of a peer or a server; None if the method has no such weights.
-        trains: returns whether the worker is a part of the job now. Only then can its weights be replaced.
-        give_up: leaves the job after a divergence from which the worker cannot recover.
+        replace: tries to load weights from a peer or the parameter server; None if the method cannot do so.
+        trains: returns whether the worker is active in the job, which recovery requires.
+        give_up: leaves the job after an unrecoverable divergence.
     """
 
     def __init__(
@@ -35,15 +35,14 @@ class WeightGuard:
         self.recovery = Recovery(job, self.watch, replace)
 
     def after_step(self, step: int, process_steps: int) -> None:
-        """Check the weights if the cheap look after a local step gives a reason to."""
+        """Run the full divergence check if the cheap per-step check failed or a recovery is pending."""
         if self.watch.after_step(process_steps) or self.recovery.pending:
             self.check(step)
 
     def check(self, step: int) -> bool:
-        """Replace the weights if they have diverged, and return whether they are good. This waits for the device.
+        """Replace the weights if they have diverged, and return whether they are healthy. Synchronizes the device.
 
-        Raises:
-            DivergedError: they cannot be replaced. The worker has left the job.
+        If recovery is impossible, the worker leaves the job and `DivergedError` is raised.
         """
         self._flat.synchronize()
         if not self._trains():

@@ -1,1 +1,1 @@
-"""Start and stop of workers."""
+"""Worker startup and shutdown."""

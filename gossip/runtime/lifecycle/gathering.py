@@ -1,4 +1,4 @@
-"""Gathers one small value from each founder before the training, with any method and on any number of hosts."""
+"""All-gathers a small value from the initial workers before training, without needing a process group."""
 
 from __future__ import annotations
 
@@ -14,12 +14,10 @@ _POLL_S = 0.02
 
 
 def gather(job: Job, name: str, value: Any, timeout_s: float = PATIENCE_S) -> list[Any]:
-    """Return the values of all founders by rank, with None for those that were given up or have not come in time.
+    """Return every initial worker's value by rank, with None for workers that failed to start or timed out.
 
-    The first result on a host is kept. So a worker that is restarted or added gets the same one, and does not wait.
-
-    Args:
-        value: of this worker; anything but None that JSON can hold.
+    `value` must be JSON-serializable and not None. The result is cached per host, so restarted or added workers get the
+    same list without waiting.
     """
     name = f"gathered-{name}"
     result = job.directory.path / f"{name}.json"

@@ -1,4 +1,4 @@
-"""Hooks by which an exchange follows a training loop that does not call it."""
+"""Module and optimizer hooks that drive the exchange from an unmodified training loop."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from torch.utils.hooks import RemovableHandle
 from gosgd.gossip.weights.optimizer_hooks import after_step, before_step
 
 
-def before_training_pass(model: nn.Module, call: Callable[[], object]) -> RemovableHandle:
-    """Make a call before each forward pass in training mode that is not compiled, and before all present hooks."""
+def before_training_pass(model: nn.Module, callback: Callable[[], object]) -> RemovableHandle:
+    """Register a callback that runs before each eager forward pass in training mode, ahead of existing hooks."""
 
-    # This is a function and not a method, because a copy of the model must not contain a copy of the exchange.
-    def before(module: nn.Module, inputs: Any) -> None:
+    # Use a closure instead of a bound method, so that deep-copying the model does not copy the exchange.
+    def pre_hook(module: nn.Module, inputs: Any) -> None:
         if not torch.compiler.is_compiling() and module.training and torch.is_grad_enabled():
-            call()
+            callback()
 
-    # The hook comes first, because FSDP2 gathers the weights in a hook of its own.
-    return model.register_forward_pre_hook(before, prepend=True)
+    # Prepend the hook so that it runs before FSDP2's pre-forward hook all-gathers the weights.
+    return model.register_forward_pre_hook(pre_hook, prepend=True)
 
 
-def after_each_step(optimizer: Optimizer, call: Callable[[], None]) -> list[RemovableHandle]:
-    """Make a call once after every step of an optimizer."""
+def after_each_step(optimizer: Optimizer, callback: Callable[[], None]) -> list[RemovableHandle]:
+    """Register a callback that runs exactly once after each optimizer step."""
     updating = False
 
-    def before(*_: Any) -> None:
+    def pre_hook(*_: Any) -> None:
         nonlocal updating
         updating = True
 
-    def after(*_: Any) -> None:
+    def post_hook(*_: Any) -> None:
         nonlocal updating
-        if updating:  # the hooks run twice if the step of a subclass calls that of its base
+        if updating:  # step hooks run twice if an optimizer subclass calls super().step()
             updating = False
-            call()
+            callback()
 
-    return [before_step(optimizer, before), after_step(optimizer, after)]
+    return [before_step(optimizer, pre_hook), after_step(optimizer, post_hook)]

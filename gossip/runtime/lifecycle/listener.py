@@ -1,4 +1,4 @@
-"""Hooks with which a launcher follows the exchange that a user's script builds."""
+"""Callbacks through which the launcher observes an exchange created by a user's script."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from torch import nn
 
 
 class StoppedByPeer(BaseException):
-    """Ends the `with` block of an exchange in order, because the worker that evaluates has ended the training."""
+    """Raised to exit the exchange's `with` block gracefully when the evaluating worker has stopped training."""
 
 
 class Listener:
-    """Is told about the life cycle of one exchange. This one does nothing.
+    """Receives the lifecycle events of an exchange. All callbacks are no-ops by default.
 
     Attributes:
         has_block: whether a `with` statement will close the exchange.
@@ -22,46 +22,42 @@ class Listener:
     has_block = False
 
     def begins_at(self, steps: int) -> int:
-        """Return the steps that the weights contain at the start. The listener may load newer weights first."""
+        """Return the step at which training starts. An override may load a newer checkpoint and return its step."""
         return steps
 
     def plans(self, total_steps: int) -> None:
-        """Take note of the steps that all workers together will make."""
+        """Called with the planned number of steps, summed over all workers."""
 
     def has_lent_consensus(self) -> bool:
-        """Return whether the listener has given the model the consensus weights."""
+        """Return whether the listener has already loaded the consensus weights into the model."""
         return False
 
     def leaves_evaluation_to_another(self) -> bool:
-        """Return whether another worker evaluates the present consensus, although it may no longer train."""
+        """Return whether another worker, possibly no longer training, evaluates the current consensus model."""
         return False
 
     def leaves(self) -> None:
-        """React to the end of this worker's steps, before it waits for those of the others."""
+        """Called after this worker's last step, before it waits for the other workers to finish."""
 
     def ends(self, last: bool) -> None:
-        """React to the orderly end of the exchange, before its memory is released.
-
-        Args:
-            last: whether this worker's model is the consensus.
-        """
+        """Called on a graceful close, before memory is freed. `last` is true if this worker holds the final model."""
 
 
 Adopter = Callable[[Any, nn.Module], Listener | None]
-"""Gets a new exchange and its model. It returns a listener, or None if the exchange does not concern it."""
+"""Creates a listener for a new exchange and its model, or returns None to ignore that exchange."""
 
 _adopters: list[Adopter] = []
 
 
-def follow_exchanges(adopt: Adopter) -> None:
-    """Offer every exchange that this process builds from now on to `adopt`."""
-    _adopters.append(adopt)
+def follow_exchanges(factory: Adopter) -> None:
+    """Register a listener factory that is called for every exchange that this process creates afterwards."""
+    _adopters.append(factory)
 
 
 def listener_of(exchange: Any, model: nn.Module) -> Listener:
-    """Return the listener of a new exchange. It does nothing unless `follow_exchanges` has named another one."""
-    for adopt in _adopters:
-        listener = adopt(exchange, model)
+    """Return the first listener that a registered factory creates for this exchange, or a no-op listener."""
+    for factory in _adopters:
+        listener = factory(exchange, model)
         if listener is not None:
             return listener
     return Listener()

@@ -1,7 +1,7 @@
-"""Space for the tensors that the workers of a host share: how much a job needs, and where it finds it.
+"""Estimates how much shared memory a job needs, and chooses where to store the shared tensors.
 
-A YAML job knows its need before it starts, and a script when it builds its exchange. The first process that knows it
-chooses the place for all: the job directory, or the temporary directory if /dev/shm is too small, as in Docker.
+The size is known before launch for a YAML job, and when the exchange is built for a script. The first process to know
+it picks the location for all workers: /dev/shm or, if that is too small (as in Docker), the temporary directory.
 """
 
 from __future__ import annotations
@@ -31,21 +31,20 @@ _PAGE = 4096
 def shared_memory(
     workers: int, capacity: int, vector: int, slots: int, has_server: int = 0, blocks: int = 1, publishes: bool = True
 ) -> int:
-    """Bytes of shared memory: control words, message slots, published weights and the initial weights of gossip.
+    """Return the shared-memory bytes for control blocks, message slots, and published and initial weights.
 
     Args:
         workers: number of workers on this host.
         capacity: maximum number of simultaneous workers.
-        vector: bytes of a weight vector.
-        slots: message slots per worker.
-        has_server: 1 if a server keeps a central variable, with one buffer per worker.
-        blocks: number of blocks that the weights are exchanged in.
-        publishes: whether the workers publish their weights.
+        vector: size of the weight vector in bytes.
+        slots: message buffers per worker.
+        has_server: 1 if there is a parameter server, which needs the central weights and one buffer per worker.
+        blocks: number of blocks into which the weights are split for the exchange.
     """
     block = -(-vector // blocks)
-    words = _pages(words_bytes(capacity, blocks))
+    control_block_size = _pages(words_bytes(capacity, blocks))
     published = _pages((blocks + 1) * block) if publishes else 0
-    per_worker = words + slots * _pages(block) + published
+    per_worker = control_block_size + slots * _pages(block) + published
     initial = _pages(vector) if slots else 0
     per_server = _pages(central_variable.size(vector, capacity)) + workers * _pages(vector)
     return workers * per_worker + initial + has_server * per_server + 2 * _PAGE
@@ -56,72 +55,62 @@ def _pages(size: int) -> int:
 
 
 def check_room(needed: int, job: ShmDirectory | None) -> str | None:
-    """Check that a new job, or further workers of `job`, will find `needed` bytes. Nothing is written.
+    """Check that `needed` bytes are free for a new job, or for additional workers of `job`, without allocating them.
 
-    Returns:
-        A warning if these bytes are in the temporary directory.
-
-    Raises:
-        UserError: no place is large enough.
+    Returns a warning if only the temporary directory is large enough, and raises `UserError` if no location is.
     """
     if job is not None and job.has_place_for_tensors():
         if not _has_room(job.tensors, needed):
             raise UserError(no_room(job.tensors.parent, needed))
         return None
-    where = existing_root()
-    return _warning(where, _find_room(where, needed), needed)
+    preferred_dir = existing_root()
+    return _warning(preferred_dir, _find_room(preferred_dir, needed), needed)
 
 
 def make_room(needed: int, job: ShmDirectory, required: bool = True) -> str | None:
-    """Choose the place for the tensors of a job, unless another process has chosen it.
+    """Choose the directory for the job's shared tensors, unless another process already has.
 
-    Args:
-        required: whether to refuse a job that fits nowhere. Otherwise it stays in its directory.
-
-    Returns:
-        A warning if this call has chosen the temporary directory.
-
-    Raises:
-        UserError: no place is large enough.
+    Returns a warning if this call falls back to the temporary directory. If no location is large enough, it raises
+    `UserError` when `required` is set, and otherwise keeps the shared-memory directory.
     """
-    where = found = job.of_all_shards().path.parent
+    preferred_dir = chosen_dir = job.of_all_shards().path.parent
     try:
         if not job.has_place_for_tensors():
-            found = _find_room(where, needed)
+            chosen_dir = _find_room(preferred_dir, needed)
     except UserError:
-        if required and not job.has_place_for_tensors():  # another worker may have chosen, and taken its part
+        if required and not job.has_place_for_tensors():  # a peer may have just allocated its tensors
             raise
-    return _warning(where, found, needed) if job.place_tensors(found) else None
+    return _warning(preferred_dir, chosen_dir, needed) if job.place_tensors(chosen_dir) else None
 
 
-def _find_room(where: Path, needed: int) -> Path:
-    """Return `where`, or the temporary directory if only this is large enough and the user has not chosen a folder."""
-    if _has_room(where, needed):
-        return where
+def _find_room(preferred_dir: Path, needed: int) -> Path:
+    """Return a directory with enough space, falling back to the temporary directory unless the user has chosen one."""
+    if _has_room(preferred_dir, needed):
+        return preferred_dir
     remove_stale()
-    if _has_room(where, needed):
-        return where
+    if _has_room(preferred_dir, needed):
+        return preferred_dir
     try:
-        elsewhere = Path(tempfile.gettempdir())
+        temp_dir = Path(tempfile.gettempdir())
     except FileNotFoundError:  # no writable folder, as in a read-only container
-        raise UserError(no_room(where, needed)) from None
+        raise UserError(no_room(preferred_dir, needed)) from None
     if SHM_DIR not in os.environ:
-        remove_stale(elsewhere, SECOND_PREFIX)  # of jobs whose /dev/shm has ended with their container
-        if _has_room(elsewhere, needed):
-            return elsewhere
-    raise UserError(no_room(where, needed))
+        remove_stale(temp_dir, SECOND_PREFIX)  # files left by jobs whose container has exited
+        if _has_room(temp_dir, needed):
+            return temp_dir
+    raise UserError(no_room(preferred_dir, needed))
 
 
-def _has_room(where: Path, needed: int) -> bool:
-    return needed <= shutil.disk_usage(where).free
+def _has_room(preferred_dir: Path, needed: int) -> bool:
+    return needed <= shutil.disk_usage(preferred_dir).free
 
 
-def _warning(where: Path, found: Path, needed: int) -> str | None:
-    if found == where:
+def _warning(preferred_dir: Path, chosen_dir: Path, needed: int) -> str | None:
+    if chosen_dir == preferred_dir:
         return None
-    enough = enough_for(needed)
+    suggested_size = enough_for(needed)
     return (
-        f"{where} has {size(shutil.disk_usage(where).free)} free and the job needs up to {size(needed)}: messages are"
-        f" stored in {found}, which is slower\nto enlarge {where}: docker run --shm-size={enough}, or mount -o"
-        f" remount,size={enough} {where}"
+        f"{preferred_dir} has {size(shutil.disk_usage(preferred_dir).free)} free and the job needs up to"
+        f" {size(needed)}: messages are stored in {chosen_dir}, which is slower\nto enlarge {preferred_dir}: docker run"
+        f" --shm-size={suggested_size}, or mount -o remount,size={suggested_size} {preferred_dir}"
     )

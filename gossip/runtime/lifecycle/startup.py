@@ -1,6 +1,6 @@
-"""Common start of a job's founders: equal initial weights, and a wait until all are ready.
+"""Startup of a job's initial workers: broadcast the initial weights, then wait until all workers are ready.
 
-Founders wait for each other before training only, so that the first process does not train alone for seconds.
+This one-time barrier keeps the first process from training alone for several seconds.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _SHORTEST_POLL_S, _LONGEST_POLL_S = 0.001, 4.0
 
 
 def polling_period(job: Job) -> float:
-    """Return the seconds between two checks of all founders, so that waiting ones leave the CPUs to starting ones."""
+    """Return the polling interval in seconds. It grows with CPU load, so that polling does not slow down startup."""
     workers_per_cpu = max(1.0, len(job.local_ranks) / usable_processors())
     return min(max(_POLL_S_PER_FOUNDER * job.workers * workers_per_cpu, _SHORTEST_POLL_S), _LONGEST_POLL_S)
 
@@ -41,52 +41,51 @@ def agree_on_weights(
     interrupted: Callable[[], bool],
     poll_s: float = _SHORTEST_POLL_S,
 ) -> None:
-    """Give all founders the initial weights of the lowest one.
+    """Copy the weights of the lowest live rank into `vector` on all initial workers.
 
     Args:
-        vector: [D]; replaced unless this worker's weights are the ones agreed on.
-        keep: whether this worker keeps its own weights, those of a run that is resumed.
-        deadline: on the monotonic clock; after it, founders that have not appeared are no longer waited for.
+        keep: whether to keep the local weights instead, as when resuming a run.
+        deadline: `time.monotonic()` value after which workers that have not started are ignored.
         interrupted: ends the wait when it returns True.
 
     Raises:
-        UserError: another worker runs another model.
+        UserError: the workers' models differ.
     """
     spec = transport.spec
     initial = transport.directory.tensors / "initial"
-    draft = transport.directory.file(transport.me, "initial")
-    copy = transport.directory.file(transport.me, "fetched")
+    temp_path = transport.directory.file(transport.me, "initial")
+    fetched_path = transport.directory.file(transport.me, "fetched")
 
-    def arrived() -> None:
+    def on_fetched() -> None:
         with contextlib.suppress(FileNotFoundError):  # this worker has published its own weights meanwhile
-            publish_once(copy, initial)
+            publish_once(fetched_path, initial)
 
     while not initial.exists() and not interrupted():
         lowest = _is_lowest_founder(transport, wait=time.monotonic() < deadline)
         if keep and not lowest:
             return
         if lowest:
-            map_tensor(draft, spec.dimension, spec.dtype, create=True).copy_(vector)
-            publish_once(draft, initial)
+            map_tensor(temp_path, spec.dimension, spec.dtype, create=True).copy_(vector)
+            publish_once(temp_path, initial)
         else:
-            joining.fetch_initial(lambda: map_tensor(copy, spec.dimension, spec.dtype, create=True), arrived)
+            joining.fetch_initial(lambda: map_tensor(fetched_path, spec.dimension, spec.dtype, create=True), on_fetched)
             time.sleep(poll_s)
-    copy.unlink(missing_ok=True)
+    fetched_path.unlink(missing_ok=True)
     if initial.exists():
         check_models(transport)
-        agreed = map_tensor(initial, spec.dimension, spec.dtype)
-        joining.offer_initial(agreed)
+        initial_weights = map_tensor(initial, spec.dimension, spec.dtype)
+        joining.offer_initial(initial_weights)
         if not keep:
-            vector.copy_(agreed)
+            vector.copy_(initial_weights)
 
 
 def _is_lowest_founder(transport: Transport, wait: bool) -> bool:
-    """Return whether no lower founder is alive. With `wait`, founders that have not appeared yet count as alive."""
+    """Return whether this is the lowest live initial rank. With `wait`, workers yet to start count as live."""
     view = JobView(transport, transport.directory)
     awaited = view.awaited_founders() if wait else []
     for rank in range(transport.me.rank):
-        founder = WorkerId(rank, 0)
-        if rank in awaited or (view.newest(rank) == founder and not view.dead(founder)):
+        worker_id = WorkerId(rank, 0)
+        if rank in awaited or (view.newest(rank) == worker_id and not view.dead(worker_id)):
             return False
     return True
 
@@ -99,46 +98,43 @@ def wait_for_founders(
     poll_s: float = _SHORTEST_POLL_S,
     ready: bool = True,
 ) -> None:
-    """Wait until every founder has appeared or is given up. When all are ready, the initial weights are removed.
+    """Wait until every initial worker has started or failed. Once all are ready, delete the shared initial weights.
 
     Args:
-        deadline: on the monotonic clock.
-        interrupted: ends the wait when it returns True.
-        ready: whether founders that have appeared must be ready to train, too.
+        deadline: `time.monotonic()` value at which to stop waiting.
+        ready: whether to also wait until the workers are ready to train.
 
     Raises:
-        UserError: another worker runs another model.
+        UserError: the workers' models differ.
     """
     view = JobView(transport, transport.directory)
     while not interrupted():
         joining.check_membership()
         check_models(transport)
-        late = view.awaited_founders()
+        missing_ranks = view.awaited_founders()
         if ready:
             starting = [rank for rank in range(transport.directory.founders) if _is_starting(view, rank)]
-            late = sorted({*late, *starting})
-        if ready and not late:
+            missing_ranks = sorted({*missing_ranks, *starting})
+        if ready and not missing_ranks:
             (transport.directory.tensors / "initial").unlink(missing_ok=True)
-        if not late or view.has_begun():
+        if not missing_ranks or view.has_begun():
             return
         if time.monotonic() > deadline:
-            _log.warning("worker %d: starting without workers %s, which have not started", transport.me.rank, late)
+            _log.warning(
+                "worker %d: starting without workers %s, which have not started", transport.me.rank, missing_ranks
+            )
             return
         time.sleep(poll_s)
 
 
 def check_models(transport: Transport) -> None:
-    """Check that all living workers run the same model.
-
-    Raises:
-        UserError: the models differ.
-    """
-    for member in transport.members():
-        if member != transport.me:
-            transport.check(member)
+    """Raise `UserError` unless all live workers have the same model."""
+    for worker_id in transport.members():
+        if worker_id != transport.me:
+            transport.check(worker_id)
 
 
 def _is_starting(view: JobView, rank: int) -> bool:
-    """Return whether the worker with a rank has appeared, is alive, and is not ready to train yet."""
-    member = view.newest(rank)
-    return member is not None and view.status(member).state == State.STARTING and not view.dead(member)
+    """Return whether the worker with this rank is alive but not yet ready to train."""
+    worker_id = view.newest(rank)
+    return worker_id is not None and view.status(worker_id).state == State.STARTING and not view.dead(worker_id)

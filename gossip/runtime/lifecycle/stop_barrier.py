@@ -1,9 +1,8 @@
 """Agreement on a common last step when the workers of a collective method have to stop.
 
-A worker that receives a stop signal sets a key in the store that all workers share. A thread of every worker polls this
-key, publishes the step that its worker has begun, and allows no further one. All workers then continue up to the
-highest published step, so that no worker waits alone in a collective operation. Before a stop is requested, training
-does not access the store.
+A worker that receives a stop signal sets a key in the shared store. On every worker, a background thread polls this key
+and then publishes the worker's current step. All workers continue up to the highest published step and stop there, so
+that none hangs in a collective. The training thread does not access the store until a stop is requested.
 """
 
 from __future__ import annotations
@@ -22,9 +21,8 @@ class StopBarrier:
     """Barrier at which the workers stop after the same step.
 
     Args:
-        store: shared by the workers; new for each start of the job.
-        workers: number of workers.
-        patience_s: timeout for the steps of the other workers; it expires only if a worker has died or hangs.
+        store: shared by all workers. It must be new after each job restart.
+        patience_s: timeout for the other workers to publish their steps. It expires only if a worker died or hangs.
 
     Attributes:
         requested: whether any worker has received a stop signal.
@@ -41,7 +39,7 @@ class StopBarrier:
         self._last = -1
         self.requested = False
         self._closed = threading.Event()
-        if isinstance(store, FileStore):  # by default it looks for a file that was removed for 300 s
+        if isinstance(store, FileStore):  # by default, FileStore retries for 300 s if its file was deleted
             store.set_timeout(timedelta(seconds=patience_s / 4))
             self._poll_s = min(_POLL_S * overload(workers), patience_s / 4)  # all workers are on this host
         threading.Thread(target=self._watch, name="gosgd-stop", daemon=True).start()
@@ -52,7 +50,7 @@ class StopBarrier:
             try:
                 self._store.set("requested", "")
                 self._publish_step()
-            except RuntimeError:  # the store is lost: each worker that received the signal stops by itself
+            except RuntimeError:  # the store is unreachable, so each signalled worker stops independently
                 self.requested = True
                 self._last = self._begun
 
@@ -79,7 +77,7 @@ class StopBarrier:
         return step <= self._last
 
     def close(self) -> None:
-        """End the thread; the other workers no longer need the step of this one."""
+        """Stop the polling thread."""
         self._closed.set()
 
     def _watch(self) -> None:

@@ -1,4 +1,4 @@
-"""The step before which a worker stops after a signal: its next one, or one that all workers agree on."""
+"""Decides at which step a worker stops after a signal: immediately, or at a step agreed with all workers."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ _log = logging.getLogger("gosgd")
 
 
 class Stopping:
-    """Stops a worker before its next step, whatever the other workers do.
+    """Stops a worker before its next step, independently of the other workers.
 
-    All processes of a sharded worker must make the same calls, and they get the same answers.
+    The methods are collective over the processes of a sharded worker, and return the same result on all of them.
 
     Args:
         interrupted: returns whether this process has received a stop signal.
@@ -30,23 +30,19 @@ class Stopping:
         return bool(requested)
 
     def stops_before(self, step: int) -> bool:
-        """Return whether the worker stops instead of making a step. Call this once before every step."""
+        """Return whether the worker should stop instead of taking this step. Call this once before every step."""
         return self.requested()
 
     def explains_failed_step(self) -> bool:
-        """Return whether an error in a step may be the result of another worker's stop."""
+        """Return whether an error during a step may have been caused by another worker shutting down."""
         return False
 
     def close(self) -> None:
-        """Release what the decision needed."""
+        """Release any resources, such as background threads."""
 
 
 class StoppingTogether(Stopping):
-    """Stops all workers before the same step, so that none of them waits alone in a collective operation.
-
-    Args:
-        barrier: shared by all processes of the job.
-    """
+    """Stops all workers before the same step, so that no worker hangs in a collective operation."""
 
     def __init__(self, shard: Shard, interrupted: Callable[[], bool], barrier: StopBarrier) -> None:
         super().__init__(shard, interrupted)
@@ -60,8 +56,7 @@ class StoppingTogether(Stopping):
         return bool(requested)
 
     def stops_before(self, step: int) -> bool:
-        """Return whether all workers stop instead of making a step."""
-        self.requested()  # passes a signal on to the other workers
+        self.requested()  # propagates a local stop signal to the other workers
         try:
             return not self._barrier.begin(step)
         except TimeoutError as error:
@@ -69,9 +64,8 @@ class StoppingTogether(Stopping):
             return True
 
     def explains_failed_step(self) -> bool:
-        """Return whether a stop was requested: when one worker stops, a running operation fails in the others."""
+        """Return whether a stop was requested, because an exiting worker makes its peers' collectives fail."""
         return self._barrier.requested
 
     def close(self) -> None:
-        """End the thread of the barrier."""
         self._barrier.close()

@@ -1,1 +1,1 @@
-"""Kinds of exchange methods: how their workers start, resume, evaluate, stop and are restarted."""
+"""Method traits: how the workers of each exchange method start, resume, evaluate, stop and restart."""

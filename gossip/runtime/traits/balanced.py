@@ -1,4 +1,4 @@
-"""The kind of `balanced_sync`: workers that make every step together, and go on without any of them."""
+"""Traits of `balanced_sync`: synchronous training that continues when any worker fails."""
 
 from __future__ import annotations
 
@@ -9,32 +9,31 @@ from gosgd.utils.errors import UserError
 
 
 class BalancedTraits(FaultTolerantTraits):
-    """Workers with one common state, which any of them can give to another."""
+    """Traits of synchronous workers with identical training state, so any worker can restore a restarted peer."""
 
     steps_together = True
     divides_batches = True
 
-    # ---- for the launcher
+    # ---- launcher hooks
 
     def check_unequal_speeds(self) -> None:
-        """Refuse unequal numbers of steps."""
         raise UserError(
             f"--slow does not apply to the synchronous method {self.method}; set --methods to asynchronous methods"
             " such as gosgd"
         )
 
     def supports_replication(self) -> bool:
-        """Return False: each process can be a worker of its own, which is as fast and survives more."""
+        """Return False, because one worker per process is equally fast and tolerates more failures."""
         return False
 
     def completed_steps(self, view: JobView, here: int, workers: int) -> int:
-        """Return the step of the job for each worker of this host. A worker that has died may be behind."""
+        """Return the global step times the local worker count. Per-worker counters may lag after a failure."""
         return here * (view.common_step() or 0)
 
-    # ---- for a worker
+    # ---- worker hooks
 
     def reads_checkpoint(self, resume: bool, restarted: bool) -> bool:
-        """Return True also after a restart. The checkpoint is used only if no worker with a state is left."""
+        """Read a checkpoint after a restart too, as a fallback in case no live peer has the training state."""
         return resume or restarted
 
     def find_checkpoint(self, store: CheckpointStore[Checkpoint], resume: bool) -> Checkpoint | None:
@@ -46,5 +45,5 @@ class BalancedTraits(FaultTolerantTraits):
         return True
 
     def first_step(self, own_step: int | None, job_step: int) -> int:
-        """Return the step of the job. The checkpoints of unequal gossip workers contain different ones."""
+        """Resume at the global step, because local step counts differ in checkpoints written by a gossip method."""
         return job_step

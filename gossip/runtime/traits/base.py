@@ -1,7 +1,4 @@
-"""The one description of a method's kind. Launchers and trainers call its operations, and never ask which method runs.
-
-The base class describes workers that train independent models. Each other kind has a file beside this one.
-"""
+"""`MethodTraits`, the interface that keeps launchers and trainers independent of the specific exchange method."""
 
 from __future__ import annotations
 
@@ -30,13 +27,12 @@ Checkpoint = TypeVar("Checkpoint")
 
 @dataclass(frozen=True)
 class Failure:
-    """The situation of a job in which processes have failed.
+    """The state of a job when one or more of its processes have failed.
 
     Attributes:
-        of_server: whether the server is one of these processes.
-        others_run: whether a worker of this launcher is still running.
-        job_is_ending: whether a worker has made all its steps.
-        has_final_model: whether the job has written its final model.
+        of_server: whether the parameter server is among the failed processes.
+        others_run: whether any worker of this launcher is still running.
+        job_is_ending: whether any worker has completed all its steps.
     """
 
     of_server: bool
@@ -49,44 +45,43 @@ class Reaction(Enum):
     """What a launcher does after a `Failure`."""
 
     RESTART = auto()
-    """Restart the failed processes while the others go on."""
+    """Restart the failed processes while the other workers keep training."""
     RESTART_ALL = auto()
-    """End all workers, and start them again from their newest common checkpoint."""
+    """Stop all workers and restart them from their latest common checkpoint."""
     CONTINUE = auto()
-    """Let the others end the job. A failed worker is started again only if none of them writes the final model."""
+    """Let the surviving workers finish. A failed worker is restarted only if no survivor writes the final model."""
     FINISH = auto()
     """End the remaining processes. The job has succeeded."""
 
 
 class JobCannotContinueError(Exception):
-    """A method has lost something without which its job has to end. The text says what the user can do."""
+    """The job has hit an unrecoverable failure. The message tells the user how to proceed."""
 
 
 class CheckpointStore(Protocol[Checkpoint]):
-    """The checkpoints of all workers, as a trainer offers them to a method."""
+    """Read access to all workers' checkpoints, provided by the trainer."""
 
     def newest(self) -> Checkpoint | None:
-        """Read the newest checkpoint that suits this worker."""
+        """Read the latest checkpoint that this worker can resume from."""
 
     def furthest(self) -> Checkpoint | None:
         """Read the checkpoint with the newest weights."""
 
     def newest_common(self, damaged: Collection[tuple[int, int]]) -> tuple[int, Sequence[int]] | None:
-        """Return the newest step that all workers have saved, and for each rank the worker whose file it reads.
+        """Return the latest step that all workers have saved, and the source worker for each rank's checkpoint.
 
-        Args:
-            damaged: pairs of a step and a worker whose files must not be used.
+        `damaged` lists the (step, worker) pairs of corrupt checkpoints to skip.
         """
 
     def read(self, step: int, worker: int) -> Checkpoint | None:
         """Read one checkpoint, or return None if it is damaged."""
 
     def has_same_method(self, checkpoint: Checkpoint) -> bool:
-        """Return whether the method of this job has written a checkpoint."""
+        """Return whether the checkpoint was written with the same exchange method as this job uses."""
 
 
 class Participant(Protocol):
-    """The part of `Exchange` that a kind uses."""
+    """The part of `Exchange` that `MethodTraits` uses."""
 
     job: Job
     flat: FlatParameters
@@ -108,27 +103,28 @@ class Participant(Protocol):
 
 
 class MethodTraits:
-    """Workers that train independent models. Each resumes from its own checkpoints, and stops and restarts alone.
+    """Defines how the workers of an exchange method resume, evaluate, stop and restart.
 
-    A method names its kind as `Exchange.kind`. A launcher gets it from `Exchange.supervision`. A trainer gets it as
-    `exchange.coordination`, which also has the operations of a worker.
+    The defaults describe independent workers, each with its own checkpoints. A method declares its traits as
+    `Exchange.kind`. Launchers get them from `Exchange.supervision`, and trainers use `exchange.coordination`, which is
+    bound to one worker.
 
     Args:
-        method: name of the method, for messages.
-        has_mass: whether workers and messages have mass, for which the metrics account.
-        shards: whether the method exchanges models that FSDP2 shards over the processes of a worker.
-        averages_published: whether the consensus is the mean of published weights, rather than a central variable or
-            any worker's model.
+        method: method name for error messages.
+        has_mass: whether workers and messages carry push-sum weights, which the metrics then track.
+        shards: whether the method supports models sharded with FSDP2.
+        averages_published: whether the consensus model is the mean of the published weights, rather than the central
+            weights or any single worker's model.
     """
 
     steps_together: ClassVar[bool] = False
-    """Whether all workers make every step together."""
+    """Whether all workers take every step synchronously."""
     divides_batches: ClassVar[bool] = False
-    """Whether the workers compute parts of one common batch, which a trainer lets the exchange choose."""
+    """Whether the exchange decides how each global batch is split among the workers."""
     pushes: ClassVar[bool] = False
     """Whether workers send each other messages without waiting."""
     rejoins: ClassVar[bool] = False
-    """Whether a restarted worker receives its weights from the job instead of a checkpoint."""
+    """Whether a restarted worker gets its weights from a peer or the parameter server instead of a checkpoint."""
     survives_any_loss: ClassVar[bool] = False
     """Whether the remaining workers finish the job after the loss of any host, or of the launcher."""
     servers: ClassVar[int] = 0
@@ -136,9 +132,9 @@ class MethodTraits:
     rendezvous: ClassVar[Literal["static", "c10d"]] = "static"
     """Backend of torchrun's rendezvous. With `static` every host keeps its ranks; `c10d` restarts all hosts."""
     network: ClassVar[Literal["none", "sockets", "nixl", "process group"]] = "none"
-    """What connects the workers of different hosts."""
+    """The transport between workers on different hosts."""
     own_checkpoints_only = True
-    """Whether the checkpoints of other workers are of no use to a worker."""
+    """Whether a worker can resume only from checkpoints that it wrote itself."""
     resume_together = 0
     """Number of workers that must resume from the same step, or 0 if each chooses its own."""
     _exchange: Participant
@@ -153,63 +149,46 @@ class MethodTraits:
         self.averages_published = averages_published
 
     def named(self, method: str) -> Self:
-        """Return this kind with the name that the user has given to the method."""
-        kind = copy.copy(self)
-        kind.method = method
-        return kind
+        """Return a copy of these traits with the given method name."""
+        traits = copy.copy(self)
+        traits.method = method
+        return traits
 
     def of_worker(self, exchange: Participant) -> Self:
-        """Return this kind with the operations of one worker."""
-        kind = copy.copy(self)
-        kind._bind(exchange)
-        return kind
+        """Return a copy of these traits bound to a worker's exchange, as the worker hooks require."""
+        traits = copy.copy(self)
+        traits._bind(exchange)
+        return traits
 
     def _bind(self, exchange: Participant) -> None:
         self._exchange = exchange
         self._shard = exchange.job.shard or Shard()
 
-    # ---- for the launcher: before the start
+    # ---- launcher hooks: validation and setup
 
     def check_host(self) -> None:
-        """Check that the processes of the method can run on this host.
-
-        Raises:
-            UserError: they cannot.
-        """
+        """Raise `UserError` if the method cannot run on this host."""
 
     def check_network(self) -> None:
-        """Check that this host can exchange weights with others.
-
-        Raises:
-            UserError: it cannot.
-        """
+        """Raise `UserError` if this host cannot exchange weights with other hosts."""
 
     def why_none_can_join(self) -> str | None:
         """Return why another launcher cannot add workers to a running job, or None if it can."""
         return "its workers do not exchange while they train"
 
     def check_unequal_speeds(self) -> None:
-        """Check that some workers can make fewer steps than others.
-
-        Raises:
-            UserError: they cannot.
-        """
+        """Raise `UserError` if the method requires all workers to take the same number of steps."""
 
     def supports_replication(self) -> bool:
-        """Return whether a worker can be a group of processes, of which only the first exchanges weights."""
+        """Return whether a worker can be a DDP process group whose first rank exchanges the weights."""
         return True
 
     def members_on_first_host(self, here: int, workers: int) -> int:
-        """Return the number of workers that have control words and memory on the host of worker 0.
-
-        Args:
-            here: workers that run on this host.
-            workers: workers of the whole job.
-        """
+        """Return how many workers need shared memory on rank 0's host, given the local and global worker counts."""
         return here
 
     def serve_in_this_process(self, directory: ShmDirectory) -> None:
-        """Run the servers of a job in threads, for a short job without restarts."""
+        """Run the parameter server, if any, in a thread. This is meant for short jobs that need no restarts."""
 
     def join_group_of_shards(self, job: Job, device: torch.device) -> None:
         """Create the default process group for the processes of a sharded worker.
@@ -218,150 +197,127 @@ class MethodTraits:
         """
         job.process_group(device, own_replica=True)
 
-    # ---- for the launcher: during the job
+    # ---- launcher hooks: supervision
 
     def completed_steps(self, view: JobView, here: int, workers: int) -> int:
-        """Return the steps that the weights of this host's workers contain together.
+        """Return the total number of steps completed by the workers on this host.
 
         A restarted worker repeats the steps since its checkpoint, so only the newest process of each rank counts.
         """
-        return sum(view.status(member).step for member in view.members())
+        return sum(view.status(worker_id).step for worker_id in view.members())
 
     def react(self, failure: Failure) -> Reaction:
-        """Return the reaction to a failure.
-
-        Raises:
-            JobCannotContinueError: the job has to end.
-        """
+        """Decide how the launcher handles a failure. Raises `JobCannotContinueError` if it is unrecoverable."""
         return Reaction.RESTART
 
     def continue_without_founder(self, directory: ShmDirectory, rank: int) -> bool:
-        """Tell the workers not to wait for a founder that ended before it joined. Return whether they can go on."""
+        """Stop waiting for an initial worker that exited before joining. Return whether the job can continue."""
         directory.give_up(rank)
         return True
 
     def can_spare_a_worker(self) -> bool:
-        """Return whether the other workers can complete the job if one refuses to start again."""
+        """Return whether the remaining workers can finish the job if a worker cannot be restarted."""
         return False
 
     def ends_with_final_model(self, complete: bool) -> bool:
-        """Return whether workers that end in order write a final model.
-
-        Args:
-            complete: whether they have made all their steps.
-        """
+        """Return whether a graceful exit writes a final model. `complete` is true if all steps were taken."""
         return True
 
-    # ---- for a worker: resume and restart
+    # ---- worker hooks: resume and restart
 
     def reads_checkpoint(self, resume: bool, restarted: bool) -> bool:
-        """Return whether this process begins from a checkpoint.
-
-        Args:
-            resume: whether the job continues an earlier one.
-            restarted: whether an earlier process of this job had the same rank.
-        """
+        """Return whether this process loads a checkpoint, given that the job resumes or this worker was restarted."""
         return resume or restarted
 
     def find_checkpoint(self, store: CheckpointStore[Checkpoint], resume: bool) -> Checkpoint | None:
-        """Choose and read the checkpoint of this worker. Every worker calls this, also if `resume` is False."""
+        """Select and read this worker's checkpoint. Every worker must call this, even if `resume` is False."""
         return store.newest() if resume else None
 
     def add_job_step(self, state: dict[str, Any], job_step: Callable[[], int]) -> None:
-        """Complete the method's state from a checkpoint of the first release, which lacks the step of the job."""
+        """Add the global step to the method's state from an old checkpoint format that lacks it."""
 
     def takes_state_of(self, worker: int) -> bool:
-        """Return whether this worker takes more than the weights from a worker's checkpoint, such as the optimizer."""
+        """Return whether to load the full training state, not just the weights, from the given worker's checkpoint."""
         return worker == self._exchange.me.rank
 
     def first_step(self, own_step: int | None, job_step: int) -> int:
-        """Return the step count with which this worker continues from a checkpoint.
+        """Return the step at which this worker resumes.
 
         Args:
-            own_step: the count in the checkpoint, if this worker has written it with this method.
-            job_step: the step of the job in the checkpoint.
+            own_step: the checkpoint's local step, or None if another worker or method wrote the checkpoint.
+            job_step: the checkpoint's global step.
         """
         return job_step if own_step is None else own_step
 
     def started(self, resumed: bool) -> None:
-        """Prepare for later restarts, after the worker has joined the job.
-
-        Args:
-            resumed: whether the worker has begun from a checkpoint.
-        """
+        """Called after the worker joins the job, to prepare for restarts. `resumed` means it loaded a checkpoint."""
 
     def checkpoint_is_due(self, job_step: int) -> None:
-        """Keep what a restart within this job needs in addition to the checkpoint."""
+        """Called at each checkpoint to save any additional state that restarted workers need."""
 
-    # ---- for a worker: evaluation
+    # ---- worker hooks: evaluation
 
     def evaluation_is_due(self, evaluates: bool, evaluate: Callable[[], None], stopping: Stopping) -> None:
-        """Go on after this worker has published its weights for an evaluation.
+        """Called after this worker has published its weights for an evaluation.
 
         Args:
-            evaluates: whether this worker evaluates the consensus.
-            evaluate: evaluates now if this worker has to. Otherwise the trainer does so when all have published.
+            evaluates: whether this worker evaluates the consensus model.
+            evaluate: runs this worker's pending evaluation now. By default, the trainer runs it once all workers have
+                published their weights.
         """
         if evaluates:
             self._exchange.published()  # requests the weights of other hosts
 
     def evaluation_begins(self) -> None:
-        """Prepare for reading the published weights. Only the worker that evaluates calls this."""
+        """Called on the evaluating worker before it reads the published weights."""
 
     def between_test_batches(self, own_weights: Tensor) -> None:
-        """Serve the other workers during an evaluation.
+        """Respond to peers between evaluation batches. `own_weights` holds the swapped-out local weights."""
 
-        Args:
-            own_weights: the weights of this worker, while its model has those of the consensus.
-        """
-
-    # ---- for a worker: stop and final model
+    # ---- worker hooks: shutdown and final model
 
     def stopping(self, interrupted: Callable[[], bool], grace_s: float) -> Stopping:
         """Return the object that decides when this worker stops after a signal.
 
         Args:
             interrupted: returns whether this process has received a stop signal.
-            grace_s: time that the workers have to save after a signal.
+            grace_s: seconds that the workers have to save a checkpoint after a signal.
         """
         return Stopping(self._shard, interrupted)
 
     def can_leave(self, complete: bool) -> bool:
-        """Return whether the worker can leave in order, so that the last one has a final model. If not, it abandons.
+        """Return whether to close the exchange, producing a final model, instead of abandoning it.
 
-        Args:
-            complete: whether it has made all its steps.
+        `complete` is true if the worker has taken all its steps.
         """
         return True
 
     def final_model_failed(self) -> None:
-        """React to an error in the evaluation of the final model, which has been written. The process ends next."""
+        """Called just before the process exits if the final model was saved but its evaluation failed."""
 
 
 class RejoiningTraits(MethodTraits):
-    """Workers that get the weights of the job when they are restarted or added."""
+    """Traits of methods whose restarted or added workers get the current weights from the running job."""
 
     rejoins = True
     own_checkpoints_only = False
 
     def why_none_can_join(self) -> str | None:
-        """Accept further workers."""
         return None
 
     def completed_steps(self, view: JobView, here: int, workers: int) -> int:
-        """Return the steps of all processes, and this host's part of the steps of an earlier job."""
-        made = view.total_steps()
-        earlier = view.total_steps(earlier=True) - made
-        return max(made + earlier * here // workers, view.steps_on_all_hosts())
+        """Count the steps of all worker processes, plus this host's share of the steps taken before the job resumed."""
+        steps_since_resume = view.total_steps()
+        steps_before_resume = view.total_steps(earlier=True) - steps_since_resume
+        return max(steps_since_resume + steps_before_resume * here // workers, view.steps_on_all_hosts())
 
     def can_spare_a_worker(self) -> bool:
-        """Return True: the others make up for its steps."""
+        """Return True, because the remaining workers take over the lost worker's steps."""
         return True
 
     def reads_checkpoint(self, resume: bool, restarted: bool) -> bool:
-        """Return whether this is the first process of a job that resumes."""
+        """Load a checkpoint only when the job resumes. A restarted worker gets its weights from the running job."""
         return resume and not restarted
 
     def add_job_step(self, state: dict[str, Any], job_step: Callable[[], int]) -> None:
-        """Add the step of the job, which differs from the step of this worker."""
         state["job_step"] = job_step()

@@ -1,4 +1,4 @@
-"""The flags of `Exchange`, such as `rejoins`, with which methods for releases up to 0.3.0 state their kind."""
+"""Converts between `MethodTraits` and the legacy `Exchange` flags, such as `rejoins`, of releases up to 0.3.0."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ _KINDS = {
     "gossips": GossipTraits,
     "rejoins": RejoiningTraits,
 }
-"""The first flag that is set decides."""
+"""Traits class for each legacy flag, in order of precedence."""
 _TRAITS = ("has_mass", "shards", "averages_published")
 
 
 def flags_of(kind: MethodTraits) -> dict[str, bool]:
-    """Return the flags that describe a kind."""
+    """Return the legacy flags that correspond to the given traits."""
     return {
         "collective": isinstance(kind, LockstepTraits),
         "has_server": kind.servers > 0,
@@ -32,10 +32,10 @@ def flags_of(kind: MethodTraits) -> dict[str, bool]:
 
 
 def with_flags(kind: MethodTraits, flags: Mapping[str, bool]) -> MethodTraits:
-    """Return the kind of a class that inherits `kind`, and has changed some of its flags."""
+    """Return a copy of the inherited traits, updated for the legacy flags that an `Exchange` subclass overrides."""
     inherited = flags_of(kind)
     if any(flags[name] != inherited[name] for name in _KINDS):
-        kind = next((found for name, found in _KINDS.items() if flags[name]), MethodTraits)()
+        kind = next((traits_class for name, traits_class in _KINDS.items() if flags[name]), MethodTraits)()
     kind = copy.copy(kind)
     for name in _TRAITS:
         setattr(kind, name, flags[name])

@@ -1,4 +1,4 @@
-"""The kind of `fully_sync`, `persyn` and others: workers in one process group, which can only continue together."""
+"""Traits of synchronous methods such as `fully_sync` and `persyn`, whose workers share one process group."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gosgd.utils.errors import UserError
 
 
 class CollectiveParticipant(Participant, Protocol):
-    """The part of `Collective` that this kind uses."""
+    """The part of `Collective` that `LockstepTraits` uses."""
 
     def broadcast(self, numbers: Sequence[int]) -> list[int]: ...
 
@@ -25,11 +25,12 @@ class CollectiveParticipant(Participant, Protocol):
 
 
 class LockstepTraits(MethodTraits):
-    """Workers that make every step together. They resume, evaluate and stop at the same step, and restart together.
+    """Traits of synchronous workers, which resume, evaluate and stop at the same step, and restart together.
 
     Args:
-        equal_weights: whether the method needs equal weights on all workers when it begins.
-        replicates: whether it communicates only in `Collective.group`, although it does not support sharded models.
+        equal_weights: whether all workers must start from identical weights.
+        replicates: whether the method supports DDP-replicated workers even without sharding support. It must then
+            communicate only through `Collective.group`.
     """
 
     steps_together = True
@@ -49,18 +50,16 @@ class LockstepTraits(MethodTraits):
         super()._bind(exchange)
         self.resume_together = exchange.job.workers
 
-    # ---- for the launcher
+    # ---- launcher hooks
 
     def supports_replication(self) -> bool:
-        """Return whether the method can use a part of all ranks, as it does for shards."""
+        """Return whether the method can run on a subgroup of the ranks, which sharding support implies."""
         return self.shards or self._replicates
 
     def why_none_can_join(self) -> str | None:
-        """Refuse further workers."""
         return "it is synchronous and needs a fixed set of workers"
 
     def check_unequal_speeds(self) -> None:
-        """Refuse unequal numbers of steps."""
         raise UserError(
             f"--slow: got --methods {self.method}, expected methods that do not wait for slow workers, such as gosgd"
         )
@@ -74,14 +73,14 @@ class LockstepTraits(MethodTraits):
         return Reaction.FINISH if failure.has_final_model else Reaction.RESTART_ALL
 
     def continue_without_founder(self, directory: ShmDirectory, rank: int) -> bool:
-        """Return False: the others would wait for it forever."""
+        """Return False, because the other workers would wait forever for the missing rank."""
         return False
 
     def ends_with_final_model(self, complete: bool) -> bool:
-        """Return `complete`. After a stop the workers only save their checkpoints."""
+        """Only a completed job has a final model. After an interruption, the workers just save checkpoints."""
         return complete
 
-    # ---- for a worker
+    # ---- worker hooks
 
     def find_checkpoint(self, store: CheckpointStore[Checkpoint], resume: bool) -> Checkpoint | None:
         """Read the checkpoint that rank 0 selects for this worker. The value of `resume` on rank 0 applies."""
@@ -95,12 +94,12 @@ class LockstepTraits(MethodTraits):
             step, *sources = self._shard.agree(*exchange.broadcast(choice))
             if step < 0:
                 return None
-            found = store.read(step, sources[rank])
-            if found is not None and self._equal_weights and not store.has_same_method(found):
-                found = store.read(step, sources[0])
-            failed = exchange.sum([found is None and other == rank for other in range(workers)])
+            checkpoint = store.read(step, sources[rank])
+            if checkpoint is not None and self._equal_weights and not store.has_same_method(checkpoint):
+                checkpoint = store.read(step, sources[0])
+            failed = exchange.sum([checkpoint is None and other == rank for other in range(workers)])
             if not any(failed):
-                return found
+                return checkpoint
             damaged |= {(step, source) for source, failure in zip(sources, failed, strict=True) if failure}
 
     def takes_state_of(self, worker: int) -> bool:
@@ -108,25 +107,24 @@ class LockstepTraits(MethodTraits):
         return True
 
     def first_step(self, own_step: int | None, job_step: int) -> int:
-        """Return the step of rank 0. The checkpoints of unequal gossip workers contain different ones."""
+        """Use rank 0's step, because checkpoints written by a gossip method can have different steps per worker."""
         return self._exchange.broadcast([job_step])[0]
 
     def evaluation_is_due(self, evaluates: bool, evaluate: Callable[[], None], stopping: Stopping) -> None:
-        """Evaluate now, or wait for the worker that does. It broadcasts 1 while it works, and 0 at the end."""
+        """Evaluate now, or wait for the evaluating worker, which broadcasts 1 while busy and 0 when done."""
         evaluate()
         while self._exchange.broadcast([0])[0]:
-            stopping.requested()  # passes a signal on to the worker that evaluates
+            stopping.requested()  # propagates a local stop signal to the evaluating worker
 
     def evaluation_begins(self) -> None:
         """Wait until all workers have published their weights."""
         self._exchange.broadcast([1])
 
     def between_test_batches(self, own_weights: Tensor) -> None:
-        """Send the waiting workers a message, so that the process group does not time out."""
+        """Broadcast a heartbeat to the waiting workers, so that the process group does not time out."""
         self._exchange.broadcast([1])
 
     def stopping(self, interrupted: Callable[[], bool], grace_s: float) -> Stopping:
-        """Return the object that stops all workers before the same step."""
         job = self._exchange.job
         if job.workers == 1:
             return super().stopping(interrupted, grace_s)
@@ -135,5 +133,5 @@ class LockstepTraits(MethodTraits):
         return StoppingTogether(self._shard, interrupted, barrier)
 
     def can_leave(self, complete: bool) -> bool:
-        """Return `complete`. After a stop the workers may be at different steps, so no average is possible."""
+        """Skip the final average after an interruption, because the workers may be at different steps."""
         return complete

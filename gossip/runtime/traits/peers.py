@@ -1,4 +1,4 @@
-"""The kind of gossip and `async_diloco`: workers that send each other messages, and never wait."""
+"""Traits of GoSGD and `async_diloco`, whose workers exchange asynchronous peer-to-peer messages."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from gosgd.gossip.communication.transports.remote.nixl import check_installed
 from gosgd.gossip.runtime.traits.base import Failure, Reaction, RejoiningTraits
 
 _PAUSE = 10
-"""Time between two answers to messages during an evaluation, as a multiple of the duration of an answer."""
+"""Interval between message polls during evaluation, as a multiple of the time that one poll takes."""
 
 
 class FaultTolerantTraits(RejoiningTraits):
-    """Workers none of which the job depends on."""
+    """Traits of methods that survive the failure of any worker."""
 
     network = "nixl"
     survives_any_loss = True
@@ -24,25 +24,25 @@ class FaultTolerantTraits(RejoiningTraits):
         check_installed()
 
     def react(self, failure: Failure) -> Reaction:
-        """Restart the workers, unless the job is ending: they might find no peer that sends them weights."""
+        """Restart failed workers, except near the end of the job, when no peer may be left to send them weights."""
         if failure.job_is_ending and failure.others_run:
             return Reaction.CONTINUE
         return Reaction.RESTART
 
     def final_model_failed(self) -> None:
-        """End the job. Otherwise a restarted worker would replace the final model by weights of its own."""
+        """Mark the job as finished, so that a restarted worker cannot overwrite the final model."""
         if self._shard.count == 1:
             self._exchange.release(last=True)
 
 
 class GossipTraits(FaultTolerantTraits):
-    """Workers that send each other messages. No other process has weights, so they keep a copy for restarts."""
+    """Traits of peer-to-peer methods. There is no parameter server, so workers publish snapshots for restarts."""
 
     pushes = True
     _answer_at = 0.0
 
     def reads_checkpoint(self, resume: bool, restarted: bool) -> bool:
-        """Return whether the job resumes and, for a restarted worker, whether no peer has weights to send yet."""
+        """Load a checkpoint when resuming, unless this worker was restarted and a peer can already send it weights."""
         if not restarted:
             return resume
         (begun,) = self._shard.agree(self._exchange.view.has_begun())
@@ -53,21 +53,21 @@ class GossipTraits(FaultTolerantTraits):
         if resumed:
             self._exchange.publish()
         elif self._exchange.me.generation == 0:
-            self._exchange.allocate_publication()  # before further message slots can take its shared memory
+            self._exchange.allocate_publication()  # reserve it before message buffers use up the shared memory
 
     def checkpoint_is_due(self, job_step: int) -> None:
-        """Publish the weights with which the job continues if all its workers die at once."""
+        """Publish a weight snapshot, from which the job can recover if all workers fail at once."""
         if not self._exchange.status.has_published(job_step):  # an evaluation may have been due at the same step
             self._exchange.publish()
 
     def evaluation_begins(self) -> None:
-        """Answer messages after the first batch."""
+        """Reset the timer, so that incoming messages are handled after the first evaluation batch."""
         self._answer_at = 0.0
 
     def between_test_batches(self, own_weights: Tensor) -> None:
-        """Answer messages from time to time."""
+        """Periodically swap the local weights back in and handle incoming messages."""
         exchange = self._exchange
-        if exchange.job.clock.simulated:  # the evaluation takes no time, so no message arrives during it
+        if exchange.job.clock.simulated:  # evaluation takes no simulated time, so no messages can arrive
             return
         if self._shard.any(time.monotonic() >= self._answer_at):
             start_time = time.monotonic()

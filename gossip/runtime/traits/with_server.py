@@ -1,4 +1,4 @@
-"""The kind of `downpour` and asynchronous `easgd`: workers and the server of their central variable."""
+"""Traits of the parameter-server methods `downpour` and asynchronous `easgd`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from gosgd.gossip.runtime.traits.base import Failure, JobCannotContinueError, Re
 
 
 class ParameterServerTraits(RejoiningTraits):
-    """Workers that exchange with a server, each at its own pace."""
+    """Traits of workers that exchange asynchronously with a parameter server."""
 
     servers = 1
     network = "sockets"
@@ -23,11 +23,10 @@ class ParameterServerTraits(RejoiningTraits):
         check_socket_path(root())
 
     def why_none_can_join(self) -> str | None:
-        """Refuse further workers."""
         return "its parameter server stops with the launcher that started it"
 
     def members_on_first_host(self, here: int, workers: int) -> int:
-        """Return `workers`: the server represents those of other hosts, and has a buffer for each."""
+        """Count all workers, because the parameter server also keeps a buffer for each remote worker."""
         return workers
 
     def serve_in_this_process(self, directory: ShmDirectory) -> None:
@@ -46,5 +45,5 @@ class ParameterServerTraits(RejoiningTraits):
         return Reaction.RESTART
 
     def can_spare_a_worker(self) -> bool:
-        """Return False: the server would wait for the worker."""
+        """Return False, because the parameter server would wait for the missing worker."""
         return False
