@@ -1,1 +1,1 @@
-"""Schedules of communication matrices for the method `matrix`: graphs, files and functions of users."""
+"""Topologies for the `matrix` method: built-in graphs, matrix files and user-defined functions."""

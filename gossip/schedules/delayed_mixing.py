@@ -23,7 +23,7 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _BUCKETS = 16
 _BUCKET_SIZES = 2**16, 2**26
-"""Bounds on the elements of a bucket. A large model gets large buckets, so that a GPU launches few kernels."""
+"""Minimum and maximum elements per bucket. Large models get large buckets to limit the number of kernel launches."""
 
 
 def bucket_size(dimension: int) -> int:
@@ -33,7 +33,7 @@ def bucket_size(dimension: int) -> int:
 
 
 def extra_copies(dimension: int) -> float:
-    """Return the memory in copies of the weights: the snapshot, and a bucket each for s, messages and their sum."""
+    """Return the extra memory as a multiple of the model size: one snapshot plus three bucket-sized scratch buffers."""
     return 1 + 3 * bucket_size(dimension) / dimension
 
 
@@ -42,12 +42,12 @@ class PendingTransfer:
     """An exchange that has started, but has not been applied.
 
     Attributes:
-        due: the step count at which it is applied.
-        mix: multiplies a bucket by K in place, together with the other workers.
+        due: the step at which the result is applied.
+        mix: collective that applies the mixing matrix to a bucket in place.
         check: raises a `UserError` if the workers have different matrices.
-        mass_ratio: a.
+        mass_ratio: this worker's push-sum weight before the exchange, divided by its weight afterwards.
         masses: the push-sum weights of all workers after the exchange.
-        simulated_ends: when each worker has its result in simulated time.
+        simulated_ends: the simulated time at which each worker's transfer completes.
     """
 
     due: int
@@ -63,7 +63,7 @@ _STORED = ("due", "mass_ratio", "masses", "simulated_ends")
 
 @dataclass
 class _Bucket:
-    """Views of one part of the vectors. Its first `parameter_size` elements are parameters, and the others buffers."""
+    """Views of one slice of the flat vectors: `parameter_size` parameter elements, followed by buffer elements."""
 
     weights: Tensor
     result: Tensor
@@ -77,7 +77,7 @@ class _Bucket:
             self.buffer_snapshot.copy_(self.weights[self.parameter_size :])
 
     def mix(self, transfer: PendingTransfer, scratch: Tensor) -> None:
-        """Turn the snapshot into K s - a s for parameters, so that they need no second copy, and K s for buffers."""
+        """Mix the snapshot in place. For parameters, keep only the correction to apply, which saves a second copy."""
         parameters = self.result[: self.parameter_size]
         snapshot = scratch[: self.parameter_size].copy_(parameters)
         transfer.mix(self.result)
@@ -93,17 +93,13 @@ class _Bucket:
 
 
 class DelayedMixing:
-    """The memory and the background work of one worker, which has at most one transfer in flight.
-
-    Args:
-        in_thread: see `BackgroundQueue`.
-    """
+    """Overlaps weight mixing with training, with at most one transfer in flight."""
 
     def __init__(self, flat: FlatParameters, in_thread: bool) -> None:
         self.in_flight: PendingTransfer | None = None
         self._in_thread = in_thread
         self._queue = BackgroundQueue(flat.vector.device, in_thread)
-        # Both streams use these tensors. They live as long as the exchange, so the allocator never reuses them early.
+        # Two streams use these tensors. Allocating them once keeps the caching allocator from reusing them too early.
         size = bucket_size(flat.dimension)
         self._result = torch.zeros_like(flat.vector)
         self._buffer_snapshot = torch.zeros_like(flat.vector[flat.parameter_size :])
@@ -117,23 +113,23 @@ class DelayedMixing:
             weights = flat.vector[part]
             self._buckets.append(_Bucket(weights, self._result[part], buffers, len(weights) - len(buffers)))
 
-    def advance(self, following: PendingTransfer | None) -> None:
-        """Apply the transfer in flight, if any, and start the following one.
+    def advance(self, next_transfer: PendingTransfer | None) -> None:
+        """Apply the in-flight transfer, if any, and start the next transfer.
 
-        This goes bucket by bucket, so a link that is the bottleneck does not idle between two transfers.
+        The two are pipelined bucket by bucket, so that a bottleneck link does not idle between transfers.
         """
-        current, self.in_flight = self.in_flight, following
+        current, self.in_flight = self.in_flight, next_transfer
         if current is not None:
             current.check()
-        if following is not None and self._in_thread:  # gloo aborts the process if the sizes of a message differ
-            self._queue.submit(following.check)
+        if next_transfer is not None and self._in_thread:  # check first, because gloo aborts on a size mismatch
+            self._queue.submit(next_transfer.check)
         for bucket in self._buckets:
             if current is not None:
                 bucket.wait()
                 bucket.apply(current)
-            if following is not None:
+            if next_transfer is not None:
                 bucket.take_snapshot()
-                bucket.wait = self._queue.submit(partial(bucket.mix, following, self._scratch))
+                bucket.wait = self._queue.submit(partial(bucket.mix, next_transfer, self._scratch))
 
     def wait(self) -> None:
         """Wait for the transfer in flight without applying it."""
@@ -142,7 +138,7 @@ class DelayedMixing:
             self._buckets[-1].wait()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return a copy of the transfer's result in host memory, or nothing without a transfer."""
+        """Return a CPU copy of the in-flight transfer's result, or an empty dict if there is no transfer."""
         if self.in_flight is None:
             return {}
         self.wait()
@@ -153,7 +149,7 @@ class DelayedMixing:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Replace the transfer in flight by that of `state_dict`."""
+        """Restore the in-flight transfer saved by `state_dict`."""
         self.wait()
         self.in_flight = None
         if state:
@@ -162,5 +158,4 @@ class DelayedMixing:
             self._buffer_snapshot.copy_(state["overlap_buffers"])
 
     def close(self) -> None:
-        """End the background work."""
         self._queue.close()

@@ -1,7 +1,7 @@
-"""The named graphs.
+"""Built-in communication topologies.
 
-A function of `workers` returns one matrix [M, M], or the matrices of one period. A function of `step` and `workers` is
-called for every exchange, like that of a user.
+Functions that take only `workers` return one mixing matrix [M, M] or a list of matrices to cycle through. Functions
+that also take `step` are called for every exchange, like a user-defined topology.
 """
 
 from __future__ import annotations
@@ -20,14 +20,13 @@ Edge = tuple[int, int]
 
 
 def metropolis(edges: Iterable[Edge], workers: int) -> Matrix:
-    """Return K [M, M] of an undirected graph: 1 / (1 + the larger degree) on each edge, and the rest on the diagonal.
+    """Return the Metropolis mixing matrix of an undirected graph. Self-loops and duplicate edges are ignored.
 
-    Args:
-        edges: pairs of workers, counted from 0. Loops and repeated edges are ignored.
+    Edge (i, j) gets the weight 1 / (1 + max(degree_i, degree_j)), and the diagonal makes each row sum to 1.
     """
     adjacent = np.zeros((workers, workers), bool)
-    for one, other in edges:
-        adjacent[one, other] = adjacent[other, one] = one != other
+    for worker, other in edges:
+        adjacent[worker, other] = adjacent[other, worker] = worker != other
     degrees = adjacent.sum(1)
     matrix: Matrix = adjacent / (1 + np.maximum.outer(degrees, degrees))
     np.fill_diagonal(matrix, 1 - matrix.sum(1))
@@ -40,7 +39,7 @@ def ring(workers: int) -> Matrix:
 
 
 def torus(workers: int) -> Matrix:
-    """The rows and columns of a grid are rings. The grid is as square as possible."""
+    """Workers form a 2D grid that wraps around and is as close to square as possible."""
     rows = max(count for count in range(1, math.isqrt(workers) + 1) if workers % count == 0)
     if rows == 1 < workers:
         raise UserError(
@@ -69,7 +68,7 @@ def star(workers: int) -> Matrix:
 
 
 def complete(workers: int) -> Matrix:
-    """All workers take their mean."""
+    """Every worker averages with all other workers."""
     return np.full((workers, workers), 1 / workers)
 
 
@@ -79,65 +78,75 @@ def exponential(workers: int) -> Matrix:
 
 
 def one_peer_exponential(workers: int) -> list[Matrix]:
-    """The edges of `exponential` take turns."""
+    """Cycle through the distances of the exponential graph, so that each worker receives from one peer per round."""
     return [_mean_at_distances([0, distance], workers) for distance in _powers_of_two_below(workers) or [0]]
 
 
 def base_graph(workers: int) -> list[Matrix]:
-    """The Base-2 graph: any number of workers reach their exact mean, with one peer at a time (Takezawa et al. 2023).
+    """The Base-2 graph: exact averaging for any number of workers, with one peer per round (Takezawa et al. 2023).
 
-    With M = 2^p q and an odd q, groups of q workers first reach their own means. Then these are averaged in pairs.
+    For M = 2^p q with odd q, each group of q workers first averages internally. The groups then average pairwise.
     """
-    groups = workers & -workers  # 2^p
+    groups = workers & -workers  # the largest power of two that divides `workers`
     size = workers // groups
     within = [np.kron(np.eye(groups), matrix) for matrix in _simple_base_graph(size)]
-    between = [np.kron(metropolis(_pairs(range(groups), turn), groups), np.eye(size)) for turn in range(_log2(groups))]
+    between = [
+        np.kron(metropolis(_pairs(range(groups), round_index), groups), np.eye(size))
+        for round_index in range(_log2(groups))
+    ]
     return [matrix.astype(np.float64) for matrix in within + between] or [np.eye(1)]
 
 
 def _simple_base_graph(workers: int) -> list[Matrix]:
-    """Return the matrices that lead an odd number of workers to their mean.
+    """Return a sequence of matrices that exactly averages an odd number of workers.
 
-    The workers form one part for each binary digit of M, the largest first. Each part takes its own mean in pairs.
-    Then one part after the other trades with all smaller ones, which gives it the mean of all workers as its mean. It
-    spreads that among its members in pairs again.
+    The workers are split into power-of-two groups, one per set bit of M, largest first. Each group averages internally
+    by pairwise exchanges. Each group in turn then exchanges with all smaller groups, which makes its mean equal to the
+    global mean, and averages internally again.
     """
     sizes = [size for size in reversed(_powers_of_two_below(workers + 1)) if workers & size]
     parts = [range(end - size, end) for size, end in zip(sizes, itertools.accumulate(sizes), strict=True)]
     if len(parts) == 1:
         return []
-    turns = _log2(sizes[0])
-    matrices = [metropolis([pair for part in parts for pair in _pairs(part, turn)], workers) for turn in range(turns)]
-    for turn in range(turns + 1):
-        pairs = [pair for index, part in enumerate(parts[:turn]) for pair in _pairs(part, turn - index - 1)]
+    num_rounds = _log2(sizes[0])
+    matrices = [
+        metropolis([pair for part in parts for pair in _pairs(part, round_index)], workers)
+        for round_index in range(num_rounds)
+    ]
+    for round_index in range(num_rounds + 1):
+        pairs = [
+            pair for index, part in enumerate(parts[:round_index]) for pair in _pairs(part, round_index - index - 1)
+        ]
         matrix = metropolis(pairs, workers)
-        if turn < len(parts) - 1:
-            _trade(matrix, parts[turn], [worker for part in reversed(parts[turn + 1 :]) for worker in part])
+        if round_index < len(parts) - 1:
+            _trade(
+                matrix, parts[round_index], [worker for part in reversed(parts[round_index + 1 :]) for worker in part]
+            )
         matrices.append(matrix)
     return matrices
 
 
-def _trade(matrix: Matrix, part: range, behind: list[int]) -> None:
-    """Pair each worker behind a part with one of its members. The remaining members average in pairs."""
-    share = len(part) / (len(part) + len(behind))
-    members = list(part)
-    for worker in behind:
-        pair = [worker, members.pop()]
+def _trade(matrix: Matrix, part: range, later_workers: list[int]) -> None:
+    """Pair each worker of the smaller groups with a worker of `part`. The rest of `part` averages pairwise."""
+    share = len(part) / (len(part) + len(later_workers))
+    ranks = list(part)
+    for worker in later_workers:
+        pair = [worker, ranks.pop()]
         matrix[np.ix_(pair, pair)] = [[1 - share, share], [share, 1 - share]]
-    for remaining in zip(members[::2], members[1::2], strict=False):
+    for remaining in zip(ranks[::2], ranks[1::2], strict=False):
         matrix[np.ix_(remaining, remaining)] = 0.5
 
 
 def random_matching(step: int, workers: int, seed: int) -> Matrix:
-    """Random pairs of workers take their means. With an odd number of workers, one rests."""
+    """Average random pairs of workers. With an odd number of workers, one is left unpaired."""
     order = np.random.default_rng([seed % 2**64, step]).permutation(workers).tolist()
     return metropolis(zip(order[::2], order[1::2], strict=False), workers)
 
 
-def _pairs(members: Sequence[int], turn: int) -> list[Edge]:
-    """Return the edges along one axis of a hypercube of 2^n members. The axes take turns."""
-    bit = 1 << turn % _log2(len(members)) if len(members) > 1 else 0
-    return [(member, members[index ^ bit]) for index, member in enumerate(members)]
+def _pairs(ranks: Sequence[int], round_index: int) -> list[Edge]:
+    """Return the edges along one axis of a hypercube of 2^n workers. Successive rounds cycle through the axes."""
+    bit = 1 << round_index % _log2(len(ranks)) if len(ranks) > 1 else 0
+    return [(rank, ranks[index ^ bit]) for index, rank in enumerate(ranks)]
 
 
 def _mean_at_distances(distances: Sequence[int], workers: int) -> Matrix:

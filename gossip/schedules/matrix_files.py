@@ -15,9 +15,9 @@ from gosgd.utils.errors import UserError, describe
 
 SUFFIXES = (".npy", ".csv")
 _DELIMITERS = ";\t|, "
-"""If several of them fit a file, the first applies: a comma may also be the decimal separator."""
+"""Candidate delimiters in order of precedence. The comma comes late because it can also be a decimal separator."""
 _COMMENT = re.compile(r"#(?![A-Z/0]+[!?]|N/A).*")
-"""The errors of spreadsheets, such as #DIV/0!, are no comments."""
+"""Matches `#` comments, but not spreadsheet error values such as #DIV/0!."""
 _NUMBER = re.compile(r"([+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?) *(?:/ *([1-9]\d*)|(%))?")
 
 
@@ -27,10 +27,9 @@ class _Line(NamedTuple):
 
 
 def read_matrices(path: Path) -> NDArray[Any]:
-    """Return one matrix [n, n] or several [T, n, n]. In a CSV file they stand below each other.
+    """Read one matrix [n, n] or a stack [T, n, n]. In a CSV file, multiple matrices are stacked vertically.
 
-    Raises:
-        UserError: the file cannot be read, or has no square matrices of numbers.
+    Raises `UserError` if the file is unreadable or does not contain square numeric matrices.
     """
     try:
         return _read_npy(path) if path.suffix.lower() == ".npy" else _read_csv(path)
@@ -49,8 +48,8 @@ def _read_npy(path: Path) -> NDArray[Any]:
 
 def _read_csv(path: Path) -> NDArray[np.float64]:
     content = path.read_bytes()
-    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = content.decode("utf-16" if is_wide else "utf-8-sig", errors="replace")  # only labels have other letters
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    text = content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")  # only labels can be non-ASCII
     try:
         lines = _split(text)
     except csv.Error as error:
@@ -82,7 +81,7 @@ def _read_csv(path: Path) -> NDArray[np.float64]:
 
 
 def _split(text: str) -> list[_Line]:
-    """Return the lines that are not empty, split at the delimiter that makes most of them end in two numbers."""
+    """Split the non-empty lines into cells, choosing the delimiter for which the most lines end in two numbers."""
     texts = [_COMMENT.sub("", line).strip(" \x1a") for line in text.splitlines()]
 
     def split_at(delimiter: str) -> list[_Line]:
@@ -96,15 +95,15 @@ def _split(text: str) -> list[_Line]:
                 lines.append(_Line(reader.line_num, cells))
         return lines
 
-    def fitting_lines(lines: list[_Line]) -> int:
+    def count_numeric_lines(lines: list[_Line]) -> int:
         return sum(len(cells) > 1 and None not in map(_value, cells[-2:]) for _, cells in lines)
 
     used = [delimiter for delimiter in _DELIMITERS if delimiter in text]
-    return max(map(split_at, used or ","), key=fitting_lines)
+    return max(map(split_at, used or ","), key=count_numeric_lines)
 
 
 def _check_order_of_names(path: Path, lines: list[_Line]) -> None:
-    """Refuse a table whose columns have the names of its rows in another order, because only positions count."""
+    """Reject a table whose row and column labels are ordered differently, because entries are read by position."""
     rows = [cells[0] for _, cells in lines if _value(cells[0]) is None and _value(cells[-1]) is not None]
     for number, cells in lines:
         columns = cells[-len(rows) :]
@@ -116,10 +115,10 @@ def _check_order_of_names(path: Path, lines: list[_Line]) -> None:
 
 
 def _without_labels(lines: list[_Line]) -> list[_Line]:
-    """Remove titles, and the names or numbers of columns and rows that spreadsheets and pandas write."""
+    """Strip the titles, header row and index column that spreadsheets and pandas add."""
     lines = [line for line in lines if any(_value(cell) is not None or cell.lower() == "nan" for cell in line.cells)]
     size = len(lines) - 1
-    # The row 0, 1 can also belong to a matrix, but then the number of rows is even.
+    # "0, 1" may be a header or a row of a 2 x 2 matrix. It is a header only if the number of lines is odd.
     if size > 1 and len(lines[0].cells) - size in (0, 1) and _counts_up(lines[0].cells[-size:]):
         lines = lines[1:]
     first = [line.cells[0] for line in lines]
@@ -134,7 +133,7 @@ def _counts_up(cells: list[str]) -> bool:
 
 
 def _value(cell: str) -> float | None:
-    """Return the value of a number, a fraction or a percentage. No entry has thousands, so a comma is a point."""
+    """Parse a number, fraction or percentage. Entries are small, so a comma is always a decimal separator."""
     match = _NUMBER.fullmatch(cell.replace(",", "."))
     if match is None:
         return None

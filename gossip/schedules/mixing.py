@@ -1,4 +1,4 @@
-"""How fast the matrices of a schedule bring the workers together, and what keeps them from it."""
+"""Computes the convergence rate of a sequence of mixing matrices, and diagnoses why it may not reach consensus."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from gosgd.gossip.periods import Exchanges
 from gosgd.gossip.schedules.push_sum import Masses
 
 _ZERO = 1e-10
-"""Factors and gaps below this are rounding errors."""
+"""Norms and spectral gaps below this threshold are treated as zero."""
 _FEWEST_PRODUCTS = 32
-"""One matrix alone can lead to the exact mean after several exchanges, as that of a de Bruijn graph does."""
+"""Matrix products to try when testing for exact consensus. A de Bruijn graph, for example, needs several rounds."""
 _NAMED = 4
 
 
@@ -25,10 +25,10 @@ class Rate(NamedTuple):
     """The rate at which the differences between the workers shrink.
 
     Attributes:
-        factor: on their norm in one exchange, in the long run. The spectral gap is 1 minus this.
-        source: the second eigenvalue of the product over the `period`; the square root of that of E[K^T K], the
-            `expectation`; or the norm of the `product` of all matrices that were seen.
-        exact_after: the number of exchanges after which all workers are equal, if there is one.
+        factor: asymptotic contraction factor per exchange. The spectral gap is 1 - factor.
+        source: how the factor was computed: from the second eigenvalue of the product over one `period`, from the
+            `expectation` E[K^T K], or from the norm of the `product` of all inspected matrices.
+        exact_after: number of exchanges that reach exact consensus, or None.
     """
 
     factor: float
@@ -37,7 +37,7 @@ class Rate(NamedTuple):
 
 
 def centered(matrix: Matrix, uses_center: bool) -> Matrix:
-    """Return K [M + 1, M + 1] followed by the subtraction of the workers' mean, with w~ only if the workers use it."""
+    """Return the matrix that mixes and then subtracts the workers' mean. Row 0 is zeroed unless `uses_center`."""
     differences: Matrix = matrix - matrix[1:].mean(0)
     if not uses_center:
         differences[0] = 0
@@ -45,34 +45,34 @@ def centered(matrix: Matrix, uses_center: bool) -> Matrix:
 
 
 def reads_center(moves: Sequence[Mix]) -> bool:
-    """Return whether w~ has an effect on the workers."""
-    return any(move.matrix[1:, 0].any() for move in moves)
+    """Return whether any worker reads the central weights."""
+    return any(op.matrix[1:, 0].any() for op in moves)
 
 
 def rate_of(exchanges: Exchanges[Mix]) -> Rate:
-    """Return the rate of a schedule."""
-    moves = exchanges.moves
-    if not moves:
+    """Return the rate at which a schedule converges to consensus."""
+    ops = exchanges.moves
+    if not ops:
         return Rate(1.0, "product")
-    with_center = reads_center(moves)
-    if any(isinstance(move, Push) for move in moves) and all(move.preserves_mean for move in moves):
-        # P keeps vectors with a sum of 0 among themselves, and the workers agree when these have vanished.
-        factors = [centered(move.matrix.T, False).T for move in moves]
+    with_center = reads_center(ops)
+    if any(isinstance(op, Push) for op in ops) and all(op.preserves_mean for op in ops):
+        # A column-stochastic matrix preserves the zero-sum subspace, so measure the contraction on that subspace.
+        factors = [centered(op.matrix.T, False).T for op in ops]
     else:
-        masses = Masses(len(moves[0].matrix) - 1)
-        factors = [centered(masses.advance(move).matrix, with_center) for move in moves]
+        masses = Masses(len(ops[0].matrix) - 1)
+        factors = [centered(masses.advance(op).matrix, with_center) for op in ops]
     if exchanges.is_periodic:
         rate = _periodic_rate(factors)
-    elif _seem_independent(moves):
+    elif _seem_independent(ops):
         rate = Rate(_root_mean_square(factors), "expectation")
     else:
         _, logarithms = _product(factors)
         rate = Rate(math.exp(np.mean(logarithms)), "product")
-    return rate._replace(factor=1.0) if rate.factor > 1 - _ZERO or len(_groups(moves)) > 1 else rate
+    return rate._replace(factor=1.0) if rate.factor > 1 - _ZERO or len(_groups(ops)) > 1 else rate
 
 
 def _product(factors: Sequence[Matrix]) -> tuple[Matrix, list[float]]:
-    """Return the product with a norm of 1, and the logarithm of each factor on its norm, up to the first -inf."""
+    """Return the normalized matrix product and each factor's log change in norm. Stops if the product vanishes."""
     product = np.eye(len(factors[0]))
     logarithms: list[float] = []
     for factor in factors:
@@ -94,85 +94,85 @@ def _periodic_rate(factors: list[Matrix]) -> Rate:
     return Rate(radius ** (1 / len(factors)) * math.exp(np.mean(logarithms)), "period")
 
 
-def _seem_independent(moves: Sequence[Mix]) -> bool:
-    """Return whether E[K^T K] applies: to doubly stochastic matrices that keep changing, unlike those of a warm-up."""
-    changes = sum(one is not other for one, other in itertools.pairwise(moves))
-    doubly_stochastic = all(move.preserves_mean and not move.uses_center and type(move) is Mix for move in moves)
-    return doubly_stochastic and changes > len(moves) / 10
+def _seem_independent(ops: Sequence[Mix]) -> bool:
+    """Guess whether the matrices are i.i.d. and doubly stochastic. Rare changes, as in a warm-up, do not count."""
+    changes = sum(previous is not current for previous, current in itertools.pairwise(ops))
+    doubly_stochastic = all(op.preserves_mean and not op.uses_center and type(op) is Mix for op in ops)
+    return doubly_stochastic and changes > len(ops) / 10
 
 
 def _root_mean_square(factors: Sequence[Matrix]) -> float:
     """Estimate the square root of the largest eigenvalue of E[K^T K].
 
-    The largest eigenvalue of a sample mean is too high. So one half of the sample chooses the direction, and the other
-    half measures it.
+    The top eigenvalue of a sample mean is biased upwards, so the eigenvector is fitted on one half of the sample and
+    evaluated on the other half.
     """
     halves = np.array_split(np.random.default_rng(0).permutation(len(factors)), 2)
     first, second = (sum(factors[index].T @ factors[index] for index in half) / len(half) for half in halves)
     squares = []
-    for choosing, measuring in ((first, second), (second, first)):
-        direction = np.linalg.eigh(choosing)[1][:, -1]
-        squares.append(direction @ measuring @ direction)
+    for fit_half, held_out_half in ((first, second), (second, first)):
+        direction = np.linalg.eigh(fit_half)[1][:, -1]
+        squares.append(direction @ held_out_half @ direction)
     return math.sqrt(max(0.0, float(np.mean(squares))))
 
 
 def problems(exchanges: Exchanges[Mix]) -> list[str]:
-    """Return one sentence for each reason for which two or more workers do not converge to their mean."""
-    moves = exchanges.moves
-    seen = "" if exchanges.searched is None else f" in the first {exchanges.searched:,} steps"
-    if not moves:
-        return [f"the graph is disconnected: there is no exchange{seen}, so each worker trains a model of its own"]
-    found = []
-    groups = _groups(moves)
-    reached = _closure(_edges(moves))[1:, 1:]
+    """Return a warning message for each reason why the workers would not converge to their mean."""
+    ops = exchanges.moves
+    scope = "" if exchanges.searched is None else f" in the first {exchanges.searched:,} steps"
+    if not ops:
+        return [f"the graph is disconnected: there is no exchange{scope}, so each worker trains a model of its own"]
+    messages = []
+    groups = _groups(ops)
+    reachable = _closure(_edges(ops))[1:, 1:]
     if len(groups) > 1:
         names = _listed([f"({_listed([f'w{row}' for row in group])})" for group in groups])
-        found.append(
-            f"the graph is disconnected{seen}: the {len(groups)} groups {names} train separate models; add edges"
+        messages.append(
+            f"the graph is disconnected{scope}: the {len(groups)} groups {names} train separate models; add edges"
             " between them"
         )
-    elif not reached.all():
-        target, source = np.argwhere(~reached)[0] + 1
-        found.append(
-            f"the graph is not strongly connected{seen}: the weights of w{source} never reach w{target}; add a path"
+    elif not reachable.all():
+        target, source = np.argwhere(~reachable)[0] + 1
+        messages.append(
+            f"the graph is not strongly connected{scope}: the weights of w{source} never reach w{target}; add a path"
             " in this direction"
         )
     elif exchanges.is_periodic and rate_of(exchanges).factor == 1:
-        found.append(
+        messages.append(
             "the graph is connected, but the workers pass their weights around and never agree; give the matrices"
             " positive diagonals"
         )
-    biased = next((move for move in moves if not move.preserves_mean and not move.uses_center), None)
+    biased = next((op for op in ops if not op.preserves_mean and not op.uses_center), None)
     if biased is not None:
         sums = biased.matrix.sum(0)
         column = int(np.abs(sums - 1).argmax())
-        found.append(
+        messages.append(
             f"the mean is not preserved: column {column} has a sum of {sums[column]:.7g}, not 1, so some workers' data"
             " count more than others'; use Metropolis weights, or columns that sum to 1 for push-sum"
         )
-    return found
+    return messages
 
 
-def _edges(moves: Sequence[Mix]) -> NDArray[np.bool_]:
-    """[M + 1, M + 1], whether the row ever receives from the column. A w~ that no worker reads connects nobody."""
-    edges = np.eye(len(moves[0].matrix), dtype=bool)
-    for move in moves:
-        edges |= move.matrix != 0
-    edges[0, 1:] &= reads_center(moves)
+def _edges(ops: Sequence[Mix]) -> NDArray[np.bool_]:
+    """Return the adjacency matrix [receiver, sender] over all rounds. Unread central weights get no edges."""
+    edges = np.eye(len(ops[0].matrix), dtype=bool)
+    for op in ops:
+        edges |= op.matrix != 0
+    edges[0, 1:] &= reads_center(ops)
     return edges
 
 
 def _closure(edges: NDArray[np.bool_]) -> NDArray[np.bool_]:
-    """Return between which rows there is a path. Each product doubles the length of the paths."""
+    """Return the transitive closure of an adjacency matrix, computed by repeated squaring."""
     for _ in range(len(edges).bit_length()):
         numbers = edges.astype(np.float32)
         edges = numbers @ numbers > 0
     return edges
 
 
-def _groups(moves: Sequence[Mix]) -> list[tuple[int, ...]]:
+def _groups(ops: Sequence[Mix]) -> list[tuple[int, ...]]:
     """Return the rows of the workers in each connected component."""
-    edges = _edges(moves)
+    edges = _edges(ops)
     return sorted({tuple((np.flatnonzero(row) + 1).tolist()) for row in _closure(edges | edges.T)[1:, 1:]})
 
 

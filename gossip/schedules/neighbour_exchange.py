@@ -15,20 +15,16 @@ from gosgd.gossip.weights.weight_means import summation_dtype
 
 BUFFER_BYTES = 2**24
 _SPARSE_DEGREE = 4
-"""Up to this many neighbours share the buffer. More take turns with it, so that their messages stay large."""
+"""Up to this degree, the receive buffer is split among neighbours. Above it, they take turns to keep messages large."""
 
 
 def sends_from_host(group: dist.ProcessGroup | None, device: torch.device) -> bool:
-    """Return whether a group sends the tensors of a device from host memory and blocks its caller, as gloo does."""
+    """Return whether communication goes through CPU memory and blocks the caller, as with gloo."""
     return device.type == "cpu" or (dist.is_initialized() and dist.get_backend(group) == "gloo")
 
 
 class MixingTraffic(NamedTuple):
-    """One multiplication by a mixing matrix, as the network sees it. It is the same on all workers.
-
-    Attributes:
-        nbytes: size of each of `move.messages`, or of the tensor in the all-reduce.
-    """
+    """The network traffic of one mixing operation. `nbytes` is the size of each message or of the all-reduce."""
 
     move: Mix
     nbytes: int
@@ -42,12 +38,11 @@ class MixingTraffic(NamedTuple):
         return cls(move, len(vector) * summation_dtype(vector.dtype).itemsize, is_all_reduce=True)
 
     def senders_and_receivers(self) -> tuple[list[int], list[int]]:
-        """Return the ranks at both ends of each point-to-point message."""
         receivers, senders = (np.maximum(rows - 1, 0).tolist() for rows in self.move.messages)
         return senders, receivers
 
     def messages_of(self, rank: int) -> float:
-        """Return how many times a worker sends `nbytes`. An all-reduce counts as a ring all-reduce."""
+        """Return how many messages of `nbytes` a worker sends. An all-reduce is counted as a ring all-reduce."""
         if self.is_all_reduce:
             return self.move.vectors / (len(self.move.rows) - 1)
         _, sources = self.move.messages
@@ -55,22 +50,21 @@ class MixingTraffic(NamedTuple):
 
 
 class _Batch(NamedTuple):
-    """The messages of one `batch_isend_irecv`: the rows to receive, and the ranks that read each own row."""
+    """The messages of one `batch_isend_irecv`: the rows to receive, and the destination ranks of each local row."""
 
     incoming: list[int]
     outgoing: dict[int, list[int]]
 
 
 class NeighbourExchange:
-    """The communication of one worker on a topology. All workers make the same calls.
+    """Exchanges tensors with this worker's neighbours in the topology. All workers must make the same calls.
 
     Args:
-        device: of the weights.
-        on_transfer: is called before each multiplication.
-        all_reduce: sums a tensor over a `group`, for the complete graph.
+        on_transfer: callback that receives the traffic of each mixing operation before it runs.
+        all_reduce: the all-reduce implementation to use for the complete graph.
 
     Attributes:
-        group: one process of each worker; None for the default group.
+        group: process group with one rank per worker, or None for the default group.
     """
 
     def __init__(
@@ -88,10 +82,9 @@ class NeighbourExchange:
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
 
     def mix(self, move: Mix, rows: Mapping[int, Tensor]) -> None:
-        """Apply a row-stochastic K [M + 1, M + 1] in place.
+        """Apply a row-stochastic mixing matrix [M + 1, M + 1] in place.
 
-        Args:
-            rows: the vectors of this worker, by their rows in K. Rank 0 may also have w~ in row 0.
+        `rows` maps matrix row indices to this worker's vectors. Rank 0 may also hold the central weights in row 0.
         """
         vector = rows[self._rank + 1]
         if len(vector):
@@ -99,96 +92,105 @@ class NeighbourExchange:
             self._multiply(move, rows, BUFFER_BYTES)
 
     def mix_bucket(self, move: Mix, bucket: Tensor) -> None:
-        """Apply K to a part of this worker's weights. The caller accounts for the traffic of all parts."""
+        """Mix one bucket of this worker's weights. The caller is responsible for reporting the traffic."""
         self._multiply(move, {self._rank + 1: bucket}, max(BUFFER_BYTES, bucket.nbytes))
 
-    def _multiply(self, move: Mix, rows: Mapping[int, Tensor], buffer_bytes: int) -> None:
+    def _multiply(self, op: Mix, rows: Mapping[int, Tensor], buffer_bytes: int) -> None:
         vector = rows[self._rank + 1]
-        if move.all_reduce_shares is not None:
-            self._all_reduce(move, vector, float(move.all_reduce_shares[self._rank]), buffer_bytes)
+        if op.all_reduce_shares is not None:
+            self._all_reduce(op, vector, float(op.all_reduce_shares[self._rank]), buffer_bytes)
             return
-        # A sender and its readers must cut the vector alike, so the reader with the most neighbours decides.
-        degree = int(np.bincount(move.messages[0]).max(initial=1))
+        # Senders and receivers must use the same chunk size, so derive it from the maximum in-degree.
+        degree = int(np.bincount(op.messages[0]).max(initial=1))
         capacity = buffer_bytes // vector.element_size()
         chunk = min(len(vector), capacity // degree if degree <= _SPARSE_DEGREE else capacity)
-        batches = self._batches(move, capacity // chunk)
+        batches = self._batches(op, capacity // chunk)
         for start in range(0, len(vector), chunk):
-            self._mix_chunk(move, {row: whole[start : start + chunk] for row, whole in rows.items()}, batches)
+            self._mix_chunk(op, {row: tensor[start : start + chunk] for row, tensor in rows.items()}, batches)
 
     def gather(self, move: Mix, message: Tensor) -> Iterator[tuple[int, Tensor]]:
-        """Send a vector in one piece. Yield the row and the vector of each in-neighbour, valid until the next one."""
+        """Send `message` unchunked and yield (row, tensor) per in-neighbour. The next iteration may reuse a tensor."""
         self._on_transfer(MixingTraffic(move, message.nbytes, is_all_reduce=False))
         for batch in self._batches(move, max(1, BUFFER_BYTES // message.nbytes)):
             yield from self._send_and_receive({self._rank + 1: message}, batch).items()
 
-    def _all_reduce(self, move: Mix, vector: Tensor, share: float, buffer_bytes: int) -> None:
+    def _all_reduce(self, op: Mix, vector: Tensor, share: float, buffer_bytes: int) -> None:
         dtype = summation_dtype(vector.dtype)
-        kept = float(move.matrix[self._rank + 1, self._rank + 1]) - share
+        self_weight = float(op.matrix[self._rank + 1, self._rank + 1]) - share
         for chunk in torch.split(vector, buffer_bytes // dtype.itemsize):
             total = self._buffer(len(chunk), dtype).copy_(chunk).mul_(share)
             self._sum(total, group=self.group)
-            torch.add(total.to(chunk.device), chunk, alpha=kept, out=chunk)
+            torch.add(total.to(chunk.device), chunk, alpha=self_weight, out=chunk)
 
-    def _batches(self, move: Mix, slots: int) -> list[_Batch]:
+    def _batches(self, op: Mix, slots: int) -> list[_Batch]:
         """Divide this worker's messages into batches in which no worker receives more than `slots`.
 
-        Both ends give a message the same batch number, so no workers wait for each other in a cycle.
+        The sender and the receiver assign a message to the same batch, which prevents deadlocks.
         """
-        readers, sources = move.messages
-        # Each reader begins with the rows after its own. Otherwise all would read from the same worker at once.
-        order = np.lexsort(((sources - readers) % len(move.rows), readers))
+        readers, sources = op.messages
+        # Stagger the order by receiver rank, so that the workers do not all receive from the same sender at once.
+        order = np.lexsort(((sources - readers) % len(op.rows), readers))
         readers, sources = readers[order] - 1, sources[order]
-        numbers = (np.arange(len(readers)) - np.searchsorted(readers, readers)) // slots
-        is_own = (readers == self._rank) | (np.maximum(sources - 1, 0) == self._rank)
+        batch_indices = (np.arange(len(readers)) - np.searchsorted(readers, readers)) // slots
+        involves_this_rank = (readers == self._rank) | (np.maximum(sources - 1, 0) == self._rank)
         batches: dict[int, _Batch] = {}
-        # NCCL ignores tags. It matches the two rows of rank 0 by their order, which is ascending on both sides.
-        for number, source, reader in sorted(np.stack([numbers, sources, readers], 1)[is_own].tolist()):
-            batch = batches.setdefault(number, _Batch([], {}))
+        # NCCL ignores tags and matches messages by order. Rank 0 may send two rows, so both sides sort by row.
+        for batch_index, source, reader in sorted(
+            np.stack([batch_indices, sources, readers], 1)[involves_this_rank].tolist()
+        ):
+            batch = batches.setdefault(batch_index, _Batch([], {}))
             if reader == self._rank:
                 batch.incoming.append(source)
             else:
                 batch.outgoing.setdefault(source, []).append(reader)
         return list(batches.values()) or [_Batch([], {})]
 
-    def _mix_chunk(self, move: Mix, own: dict[int, Tensor], batches: list[_Batch]) -> None:
-        matrix = move.matrix
-        me = self._rank + 1
-        dtype = summation_dtype(own[me].dtype)
-        if len(batches) == 1 and not move.uses_center and matrix[me, me] and dtype == own[me].dtype:
-            total = matrix[me, me]  # a running mean needs no memory for the sum
-            for source, received in self._send_and_receive(own, batches[0]).items():
-                total += matrix[me, source]
-                own[me].lerp_(received, float(matrix[me, source] / total))
+    def _mix_chunk(self, op: Mix, local_rows: dict[int, Tensor], batches: list[_Batch]) -> None:
+        matrix = op.matrix
+        local_row = self._rank + 1
+        dtype = summation_dtype(local_rows[local_row].dtype)
+        if (
+            len(batches) == 1
+            and not op.uses_center
+            and matrix[local_row, local_row]
+            and dtype == local_rows[local_row].dtype
+        ):
+            total = matrix[local_row, local_row]  # an in-place running mean avoids allocating an accumulator
+            for source, received in self._send_and_receive(local_rows, batches[0]).items():
+                total += matrix[local_row, source]
+                local_rows[local_row].lerp_(received, float(matrix[local_row, source] / total))
             return
-        sums = {row: torch.zeros_like(own[row], dtype=dtype) for row in own if matrix[row, row] != 1}
+        sums = {row: torch.zeros_like(local_rows[row], dtype=dtype) for row in local_rows if matrix[row, row] != 1}
         for batch in batches:
-            terms = self._send_and_receive(own, batch) | (own if batch is batches[0] else {})
+            terms = self._send_and_receive(local_rows, batch) | (local_rows if batch is batches[0] else {})
             for row, partial_sum in sums.items():
                 for source in sorted(terms):
                     if matrix[row, source]:
                         partial_sum.add_(terms[source], alpha=float(matrix[row, source]))
         for row, mixed in sums.items():
-            own[row].copy_(mixed)
+            local_rows[row].copy_(mixed)
 
-    def _send_and_receive(self, own: dict[int, Tensor], batch: _Batch) -> dict[int, Tensor]:
-        """Send the own vectors to their readers, and return the incoming ones by their rows."""
-        like = own[self._rank + 1]
-        slots = self._buffer(len(batch.incoming) * len(like), like.dtype).view(len(batch.incoming), len(like))
+    def _send_and_receive(self, local_rows: dict[int, Tensor], batch: _Batch) -> dict[int, Tensor]:
+        """Send the local vectors to their receivers, and return the received vectors by row index."""
+        template = local_rows[self._rank + 1]
+        slots = self._buffer(len(batch.incoming) * len(template), template.dtype).view(
+            len(batch.incoming), len(template)
+        )
         operations = [
             dist.P2POp(dist.irecv, slot, group=self.group, tag=row, group_peer=max(row - 1, 0))
             for row, slot in zip(batch.incoming, slots, strict=True)
         ]
         for row, readers in batch.outgoing.items():
-            sent = own[row].to(slots.device)
+            sent = local_rows[row].to(slots.device)
             operations += [
                 dist.P2POp(dist.isend, sent, group=self.group, tag=row, group_peer=reader) for reader in readers
             ]
         for work in dist.batch_isend_irecv(operations) if operations else []:
             work.wait()
-        return dict(zip(batch.incoming, slots.to(like.device), strict=True))
+        return dict(zip(batch.incoming, slots.to(template.device), strict=True))
 
     def _buffer(self, length: int, dtype: torch.dtype) -> Tensor:
-        """Return reused memory on the device from which the backend can send."""
+        """Return a reusable scratch buffer on the device that the backend communicates from."""
         device = torch.device("cpu") if sends_from_host(self.group, self._device) else self._device
         nbytes = length * dtype.itemsize
         if len(self._memory) < nbytes or self._memory.device != device:

@@ -1,9 +1,9 @@
-"""The masses of push-sum, which turn a column-stochastic P into a row-stochastic K.
+"""Push-sum weights (masses) m, which turn a column-stochastic matrix P into a row-stochastic mixing matrix K.
 
     m' = P m,    K[r, s] = P[r, s] m[s] / m'[r]
 
-K preserves the mean of the workers by mass. A worker divides its update by its mass, so that all updates count equally
-in that mean. This is stochastic gradient push (Assran et al. 2019), written for its de-biased weights.
+K preserves the mass-weighted mean of the workers. Each worker divides its update by its mass, so that all updates count
+equally in that mean. This is stochastic gradient push (Assran et al. 2019), expressed in its de-biased weights.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ AnyMove = TypeVar("AnyMove", bound=MixingOp)
 
 
 class Masses:
-    """The masses of all workers. Each worker computes them from the schedule, so they are never sent.
+    """The push-sum weights of all workers. Each worker computes them from the schedule, so they are never sent.
 
     Attributes:
-        are_equal: whether all masses are 1, as they are without push-sum. A simulation asks at every event.
+        are_equal: whether all weights are 1, as without push-sum. Cached because the simulator reads it every step.
     """
 
     def __init__(self, workers: int) -> None:
@@ -34,7 +34,7 @@ class Masses:
 
     @property
     def values(self) -> NDArray[np.float64]:
-        """[M], with a mean of 1."""
+        """The push-sum weight of each worker, normalized to a mean of 1."""
         return self._values
 
     @values.setter
@@ -42,10 +42,9 @@ class Masses:
         self._values, self.are_equal = values, bool((values == 1).all())
 
     def advance(self, move: AnyMove) -> AnyMove | Mix:
-        """Move the masses, and return the move of the weights. A matrix that is only row-stochastic resets the masses.
+        """Update the push-sum weights, and return the row-stochastic operation to apply to the model weights.
 
-        Raises:
-            UserError: a worker has lost its mass.
+        A matrix that is not column-stochastic resets them to 1. Raises `UserError` if a push-sum weight vanishes.
         """
         if not isinstance(move, Push) and self.are_equal:
             return move
@@ -54,7 +53,7 @@ class Masses:
             return move
         sent = move.matrix * np.append(1.0, self.values)
         received = sent.sum(1)
-        self.values = received[1:] / received[1:].mean()  # rounding errors would change the total
+        self.values = received[1:] / received[1:].mean()  # renormalize so that rounding errors do not accumulate
         if self.values.min() < _SMALLEST_MASS:
             raise UserError(
                 f"the push-sum weight of worker w{self.values.argmin() + 1} has fallen to"
@@ -64,18 +63,14 @@ class Masses:
         return Mix(move.rows, sent / received[:, None])
 
     def settle(self, period: Sequence[Mix]) -> None:
-        """Take the values that the masses have after very many periods.
-
-        Raises:
-            UserError: a worker has lost its mass by then.
-        """
-        if all(move.preserves_mean and not move.uses_center for move in period):
+        """Set the push-sum weights to their steady state. Raises `UserError` if a worker's weight vanishes."""
+        if all(op.preserves_mean and not op.uses_center for op in period):
             product = np.eye(len(self.values))
-            for move in period:
-                product = move.matrix[1:, 1:] @ product
+            for op in period:
+                product = op.matrix[1:, 1:] @ product
             for _ in range(_SQUARINGS):
                 product = product @ product
                 product /= product.sum(0)
             self.values = product.sum(1)
-        for move in period:  # one period suffices if it resets the masses
-            self.advance(move)
+        for op in period:  # a schedule that resets the push-sum weights is stationary after one period
+            self.advance(op)

@@ -1,4 +1,4 @@
-"""Turns the option `schedule` into the move of each exchange."""
+"""Resolves the `schedule` option to a function that returns the mixing matrix of each exchange."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _REMEMBERED_MATRICES = 16
 
 
 class FixedMatrices:
-    """One matrix [n, n], or matrices [T, n, n] that take turns."""
+    """A constant mixing matrix [n, n], or a stack [T, n, n] that is used cyclically."""
 
     def __init__(self, name: str, given: Any, workers: int) -> None:
         array = as_array(given, name, workers)
@@ -39,17 +39,19 @@ class FixedMatrices:
 
 
 class MatrixFunction:
-    """A function that returns the matrix of an exchange, or None. A parameter `seed` without a default gets `seed`."""
+    """Wraps a function that returns each exchange's matrix or None. `seed` is passed if the function requires it."""
 
     def __init__(
         self, name: str, function: Callable[..., Any], options: Mapping[str, Any], workers: int, seed: int
     ) -> None:
-        found = signature(function)
+        function_signature = signature(function)
         try:
-            found.bind_partial(0, workers)
+            function_signature.bind_partial(0, workers)
         except TypeError:
-            raise UserError(f"schedule {name!r}: got the parameters {found}, expected (step, workers)") from None
-        self.parameters = found.parameters
+            raise UserError(
+                f"schedule {name!r}: got the parameters {function_signature}, expected (step, workers)"
+            ) from None
+        self.parameters = function_signature.parameters
         needs_seed = "seed" in list(self.parameters)[2:] and self.parameters["seed"].default is inspect.Parameter.empty
         self._options = {**options, "seed": seed} if needs_seed else options
         check_call("schedule", name, function, 0, workers, **self._options)
@@ -57,20 +59,20 @@ class MatrixFunction:
         self._known: dict[tuple[tuple[int, ...], bytes], Mix] = {}  # most functions return the same few matrices
 
     def __call__(self, index: int) -> Mix | None:
-        where = f"{self._name}, step {index}"
+        error_prefix = f"{self._name}, step {index}"
         try:
-            given = self._function(index, self._workers, **self._options)
+            raw_matrix = self._function(index, self._workers, **self._options)
         except Exception as error:  # the user's function may raise anything
-            kind = ScheduleEndedError if index and isinstance(error, LookupError | StopIteration) else UserError
-            raise kind(f"{where}: {type(error).__name__}: {message(error)}") from error
-        if given is None:
+            error_class = ScheduleEndedError if index and isinstance(error, LookupError | StopIteration) else UserError
+            raise error_class(f"{error_prefix}: {type(error).__name__}: {message(error)}") from error
+        if raw_matrix is None:
             return None
-        array = as_array(given, where, self._workers)
+        array = as_array(raw_matrix, error_prefix, self._workers)
         key = array.shape, array.tobytes()
-        move = self._known.get(key) or move_of(array, self._workers, where)
+        op = self._known.get(key) or move_of(array, self._workers, error_prefix)
         if len(self._known) < _REMEMBERED_MATRICES:
-            self._known[key] = move
-        return move
+            self._known[key] = op
+        return op
 
 
 def is_fixed(schedule: Any) -> bool:
@@ -79,7 +81,7 @@ def is_fixed(schedule: Any) -> bool:
 
 
 def name_of(schedule: Any) -> str:
-    """Return the name of a schedule in messages."""
+    """Return the schedule's display name for error messages."""
     return schedule if isinstance(schedule, str) else getattr(schedule, "__name__", "schedule")
 
 
@@ -88,30 +90,29 @@ def takes_option(schedule: Any, key: str) -> bool:
     if isinstance(schedule, str) and ":" in schedule and not schedule.lower().endswith(SUFFIXES):
         schedule = import_object(schedule)
     parameters = signature(schedule).parameters.values() if callable(schedule) else ()
-    return any(one.name == key or one.kind is one.VAR_KEYWORD for one in parameters)
+    return any(parameter.name == key or parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
 
 
 def is_schedule(name: str) -> bool:
-    """Return whether a name stands for a schedule. `package.module:name` may also be a class, such as an exchange."""
+    """Return whether `name` refers to a topology rather than, for example, a custom `Exchange` class."""
     if name in GRAPHS or name.lower().endswith(SUFFIXES):
         return True
-    found = import_object(name) if ":" in name else None
-    return is_fixed(found) or (callable(found) and not isinstance(found, type))
+    resolved = import_object(name) if ":" in name else None
+    return is_fixed(resolved) or (callable(resolved) and not isinstance(resolved, type))
 
 
 def load(schedule: Any, options: Mapping[str, Any], workers: int, seed: int) -> FixedMatrices | MatrixFunction:
-    """Return a function from the index of an exchange to its move.
+    """Return a function that maps an exchange index to its mixing operation.
 
-    Raises:
-        UserError: the schedule is not found, or does not suit the options or the number of workers.
+    Raises `UserError` if the schedule is unknown, or incompatible with the options or the number of workers.
     """
     name = name_of(schedule)
-    found = find(schedule, workers) if isinstance(schedule, str) else schedule
-    if callable(found):
-        return MatrixFunction(name, found, options, workers, seed)
-    if not is_fixed(found):
+    resolved = find(schedule, workers) if isinstance(schedule, str) else schedule
+    if callable(resolved):
+        return MatrixFunction(name, resolved, options, workers, seed)
+    if not is_fixed(resolved):
         raise UserError(
-            f"schedule {name!r} is a {type(found).__name__}, expected a function of step and workers, or an array"
+            f"schedule {name!r} is a {type(resolved).__name__}, expected a function of step and workers, or an array"
         )
     if options:
         key = next(iter(options))
@@ -120,11 +121,11 @@ def load(schedule: Any, options: Mapping[str, Any], workers: int, seed: int) -> 
             " custom function accepts additional keys"
             + suggestion(key, ("schedule", "tau", "overlap_steps", "rule", "local", "trace"))
         )
-    return FixedMatrices(name, found, workers)
+    return FixedMatrices(name, resolved, workers)
 
 
 def find(name: str, workers: int) -> Any:
-    """Return the matrices or the function that a name stands for."""
+    """Resolve a graph name, file path or import path to matrices or a matrix function."""
     if name in PERIODIC_GRAPHS:
         return PERIODIC_GRAPHS[name](workers)
     if name in RANDOM_GRAPHS:

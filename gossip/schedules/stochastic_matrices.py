@@ -1,4 +1,4 @@
-"""Checks that a user's matrix is row-stochastic or column-stochastic, and makes a move of it."""
+"""Validates that a user's matrix is row- or column-stochastic, and converts it to a mixing operation."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from gosgd.utils.errors import UserError
 
 
 def is_networkx_graph(given: Any) -> bool:
-    """Return whether this is a graph of networkx, without importing that."""
+    """Return whether the value is a networkx graph, without importing networkx."""
     return "networkx" in sys.modules and isinstance(given, sys.modules["networkx"].Graph)
 
 
 def _matrix_of_graph(graph: Any, where: str) -> Matrix:
-    """Return Metropolis weights, or for a directed graph equal shares for each node and its successors (push-sum).
+    """Return Metropolis weights for an undirected graph, or uniform push-sum weights for a directed graph.
 
-    The nodes 0 to M - 1 are those ranks. Any other nodes get ranks in the order of `graph.nodes`.
+    Nodes labelled 0 to M - 1 map to the same ranks. Otherwise ranks follow the order of `graph.nodes`.
     """
     if any(weight != 1 for *_, weight in graph.edges(data="weight", default=1)):
         raise UserError(
@@ -42,13 +42,13 @@ def _matrix_of_graph(graph: Any, where: str) -> Matrix:
 
 
 def as_array(given: Any, where: str, workers: int) -> Matrix:
-    """Return an array, a tensor, a graph or lists of these in float64. `where` begins the message of a `UserError`."""
+    """Convert an array, tensor, networkx graph or list of these to a float64 array."""
     if is_networkx_graph(given):
-        if len(given) != workers:  # with one more, the first node would become the central variable
+        if len(given) != workers:  # an extra node would be mistaken for the central weights
             raise UserError(f"{where}: got a graph of {len(given)} nodes, expected {workers}, one for each worker")
         return _matrix_of_graph(given, where)
     if isinstance(given, list | tuple) and any(map(is_networkx_graph, given)):
-        given = [as_array(one, where, workers) for one in given]
+        given = [as_array(item, where, workers) for item in given]
     try:
         array = given.detach().cpu().double().numpy() if isinstance(given, Tensor) else np.asarray(given)
         if np.iscomplexobj(array):
@@ -59,30 +59,25 @@ def as_array(given: Any, where: str, workers: int) -> Matrix:
 
 
 def move_of(given: Any, workers: int, where: str) -> Mix:
-    """Return the move of a user's matrix, see `checked`."""
+    """Validate a user's matrix, and wrap it in `Mix` if it is row-stochastic or in `Push` otherwise."""
     matrix = checked(given, workers, where)
     return (Mix if are_ones(matrix.sum(1)) else Push)(range(workers + 1), matrix)
 
 
 def checked(given: Any, workers: int, where: str) -> Matrix:
-    """A user's matrix as float64 [M+1, M+1]. Its rows, or else its columns, are divided by their sums.
+    """Validate a user's matrix and return it as float64 [M + 1, M + 1], with normalized rows (or else columns).
 
-    The division removes rounding errors that would accumulate: with thirds in float32, equal weights grow by 3 % in a
-    million steps.
-
-    Args:
-        given: an array, tensor or nested list.
-        workers: M.
-        where: source of the matrix, for the error message.
+    Normalizing removes rounding errors that would accumulate: with float32 entries of 1/3, the weights would grow by 3%
+    in a million steps.
 
     Raises:
-        UserError: its shape is wrong, an entry is not finite or below 0, or neither its rows nor its columns sum to 1.
+        UserError: the shape is wrong, an entry is negative or not finite, or neither rows nor columns sum to 1.
     """
     matrix = as_array(given, where, workers)
     if matrix.shape == (workers, workers):
-        whole = np.eye(workers + 1)
-        whole[1:, 1:] = matrix
-        matrix = whole
+        padded = np.eye(workers + 1)
+        padded[1:, 1:] = matrix
+        matrix = padded
     if matrix.shape != (workers + 1, workers + 1):
         size = f"[{workers + 1}, {workers + 1}] (row 0 for the central variable) or [{workers}, {workers}]"
         raise UserError(f"{where}: got a matrix of shape {list(matrix.shape)}, expected {size} for {workers} workers")
