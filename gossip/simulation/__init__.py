@@ -1,1 +1,1 @@
-"""Simulated time for the real workers of one host: step times, a network model, and a reproducible order of events."""
+"""Simulates cluster timing for workers that run on one host: step times, network and deterministic event order."""

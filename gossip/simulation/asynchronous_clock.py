@@ -1,8 +1,8 @@
 """Simulated time for asynchronous methods, whose result depends on the order of events.
 
-Workers compute their gradients in parallel. Everything else happens in a worker's *turn*: it merges and sends messages,
-reads the progress of the job, evaluates and saves. Turns follow each other in the order of simulated time, so the
-operating system has no influence on the result.
+Workers compute their gradients in parallel. Everything else (merging, sending, reading the job's progress, evaluating
+and checkpointing) happens during a worker's *turn*, which only one worker holds at a time. Turns are granted in order
+of simulated time, so OS scheduling cannot affect the result.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from gosgd.gossip.simulation.turns import Turns
 
 
 class AsynchronousClock(SimulatedClock):
-    """Between `start` and `close` the worker has the turn, except from `begin_step` until `wait_for_turn`."""
+    """Runs workers one at a time in simulated order, except for computation from `begin_step` to `wait_for_turn`."""
 
     def __init__(
         self, options: SimulateConfig, job: Job, seed: int, micro_batches: int = 1, processes: int = 1
     ) -> None:
         super().__init__(options, job, seed, micro_batches, processes)
         self._server = self._cluster.server
-        self._broadcast_bytes = 0  # new weights that the worker's other processes need for the next step
+        self._broadcast_bytes = 0  # updated weights to broadcast to this worker's DDP ranks before the next step
         self._turns: Turns | None = None
-        self._queue: EventQueue | None = None  # only during this worker's turn
+        self._queue: EventQueue | None = None  # None while another worker holds the event queue
         self._now = 0.0
         self._polling_time = 0.0
 
@@ -40,7 +40,7 @@ class AsynchronousClock(SimulatedClock):
         self._turns = Turns(self._job.directory, view, self._worker_id, EventQueue(self._job.workers, network))
         self._trains = True
         queue = self._own_turn()
-        if me.generation == 0 and not queue.skipped:  # after a resume, all continue from the newest checkpoint's time
+        if me.generation == 0 and not queue.skipped:  # resumed workers all start at the latest checkpoint time
             queue.network.advance(max(times))
         queue.wait_until(self._worker_id, queue.network.now)
         self._pass_turn()
@@ -52,10 +52,10 @@ class AsynchronousClock(SimulatedClock):
     def times(self) -> list[float]:
         return [self._now]
 
-    # ---- turns
+    # ---- turn scheduling
 
     def _own_turn(self) -> EventQueue:
-        """Wait for the turn, unless this worker has it."""
+        """Block until it is this worker's turn, and return the event queue."""
         assert self._turns is not None
         if self._queue is None:
             self._queue = queue = self._turns.wait()
@@ -86,7 +86,7 @@ class AsynchronousClock(SimulatedClock):
     def idle(self, seconds: float) -> None:
         self._polling_time += seconds
         if self._queue is None or self._queue.all_idle:
-            time.sleep(seconds)  # the loop may be waiting for a process that takes no turns
+            time.sleep(seconds)  # the caller may be waiting for a process outside the simulation
         if self._queue is not None:
             self._queue.wait_for_others(self._worker_id)
             self._pass_turn()

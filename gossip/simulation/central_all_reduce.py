@@ -1,6 +1,6 @@
-"""An all-reduce for many simulated workers, with 2 M messages where gloo's ring sends 4 M^2 through the same CPUs."""
+"""A gather-and-broadcast all-reduce for M workers on one host. It sends 2 M messages, while gloo's ring sends 4 M^2."""
 
-# DDP compares the annotations of a hook with its own types, so they must not be postponed.
+# Do not use `from __future__ import annotations`: DDP checks a communication hook's annotations at runtime.
 import math
 
 import torch
@@ -32,7 +32,7 @@ def central_all_reduce(tensor: Tensor, group: dist.ProcessGroup | None) -> None:
 
 def central_average_hook(group: dist.ProcessGroup | None, bucket: GradBucket) -> torch.futures.Future[Tensor]:
     """DDP communication hook that averages a bucket with `central_all_reduce`."""
-    gradients = bucket.buffer().mul_(1 / dist.get_world_size(group))  # DDP multiplies, and a division rounds otherwise
+    gradients = bucket.buffer().mul_(1 / dist.get_world_size(group))  # multiply like DDP; dividing rounds differently
     central_all_reduce(gradients, group)
     future: torch.futures.Future[Tensor] = torch.futures.Future()
     future.set_result(gradients)

@@ -11,15 +11,15 @@ from gosgd.utils.errors import UserError
 
 
 class SimulatedCluster:
-    """Consecutive workers share a node. The last node may have fewer.
+    """Assigns consecutive workers to nodes. The last node may be partly filled.
 
     Attributes:
-        processes: GPUs of each worker.
-        server: the rank of a parameter server. It has a node of its own, with the bandwidth of the first one.
+        processes: number of GPUs per worker.
+        server: rank of the parameter server, which has a separate node with the same bandwidth as node 0.
         bytes_per_s: bandwidth of each node, including the server's.
 
     Raises:
-        UserError: the options do not suit the number of workers.
+        UserError: the options are incompatible with the number of workers.
     """
 
     def __init__(self, options: SimulateConfig, workers: int, processes: int = 1) -> None:
@@ -45,20 +45,19 @@ class SimulatedCluster:
         self.bytes_per_s = [rate_of(bandwidth) for bandwidth in [*bandwidths, bandwidths[0]]]
 
     def node_of(self, rank: int) -> int:
-        """Return the node of a worker or of the server."""
         return rank // self.workers_per_node
 
     def network(self) -> Network:
-        """Return the links for point-to-point messages, with nothing in flight."""
+        """Create an idle network model for point-to-point messages."""
         return Network(
             len(self.bytes_per_s), self.bytes_per_s, self.latency_s, self.workers_per_node, self._intra_node_bytes_per_s
         )
 
     def all_reduce_seconds(self, nbytes: int, ranks: Collection[int], all_processes: bool) -> float:
-        """Return the time of an all-reduce among the first processes of some workers, or among all their processes.
+        """Return the duration of an all-reduce among the given workers, using either one or all GPUs per worker.
 
-        As in NCCL, the ring visits the GPUs of a node in a row, so it crosses each node's link once per direction. The
-        slowest link sets its speed.
+        As in NCCL, the ring visits a node's GPUs consecutively, so it crosses each node's link once per direction. The
+        slowest link determines the speed.
         """
         gpus = len(ranks) * (self.processes if all_processes else 1)
         if gpus == 1:
@@ -71,5 +70,5 @@ class SimulatedCluster:
         return all_reduce_seconds(nbytes, gpus, min(links), self.latency_s * inter_node_share)
 
     def broadcast_seconds(self, nbytes: int) -> float:
-        """Return the time in which the first process of a worker passes new weights on to the others."""
+        """Return the time to broadcast new weights from a worker's first process to its other processes."""
         return nbytes / self._intra_node_bytes_per_s if self.processes > 1 else 0.0

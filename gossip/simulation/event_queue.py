@@ -1,4 +1,4 @@
-"""Decides which asynchronous worker acts next. It is a discrete-event simulation without any input or output."""
+"""A discrete-event queue that decides which asynchronous worker runs next. It performs no I/O."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from collections import defaultdict
 from gosgd.gossip.simulation.network import Message, Network
 
 Process = tuple[int, int]
-"""The rank and the generation of a worker. Unlike a `WorkerId`, a plain tuple is pickled quickly."""
+"""A worker's (rank, restart count). A plain tuple pickles faster than a `WorkerId`."""
 
 
 class _Agenda:
-    """Workers in the order of their times, then of their ranks.
+    """A priority queue of workers, ordered by time and then by rank.
 
-    The entries are packed, so that pickling them in every turn is one copy instead of several objects per worker.
+    Entries are packed into one bytearray, because the queue is pickled in every step.
     """
 
     _ENTRY = struct.Struct("dii")
@@ -45,49 +45,49 @@ class _Agenda:
 
 
 class EventQueue:
-    """The network, and what each worker waits for: a time, a message, or any action of another worker.
+    """Tracks the simulated network and what each worker is waiting for: a time, a message or another worker.
 
     Attributes:
-        sent: for each rank, the start and end times of its messages that have arrived. The rank removes them.
-        skipped: the workers without which the others have continued, with the step of the job at that time.
+        sent: (start, end) times of delivered messages by sender rank. Each sender removes its own entries.
+        skipped: maps each failed or unresponsive worker to the global step at which it was skipped.
     """
 
     def __init__(self, workers: int, network: Network) -> None:
         self.network = network
         self.sent: defaultdict[int, list[tuple[float, float]]] = defaultdict(list)
         self.skipped: dict[Process, int] = {}
-        # Every worker has one turn before any step ends, so none trains while another is still starting.
+        # Schedule every worker at time -inf, so that all workers have started before the first step completes.
         self._times = _Agenda()
         for rank in range(workers):
             self._times.add((rank, 0), -math.inf)
         self._blocked: set[Process] = set()
         self._idle = _Agenda()
-        self._polling = _Agenda()  # the idle workers that have not yet seen the last action
+        self._polling = _Agenda()  # idle workers that have not been woken since the last event
         self._workers = workers
 
     def __contains__(self, process: Process) -> bool:
         return process in self._times or process in self._blocked or process in self._idle
 
     def wait_until(self, process: Process, time: float) -> None:
-        """Give a worker that is not in the queue its next turn at a time."""
+        """Schedule a worker to run at `time`. The worker must not already be in the queue."""
         self._times.add(process, time)
 
     def wait_for_message(self, process: Process, sender: int, receiver: int, nbytes: int) -> None:
-        """Send a message now, and give a worker its next turn when it arrives."""
+        """Send a message now, and block the worker until the message arrives."""
         self._blocked.add(process)
         self.network.send([Message(process, sender, receiver, nbytes, self.network.now)])
 
     def wait_for_others(self, process: Process) -> None:
-        """Give a worker its next turn after the next action of a worker that trains."""
+        """Mark a worker as idle until the next event of a worker that is still training."""
         self._idle.add(process)
 
     @property
     def all_idle(self) -> bool:
-        """Whether no waiting worker trains, so that time stands still."""
+        """Whether all queued workers are idle, in which case simulated time does not advance."""
         return not self._times and not self._blocked
 
     def pop(self) -> Process | None:
-        """Advance to the next turn and return its worker, or None if all have left. Ties go to the lowest rank."""
+        """Advance time and return the next worker to run, or None if all have left. Ties go to the lowest rank."""
         while not self.all_idle:
             time = self._times[0][0] if self._times else math.inf
             if self._polling and time > self.network.now:
@@ -95,7 +95,7 @@ class EventQueue:
             if not self._deliver_until(time):
                 self._polling = _Agenda(self._idle)
                 return self._times.pop()
-        self.network.clear()  # the final merge takes no time
+        self.network.clear()  # training is over, so the remaining messages are delivered instantly
         self._polling = self._polling or _Agenda(self._idle)
         return self._pop_idle() if self._polling else None
 
@@ -104,7 +104,7 @@ class EventQueue:
         return self._polling.pop()
 
     def _deliver_until(self, time: float) -> bool:
-        """Advance the network to its next arrival or to a time, and return whether messages have arrived."""
+        """Advance to the next message arrival, but at most to `time`. Return whether any message arrived."""
         deliveries = self.network.advance(time)
         for delivery in deliveries:
             if delivery.sender < self._workers:

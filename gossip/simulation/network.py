@@ -22,7 +22,7 @@ _COLUMNS, _LATENCY = 10, 4
 
 
 class Message(NamedTuple):
-    """A message that is ready to be sent at the time `start`. The caller recognizes it by its `key`."""
+    """A simulated message that is ready to send at time `start`. `key` identifies it on delivery."""
 
     key: Hashable
     sender: int
@@ -32,7 +32,7 @@ class Message(NamedTuple):
 
 
 class Delivery(NamedTuple):
-    """A message that has arrived, with the time at which its first byte was sent."""
+    """A delivered message with its transmission start time and arrival time."""
 
     key: Hashable
     sender: int
@@ -47,11 +47,11 @@ def all_reduce_seconds(nbytes: int, workers: int, bytes_per_s: float, latency_s:
 
 
 class Network:
-    """The messages in flight between ranks. Time passes only in `advance`.
+    """Simulates point-to-point transfers between ranks. Time passes only in `advance`.
 
     Args:
         hosts: number of nodes.
-        bytes_per_s: bandwidth of all nodes, or of each.
+        bytes_per_s: one bandwidth for all nodes, or one per node.
 
     Attributes:
         now: the current time in seconds.
@@ -70,20 +70,20 @@ class Network:
         self._latency_s = latency_s
         self._nodes = hosts
         self._ranks_per_node = ranks_per_node
-        # Uplinks and downlinks: those of the nodes, then those of the ranks inside them.
+        # Row 0 holds uplinks and row 1 downlinks. The columns are the nodes, followed by each rank's intra-node link.
         self._bandwidths = np.full((2, hosts * (1 + ranks_per_node)), float(intra_node_bytes_per_s))
         self._bandwidths[:, :hosts] = bytes_per_s
         self.clear()
 
     def clear(self) -> None:
-        """Forget all messages in flight."""
+        """Drop all in-flight messages."""
         self.in_flight: list[Hashable] = []
-        # One array instead of an object per message, because a dense topology has thousands. `_plan` names the columns.
+        # One row per message, vectorized because dense topologies have thousands. See `_plan` for the columns.
         self._table = np.empty((0, _COLUMNS))
         self._planned_at = self.now
         self._next_event = math.inf
 
-    # Asynchronous workers pickle the network in every step, and bytes are several times faster than small arrays.
+    # Asynchronous workers pickle the network in every step, and bytes pickle several times faster than small arrays.
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_table": self._table.tobytes(), "_bandwidths": self._bandwidths.tobytes()}
@@ -94,7 +94,6 @@ class Network:
         self._bandwidths = np.frombuffer(bytearray(state["_bandwidths"])).reshape(2, -1)
 
     def set_uplink(self, host: int, bytes_per_s: float) -> None:
-        """Change the bandwidth with which a host sends from now on."""
         self._bandwidths[0, host] = bytes_per_s
         self._plan()
 
@@ -102,8 +101,17 @@ class Network:
         """Add messages that start now or later."""
         self.in_flight += [message.key for message in messages]
         rows = [
-            (one.sender, one.receiver, *self._route(one), one.start, one.nbytes, 0.0, math.inf, math.inf)
-            for one in messages
+            (
+                message_to_send.sender,
+                message_to_send.receiver,
+                *self._route(message_to_send),
+                message_to_send.start,
+                message_to_send.nbytes,
+                0.0,
+                math.inf,
+                math.inf,
+            )
+            for message_to_send in messages
         ]
         self._table = np.vstack([self._table, rows])
         self._plan()
@@ -116,7 +124,7 @@ class Network:
         return source, target, self._latency_s
 
     def advance(self, until: float = math.inf) -> list[Delivery]:
-        """Advance to the next arrival and return its messages. If there is none by `until`, stop there instead."""
+        """Advance to the next arrival and return the delivered messages, or stop at `until` and return none."""
         while self.in_flight and self._next_event <= until:
             self.now = self._next_event
             deliveries = self._take_arrived()
@@ -140,7 +148,7 @@ class Network:
         return deliveries
 
     def _plan(self) -> None:
-        """Subtract the bytes sent since the last call, share out the bandwidth, and find the time of the next event."""
+        """Update each transfer's progress, reallocate the bandwidth, and compute the time of the next event."""
         if not self.in_flight:
             self.clear()
             return
@@ -153,12 +161,12 @@ class Network:
 
         uplinks, downlinks = self._bandwidths
         _, first_of_connection = np.unique(sender[ready] * len(uplinks) + receiver[ready], return_index=True)
-        moving = ready[first_of_connection]
-        sources, targets = uplink[moving].astype(int), downlink[moving].astype(int)
-        rate[moving] = np.minimum(
+        transmitting = ready[first_of_connection]
+        sources, targets = uplink[transmitting].astype(int), downlink[transmitting].astype(int)
+        rate[transmitting] = np.minimum(
             uplinks[sources] / np.bincount(sources)[sources], downlinks[targets] / np.bincount(targets)[targets]
         )
-        first_byte_at[moving] = np.minimum(first_byte_at[moving], now)
-        last_byte_at[moving] = now + np.maximum(unsent[moving], 0) / rate[moving]
+        first_byte_at[transmitting] = np.minimum(first_byte_at[transmitting], now)
+        last_byte_at[transmitting] = now + np.maximum(unsent[transmitting], 0) / rate[transmitting]
         events = np.where(start > now, start, last_byte_at + latency * is_sent)
         self._next_event = float(events.min())

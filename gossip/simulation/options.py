@@ -1,4 +1,4 @@
-"""The `simulate` section of a job, and the units of its values."""
+"""The `simulate` configuration section, and parsers for durations, sizes and bandwidths."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _parse(text: Any, units: Mapping[str, float]) -> float | None:
 
 
 def rate_of(bandwidth: str | None) -> float:
-    """Return the bytes per second of a valid bandwidth, which are infinite without a limit."""
+    """Convert a validated bandwidth string to bytes per second. None means unlimited and returns infinity."""
     return _parse(bandwidth, _BYTES_PER_S) or math.inf
 
 
@@ -107,7 +107,7 @@ class SimulateConfig(Config):
 
     @property
     def bytes_per_s(self) -> float:
-        """The bandwidth of the slowest node, which is infinite without a limit."""
+        """The bandwidth of the slowest node, or infinity if unlimited."""
         return min(map(rate_of, self.bandwidth if isinstance(self.bandwidth, list) else [self.bandwidth]))
 
     @property
@@ -117,5 +117,4 @@ class SimulateConfig(Config):
 
     @property
     def latency_s(self) -> float:
-        """The latency in seconds."""
         return (_parse(self.latency, _SECONDS) or 0.0) if isinstance(self.latency, str) else self.latency

@@ -1,4 +1,4 @@
-"""What the simulated clocks of synchronous and asynchronous methods have in common."""
+"""Base class of the simulated clocks for synchronous and asynchronous methods."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from gosgd.gossip.weights.bucket_assignment import assign_buckets, ideal_bucket_
 TIMELINE_STEPS = 200
 Activity = Literal["compute", "send"]
 _BACKWARD = 2 / 3
-"""Share of the backward pass in the time of a micro-batch. It has twice the operations of the forward pass."""
+"""Fraction of a micro-batch's time spent in the backward pass, which has twice the FLOPs of the forward pass."""
 
 
 class SimulatedClock(Clock, ABC):
-    """The simulated time of one worker. It stands still before `start`.
+    """Tracks the simulated time of one worker. Time does not advance before `start`.
 
     Args:
-        micro_batches: the micro-batches of a step. Only the last one overlaps with the gradient all-reduce.
-        processes: of each worker, which average their gradients with DDP.
+        micro_batches: gradient accumulation steps. Only the last micro-batch overlaps with the gradient all-reduce.
+        processes: number of DDP processes per worker.
 
     Attributes:
-        timeline: the start and end times of what the worker did in its first steps. Otherwise it was waiting.
-        absences: the ranks without which the others have continued, with the step at which that first happened.
+        timeline: (start, end) times of computation and communication in the first steps. Gaps are idle time.
+        absences: maps each failed or unresponsive rank to the step at which it was first skipped.
     """
 
     simulated = True
@@ -48,18 +48,14 @@ class SimulatedClock(Clock, ABC):
         self._model_bytes = options.model_bytes
         self._scale = 1.0
         self._vector_bytes = 0
-        self._buckets_in_worker: list[tuple[float, float]] = []  # as `_buckets`, with seconds in place of bytes
+        self._buckets_in_worker: list[tuple[float, float]] = []  # (all-reduce seconds, backward fraction left)
         self._step = 0
         self._trains = False
         self.timeline: dict[Activity, list[tuple[float, float]]] = {"compute": [], "send": []}
         self.absences: dict[int, int] = {}
 
     def set_model(self, parameters: Sequence[Tensor], vector_bytes: int, averages_gradients: bool) -> None:
-        """Describe the exchanged weights before the start.
-
-        Args:
-            averages_gradients: whether DDP spans the whole job, instead of the processes of each worker.
-        """
+        """Set the model size before `start`. `averages_gradients` means that DDP spans all workers, not just one."""
         self._vector_bytes = vector_bytes
         self._scale = (self._model_bytes or vector_bytes) / vector_bytes
         if self._cluster.processes > 1 and not averages_gradients:
@@ -70,20 +66,20 @@ class SimulatedClock(Clock, ABC):
 
     @abstractmethod
     def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
-        """Start the clock when the worker has its initial weights. `times` are those of a checkpoint, or [0]."""
+        """Start the clock once the worker has its initial weights. `times` comes from a checkpoint, or is [0]."""
 
     def finish(self) -> None:
         self._trains = False
 
     def same_node(self, rank: int, other: int) -> bool:
-        # Without nodes, `peers: hierarchical` keeps the random choices that it had before nodes could be simulated.
+        # With one worker per node, treat all peers as local, so that seeded `peers: hierarchical` runs match old runs.
         return self._cluster.workers_per_node == 1 or self._cluster.node_of(rank) == self._cluster.node_of(other)
 
     def simulated_bytes(self, nbytes: int) -> int:
         return round(nbytes * self._scale)
 
     def _buckets(self, parameters: Iterable[Tensor]) -> list[tuple[int, float]]:
-        """Return the bytes of each of DDP's buckets, and the share of the backward pass that remains when it is full.
+        """Return each DDP bucket's size in bytes and the fraction of the backward pass left when the bucket is ready.
 
         The backward pass is assumed to produce gradient bytes at a constant rate.
         """
@@ -97,10 +93,10 @@ class SimulatedClock(Clock, ABC):
     def _step_seconds(self, rank: int, step: int) -> float:
         """Return the time of a worker's local step, including the gradient all-reduce among its processes."""
         computation = self._step_times.of(rank, step)
-        reduced = 0.0
+        all_reduce_end = 0.0
         for seconds, remaining in self._buckets_in_worker:
-            reduced = max(reduced, computation * (1 - self._overlapping * remaining)) + seconds
-        return max(computation, reduced)
+            all_reduce_end = max(all_reduce_end, computation * (1 - self._overlapping * remaining)) + seconds
+        return max(computation, all_reduce_end)
 
     def _record(self, activity: Activity, start: float, end: float) -> None:
         if self._step < TIMELINE_STEPS:

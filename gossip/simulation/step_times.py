@@ -26,32 +26,31 @@ def _normal_noise(seed: int, block: int, workers: int, processes: int) -> NDArra
 
 
 class StepTimes:
-    """Gives all methods the same stragglers for one seed, and has no state that a checkpoint would need.
+    """Stateless, seeded step durations, so that all methods see the same stragglers and nothing needs checkpointing.
 
-    Args:
-        processes: of each worker. Each has its own jitter, and the worker waits for the slowest.
+    Each of a worker's `processes` has independent jitter, and the slowest one determines the step time.
 
     Raises:
-        UserError: a list does not have one time per worker, or a function cannot be imported.
+        UserError: `step_time` is a list of the wrong length, or a function that cannot be imported.
     """
 
     def __init__(self, options: SimulateConfig, workers: int, seed: int, processes: int = 1) -> None:
-        self._given = given = options.step_time
+        self._given = step_time = options.step_time
         self._sigma = options.jitter
         self._workers = workers
         self._processes = processes
         self._seed = seed
-        if isinstance(given, list) and len(given) != workers:
+        if isinstance(step_time, list) and len(step_time) != workers:
             raise UserError(
-                f"simulate.step_time: got {len(given)} times, expected one for each of the {workers} workers; change"
-                " the list or --workers"
+                f"simulate.step_time: got {len(step_time)} times, expected one for each of the {workers} workers;"
+                " change the list or --workers"
             )
-        if isinstance(given, str):
-            self._function = import_callable("simulate.step_time", given, "a function of (rank, step)")
-            check_call("simulate.step_time", given, self._function, 0, 0)
+        if isinstance(step_time, str):
+            self._function = import_callable("simulate.step_time", step_time, "a function of (rank, step)")
+            check_call("simulate.step_time", step_time, self._function, 0, 0)
 
     def of(self, rank: int, step: int) -> float:
-        """Return the seconds of a worker's local step, counted from 0."""
+        """Return the duration in seconds of a worker's zero-based local step."""
         if isinstance(self._given, str):
             seconds = self._call(rank, step)
         else:
@@ -63,7 +62,7 @@ class StepTimes:
         return seconds * math.exp(self._sigma * noise - self._sigma**2 / 2)
 
     def of_all(self, step: int) -> NDArray[np.float64]:
-        """Return `of` for all ranks, shape [workers]."""
+        """Return the duration of this step on every rank, shape [workers]."""
         if isinstance(self._given, str):
             return np.array([self.of(rank, step) for rank in range(self._workers)])
         seconds = np.full(self._workers, self._given, np.float64)
@@ -81,10 +80,10 @@ class StepTimes:
             raise ConfigError(
                 f"simulate.step_time: got {describe(seconds)} from {call}, expected a positive number of seconds"
             )
-        # Synchronous workers each compute the times of all ranks, and would disagree about a random function.
-        if (again := self._function(rank, step)) != seconds:
+        # The function must be deterministic, because each synchronous worker computes the step times of all ranks.
+        if (second_result := self._function(rank, step)) != seconds:
             raise ConfigError(
-                f"simulate.step_time: got {seconds} and then {again} from {call}, expected the same value; use"
+                f"simulate.step_time: got {seconds} and then {second_result} from {call}, expected the same value; use"
                 " simulate.jitter, or draw from numpy.random.default_rng([rank, step])"
             )
         return float(seconds)

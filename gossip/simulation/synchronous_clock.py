@@ -1,4 +1,4 @@
-"""Simulated time for synchronous methods. Their result does not depend on timing, so the time is only computed."""
+"""Simulated time for synchronous methods. Their results do not depend on timing, so workers need no scheduling."""
 
 from __future__ import annotations
 
@@ -18,11 +18,9 @@ from gosgd.gossip.simulation.simulated_clock import TIMELINE_STEPS, SimulatedClo
 
 
 class SynchronousClock(SimulatedClock):
-    """Every worker keeps the times of all workers.
+    """A clock with which each worker computes the simulated times of all workers.
 
-    Args:
-        device: the device of the tensors that the default process group exchanges.
-        batch_size: the samples of a micro-batch.
+    `device` is the communication device of the default process group, and `batch_size` is the micro-batch size.
     """
 
     def __init__(
@@ -40,7 +38,7 @@ class SynchronousClock(SimulatedClock):
         self._samples = batch_size * micro_batches
         self._in_background = False
         self._times = np.zeros(job.workers)
-        self._durations = np.zeros(job.workers)  # of the current step
+        self._durations = np.zeros(job.workers)  # each worker's compute time in the current step
         self._began = 0.0
         self._members: Collection[int] = range(job.workers)
 
@@ -92,14 +90,14 @@ class SynchronousClock(SimulatedClock):
         if self._trains and len(self._members) > 1:
             self._times[:] = self._times.max() + (self._cluster.latency_s if self._cluster.nodes > 1 else 0.0)
 
-    # ---- topologies
+    # ---- point-to-point exchanges
 
     def exchange(
         self, senders: Sequence[int], receivers: Sequence[int], nbytes: int, group: dist.ProcessGroup | None = None
     ) -> None:
         if not self._trains or not len(senders):
             return
-        # The cost grows with the square of the number of messages, so one worker computes for all.
+        # Simulating a round is quadratic in the number of messages, so rank 0 does it and broadcasts the result.
         if self._job.rank == 0:
             spans = self._simulate_round(senders, receivers, self.simulated_bytes(nbytes))
         else:
@@ -127,7 +125,7 @@ class SynchronousClock(SimulatedClock):
             spans |= {delivery.key: (delivery.began, delivery.arrived) for delivery in network.advance()}
         return np.array([spans[key] for key in range(len(senders))])
 
-    # ---- overlap
+    # ---- communication overlapped with computation
 
     def in_background(self, report: Callable[[], None]) -> list[float]:
         starts = self._times.copy()
@@ -151,7 +149,7 @@ class SynchronousClock(SimulatedClock):
         return self._began
 
     def divide_step(self, began: float, seconds: Mapping[int, float]) -> None:
-        if began > self._began:  # the others have taken steps without this worker
+        if began > self._began:  # the other workers have taken steps while this worker was absent
             self.absences.setdefault(self._job.rank, self._step)
         for rank in range(self._job.workers):
             self._durations[rank] = seconds.get(rank, 0.0)
