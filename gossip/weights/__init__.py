@@ -1,1 +1,1 @@
-"""The weights that a worker exchanges: one vector, and tensors that training adds later."""
+"""Utilities for the exchanged weights: flattening, sharding, quantization, averaging and divergence checks."""

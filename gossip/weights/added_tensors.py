@@ -1,4 +1,4 @@
-"""Search for *added tensors*: those that training changes although they are not in the exchanged vector."""
+"""Finds *added tensors*, which change during training but are not part of the exchanged flat vector."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ OUTSIDE = "is trained, but outside the exchanged modules"
 KEPT = "is a copy of the weights that the optimizer keeps"
 
 _SAMPLE = 64
-"""Elements of a frozen parameter that are compared with their first values."""
+"""Number of elements sampled from a frozen parameter to detect whether it has changed."""
 _NEAR = 0.5
-"""A state of an optimizer is a copy of the weights if its distance from them is below this part of their norm."""
+"""An optimizer state counts as a copy of the weights if its relative L2 distance from them is below this value."""
 
 
 class AddedTensor(NamedTuple):
     """A tensor outside the exchanged vector.
 
     Attributes:
-        name: is the same on all workers.
-        find: returns the present tensor, which an optimizer may replace or remove.
-        reason: why it has to be exchanged, or an empty string if nothing has changed it so far.
+        name: identifies the tensor across workers.
+        find: returns the current tensor, because an optimizer may replace or remove it.
+        reason: why the tensor must be exchanged, or an empty string if it has not changed so far.
     """
 
     name: str
@@ -39,14 +39,7 @@ class AddedTensor(NamedTuple):
 
 
 class AddedTensors:
-    """Finds the tensors of the modules and optimizers of one worker that are not in its vector.
-
-    Args:
-        modules: that are exchanged.
-
-    Attributes:
-        optimizers: in the order in which the script has named them.
-    """
+    """Finds module and optimizer tensors that are not in the flat vector. `optimizers` is in registration order."""
 
     def __init__(self, flat: FlatParameters, modules: Sequence[nn.Module]) -> None:
         self._flat = flat
@@ -60,12 +53,12 @@ class AddedTensors:
         """Return all floating-point tensors outside the vector that may have to be exchanged.
 
         Args:
-            compare_values: whether to look for changes of frozen parameters, which waits for the device.
+            compare_values: whether to check frozen parameters for changes, which synchronizes the device.
         """
         self._flat.reshard()
         local_ids = self._flat.local_ids()
         names: dict[int, str] = {}
-        found = []
+        added = []
         for index, module in enumerate(self._modules):
             for name, parameter in module.named_parameters(prefix=f"module {index}" if index else ""):
                 if id(parameter) in names or id(parameter) in local_ids:
@@ -73,14 +66,14 @@ class AddedTensors:
                 names[id(parameter)] = name
                 if not self._flat.exchanges(parameter) and _is_plain(parameter):
                     reason = self._reason_for(name, parameter, compare_values)
-                    found.append(AddedTensor(name, partial(_same, parameter), reason))
+                    added.append(AddedTensor(name, partial(_same, parameter), reason))
         for index, optimizer in enumerate(self.optimizers):
             trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
             for position, tensor in enumerate(trained):
                 if id(tensor) not in names and id(tensor) not in local_ids and _is_plain(tensor):
                     names[id(tensor)] = f"tensor {position} of optimizer {index}"
-                    found.append(AddedTensor(names[id(tensor)], partial(_same, tensor), OUTSIDE))
-        return [*found, *self._copies_of_weights(names)]
+                    added.append(AddedTensor(names[id(tensor)], partial(_same, tensor), OUTSIDE))
+        return [*added, *self._copies_of_weights(names)]
 
     def _reason_for(self, name: str, parameter: Tensor, compare_values: bool) -> str:
         if parameter.requires_grad:
@@ -96,7 +89,7 @@ class AddedTensors:
         """Yield states such as the slow weights of Lookahead, or the base sequence of a schedule-free optimizer."""
         seen: list[object] = []
         for index, optimizer in enumerate(self.optimizers):
-            if any(optimizer.state is state for state in seen):  # a wrapper shows the state of the optimizer inside
+            if any(optimizer.state is state for state in seen):  # a wrapper shares the wrapped optimizer's state
                 continue
             seen.append(optimizer.state)
             states = {tensor: state for tensor, state in optimizer.state.items() if id(tensor) in names}
@@ -110,7 +103,7 @@ class AddedTensors:
 
 
 def _sample(parameter: Tensor) -> Tensor:
-    """Return the bits of evenly spaced elements. `flatten` would copy a tensor that is not contiguous."""
+    """Sample evenly spaced elements as raw bits. Avoids `flatten`, which would copy a non-contiguous tensor."""
     size = parameter.numel()
     return as_integers(parameter).take(torch.arange(0, size, max(1, size // _SAMPLE), device=parameter.device))
 
@@ -125,7 +118,7 @@ def _state_of(optimizer: Optimizer, parameter: Tensor, key: str) -> Tensor | Non
 
 
 def _is_plain(tensor: object) -> bool:
-    """Return whether this is a dense floating-point tensor with values, and neither sharded nor quantized."""
+    """Return whether this is a non-empty dense floating-point tensor that is not sharded, quantized or meta."""
     if not isinstance(tensor, Tensor) or type(tensor) not in (Tensor, nn.Parameter):
         return False
     return tensor.is_floating_point() and tensor.layout == torch.strided and tensor.numel() > 0 and not tensor.is_meta
@@ -133,14 +126,14 @@ def _is_plain(tensor: object) -> bool:
 
 @torch.no_grad()
 def _resembles_weights(states: dict[Tensor, dict[str, Tensor]], key: str) -> bool:
-    """Return whether a state is near the weights. Names differ between libraries, but moments are never near."""
+    """Detect a weight copy in the optimizer state by value, since key names vary. Moments are far from the weights."""
     distance = 0.0
     norm = 0.0
     for parameter, state in states.items():
         value = state.get(key)
         if value is not None and _is_plain(value) and value.shape == parameter.shape and parameter.dim() > 0:
-            for kept, weights in zip(pieces(value), pieces(parameter), strict=True):
-                wide = weights.float()
-                distance += float(torch.dist(kept.to(wide), wide)) ** 2
-                norm += float(torch.linalg.vector_norm(wide)) ** 2
+            for state_chunk, weights in zip(pieces(value), pieces(parameter), strict=True):
+                weights_fp32 = weights.float()
+                distance += float(torch.dist(state_chunk.to(weights_fp32), weights_fp32)) ** 2
+                norm += float(torch.linalg.vector_norm(weights_fp32)) ** 2
     return distance < _NEAR**2 * norm

@@ -1,4 +1,4 @@
-"""Groups parameters into gradient buckets of DDP's sizes."""
+"""Groups parameters into gradient buckets, using DDP's default bucket sizes."""
 
 from __future__ import annotations
 
@@ -8,22 +8,22 @@ import torch
 from torch import Tensor
 
 _FIRST_BYTES, _BYTES = 1 << 20, 25 << 20
-"""Sizes of the first bucket and of the others, as in DDP."""
+"""DDP's default sizes for the first gradient bucket and for all later buckets."""
 
 
 def assign_buckets(parameters: Sequence[Tensor]) -> list[list[Tensor]]:
-    """Return buckets of one dtype each, in the order in which they will be complete."""
-    complete: list[list[Tensor]] = []
-    filling: dict[torch.dtype, tuple[list[Tensor], int]] = {}
+    """Group parameters into single-dtype buckets, ordered by when each bucket fills up."""
+    full_buckets: list[list[Tensor]] = []
+    open_buckets: dict[torch.dtype, tuple[list[Tensor], int]] = {}
     for parameter in parameters:
-        bucket, size = filling.pop(parameter.dtype, ([], 0))
+        bucket, size = open_buckets.pop(parameter.dtype, ([], 0))
         bucket.append(parameter)
         size += parameter.nbytes
-        if size >= (_BYTES if complete else _FIRST_BYTES):
-            complete.append(bucket)
+        if size >= (_BYTES if full_buckets else _FIRST_BYTES):
+            full_buckets.append(bucket)
         else:
-            filling[parameter.dtype] = bucket, size
-    return [*complete, *(bucket for bucket, _ in filling.values())]
+            open_buckets[parameter.dtype] = bucket, size
+    return [*full_buckets, *(bucket for bucket, _ in open_buckets.values())]
 
 
 def ideal_bucket_sizes(nbytes: int) -> list[int]:

@@ -1,4 +1,4 @@
-"""Consensus of the workers, the consensus error, and its estimate from received messages."""
+"""Computes the consensus error (the spread of the workers' weights), exactly or online from received messages."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from torch import Tensor
 from gosgd.gossip.weights.int8_format import GROUP
 
 _PIECE = 1 << 18
-"""Elements of each worker that are compared at a time."""
+"""Number of elements per worker that are processed at a time."""
 _BLOCK, _BLOCKS = GROUP, 64
-"""Length and number of the blocks in a sample of coordinates. A block has one scale in an int8 message."""
+"""Size and number of the sampled blocks. The size matches the int8 quantization group, so each block has one scale."""
 _LATEST = 64
-"""Largest number of distances that wait on the device; older ones would have no weight."""
+"""Maximum number of unread distances kept on the GPU. Older values are negligible in the moving average."""
 
 
 class Consensus(NamedTuple):
-    """Consensus of the workers at an evaluation.
+    """The consensus model at an evaluation.
 
     Attributes:
-        vector: w~ [D].
+        vector: the flat consensus weights, shape [D].
         error: see `consensus_error`.
-        steps: steps of the job at which the included workers published their weights.
+        steps: the global step at which each included worker published its weights.
     """
 
     vector: Tensor
@@ -34,7 +34,7 @@ class Consensus(NamedTuple):
 
 
 def consensus_error(weights: Tensor | Sequence[Tensor]) -> float:
-    """epsilon = sum_m ||w_m - mean||^2 (thesis section 2.5.1, with the mean of the workers in place of w~).
+    """Return sum_m ||w_m - mean||^2, the squared distance of the workers from their mean (thesis section 2.5.1).
 
     Args:
         weights: one row per worker, shape [M, D], or M vectors of shape [D]. Pass only the parameters, which are the
@@ -48,14 +48,10 @@ def consensus_error(weights: Tensor | Sequence[Tensor]) -> float:
 
 
 class OnlineEstimate:
-    """Estimates epsilon from received messages: E||w_r - w_s||^2 = 2 epsilon / (M - 1).
+    """Estimates the consensus error from received messages, using E||w_receiver - w_sender||^2 = 2 error / (M - 1).
 
-    The distance of large models is measured on a random sample of coordinate blocks, because all D coordinates would
-    take as long as the merge. It is averaged over messages with an exponential decay.
-
-    Args:
-        decay: weight of earlier messages.
-        seed: of the sample.
+    For large models the distance is measured on randomly sampled blocks, because a full pass would take as long as the
+    merge. Distances are smoothed with an exponential moving average.
     """
 
     def __init__(self, decay: float = 0.9, seed: int = 0) -> None:
@@ -68,10 +64,9 @@ class OnlineEstimate:
         self._pending: deque[Tensor] = deque(maxlen=_LATEST)
 
     def observe(self, own: Tensor, received: Tensor, scales: Tensor | None = None) -> None:
-        """Measure one message before it is merged, without waiting for the device; both [D] on one device.
+        """Record the distance between the local and received weights before a merge, without a device sync.
 
-        Args:
-            scales: [D / GROUP, 1], if `received` holds the values of an int8 message.
+        Both have shape [D] and share a device. For an int8 message, `scales` [D / GROUP, 1] dequantizes `received`.
         """
         distance = self._distance(own, received, scales)
         if distance.device.type == "cpu":
@@ -84,27 +79,27 @@ class OnlineEstimate:
         self._weight = self._decay * self._weight + (1 - self._decay)
 
     def error(self, workers: int) -> float | None:
-        """The estimate of epsilon for M workers, or None before the first message; waits for the device."""
+        """Return the estimated consensus error, or None before the first message. Synchronizes the device."""
         while self._pending:
             self._add(float(self._pending.popleft()))
         return self._mean / self._weight * (workers - 1) / 2 if self._weight and workers > 1 else None
 
-    def _distance(self, own: Tensor, received: Tensor, scales: Tensor | None) -> Tensor:
-        rows = own.numel() // _BLOCK
+    def _distance(self, local_weights: Tensor, received: Tensor, scales: Tensor | None) -> Tensor:
+        rows = local_weights.numel() // _BLOCK
         if rows <= _BLOCKS:
             if scales is not None:
                 received = (received.view(rows, _BLOCK) * scales).flatten()
-            return (own - received).float().square().sum()
-        if self._next == len(self._draws):  # one draw takes as long as the gather, so draw a thousand samples at a time
+            return (local_weights - received).float().square().sum()
+        if self._next == len(self._draws):  # randint costs as much as the gather, so draw 1000 samples at once
             draws = torch.randint(rows, (1000, _BLOCKS), generator=self._generator, device="cpu")
-            if own.is_cuda:  # a copy from pageable memory would block the host
+            if local_weights.is_cuda:  # a copy from pageable memory would block the host
                 draws = draws.pin_memory()
-            self._draws = draws.to(own.device, non_blocking=True)
+            self._draws = draws.to(local_weights.device, non_blocking=True)
             self._next = 0
         sample = self._draws[self._next]
         self._next += 1
-        theirs = received[: rows * _BLOCK].view(rows, _BLOCK)[sample]
+        received_sample = received[: rows * _BLOCK].view(rows, _BLOCK)[sample]
         if scales is not None:
-            theirs = theirs * scales[sample]
-        gap = own[: rows * _BLOCK].view(rows, _BLOCK)[sample] - theirs
-        return gap.float().square().sum() * (own.numel() / gap.numel())
+            received_sample = received_sample * scales[sample]
+        difference = local_weights[: rows * _BLOCK].view(rows, _BLOCK)[sample] - received_sample
+        return difference.float().square().sum() * (local_weights.numel() / difference.numel())

@@ -1,4 +1,4 @@
-"""Detection of weights that have diverged: they are not finite, or so large that a merge would ruin another worker."""
+"""Detects diverged weights, which are non-finite or so large that merging them would corrupt other workers."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.tensor_pieces import pieces
 
 MEASURED_EVERY = 10
-"""Local steps between two measurements of all parameters."""
+"""Number of local steps between computations of the full parameter norm."""
 GROWTH = 1000.0
-"""Weights have exploded if their root mean square is this many times that of the last measurement, or of 1 if more."""
+"""Weights count as exploded if their RMS exceeds this factor times max(1, previous RMS)."""
 
 
 def has_fast_dot(vector: Tensor) -> bool:
-    """Return whether a vector is on a CPU, which computes `torch.dot` several times as fast as its norm."""
+    """Return whether this is a float32 or float64 CPU tensor, for which `torch.dot` is much faster than a norm."""
     return vector.is_cpu and vector.dtype in (torch.float32, torch.float64)
 
 
 def event_recorder(vector: Tensor) -> Callable[[], Event] | None:
-    """Return a function for the event after the work that the device of a vector has been given. A CPU has none."""
+    """Return a function that records an event on the current stream of the vector's device, or None for the CPU."""
     if vector.is_cpu:
         return None
 
@@ -39,21 +39,20 @@ def event_recorder(vector: Tensor) -> Callable[[], Event] | None:
 
 
 def _norm(vector: Tensor) -> Tensor:
-    """Return the Euclidean norm. For float16 it is computed in float32, because it may exceed the range."""
+    """Return the L2 norm, accumulating float16 inputs in float32 to avoid overflow."""
     if vector.dtype != torch.float16:
         norm: Tensor = torch.linalg.vector_norm(vector)
         return norm
-    parts = pieces(vector) if vector.is_cpu else [vector]  # a CPU converts its whole input first
+    parts = pieces(vector) if vector.is_cpu else [vector]  # on the CPU, torch would upcast the whole input at once
     return _norm(torch.stack([torch.linalg.vector_norm(part, dtype=torch.float32) for part in parts]))
 
 
 class Magnitude:
-    """Root mean square of a vector, which is NaN or infinite if an element is. A GPU computes it later, in its order.
+    """The RMS of a vector, computed asynchronously on GPUs. It is NaN or infinite if any element is.
 
     Args:
-        vector: [n].
-        record: the `event_recorder` of its device.
-        squares: the sum of its squares, if a CPU has computed that already.
+        record: the `event_recorder` for the vector's device.
+        squares: the precomputed sum of squares of a CPU vector, if available.
     """
 
     def __init__(self, vector: Tensor, record: Callable[[], Event] | None, squares: Tensor | None = None) -> None:
@@ -81,8 +80,8 @@ class Divergence(NamedTuple):
     """Weights that have diverged.
 
     Attributes:
-        text: names the parameter and what is wrong with it.
-        finite: whether the norm of the parameters is still finite. If not, they can never be sent.
+        text: message that names the parameter and the problem.
+        finite: whether the parameter norm is still finite. Non-finite weights must never be sent.
     """
 
     text: str
@@ -90,16 +89,14 @@ class Divergence(NamedTuple):
 
 
 class DivergenceWatch:
-    """Watches the parameters of one worker, without making a GPU wait.
+    """Monitors a worker's parameters for divergence without stalling the GPU.
 
-    All parameters are measured every few steps. On a GPU the result is read after the first step at which it is
-    complete. On a CPU one element of each tensor is read after every step, too, which finds a NaN gradient at once.
-
-    Args:
-        shard: of this process. The processes of a sharded worker must react after the same step.
+    The RMS of all parameters is computed every few steps, and on a GPU it is read once it is ready. On a CPU, one
+    element per tensor is also checked after every step, which catches NaN gradients immediately. All processes of a
+    sharded worker report a divergence at the same step.
 
     Attributes:
-        suspects: whether a measurement was too large, so that `examine` has to be called.
+        suspects: whether a measurement exceeded the limit, in which case `examine` must be called.
     """
 
     def __init__(self, flat: FlatParameters, shard: Shard) -> None:
@@ -114,7 +111,7 @@ class DivergenceWatch:
         self.suspects = False
 
     def _sampler(self) -> Callable[[], float] | None:
-        """Return a function for the norm of the first elements of all parameters, which needs no call of torch."""
+        """Return a function that computes the norm of every parameter's first element, without torch overhead."""
         if self._record is not None or not has_fast_dot(self._parameters):
             return None
         values = self._parameters.numpy().data
@@ -122,7 +119,7 @@ class DivergenceWatch:
         return lambda: math.hypot(*first_elements(values))
 
     def after_step(self, process_steps: int) -> bool:
-        """Look at the weights after a local step, and return whether `examine` has to be called."""
+        """Run the cheap per-step divergence check, and return whether the full check `examine` is needed."""
         if process_steps == 1 or process_steps % MEASURED_EVERY == 0:
             self._read_pending()
             self._pending = self.measure(self._parameters)
@@ -136,7 +133,7 @@ class DivergenceWatch:
         return self.suspects and self._shard.count == 1
 
     def measure(self, weights: Tensor) -> Magnitude:
-        """Request the magnitude of the parameters, or of a part of them."""
+        """Start computing the RMS of the given weights."""
         return Magnitude(weights, self._record)
 
     def _read_pending(self) -> None:
@@ -144,28 +141,28 @@ class DivergenceWatch:
         if magnitude is not None and self.approves(magnitude):
             self._set_limit(magnitude.read())
 
-    def _set_limit(self, size: float) -> None:
-        self._limit = GROWTH * max(1.0, size)
+    def _set_limit(self, rms: float) -> None:
+        self._limit = GROWTH * max(1.0, rms)
 
     def approves(self, magnitude: Magnitude) -> bool:
-        """Return whether weights of this magnitude may be given to others."""
-        good = magnitude.read() < self._limit
-        self.suspects |= not good
-        return good
+        """Return whether the RMS is below the divergence limit, so that the weights are safe to send to peers."""
+        within_limit = magnitude.read() < self._limit
+        self.suspects |= not within_limit
+        return within_limit
 
     def examine(self) -> Divergence | None:
-        """Return what is wrong with the present parameters, if anything. This waits for the device."""
+        """Check all parameters and describe the divergence, or return None. Synchronizes the device."""
         self.suspects = False
         self._pending = None
-        size = self.measure(self._parameters).read()
-        if size < self._limit:
+        rms = self.measure(self._parameters).read()
+        if rms < self._limit:
             return None
         name = self._flat.nonfinite()
         if name is not None:
             return Divergence(f"parameter {name!r} is not finite", finite=False)
         name, largest = self._flat.largest()
-        return Divergence(f"parameter {name!r} has exploded to {largest:.3g}", finite=math.isfinite(size))
+        return Divergence(f"parameter {name!r} has exploded to {largest:.3g}", finite=math.isfinite(rms))
 
     def accept(self) -> None:
-        """Regard the present size of the parameters, which are finite, as normal."""
+        """Use the current, finite parameter RMS as the new baseline for the divergence limit."""
         self._set_limit(self.measure(self._parameters).read())

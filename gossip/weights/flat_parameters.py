@@ -1,4 +1,4 @@
-"""Parameters and changing buffers of a model as views of one contiguous vector.
+"""Stores a model's trainable parameters and floating-point buffers as views of one contiguous vector.
 
 One vector means one copy per message, one `lerp_` per merge and one all_reduce, whatever the number of layers.
 """
@@ -34,9 +34,10 @@ _Store = dict[str, Tensor | None]
 
 
 class _Found(NamedTuple):
-    """A tensor of the model and all places in modules that refer to it: `store[key]` is `whole`.
+    """A parameter or buffer, with every (module dict, key) pair that refers to it.
 
-    `tensor` is the same, or the local shard of a parameter that FSDP2 shards. `room` is its shape with padding.
+    `whole` is the registered tensor. `tensor` is its local shard under FSDP2, and otherwise the same object. `room` is
+    the padded shape of `tensor`.
     """
 
     name: str
@@ -51,12 +52,8 @@ class _Found(NamedTuple):
 
 
 def _check_not_wrapped(model: nn.Module) -> None:
-    """Check that no other library averages the gradients or distributes the weights of a model.
-
-    Raises:
-        UserError: one does.
-    """
-    fsdp = sys.modules.get("torch.distributed.fsdp")  # its import takes a second
+    """Raise `UserError` if the model is wrapped in DataParallel, DDP or FSDP1."""
+    fsdp = sys.modules.get("torch.distributed.fsdp")  # avoid importing FSDP, which takes a second
     for module in model.modules():
         if isinstance(module, (DataParallel, DistributedDataParallel)):
             raise UserError(
@@ -70,7 +67,7 @@ def _check_not_wrapped(model: nn.Module) -> None:
 
 
 class _View(NamedTuple):
-    """A part of the vector, the tensor that was moved there, and one place in a module that refers to it."""
+    """Links a slice of the flat vector to a model tensor and to the module entry `store[key]` that holds it."""
 
     name: str
     part: Tensor
@@ -79,45 +76,43 @@ class _View(NamedTuple):
     key: str
 
     def intact(self) -> bool:
-        now = self.store.get(self.key)
-        return now is not None and now.data_ptr() == self.part.data_ptr()
+        current = self.store.get(self.key)
+        return current is not None and current.data_ptr() == self.part.data_ptr()
 
 
 _staying = WeakIdKeyDictionary()
 
 
 def keep_address(parameter: Tensor) -> None:
-    """Let a parameter keep its memory in every later `FlatParameters`, because other code reads it by its address."""
+    """Prevent `FlatParameters` from moving this parameter's storage, because other code holds its data pointer."""
     _staying[parameter] = True
 
 
 class FlatParameters:
-    """Moves a model's parameters and changing buffers into one vector [D]; the model's tensors become views of it.
+    """Moves a model's parameters and buffers into one flat vector [D], and makes the model's tensors views of it.
 
-    Frozen parameters are not exchanged, as in fine-tuning with adapters: the workers must have the same.
-    Buffers are exchanged if they have a floating-point dtype, are saved by `state_dict()` and are finite at the start,
-    such as batch-norm statistics. Each worker keeps its own counters, masks with -inf and non-persistent tables.
-    Constant persistent tables are part of messages and keep their values, because all workers have the same.
+    Frozen parameters, as in adapter fine-tuning, are not exchanged and must be identical on all workers. Buffers are
+    exchanged if they are floating-point, persistent and initially finite, such as batch-norm statistics. Counters,
+    masks with -inf and non-persistent buffers stay local. Constant buffers are sent too, but averaging preserves them.
 
-    If the parameters have several dtypes, the vector has one that holds them all. A parameter of a narrower dtype keeps
-    its memory and is *mirrored*: it is copied into the vector after each step, and back after each exchange. So is
-    one that `keep_address` has been called for.
+    With mixed dtypes, the vector uses the promoted dtype. A parameter with a narrower dtype, or one passed to
+    `keep_address`, keeps its storage and is *mirrored*: copied into the vector after each step, and back after each
+    exchange.
 
-    Each tensor starts on a 64-byte boundary; the gaps are zero and stay zero under any averaging.
+    Each tensor starts on a 64-byte boundary. The padding is zero and stays zero under averaging.
 
     Args:
-        model: one module, or several that are exchanged together; all parameters are on one device.
-        local: glob patterns of parameters and buffers that stay out of the vector.
+        model: one module, or several that are exchanged together. All parameters must be on one device.
+        local: glob patterns of parameters and buffers to exclude from the vector.
 
     Attributes:
-        vector: [D], no gradient.
-        dimension: D, gaps included.
-        parameter_size: number of elements for parameters, gaps included; the buffers follow them.
-        parameters: those in the vector, in its order.
-        parameter_starts: index of the first element of each parameter.
-        parameter_shapes: by name and in the same order. That of a shard includes its padding.
-        fingerprint: 63-bit hash of names, shapes, dtype and layout: equal on two workers iff their vectors can be
-            averaged.
+        vector: the flat weights, shape [D]. It does not require gradients.
+        dimension: number of elements D, including padding.
+        parameter_size: number of leading elements that hold parameters, including padding. The buffers follow.
+        parameters: the exchanged parameters, in vector order.
+        parameter_starts: offset of each parameter in the vector.
+        parameter_shapes: shapes by name, in vector order. A shard's shape includes FSDP2's padding.
+        fingerprint: 63-bit hash of names, shapes, dtype and layout. It matches iff two vectors can be averaged.
 
     Raises:
         UserError: the model is wrapped for data parallelism, has no floating-point parameters, mixes devices, is
@@ -131,63 +126,71 @@ class FlatParameters:
         if not isinstance(model, nn.Module):
             model = model[0] if len(model) == 1 else nn.ModuleList(model)
         _check_not_wrapped(model)
-        every = [found for found in _tensors(model, "_parameters") if id(found.whole) not in local_ids]
-        if local and not any(found.whole.requires_grad for found in every):
+        all_parameters = [
+            tensor_info for tensor_info in _tensors(model, "_parameters") if id(tensor_info.whole) not in local_ids
+        ]
+        if local and not any(tensor_info.whole.requires_grad for tensor_info in all_parameters):
             raise UserError(
                 f"exchange.local: got {list(local)}, which leaves no trainable parameter to exchange; expected only"
                 f" some of {layer_patterns(self.local_tensors())}; to exchange nothing, use the method none"
             )
-        parameters = [found for found in every if _continuous(found.tensor)]
+        parameters = [tensor_info for tensor_info in all_parameters if _continuous(tensor_info.tensor)]
         if not parameters:
             raise UserError(f"{type(model).__name__} has no floating-point parameters, so there is nothing to exchange")
-        frozen = [found for found in parameters if not found.whole.requires_grad]
+        frozen = [tensor_info for tensor_info in parameters if not tensor_info.whole.requires_grad]
         if len(frozen) < len(parameters):
-            parameters = [found for found in parameters if found.whole.requires_grad]
+            parameters = [tensor_info for tensor_info in parameters if tensor_info.whole.requires_grad]
         else:
             frozen = []
         _check_alike(parameters)
-        dtype = functools.reduce(torch.promote_types, (one.tensor.dtype for one in parameters))
-        first = parameters[0].tensor  # stands for the device and the dtype of the vector
-        if first.dtype != dtype:
-            first = first.new_empty(0, dtype=dtype)
-        buffers = [found for found in _tensors(model, "_buffers") if id(found.whole) not in local_ids]
-        buffers = [found for found in buffers if _alike(found, first) and _finite(found.tensor)]
-        found = parameters + buffers  # distances exclude buffers, whose scale (running variances) can be much larger
-        align = _ALIGNMENT // first.element_size()
-        sizes = [-(-one.room.numel() // align) * align for one in found]
+        dtype = functools.reduce(torch.promote_types, (entry.tensor.dtype for entry in parameters))
+        template = parameters[0].tensor  # template for the flat vector's device and dtype
+        if template.dtype != dtype:
+            template = template.new_empty(0, dtype=dtype)
+        buffers = [tensor_info for tensor_info in _tensors(model, "_buffers") if id(tensor_info.whole) not in local_ids]
+        buffers = [
+            tensor_info for tensor_info in buffers if _alike(tensor_info, template) and _finite(tensor_info.tensor)
+        ]
+        tensor_info = parameters + buffers  # buffers go last so that distances can skip large running variances
+        align = _ALIGNMENT // template.element_size()
+        sizes = [-(-entry.room.numel() // align) * align for entry in tensor_info]
         self.parameter_size = sum(sizes[: len(parameters)])
         self.dimension = sum(sizes)
-        self.parameters = [one.tensor for one in parameters]
+        self.parameters = [entry.tensor for entry in parameters]
         self.parameter_starts = [0, *itertools.accumulate(sizes[: len(parameters) - 1])]
-        self.parameter_shapes = {one.name: one.room for one in parameters}
-        pinned = parameters[0].sharded and first.is_pinned()  # otherwise FSDP2 with CPU offload would copy the weights
-        self.vector = torch.zeros(self.dimension, dtype=first.dtype, device=first.device, pin_memory=pinned)
+        self.parameter_shapes = {entry.name: entry.room for entry in parameters}
+        pinned = (
+            parameters[0].sharded and template.is_pinned()
+        )  # otherwise FSDP2 with CPU offload would copy the weights
+        self.vector = torch.zeros(self.dimension, dtype=template.dtype, device=template.device, pin_memory=pinned)
         parts = []
         shards: list[tuple[Tensor, Tensor]] = []
         with torch.no_grad():
-            for one, room in zip(found, torch.split(self.vector, sizes), strict=True):
-                room = room[: one.room.numel()] if one.sharded else _own_storage(room[: one.room.numel()])
-                padded = room.as_strided(one.room, _dense_strides(one.tensor))
-                parts.append(padded[tuple(map(slice, one.tensor.shape))])
-                parts[-1].copy_(one.tensor)
-                if one.sharded:
-                    shards.append((one.whole, padded))
-                elif one.tensor.dtype == dtype and one.tensor not in _staying:
-                    one.tensor.data = parts[-1]
+            for entry, segment in zip(tensor_info, torch.split(self.vector, sizes), strict=True):
+                segment = (
+                    segment[: entry.room.numel()] if entry.sharded else _own_storage(segment[: entry.room.numel()])
+                )
+                padded = segment.as_strided(entry.room, _dense_strides(entry.tensor))
+                parts.append(padded[tuple(map(slice, entry.tensor.shape))])
+                parts[-1].copy_(entry.tensor)
+                if entry.sharded:
+                    shards.append((entry.whole, padded))
+                elif entry.tensor.dtype == dtype and entry.tensor not in _staying:
+                    entry.tensor.data = parts[-1]
         self.model = model
         if shards:
             sharded_replicas.replace_memory(model, shards)
-        self._find_parts_of_whole(found, sizes, align)
+        self._find_parts_of_whole(tensor_info, sizes, align)
         self._views: list[_View] = []
         self._mirrors: list[_View] = []
-        for one, part in zip(found, parts, strict=True):
-            if one.tensor.dtype != dtype or one.tensor in _staying:
-                self._mirrors.append(_View(one.name, part, one.tensor, *one.places[0]))
-            elif one.sharded:
-                shard = sharded_replicas.local_part(one.whole)
-                self._views.append(_View(one.name, part, shard, {one.name: shard}, one.name))
+        for entry, part in zip(tensor_info, parts, strict=True):
+            if entry.tensor.dtype != dtype or entry.tensor in _staying:
+                self._mirrors.append(_View(entry.name, part, entry.tensor, *entry.places[0]))
+            elif entry.sharded:
+                shard = sharded_replicas.local_part(entry.whole)
+                self._views.append(_View(entry.name, part, shard, {entry.name: shard}, entry.name))
             else:
-                self._views += [_View(one.name, part, one.tensor, store, key) for store, key in one.places]
+                self._views += [_View(entry.name, part, entry.tensor, store, key) for store, key in entry.places]
         self._mirrored = {id(mirror.tensor) for mirror in self._mirrors}
         self._version = self.vector._version
         self._changes = {(0, self.dimension)}
@@ -195,63 +198,62 @@ class FlatParameters:
         self._pointers = [view.part.data_ptr() for view in self._views]
         buffer_values = self.vector[self.parameter_size :]
         self._buffers_and_last_finite = [(piece, piece.clone()) for piece in pieces(buffer_values) if piece.numel()]
-        constants = [(*_description(one), _content(one)) for one in frozen]
-        self._frozen = [(one.whole, about[-1]) for one, about in zip(frozen, constants, strict=True)]
-        # Quantized to integers, as by bitsandbytes; the fingerprint recognizes such a model by its other weights.
-        self._frozen += [(one.whole, _content(one)) for one in every if not _continuous(one.tensor)]
-        described = repr([_description(one) for one in found] + constants)
-        self.fingerprint = int.from_bytes(hashlib.sha256(described.encode()).digest()[:8], "big") >> 1
+        constants = [(*_description(entry), _content(entry)) for entry in frozen]
+        self._frozen = [(entry.whole, description[-1]) for entry, description in zip(frozen, constants, strict=True)]
+        # Integer-quantized weights (bitsandbytes) are frozen too. The fingerprint relies on the model's other weights.
+        self._frozen += [(entry.whole, _content(entry)) for entry in all_parameters if not _continuous(entry.tensor)]
+        fingerprint_text = repr([_description(entry) for entry in tensor_info] + constants)
+        self.fingerprint = int.from_bytes(hashlib.sha256(fingerprint_text.encode()).digest()[:8], "big") >> 1
 
     def local_tensors(self) -> dict[str, Tensor]:
-        """Return the tensors that match `local`, by name."""
+        """Return the tensors that the `local` patterns exclude from the exchange, by name."""
         return local_tensors(self._modules, self._local_patterns)
 
     def local_ids(self) -> set[int]:
-        """Return the ids of the tensors that match `local`."""
         return set(map(id, self.local_tensors().values()))
 
-    def _find_parts_of_whole(self, found: Sequence[_Found], sizes: list[int], align: int) -> None:
-        """Find the position of each tensor in the vector that the model would have if it was not sharded."""
+    def _find_parts_of_whole(self, entries: Sequence[_Found], sizes: list[int], align: int) -> None:
+        """Compute each local tensor's offset in the flat vector of the unsharded model."""
         self._whole_dimension, self._parts = self.dimension, [(0, slice(0, self.dimension))]
-        if not any(one.sharded for one in found):
+        if not any(entry.sharded for entry in entries):
             return
         self._whole_dimension, self._parts = 0, []
-        at = 0
-        for one, size in zip(found, sizes, strict=True):
-            start, part = sharded_replicas.scattered(one.whole).parts[0] if one.sharded else Part(0, one.tensor)
-            self._parts.append((self._whole_dimension + start, slice(at, at + part.numel())))
-            self._whole_dimension += -(-one.whole.numel() // align) * align
-            at += size
+        offset = 0
+        for entry, size in zip(entries, sizes, strict=True):
+            start, part = sharded_replicas.scattered(entry.whole).parts[0] if entry.sharded else Part(0, entry.tensor)
+            self._parts.append((self._whole_dimension + start, slice(offset, offset + part.numel())))
+            self._whole_dimension += -(-entry.whole.numel() // align) * align
+            offset += size
 
     def whole(self, vector: Tensor) -> Scattered:
-        """The vector of the whole model, of which the ranks of a sharded replica hold parts: this one `vector` [D]."""
-        parts = [Part(start, vector[place]) for start, place in self._parts]
+        """Describe this rank's flat `vector` as slices of the unsharded model's flat vector."""
+        parts = [Part(start, vector[local_slice]) for start, local_slice in self._parts]
         return Scattered(torch.Size([self._whole_dimension]), vector.dtype, parts)
 
     def part(self, whole: Tensor) -> Tensor:
-        """The part [D] of a vector of the whole model that belongs to this rank; inverse of `whole`."""
+        """Extract this rank's shard from the unsharded model's flat vector. This is the inverse of `whole`."""
         return self._copy_part(whole, torch.zeros_like(self.vector))
 
     def load_part(self, whole: Tensor) -> None:
-        """Copy this rank's part of a vector of the whole model into `vector`."""
+        """Load this rank's shard of the unsharded model's flat vector into `self.vector`."""
         self._copy_part(whole, self.vector)
 
     def _copy_part(self, whole: Tensor, vector: Tensor) -> Tensor:
-        for start, place in self._parts:
-            vector[place].copy_(whole[start : start + place.stop - place.start])
+        for start, local_slice in self._parts:
+            vector[local_slice].copy_(whole[start : start + local_slice.stop - local_slice.start])
         return vector
 
     def __contains__(self, tensor: Tensor) -> bool:
-        """Whether a tensor lies in the vector."""
+        """Return whether the tensor's storage is inside the flat vector."""
         tensor = sharded_replicas.local_part(tensor)
-        if hasattr(tensor, "__tensor_flatten__"):  # quantized: made of several tensors, without memory of its own
+        if hasattr(tensor, "__tensor_flatten__"):  # a quantized wrapper subclass has no storage of its own
             return False
         if tensor.layout != torch.strided:
             return False
         return 0 <= tensor.untyped_storage().data_ptr() - self.vector.data_ptr() < self.vector.nbytes
 
     def exchanges(self, tensor: Tensor) -> bool:
-        """Return whether a tensor lies in the vector or is mirrored there."""
+        """Return whether the tensor is exchanged, either as a view of the flat vector or through a copy in it."""
         return id(tensor) in self._mirrored or tensor in self
 
     @property
@@ -260,7 +262,7 @@ class FlatParameters:
         return bool(self._mirrors) and self.vector._version != self._version
 
     def synchronize(self) -> None:
-        """Copy the mirrored parameters into the vector, or from it if it has changed since the last copy."""
+        """Sync the parameters that have separate storage with the flat vector. The vector wins if it was modified."""
         if self.mirrors_outdated:
             self.write_back()
             return
@@ -270,7 +272,7 @@ class FlatParameters:
             mirror.part.copy_(mirror.tensor.detach())
 
     def write_back(self, elements: slice | None = None) -> None:
-        """Take note that these `elements` or any have changed, and give the mirrored parameters their values."""
+        """Mark a slice of the flat vector (default: all) as modified, and copy it to separately stored parameters."""
         if elements is None:
             self._note_unknown_changes()
         else:
@@ -282,14 +284,14 @@ class FlatParameters:
         self._version = self.vector._version
 
     def _note_unknown_changes(self) -> None:
-        """Regard all elements as changed if the vector was written without `write_back`."""
+        """Mark the whole vector as modified if it was written without a call to `write_back`."""
         if self.vector._version != self._version:
             self._changes.add((0, self.dimension))
 
     def take_changes(self) -> list[tuple[int, int]]:
-        """Return start and stop of the parts that have changed since the last call, except by changes of the model.
+        """Return and clear the (start, stop) ranges that were written through the flat vector since the last call.
 
-        The model's tensors have version counters of their own, so an optimizer does not change that of the vector.
+        Optimizer updates are not included, because the model's tensors have separate version counters.
         """
         self._catch_up()
         changes, self._changes = self._changes, set()
@@ -301,14 +303,14 @@ class FlatParameters:
             self.write_back()
 
     def constants(self) -> set[int]:
-        """Ids of the frozen parameters with their first values, which a resumed job must have, too."""
+        """Return the ids of frozen parameters that still have their initial values, which a resumed job must match."""
         return {id(whole) for whole, content in self._frozen if _content(_found("", whole)) == content}
 
     def check(self) -> None:
-        """After a local step, restore the views of the vector and replace buffer values that are not finite.
+        """Repair the views into the flat vector and any non-finite buffer values after a local step.
 
-        Tensors with new memory (after `LSTM.flatten_parameters()` or the assignment of a buffer) are copied back into
-        the vector. Buffer values that are not finite, which an average would spread, become the last finite ones.
+        Reallocated tensors (after `LSTM.flatten_parameters()` or a buffer assignment) are copied back into the vector.
+        Non-finite buffer values are reset to their last finite values, because averaging would spread them.
 
         Raises:
             UserError: `.to()` or `load_state_dict(assign=True)` has replaced a tensor by an incompatible one.
@@ -321,7 +323,7 @@ class FlatParameters:
             self._version = self.vector._version
 
     def forget_moved_model(self) -> bool:
-        """Let the vector stand alone if the model has been converted or moved since its last step, and tell if so."""
+        """Detach from the model if it was cast or moved since the last step, and return whether that happened."""
         try:
             self._restore_views()
         except UserError:
@@ -331,7 +333,7 @@ class FlatParameters:
         return False
 
     def _restore_views(self) -> None:
-        try:  # fast for hundreds of tensors after every step
+        try:  # fast path, because this check covers hundreds of tensors after every step
             moved = [store[key].data_ptr() for store, key in self._places] != self._pointers  # type: ignore[union-attr]
         except (KeyError, AttributeError):
             moved = True
@@ -342,11 +344,7 @@ class FlatParameters:
             self.synchronize()
 
     def check_complete(self) -> None:
-        """Check that the vector contains all parameters that are trained now.
-
-        Raises:
-            UserError: it does not.
-        """
+        """Raise `UserError` if a trainable parameter is missing from the flat vector."""
         self.reshard()
         local_ids = self.local_ids()
         for name, parameter in self.model.named_parameters():
@@ -359,25 +357,25 @@ class FlatParameters:
                 )
 
     def reshard(self) -> None:
-        """Let the model compute with the present weights, although it has gathered or mirrored earlier ones."""
+        """Refresh parameter copies and drop FSDP2's gathered weights, so the next forward pass uses current values."""
         self._catch_up()
         sharded_replicas.reshard(self.model)
 
     def nonfinite(self) -> str | None:
-        """Name of the first parameter with a value that is not finite; reads all weights and waits for the device."""
+        """Return the name of the first non-finite parameter, or None. Reads all weights and syncs the device."""
         if all_finite(self.vector[: self.parameter_size]):
             return None
         return next((view.name for view in self._views + self._mirrors if not all_finite(view.part)), None)
 
     def largest(self) -> tuple[str, float]:
-        """Return the name of the tensor with the largest absolute value, and that value. This waits for the device."""
+        """Return the name of the tensor with the largest absolute value, and that value. Synchronizes the device."""
         views = self._views + self._mirrors
         sizes = {view.name: float(largest_magnitude(view.part)) for view in views if view.part.numel()}
         return max(sizes.items(), key=lambda item: item[1])
 
     @contextlib.contextmanager
     def replaced(self, vector: Tensor) -> Iterator[None]:
-        """In the block, the model computes with the values of `vector` [D], which stores the model's own."""
+        """Swap the model's weights with `vector` for the duration of the context."""
         self._swap(vector)
         try:
             yield
@@ -385,7 +383,7 @@ class FlatParameters:
             self._swap(vector)
 
     def load(self, vector: Tensor) -> None:
-        """Give the model the values of `vector` [D]."""
+        """Copy a flat weight vector into the model."""
         self._prepare_change()
         self.vector.copy_(vector)
         self.reshard()
@@ -393,25 +391,25 @@ class FlatParameters:
     def _prepare_change(self) -> None:
         self._restore_views()
         if self.vector.device.type != "cpu":
-            torch.accelerator.synchronize(self.vector.device)  # a message may still be copied from the vector
+            torch.accelerator.synchronize(self.vector.device)  # an asynchronous send may still be reading the vector
 
     def _swap(self, other: Tensor) -> None:
         self._prepare_change()
-        for mine, theirs in zip(pieces(self.vector), pieces(other), strict=True):
-            kept = mine.clone()
-            mine.copy_(theirs)
-            theirs.copy_(kept)
+        for chunk, other_chunk in zip(pieces(self.vector), pieces(other), strict=True):
+            saved = chunk.clone()
+            chunk.copy_(other_chunk)
+            other_chunk.copy_(saved)
         self.reshard()
 
 
 def _own_storage(part: Tensor) -> Tensor:
-    """The same memory as a storage of its own: libraries that save models regard tensors of one storage as tied."""
+    """Alias the memory with a separate storage object, because serializers treat tensors sharing a storage as tied."""
     return part if part.is_meta else from_dlpack(to_dlpack(part))
 
 
 def _tensors(model: nn.Module, kind: str) -> list[_Found]:
-    """The distinct non-empty tensors of a kind (`_parameters` or `_buffers`) that a state dict contains."""
-    found: dict[int, _Found] = {}
+    """Collect the unique, non-empty, persistent tensors from every module's `_parameters` or `_buffers`."""
+    entries: dict[int, _Found] = {}
     for prefix, module in model.named_modules():
         store: _Store = getattr(module, kind)
         for key, tensor in store.items():
@@ -423,10 +421,10 @@ def _tensors(model: nn.Module, kind: str) -> list[_Found]:
                     f"{name!r} of a lazy layer has no shape yet; call the model once before you build the exchange"
                 )
             if tensor.numel():
-                if id(tensor) not in found:
-                    found[id(tensor)] = _found(name, tensor)
-                found[id(tensor)].places.append((store, key))
-    return [*found.values()]
+                if id(tensor) not in entries:
+                    entries[id(tensor)] = _found(name, tensor)
+                entries[id(tensor)].places.append((store, key))
+    return [*entries.values()]
 
 
 def _found(name: str, tensor: Tensor) -> _Found:
@@ -437,29 +435,29 @@ def _found(name: str, tensor: Tensor) -> _Found:
 
 def _check_alike(trained: Sequence[_Found]) -> None:
     """Check that the parameters can be averaged in one vector."""
-    for one in trained:
-        if one.tensor.is_complex():
+    for entry in trained:
+        if entry.tensor.is_complex():
             raise UserError(
-                f"the complex parameter {one.name!r} cannot be exchanged; store it as a real tensor with"
+                f"the complex parameter {entry.name!r} cannot be exchanged; store it as a real tensor with"
                 " torch.view_as_real"
             )
-        if one.tensor.element_size() == 1:
+        if entry.tensor.element_size() == 1:
             raise UserError(
-                f"got trained parameter {one.name!r} of {one.tensor.dtype}, expected a dtype of at least 16 bits,"
+                f"got trained parameter {entry.name!r} of {entry.tensor.dtype}, expected a dtype of at least 16 bits,"
                 " because 8-bit weights cannot be averaged; freeze it with requires_grad_(False), or convert it"
             )
-    for what in ("dtype", "device") if any(one.sharded for one in trained) else ("device",):
-        kinds = {str(getattr(one.tensor, what)): one.name for one in trained}
+    for attribute in ("dtype", "device") if any(entry.sharded for entry in trained) else ("device",):
+        kinds = {str(getattr(entry.tensor, attribute)): entry.name for entry in trained}
         if len(kinds) > 1:
             listed = ", ".join(f"{kind} ({name})" for kind, name in kinds.items())
             raise UserError(
-                f"got parameters of more than one {what}: {listed}; convert them all to the same {what} first"
+                f"got parameters of more than one {attribute}: {listed}; convert them all to the same {attribute} first"
             )
 
 
-def _alike(found: _Found, like: Tensor) -> bool:
+def _alike(entry: _Found, like: Tensor) -> bool:
     """Whether a buffer can be averaged together with the parameters."""
-    name, tensor = found.name, found.tensor
+    name, tensor = entry.name, entry.tensor
     if (tensor.dtype, tensor.device) == (like.dtype, like.device):
         return True
     if _continuous(tensor):
@@ -483,12 +481,14 @@ def _finite(tensor: Tensor) -> bool:
 
 
 def _restore_view(view: _View) -> None:
-    """Copy a tensor with new memory into its part of the vector and make it a view of that part again."""
-    part, now = view.part, view.store.get(view.key)
-    replaced = now is not view.tensor and isinstance(view.tensor, nn.Parameter)  # the optimizer updates the old tensor
-    if now is None or replaced or _layout(now) != _layout(part):
+    """Copy a reallocated tensor back into the flat vector, and make it a view of the vector again."""
+    part, current = view.part, view.store.get(view.key)
+    replaced = current is not view.tensor and isinstance(
+        view.tensor, nn.Parameter
+    )  # the optimizer updates the old tensor
+    if current is None or replaced or _layout(current) != _layout(part):
         raise _moved_out(view.name)
-    part.copy_(now.detach())
+    part.copy_(current.detach())
     view.tensor.data = part
     view.store[view.key] = view.tensor
 
@@ -504,15 +504,15 @@ def _layout(tensor: Tensor) -> tuple[object, ...]:
     return tensor.shape, tensor.dtype, tensor.device, tensor.is_contiguous()
 
 
-def _description(found: _Found) -> tuple[object, ...]:
-    """Properties that must be equal on two workers, so that their tensors can be averaged by element."""
-    tensor = found.tensor
-    plain = (found.name, tuple(found.whole.shape), str(tensor.dtype))
+def _description(entry: _Found) -> tuple[object, ...]:
+    """Return the tensor metadata that must match across workers for elementwise averaging."""
+    tensor = entry.tensor
+    plain = (entry.name, tuple(entry.whole.shape), str(tensor.dtype))
     return plain if tensor.layout != torch.strided or tensor.is_contiguous() else (*plain, "channels_last")
 
 
 def _content(frozen: _Found) -> int:
-    """Checksum of the values: the workers of a job must have the same."""
+    """Return a checksum of a frozen tensor's values, which must be identical on all workers."""
     tensor = frozen.tensor
     if tensor.is_meta:
         return 0
@@ -520,7 +520,7 @@ def _content(frozen: _Found) -> int:
 
 
 def _checksum(tensor: Tensor) -> Tensor:
-    if hasattr(tensor, "__tensor_flatten__"):  # quantized: made of several tensors
+    if hasattr(tensor, "__tensor_flatten__"):  # a quantized wrapper subclass consists of several inner tensors
         names, _ = tensor.__tensor_flatten__()
         return torch.stack([_checksum(getattr(tensor, name)) for name in names]).sum()
     if tensor.layout != torch.strided:

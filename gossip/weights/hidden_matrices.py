@@ -17,12 +17,12 @@ _CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d, nn.ConvTranspose1d, nn.ConvTra
 
 
 def hidden_matrices(model: nn.Module, exclude: Sequence[str] = ()) -> dict[str, Tensor]:
-    """The trained matrices of linear, attention and recurrent layers, by name.
+    """Return the trainable weight matrices of linear, attention and recurrent layers, by name.
 
-    The output layer, matrices that are shared with an embedding and the factors of LoRA are left out.
+    The output layer, weights tied to an embedding and LoRA factors are excluded.
 
     Args:
-        exclude: names of further parameters or modules to leave out; `*` stands for any characters.
+        exclude: glob patterns of additional parameters or modules to exclude.
 
     Raises:
         UserError: a name in `exclude` matches no parameter.
@@ -36,7 +36,7 @@ def hidden_matrices(model: nn.Module, exclude: Sequence[str] = ()) -> dict[str, 
 
 
 def hidden_weights(model: nn.Module) -> dict[str, Tensor]:
-    """Return the hidden matrices together with the kernels of convolutions and the factors of LoRA, by name."""
+    """Return the hidden-layer weights by name, including convolution kernels and LoRA factors."""
     layers = (module for module in model.modules() if _is_linear(module) or isinstance(module, _CONVOLUTIONS))
     embeddings = _own_parameters(module for module in model.modules() if isinstance(module, _EMBEDDINGS))
     hidden = _own_parameters(layers) - embeddings - _own_parameters(_output_layer(model))
@@ -49,7 +49,7 @@ def hidden_weights(model: nn.Module) -> dict[str, Tensor]:
 
 def _is_linear(module: nn.Module) -> bool:
     # The Conv1D of transformers is a linear layer with a transposed matrix.
-    return isinstance(module, _LINEAR_LAYERS) or any(kind.__name__ == "Conv1D" for kind in type(module).__mro__)
+    return isinstance(module, _LINEAR_LAYERS) or any(base.__name__ == "Conv1D" for base in type(module).__mro__)
 
 
 def _own_parameters(modules: Iterable[nn.Module]) -> set[Tensor]:
@@ -57,10 +57,10 @@ def _own_parameters(modules: Iterable[nn.Module]) -> set[Tensor]:
 
 
 def _output_layer(model: nn.Module) -> list[nn.Module]:
-    """The modules of the output layer that a model of transformers names, or else the last module with weights."""
+    """Return the modules of `get_output_embeddings()` if available, or else the last layer with a weight matrix."""
     get_output_embeddings = getattr(model, "get_output_embeddings", None)
-    if get_output_embeddings is not None and (named := get_output_embeddings()) is not None:
-        return list(named.modules())
+    if get_output_embeddings is not None and (output_layer := get_output_embeddings()) is not None:
+        return list(output_layer.modules())
     layers = [module for module in model.modules() if _has_weights(module) and not isinstance(module, _EMBEDDINGS)]
     return layers[-1:]
 
@@ -70,16 +70,18 @@ def _has_weights(module: nn.Module) -> bool:
 
 
 def _excluded(model: nn.Module, patterns: Sequence[str]) -> set[Tensor]:
-    """The parameters whose name, or that of a module above them, matches a pattern."""
-    named = dict(model.named_parameters(remove_duplicate=False))
+    """Return the parameters that match a pattern, either directly or through a parent module."""
+    named_parameters = dict(model.named_parameters(remove_duplicate=False))
     excluded: set[Tensor] = set()
     for pattern in patterns:
-        matching = [name for name in named if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")]
+        matching = [
+            name for name in named_parameters if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")
+        ]
         if not matching:
-            examples = ", ".join(repr(name) for name in list(named)[-3:])
+            examples = ", ".join(repr(name) for name in list(named_parameters)[-3:])
             raise UserError(
                 f"got {pattern!r} in the optimizer's `exclude`, which matches no parameter, expected the name of a"
                 f" parameter or module, such as {examples}; * stands for any characters"
             )
-        excluded.update(named[name] for name in matching)
+        excluded.update(named_parameters[name] for name in matching)
     return excluded

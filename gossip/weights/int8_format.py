@@ -1,4 +1,4 @@
-"""Layout of a message with `wire_dtype: int8`: 8-bit values, a scale for each group of them, and an exact rest."""
+"""Message layout for `wire_dtype: int8`: quantized values, per-group scales and an unquantized remainder."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ import torch
 from torch import Tensor
 
 GROUP = 64
-"""Weights that share a scale."""
+"""Number of weights that share one quantization scale."""
 
 
 class Int8Message(NamedTuple):
-    """Views of the parts of a message, in the order of their bytes.
+    """Views of the sections of an int8 message, in memory order.
 
     Attributes:
-        values: [groups, GROUP], int8. A weight is its value times the scale of its group.
-        scales: [groups, 1].
-        head: the elements of the block before the first group, unrounded.
-        tail: the elements of the block after the last group, unrounded; they include all buffers.
+        values: quantized weights, shape [groups, GROUP]. Multiply by `scales` to dequantize.
+        scales: one scale per group, shape [groups, 1].
+        head: unquantized elements before the first group.
+        tail: unquantized elements after the last group, including all buffers.
     """
 
     values: Tensor
@@ -30,9 +30,9 @@ class Int8Message(NamedTuple):
 
 @dataclass(frozen=True)
 class Int8Layout:
-    """Which elements of one block of the weights are rounded, and where they lie in its message.
+    """Describes which elements of a weight block are quantized, and where they are stored in the message.
 
-    Buffers are not rounded, because a small variance could become zero and a constant would change.
+    Buffers are not quantized, because a small variance could become zero and constants would change.
 
     Attributes:
         head: number of elements before the first group.
@@ -47,10 +47,10 @@ class Int8Layout:
 
     @classmethod
     def of(cls, part: range, parameter_size: int, dtype: torch.dtype) -> Int8Layout:
-        """Return the layout for these elements of a vector whose first `parameter_size` elements are parameters.
+        """Return the layout for the range `part` of a vector whose first `parameter_size` elements are parameters.
 
-        Groups are counted from the start of the vector, not of the block. So no group mixes two tensors, whose values
-        may differ much in size, if the lengths of the tensors are multiples of `GROUP`.
+        Groups are aligned to the start of the vector, not the block. If tensor sizes are multiples of `GROUP`, no group
+        then spans two tensors, whose magnitudes may be very different.
         """
         head = min(-part.start % GROUP, len(part))
         groups = max(0, min(part.stop, parameter_size) - part.start - head) // GROUP
@@ -58,12 +58,12 @@ class Int8Layout:
 
     @property
     def scale_dtype(self) -> torch.dtype:
-        """The dtype of the scales, in which rounding is computed."""
+        """The dtype of the scales and of the quantization arithmetic."""
         return torch.promote_types(self.dtype, torch.float32)
 
     @property
     def nbytes(self) -> int:
-        """Bytes of the message; never more than those of the block itself."""
+        """Message size in bytes, which never exceeds the size of the unquantized block."""
         return sum(self._sizes())
 
     def _sizes(self) -> list[int]:
@@ -76,7 +76,7 @@ class Int8Layout:
         return head, groups.view(self.groups, GROUP), tail
 
     def split_message(self, message: Tensor) -> Int8Message:
-        """Return the parts of a message [nbytes] of dtype int8."""
+        """Split a raw int8 message buffer into typed views."""
         values, scales, head, tail = message.split_with_sizes(self._sizes())
         return Int8Message(
             values.view(self.groups, GROUP),

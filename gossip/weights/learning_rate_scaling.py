@@ -1,4 +1,4 @@
-"""A factor on the learning rate that holds only during an update, so that schedulers and checkpoints never see it."""
+"""Scales the learning rate only during `optimizer.step()`, so that schedulers and checkpoints are unaffected."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 def closure_in(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[..., Any] | None:
-    """Return the closure among the arguments that a hook of `Optimizer.step` gets. They begin with the optimizer."""
+    """Extract the closure, if any, from the arguments of an optimizer step hook. `args[0]` is the optimizer."""
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
     return closure if callable(closure) else None
 
@@ -32,15 +32,7 @@ class _Scaled(NamedTuple):
 
 
 class LearningRateScaling:
-    """Multiplies the learning rates of optimizers by a factor while they update the weights.
-
-    Args:
-        factor: returns the factor for the next update.
-
-    Attributes:
-        optimizers: whose steps are scaled.
-        applied: the factor of the last update.
-    """
+    """Multiplies optimizers' learning rates by `factor()` during each step. `applied` is the last factor used."""
 
     def __init__(self, factor: Callable[[], float]) -> None:
         self._factor = factor
@@ -53,32 +45,32 @@ class LearningRateScaling:
         self.applied = 1.0
 
     def attach(self, optimizer: Optimizer) -> None:
-        """Scale the steps of an optimizer from now on."""
+        """Register the hooks that scale this optimizer's learning rate."""
         if optimizer not in self.optimizers:
             self.optimizers.add(optimizer)
             self._hooks.append(before_step(optimizer, self._before_step))
             self._hooks.append(after_step(optimizer, self._after_step))
 
     def search(self, parameters: Iterable[Tensor]) -> None:
-        """Attach every optimizer of these parameters that makes a step before `end_search`."""
-        known = set(map(id, parameters))
+        """Automatically attach to any optimizer that updates these parameters, until `end_search` is called."""
+        parameter_ids = set(map(id, parameters))
 
         def attach_if_known(optimizer: Optimizer, *_: Any) -> None:
-            if self._in_step:  # a wrapper calls this optimizer, and passes on a learning rate that is scaled already
+            if self._in_step:  # this is an inner optimizer, and its wrapper's learning rate is already scaled
                 return
-            if any(id(tensor) in known for group in optimizer.param_groups for tensor in group["params"]):
+            if any(id(tensor) in parameter_ids for group in optimizer.param_groups for tensor in group["params"]):
                 self.attach(optimizer)
 
         self._search = register_optimizer_step_pre_hook(uncompiled(attach_if_known))
 
     def end_search(self) -> None:
-        """Remove the hook of `search`, which all optimizers of the process call."""
+        """Remove the global optimizer hook that `search` registered."""
         if self._search is not None:
             self._search.remove()
             self._search = None
 
     def close(self) -> None:
-        """Remove all hooks, and leave the optimizers with their own learning rates."""
+        """Remove all hooks and restore the original learning rates."""
         self.end_search()
         self._restore()
         for hook in self._hooks:
@@ -106,24 +98,24 @@ class LearningRateScaling:
         self._restore()
 
     def _scale(self, optimizer: Optimizer) -> None:
-        self._restore()  # this hook runs twice if a subclass calls the step of its base, and an error skips the other
+        self._restore()  # may still be scaled after a super().step() call, or if an error skipped the post-hook
         self.applied = 1.0 if self._given_up else self._factor()
         if self.applied == 1.0:
             return
         for group in optimizer.param_groups:
             original = group.get("lr")
-            if original is not None:  # Adafactor may compute its own
+            if original is not None:  # Adafactor allows lr=None
                 group["lr"] = original * self.applied
                 self._scaled.append(_Scaled(group, original, group["lr"]))
 
     def _restore(self) -> None:
         while self._scaled:
             group, original, scaled = self._scaled.pop()
-            # torch.compile may replace a number by an equal one. To compare tensors would wait for the device.
+            # torch.compile may replace a float with an equal one. Tensors are compared by identity to avoid a GPU sync.
             if group["lr"] is scaled or (not isinstance(scaled, Tensor) and group["lr"] == scaled):
                 group["lr"] = original
             else:
-                # This is right if the optimizer has multiplied the rate. If it has assigned one, it will do so again.
+                # The optimizer changed its lr. Dividing is exact if it rescaled lr, and harmless if it reassigns lr.
                 group["lr"] = group["lr"] / self.applied
                 self._give_up()
 

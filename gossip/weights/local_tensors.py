@@ -14,7 +14,7 @@ from gosgd.utils.errors import UserError, clip
 def local_tensors(modules: Sequence[nn.Module], patterns: Sequence[str]) -> dict[str, Tensor]:
     """Return the tensors that match a glob pattern, by name. A tied tensor is returned under all its names.
 
-    Patterns match the names within each module. In the result, those after the first module have a prefix.
+    Patterns match names relative to each module. Returned names have a `module N.` prefix, except for the first module.
 
     Raises:
         UserError: a pattern matches nothing, or the model is sharded.
@@ -24,8 +24,8 @@ def local_tensors(modules: Sequence[nn.Module], patterns: Sequence[str]) -> dict
     tensors: dict[tuple[str, str], Tensor] = {}
     for index, module in enumerate(modules):
         prefix = f"module {index}." if index else ""
-        for named in (module.named_parameters, module.named_buffers):
-            tensors |= {(prefix, name): tensor for name, tensor in named(remove_duplicate=False)}
+        for named_tensors in (module.named_parameters, module.named_buffers):
+            tensors |= {(prefix, name): tensor for name, tensor in named_tensors(remove_duplicate=False)}
     if any(map(is_sharded, tensors.values())):
         raise UserError(
             "exchange.local: got a sharded model, expected an unsharded one; remove exchange.local, or do not shard"
@@ -33,17 +33,17 @@ def local_tensors(modules: Sequence[nn.Module], patterns: Sequence[str]) -> dict
         )
     matched: set[int] = set()
     for pattern in patterns:
-        found = {id(tensor) for (_, name), tensor in tensors.items() if fnmatchcase(name, pattern)}
-        if not found:
+        matches = {id(tensor) for (_, name), tensor in tensors.items() if fnmatchcase(name, pattern)}
+        if not matches:
             raise UserError(
                 f"exchange.local: got {pattern!r}, which matches no parameter or buffer; expected patterns such as"
                 f" {layer_patterns(name for _, name in tensors)}"
             )
-        matched |= found
+        matched |= matches
     return {prefix + name: tensor for (prefix, name), tensor in tensors.items() if id(tensor) in matched}
 
 
 def layer_patterns(names: Iterable[str]) -> str:
-    """List a pattern for each layer of some tensors. The last layers come first, because they are the usual choice."""
+    """Suggest one glob pattern per layer for error messages. Final layers come first, as they are most often local."""
     layers = dict.fromkeys(f"{name.rpartition('.')[0]}.*" if "." in name else name for name in names)
     return clip(", ".join(reversed(layers)), 200)

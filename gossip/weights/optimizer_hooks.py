@@ -1,4 +1,4 @@
-"""Hooks of optimizers that torch.compile does not trace. It would compile the exchange along with the step."""
+"""Optimizer hooks that are hidden from torch.compile, which would otherwise trace the exchange along with the step."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from torch.utils.hooks import RemovableHandle
 
 
 def uncompiled(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a function that runs eagerly with all that it calls, also inside compiled code."""
+    """Wrap a function so that it and its callees run eagerly, even inside compiled code."""
 
-    def call(*arguments: Any, **options: Any) -> Any:  # torch sets an attribute, which a method does not allow
+    def wrapper(*arguments: Any, **options: Any) -> Any:  # torch sets an attribute, which fails on bound methods
         return function(*arguments, **options)
 
-    return _disable_dynamo(call)  # type: ignore[no-any-return, unused-ignore]
+    return _disable_dynamo(wrapper)  # type: ignore[no-any-return, unused-ignore]
 
 
 def before_step(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:
-    """Do what `register_step_pre_hook` does."""
+    """Register an optimizer step pre-hook that torch.compile does not trace."""
     return optimizer.register_step_pre_hook(uncompiled(hook))
 
 
 def after_step(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:
-    """Do what `register_step_post_hook` does."""
+    """Register an optimizer step post-hook that torch.compile does not trace."""
     return optimizer.register_step_post_hook(uncompiled(hook))

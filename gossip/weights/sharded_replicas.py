@@ -1,7 +1,7 @@
-"""Replicas of a model that FSDP2 shards over several ranks: this rank's place, and its part of the parameters.
+"""Helpers for model replicas that FSDP2 shards over several ranks.
 
-The ranks of a replica compute together. Shard i of a replica exchanges with shard i of the others, as a job of its own,
-so no rank ever needs the whole model. FSDP2 splits every parameter along its first dimension, so a shard is contiguous.
+Shard i of each replica exchanges only with shard i of the other replicas, as a separate job, so no rank ever needs the
+whole model. FSDP2 splits every parameter along its first dimension, so each shard is contiguous.
 """
 
 from __future__ import annotations
@@ -19,31 +19,31 @@ from torch import Tensor, nn
 from gosgd.utils.errors import UserError
 
 GROUP_TIMEOUT = timedelta(hours=2)
-"""Longest wait for another process of the same worker. They end together, and one may evaluate or read for all."""
+"""Timeout within a worker's process group. It can be long: the ranks fail together, and one may be evaluating alone."""
 
 
 def is_sharded(tensor: Tensor) -> bool:
     """Whether a tensor is distributed over several ranks."""
-    # Importing the class takes longer than a start of the program; unless the user has done so, no tensor is sharded.
+    # Importing DTensor is slow. If its module has not been imported yet, no tensor can be a DTensor.
     module = sys.modules.get("torch.distributed.tensor")
     return module is not None and isinstance(tensor, module.DTensor)
 
 
 def local_part(tensor: Any) -> Tensor:
-    """The part of a tensor that this rank holds: the local shard, or all of an ordinary tensor."""
+    """Return the local shard of a DTensor, or a regular tensor unchanged."""
     local: Tensor = tensor._local_tensor if is_sharded(tensor) else tensor
     return local
 
 
 class Part(NamedTuple):
-    """Contiguous elements of a larger tensor, of which `start` elements precede them."""
+    """A contiguous slice of a larger tensor, beginning at the flat offset `start`."""
 
     start: int
     tensor: Tensor
 
 
 class Scattered(NamedTuple):
-    """A tensor of which this rank holds parts."""
+    """The global shape and dtype of a sharded tensor, and the slices that this rank holds."""
 
     shape: torch.Size
     dtype: torch.dtype
@@ -51,13 +51,13 @@ class Scattered(NamedTuple):
 
 
 def scattered(tensor: Any) -> Scattered:
-    """The part of a sharded tensor that this rank holds."""
+    """Describe a DTensor by its global shape, its local shard and the shard's offset."""
     local = tensor._local_tensor
     return Scattered(tensor.shape, tensor.dtype, [Part(_rows_before(tensor) * local[:1].numel(), local)])
 
 
 def sum_over_replica(total: Tensor, parameter: Any) -> Tensor:
-    """The sum of a tensor over the ranks that hold a sharded parameter; `total` itself for an ordinary one."""
+    """All-reduce `total` over the ranks that shard `parameter`. This is a no-op for an unsharded parameter."""
     if is_sharded(parameter):
         dist.all_reduce(total, group=parameter.device_mesh.get_group())
     return total
@@ -69,29 +69,29 @@ def like(parameter: Any, whole: Any) -> Any:
         return whole
     from torch.distributed.tensor import DTensor
 
-    before = _rows_before(parameter)
-    local = whole[before : before + len(parameter._local_tensor)].clone()
+    row_offset = _rows_before(parameter)
+    local = whole[row_offset : row_offset + len(parameter._local_tensor)].clone()
     mesh, placements = parameter.device_mesh, parameter.placements
     shape, strides = parameter.shape, parameter.stride()
     return DTensor.from_local(local, mesh, placements, run_check=False, shape=shape, stride=strides)
 
 
 def _rows_before(parameter: Any) -> int:
-    """Rows of a sharded tensor that lower ranks hold."""
-    before: int = padded_shape(parameter)[0] * parameter.device_mesh.get_local_rank()
-    return min(before, len(parameter))
+    """Return the row offset of this rank's shard in the full tensor."""
+    row_offset: int = padded_shape(parameter)[0] * parameter.device_mesh.get_local_rank()
+    return min(row_offset, len(parameter))
 
 
 @dataclass(frozen=True)
 class Shard:
-    """The place of this process in a worker of several processes, which shard or replicate its model.
+    """This process's position in a multi-process worker, whose model is sharded or replicated.
 
     Attributes:
-        index: number of this process, 0 to count - 1.
-        count: number of ranks that hold a replica together.
-        group: these ranks; None for the default group.
-        start: identifies this start of the replica's processes under `gosgd train`.
-        others: ids of the processes that this one has started.
+        index: rank of this process within the worker.
+        count: number of processes in the worker.
+        group: the worker's process group, or None for the default group.
+        start: unique id of this launch of the worker's processes. It is only set under `gosgd train`.
+        others: PIDs of the processes that this process has spawned.
     """
 
     index: int = 0
@@ -101,15 +101,15 @@ class Shard:
     others: tuple[int, ...] = ()
 
     def agree(self, *numbers: int) -> list[int]:
-        """The integers that the first rank passes."""
+        """Broadcast integers from shard 0 to all processes of this worker."""
         return [int(number) for number in self.sum(*(numbers if self.index == 0 else [0] * len(numbers)))]
 
     def any(self, condition: bool) -> bool:
-        """Whether a condition holds on any rank; without `start`, on this one."""
+        """Return whether the condition holds on any shard. Outside `gosgd train`, return the local value."""
         return self.sum(condition)[0] > 0 if self.start else condition
 
     def sum(self, *numbers: float) -> list[float]:
-        """The sum of each number over the ranks. It is computed on the CPU, so that no rank waits for its GPU."""
+        """All-reduce numbers over the worker's processes, on the CPU to avoid a GPU synchronization."""
         if self.count == 1:
             return [*numbers]
         total = torch.tensor(numbers, dtype=torch.float64, device="cpu")
@@ -117,20 +117,20 @@ class Shard:
         return total.tolist()
 
     def from_first(self, value: bool, device: torch.device) -> tuple[Tensor, dist.Work]:
-        """Begin to send a truth value from the first shard to the others, which can continue until it is complete."""
+        """Broadcast a bool asynchronously from shard 0."""
         flag = torch.tensor([value], dtype=torch.int32, device=device)
         work = dist.broadcast(flag, group=self.group, group_src=0, async_op=True)
         assert work is not None
         return flag, work
 
     def group_with_replicas(self, replicas: int, backend: str | None = None) -> dist.ProcessGroup:
-        """The ranks that hold this shard in all replicas; every rank of the job must call this."""
+        """Create the process group that connects this shard index across replicas. Every rank must call this."""
         ranks = [[replica * self.count + index for replica in range(replicas)] for index in range(self.count)]
         return own_subgroup(ranks, backend=backend)
 
 
 def group_of_replica(count: int, timeout: timedelta | None = None) -> dist.ProcessGroup:
-    """Divide the default group into workers of `count` processes, and return this one; see `own_subgroup`."""
+    """Split the world into groups of `count` consecutive ranks and return this rank's group. All ranks must call it."""
     ranks = torch.arange(dist.get_world_size(), device="cpu").view(-1, count).tolist()
     group = dist.group.WORLD if len(ranks) == 1 else own_subgroup(ranks, timeout)
     assert group is not None
@@ -138,21 +138,17 @@ def group_of_replica(count: int, timeout: timedelta | None = None) -> dist.Proce
 
 
 def are_consecutive(ranks: list[int]) -> bool:
-    """Whether ranks are one of the parts into which `group_of_replica` divides a job."""
+    """Return whether the ranks are consecutive and start at a multiple of their count."""
     return ranks == list(range(ranks[0], ranks[0] + len(ranks))) and ranks[0] % len(ranks) == 0
 
 
 def own_subgroup(
     ranks: list[list[int]], timeout: timedelta | None = None, backend: str | None = None
 ) -> dist.ProcessGroup:
-    """Divide the default group, and return the part of this rank; every rank must call this.
+    """Create a process group for each list of ranks, and return this rank's group. Every rank must call this.
 
-    The parts have the backend and the time limit of the default group. torch would give them a limit of 10 minutes with
-    NCCL and of 30 minutes with gloo.
-
-    Args:
-        ranks: the ranks of each part.
-        timeout, backend: replace those of the default group.
+    The backend and timeout default to the default group's. torch would otherwise use a timeout of 10 minutes for NCCL
+    and 30 minutes for gloo.
     """
     world: Any = dist.group.WORLD
     if timeout is None:
@@ -162,14 +158,13 @@ def own_subgroup(
 
 
 def find_shard(models: Sequence[nn.Module]) -> Shard | None:
-    """The place of this process in the replica that `fully_shard` distributed; None for an ordinary model.
+    """Return this process's position in a model sharded with `fully_shard`, or None for an unsharded model.
 
     Raises:
-        UserError: the ranks of a replica are not consecutive, so they may not be on one host, or the model is
-            distributed in another way.
+        UserError: a replica's ranks are not consecutive (so they may span hosts), or other parallelism is used.
     """
     for model in models:
-        reshard(model)  # the gathered weights look like those of an ordinary model
+        reshard(model)  # gathered parameters are plain tensors, so the model would look unsharded
     parameters = (parameter for model in models for parameter in model.parameters())
     sharded: Any = next(filter(is_sharded, parameters), None)
     if sharded is None:
@@ -182,8 +177,8 @@ def find_shard(models: Sequence[nn.Module]) -> Shard | None:
             ' mesh = init_device_mesh(device, (replicas, shards), mesh_dim_names=("replica", "shard")) and'
             ' fully_shard(model, mesh=mesh["shard"])'
         )
-    distributed: Any = (one for model in models for one in model.parameters() if is_sharded(one))
-    if any(not placement.is_shard() for one in distributed for placement in one.placements):
+    distributed: Any = (param for model in models for param in model.parameters() if is_sharded(param))
+    if any(not placement.is_shard() for param in distributed for placement in param.placements):
         raise UserError("tensor parallelism is not supported; shard the model only with fully_shard")
     return Shard(mesh.get_local_rank(), len(ranks), mesh.get_group())
 
@@ -197,23 +192,19 @@ def padded_shape(parameter: Any) -> torch.Size:
 
 
 def replace_memory(model: nn.Module, shards: Sequence[tuple[Any, Tensor]]) -> None:
-    """Let FSDP2 compute with new memory of its local shards.
-
-    Args:
-        shards: each sharded parameter, and the new memory of its local shard with room for the padding.
-    """
+    """Move FSDP2's local shards to new storage. `shards` holds (parameter, padded new tensor) pairs."""
     shapes = [parameter._local_tensor.shape for parameter, _ in shards]
     for parameter, padded in shards:
         parameter._local_tensor.data = padded
     apply: Any = model._apply
-    apply(lambda tensor: tensor)  # as after `.to()`, FSDP2 renews its own references to the memory
+    apply(lambda tensor: tensor)  # a no-op `_apply` makes FSDP2 refresh its storage references, as after `.to()`
     for (parameter, padded), shape in zip(shards, shapes, strict=True):
         parameter._local_tensor.data = padded[tuple(map(slice, shape))]
 
 
 def reshard(model: nn.Module) -> None:
-    """Let FSDP2 gather all weights again, although a forward pass without gradients has left some in place."""
-    fsdp = sys.modules.get("torch.distributed.fsdp")  # not imported, for the reason in `is_sharded`
+    """Free any gathered weights left by a no-grad forward pass, so that FSDP2 all-gathers the current shards."""
+    fsdp = sys.modules.get("torch.distributed.fsdp")  # avoid the slow import if FSDP is not in use
     if fsdp is not None:
         for module in model.modules():
             if isinstance(module, fsdp.FSDPModule):
@@ -226,7 +217,7 @@ def average_gradients(model: nn.Module, group: dist.ProcessGroup | None, replica
 
     def average(gradient: Tensor) -> None:
         if gradient.device.type != "cpu":
-            # FSDP2 has allocated it on another stream, where it would reuse the memory before this one has finished.
+            # FSDP2 allocated the gradient on another stream, which could reuse the memory before the all-reduce ends.
             gradient.record_stream(torch.accelerator.current_stream(gradient.device))
         dist.all_reduce(gradient, group=group)
         gradient.div_(replicas)

@@ -42,38 +42,38 @@ def from_tree(tree: Any, tensors: dict[str, Tensor]) -> Any:
 def _encode(value: Any, path: str, tensors: dict[str, Tensor | Scattered], depth: int) -> Any:
     if depth > _DEEPEST:
         raise UserError(f"got state nested deeper than {_DEEPEST} levels in {path}")
-    kind = type(value)
-    if value is None or kind in (bool, str):
+    value_type = type(value)
+    if value is None or value_type in (bool, str):
         return value
-    if kind is int:
+    if value_type is int:
         return value if -_LARGEST <= value < _LARGEST else {"int": hex(value)}
-    if kind is float:
+    if value_type is float:
         return value if math.isfinite(value) else {"float": repr(value)}
-    if kind is bytes:
+    if value_type is bytes:
         return {"bytes": value.hex()}
     if isinstance(value, Tensor | Scattered):
         return _encode_tensor(value, path, tensors)
-    if kind in (list, tuple, torch.Size):
+    if value_type in (list, tuple, torch.Size):
         items = [_encode(item, f"{path}.{index}", tensors, depth + 1) for index, item in enumerate(value)]
-        return items if kind is list else {"size" if kind is torch.Size else "tuple": items}
-    if kind in (dict, OrderedDict):
+        return items if value_type is list else {"size" if value_type is torch.Size else "tuple": items}
+    if value_type in (dict, OrderedDict):
         pairs = [
             [_encode(key, f"{path}.{key!r}", tensors, depth + 1), _encode(item, f"{path}.{key}", tensors, depth + 1)]
             for key, item in value.items()
         ]
-        if kind is dict:
+        if value_type is dict:
             return {"dict": pairs}
         # Modules attach their version numbers to their state_dict().
         return {"ordered": pairs, "metadata": _encode(vars(value).get("_metadata"), f"{path}.", tensors, depth + 1)}
     raise UserError(
-        f"got {kind.__module__}.{kind.__qualname__} in {path.lstrip('.') or 'the state'}, expected None, bool, int,"
-        " float, str, bytes, tensors, and lists, tuples and dictionaries of them"
+        f"got {value_type.__module__}.{value_type.__qualname__} in {path.lstrip('.') or 'the state'}, expected None,"
+        " bool, int, float, str, bytes, tensors, and lists, tuples and dictionaries of them"
     )
 
 
 def _encode_tensor(tensor: Tensor | Scattered, path: str, tensors: dict[str, Tensor | Scattered]) -> dict[str, Any]:
     name = path.lstrip(".") or "tensor"
-    while name in tensors:  # for example for the keys 0 and "0"
+    while name in tensors:  # paths can collide, for example for the dict keys 0 and "0"
         name += "'"
     tensors[name] = tensor
     if isinstance(tensor, Scattered):
@@ -121,6 +121,6 @@ def _decode(tree: Any, tensors: dict[str, Tensor], depth: int) -> Any:
             if metadata is not None:
                 ordered._metadata = _decode(metadata, tensors, depth + 1)  # type: ignore[attr-defined]
             return ordered
-        case {"ordered": list(items), "beside": _}:  # in older files
+        case {"ordered": list(items), "beside": _}:  # legacy encoding in older checkpoints
             return OrderedDict(pairs(items))
     raise UserError(f"its tree holds {str(tree)[:80]}")

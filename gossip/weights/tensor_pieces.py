@@ -1,7 +1,7 @@
 """Operations on large tensors that need only a few megabytes of temporary memory.
 
-Many operations of torch allocate a multiple of their input: `sum(dtype=)` converts all of it first, `isfinite` and
-`abs` have results of its size, and `reshape` copies a tensor that is not contiguous. They are applied to pieces here.
+Many torch operations allocate input-sized temporaries: `sum(dtype=)` converts its whole input, `isfinite` and `abs`
+return full-size results, and `reshape` copies non-contiguous tensors. This module applies them chunk by chunk.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def pieces(tensor: Tensor) -> Iterator[Tensor]:
-    """Yield views of at most 2^20 elements that cover a tensor in C order. They depend only on its shape."""
+    """Yield views of at most 2^20 elements that cover a tensor in row-major order. The split depends only on shape."""
     if tensor.numel() <= _PIECE:
         yield tensor
     elif rows := _PIECE // tensor.shape[1:].numel():
@@ -27,7 +27,7 @@ def pieces(tensor: Tensor) -> Iterator[Tensor]:
 
 
 def as_integers(tensor: Tensor) -> Tensor:
-    """Return the bits of a tensor as integers, for which torch has all operations; for float8 it has few.
+    """Reinterpret a tensor's bits as integers, because dtypes such as float8 support few operations.
 
     The result is a view, unless the tensor is lazily conjugated or negated, or is complex128 and not contiguous.
     """
@@ -38,9 +38,9 @@ def as_integers(tensor: Tensor) -> Tensor:
 
 
 def checksum(tensor: Tensor) -> Tensor:
-    """Return the sum of `as_integers`, which is exact in any order. Fingerprints in checkpoints depend on its value."""
+    """Return an order-independent sum of the tensor's bits. It must stay stable, because checkpoints depend on it."""
     total = torch.zeros((), dtype=torch.int64, device=tensor.device)
-    for piece in pieces(tensor):  # a list of small sums would keep the allocator from reusing the memory between them
+    for piece in pieces(tensor):  # accumulate in place, because a list of partial sums would fragment memory
         total += as_integers(piece).sum(dtype=torch.int64)
     return total
 
@@ -51,5 +51,5 @@ def largest_magnitude(tensor: Tensor) -> Tensor:
 
 
 def all_finite(tensor: Tensor) -> bool:
-    """Return whether all elements of a real tensor are finite. This waits for the device once."""
+    """Return whether all elements of a real tensor are finite, with a single device synchronization."""
     return not tensor.numel() or bool(largest_magnitude(tensor).isfinite())

@@ -1,4 +1,4 @@
-"""Means of the weights of several workers."""
+"""Helpers for averaging weights across workers."""
 
 from __future__ import annotations
 
@@ -10,16 +10,14 @@ from torch import Tensor
 
 
 def mean_by_shares(weights: Sequence[Tensor], shares: Sequence[float], out: Tensor | None = None) -> Tensor:
-    """Return sum_m s_m w_m. If the shares add up to less than 1, other processes add the remaining terms.
+    """Return the weighted sum of one or more tensors. The coefficients sum to less than 1 for a partial mean.
 
-    Args:
-        weights: at least one tensor; all have the same shape.
-        out: receives the result, and decides its type and device. By default the type is `summation_dtype`.
+    The result has the dtype and device of `out` if given, and otherwise uses `summation_dtype`.
     """
     terms = zip(weights, shares, strict=True)
     if out is None:
         out = torch.zeros_like(weights[0], dtype=summation_dtype(weights[0].dtype))
-    else:  # the first term overwrites it, which saves a pass over its memory
+    else:  # writing the first term directly avoids zeroing `out`
         first, share = next(terms)
         torch.mul(first.to(out), share, out=out)
     for tensor, share in terms:
@@ -28,12 +26,12 @@ def mean_by_shares(weights: Sequence[Tensor], shares: Sequence[float], out: Tens
 
 
 def summation_dtype(dtype: torch.dtype) -> torch.dtype:
-    """Return the type in which weights are added. It has at least 32 bits, so the mean of equal weights equals them."""
+    """Return the accumulation dtype: at least float32, so that averaging equal 16-bit weights does not change them."""
     return torch.promote_types(dtype, torch.float32)
 
 
 def average_in_group(tensor: Tensor, group: dist.ProcessGroup | None, size: int) -> Tensor:
-    """Replace a tensor by its plain mean over the `size` processes of a group, and return it."""
+    """Average a tensor in place over a process group with `size` ranks, and return it."""
     dist.all_reduce(tensor, group=group)
     return tensor.div_(size)
 
