@@ -27,11 +27,11 @@ class Custom(BaseModel):
     model_config = ConfigDict(extra="allow", frozen=True, strict=True)
 
     key: ClassVar[str] = "name"
-    """Key of the component's name; set by `Registry`."""
+    """The YAML key that holds the component's name. It is set by `Registry`."""
 
     @property
     def path(self) -> str:
-        """`package.module:attribute`."""
+        """The component's import path, `package.module:attribute`."""
         return getattr(self, self.key)  # type: ignore[no-any-return]
 
     def options(self) -> dict[str, Any]:
@@ -67,39 +67,29 @@ class Registry(Generic[Component]):
         return add
 
     def names(self) -> list[str]:
-        """Registered names, sorted."""
         return sorted(self._entries)
 
     def get(self, name: str) -> Component:
-        """The registered component `name`, or the custom component `package.module:attribute`.
-
-        Raises:
-            UserError: the name is unknown.
-        """
+        """Look up a registered component or import `package.module:attribute`. Raises `UserError` if unknown."""
         return import_object(name) if ":" in name else self._entry(name)[0]
 
     def config(self, name: str) -> Any:
-        """Option class of a registered component.
-
-        Raises:
-            UserError: the name is unknown.
-        """
+        """Return the config class of a registered component. Raises `UserError` if the name is unknown."""
         return self._entry(name)[1]
 
     def option_names(self, name: str) -> set[str]:
-        """Names of the options of a component; a custom one has them in its signature or in its class `Options`.
+        """Return a component's option names, taken from its `Options` class or signature for a custom component.
 
-        Raises:
-            ValueError: the component is unknown, or its signature is.
+        Raises `ValueError` if the component is unknown or its signature cannot be inspected.
         """
         if ":" not in name:
             return set(self.config(name).model_fields)
-        found = import_object(name)
-        if hasattr(found, "Options"):
-            own = set(found.Options.model_fields)
+        component = import_object(name)
+        if hasattr(component, "Options"):
+            component_options = set(component.Options.model_fields)
         else:  # an object, such as a data set, takes no options
-            own = set(signature(found).parameters) if callable(found) else set()
-        return {*self.custom.model_fields, *own}
+            component_options = set(signature(component).parameters) if callable(component) else set()
+        return {*self.custom.model_fields, *component_options}
 
     def _entry(self, name: str) -> tuple[Component, Any]:
         if name not in self._entries:
@@ -110,16 +100,15 @@ class Registry(Generic[Component]):
         """Create a custom component by calling its class or function.
 
         Args:
-            arguments: positional arguments.
-            offered: keyword arguments that are passed only if the signature has parameters of these names.
+            offered: keyword arguments that are passed only if the signature declares them.
 
         Raises:
             UserError: the component cannot be imported or called, or rejects an option.
         """
         factory = import_callable(self.kind, config.path)
         bound = factory.keywords if isinstance(factory, partial) else {}
-        wanted = signature(factory).parameters.keys() - bound.keys()
-        options = {name: value for name, value in offered.items() if name in wanted} | config.options()
+        accepted = signature(factory).parameters.keys() - bound.keys()
+        options = {name: value for name, value in offered.items() if name in accepted} | config.options()
         check_call(self.kind, config.path, factory, *arguments, **options)
         try:
             return factory(*arguments, **options)
@@ -134,9 +123,9 @@ class Registry(Generic[Component]):
         )
 
     def field(self) -> Any:
-        """Annotation of a schema field for the options of one registered or custom component.
+        """Return a pydantic annotation: the discriminated union of all registered and custom component configs.
 
-        Its metadata contains this registry for the error messages and the key reference.
+        The registry is attached as metadata, for use in error messages and the generated configuration reference.
         """
 
         def tag(value: Any) -> Any:

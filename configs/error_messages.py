@@ -14,9 +14,9 @@ from gosgd.utils.errors import InvalidKeyError, KeyPath, describe, dotted, one_l
 
 MISSING = "got nothing"
 MOST_HINTS = 50
-"""Later unknown keys get no hint, because searching for one is slow and a message shows only the first problems."""
+"""Maximum number of problems that get a "did you mean" hint. Hints are slow, and only the first problems are shown."""
 
-# Expected values by pydantic's error types; the context of the error fills the braces.
+# Describes the expected value for each pydantic error type. Placeholders are filled from the error's `ctx`.
 EXPECTED = {
     "int_type": "an integer",
     "float_type": "a number",
@@ -42,7 +42,7 @@ EXPECTED = {
 
 
 class Problem(NamedTuple):
-    """Invalid value: `got ...`, `expected ...` and a hint such as `; did you mean 'steps'?`."""
+    """A validation error for one key: the actual value, the expected value and an optional hint."""
 
     path: KeyPath
     got: str
@@ -51,91 +51,97 @@ class Problem(NamedTuple):
 
     @property
     def text(self) -> str:
-        """Message without file and line."""
+        """The error message, without the file and line prefix."""
         sentence = f"{self.got}, expected {self.expected}{self.hint}" if self.expected else self.got
         return one_line(f"{dotted(self.path)}: {sentence}" if self.path else sentence)
 
 
 def problems(error: ValidationError, schema: type[BaseModel]) -> list[Problem]:
     """Convert a validation error of `schema` to one problem for each key."""
-    found: dict[KeyPath, Problem] = {}
+    problems_by_path: dict[KeyPath, Problem] = {}
     for details in error.errors(include_url=False):
-        problem = _problem(details, schema, with_hint=len(found) < MOST_HINTS)
-        known = found.get(problem.path)
-        if known and known.expected and problem.expected:  # two members of a union reject the same value
-            expected = f"{known.expected} or {problem.expected}"
-            problem = known._replace(expected=expected, hint=known.hint or problem.hint)
-        found[problem.path] = problem
+        problem = _problem(details, schema, with_hint=len(problems_by_path) < MOST_HINTS)
+        previous = problems_by_path.get(problem.path)
+        if previous and previous.expected and problem.expected:  # two members of a union reject the same value
+            expected = f"{previous.expected} or {problem.expected}"
+            problem = previous._replace(expected=expected, hint=previous.hint or problem.hint)
+        problems_by_path[problem.path] = problem
     # A misspelt required key would otherwise be reported as unknown and as missing.
-    hints = {(path[:-1], problem.hint) for path, problem in found.items() if problem.hint}
+    hints = {(path[:-1], problem.hint) for path, problem in problems_by_path.items() if problem.hint}
 
     def is_misspelt(path: KeyPath) -> bool:
-        return found[path].got == MISSING and (path[:-1], suggestion(str(path[-1]), [str(path[-1])])) in hints
+        return (
+            problems_by_path[path].got == MISSING and (path[:-1], suggestion(str(path[-1]), [str(path[-1])])) in hints
+        )
 
-    return [problem for path, problem in found.items() if not is_misspelt(path)]
+    return [problem for path, problem in problems_by_path.items() if not is_misspelt(path)]
 
 
 def _problem(details: Mapping[str, Any], schema: type[BaseModel], with_hint: bool) -> Problem:
-    kind, value, context = details["type"], details["input"], details.get("ctx", {})
+    error_type, value, context = details["type"], details["input"], details.get("ctx", {})
     path, _, registry = _resolve(schema, details["loc"])
-    if kind == "value_error":
+    if error_type == "value_error":
         if not is_mistake(context["error"]):
-            raise context["error"]  # a defect in a validator, not an invalid value
+            raise context["error"]  # a bug in a validator, not an invalid value
         if isinstance(context["error"], InvalidKeyError):
             path = (*path, *context["error"].path)
         return Problem(path, str(context["error"]))
-    if kind == "missing":
+    if error_type == "missing":
         return Problem(path, MISSING, "a value (the key is required)")
-    if kind == "extra_forbidden":
+    if error_type == "extra_forbidden":
         fields = list(_resolve(schema, details["loc"][:-1])[1].model_fields)
         hint = ""
         if with_hint:
             hint = suggestion(str(path[-1]), fields) or _other_section(path, schema)
         return Problem(path, "got an unknown key", f"one of {', '.join(fields)}", hint)
-    if registry and kind in ("union_tag_invalid", "union_tag_not_found"):
+    if registry and error_type in ("union_tag_invalid", "union_tag_not_found"):
         return _component(path, value, registry)
-    got, message, start = describe(value, kind=kind.endswith("_type")), details["msg"], "Input should be "
-    if kind not in EXPECTED:
+    got, message, start = describe(value, kind=error_type.endswith("_type")), details["msg"], "Input should be "
+    if error_type not in EXPECTED:
         if message.startswith(start):
             return Problem(path, f"got {got}", message.removeprefix(start))
         return Problem(path, f"got {got}: {message}")
-    expected = EXPECTED[kind].format(**{name: _number(limit) for name, limit in context.items()})
+    expected = EXPECTED[error_type].format(**{name: _number(limit) for name, limit in context.items()})
     hint = ""
-    if kind == "literal_error" and isinstance(value, str):
+    if error_type == "literal_error" and isinstance(value, str):
         hint = suggestion(value, expected.split("'")[1::2])
     number = str(value).replace("_", "").removesuffix(".0")
-    if kind in ("int_type", "float_type") and number.isdecimal() and number != value:  # 20_000 or 2e4
+    if (
+        error_type in ("int_type", "float_type") and number.isdecimal() and number != value
+    ):  # the user wrote 20_000 or 2e4
         hint = f"; write {number}"
-    if kind == "string_type" and isinstance(value, bool | int | float):
+    if error_type == "string_type" and isinstance(value, bool | int | float):
         hint = "; put it in quotes"
     return Problem(path, f"got {got}", expected, hint)
 
 
 def _other_section(path: KeyPath, schema: type[BaseModel]) -> str:
-    """Hint for a key in the wrong section: the keys of this name that are nearest to the top level."""
+    """Suggest the correct section for a misplaced key, preferring the least nested matches."""
     name = str(path[-1])
-    known = [tuple(key.split(".")) for key in key_paths(schema)]
-    sections = {key[: key.index(name)] for key in known if name in key}
+    all_keys = [tuple(key.split(".")) for key in key_paths(schema)]
+    sections = {key[: key.index(name)] for key in all_keys if name in key}
     if path[:-1] in sections or any(isinstance(part, int) for part in path):  # an option of another component
         return ""
-    nearest = sorted(one for one in sections if len(one) == min(map(len, sections)))
-    names = [repr(".".join([*one, name])) if one else "the key at the top level" for one in nearest]
+    nearest = sorted(section for section in sections if len(section) == min(map(len, sections)))
+    names = [repr(".".join([*section, name])) if section else "the key at the top level" for section in nearest]
     return f"; did you mean {' or '.join(names)}?" if names else ""
 
 
 def key_paths(schema: type[BaseModel], prefix: str = "") -> Iterator[str]:
-    """Every key path of a configuration in the form of an override, such as `exchange.rho`."""
+    """Yield every dotted key of a schema, such as `exchange.rho`."""
     for name, field in schema.model_fields.items():
         annotation, registry = member(schema, name)
         sections = [annotation] if registry is None else map(registry.config, registry.names())
-        inner = [path for one in sections if is_section(one) for path in key_paths(one, f"{prefix}{name}.")]
-        yield from inner
-        if not inner or type(None) in get_args(field.annotation):
+        nested_paths = [
+            path for section in sections if is_section(section) for path in key_paths(section, f"{prefix}{name}.")
+        ]
+        yield from nested_paths
+        if not nested_paths or type(None) in get_args(field.annotation):
             yield f"{prefix}{name}"
 
 
 def _component(path: KeyPath, value: Any, registry: Registry[Any]) -> Problem:
-    """Problem of a section with an unknown component or without a component name."""
+    """Describe the error for a section whose component name is missing or unknown."""
     key, names = registry.key, registry.names()
     if not isinstance(value, dict):
         name = value if value in names else names[0]
@@ -145,16 +151,15 @@ def _component(path: KeyPath, value: Any, registry: Registry[Any]) -> Problem:
     expected = f"one of {', '.join(names)} or 'package.module:name'"
     if key in value:
         return Problem((*path, key), f"got {describe(value[key])}", expected)
-    hint = next((f"; did you mean {key!r} where it says {near!r}?" for near in value if suggestion(near, [key])), "")
+    hint = next(
+        (f"; did you mean {key!r} where it says {candidate!r}?" for candidate in value if suggestion(candidate, [key])),
+        "",
+    )
     return Problem(path, f"got no {key!r}", expected, hint)
 
 
 def _resolve(schema: type[BaseModel], loc: KeyPath) -> tuple[KeyPath, Any, Registry[Any] | None]:
-    """Find the field of pydantic's `loc`, which also contains the names of union members.
-
-    Returns:
-        Key path, annotation of the value, and the registry if the value is a component.
-    """
+    """Resolve a pydantic error `loc` to (key path, annotation, component registry or None), dropping union tags."""
     path: KeyPath = ()
     annotation, registry = _unwrap(schema)
     for part in loc:
@@ -171,7 +176,7 @@ def _resolve(schema: type[BaseModel], loc: KeyPath) -> tuple[KeyPath, Any, Regis
 
 
 def member(annotation: Any, key: str | int) -> tuple[Any, Registry[Any] | None]:
-    """Annotation of the value under `key` of a section, mapping or list, and its registry if it is a component."""
+    """Return the type annotation of the child `key`, and its registry if the child is a component."""
     if is_section(annotation):
         field = annotation.model_fields.get(str(key))
         return _unwrap(field.annotation, field.metadata) if field else (Any, None)
@@ -185,7 +190,7 @@ def is_section(annotation: Any) -> TypeGuard[type[BaseModel]]:
 
 
 def components(schema: type[BaseModel]) -> dict[str, Registry[Any]]:
-    """Registries of the sections that select a component."""
+    """Return the registry of each top-level section that selects a component, by section name."""
     registries = {name: member(schema, name)[1] for name in schema.model_fields}
     return {name: registry for name, registry in registries.items() if registry}
 

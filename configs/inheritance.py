@@ -14,34 +14,34 @@ _COMPONENT_KEYS = ("name", "method")
 
 
 def merged(base: Settings, change: Settings) -> Settings:
-    """Merge a change into `base` key by key. A section that names another component replaces the old section."""
-    found = dict(base)
-    for one, other in (("steps", "epochs"), ("epochs", "steps")):
-        if change.get(one) is not None:
-            found.pop(other, None)
+    """Recursively merge overrides into `base`. A section that selects a different component is replaced entirely."""
+    result = dict(base)
+    for duration_key, conflicting_key in (("steps", "epochs"), ("epochs", "steps")):
+        if change.get(duration_key) is not None:
+            result.pop(conflicting_key, None)
     for key, value in change.items():
-        own = found.get(key)
-        if isinstance(value, dict) and isinstance(own, dict) and _is_same_component(own, value):
-            value = merged(own, value)
-        found[key] = value
-    return found
+        base_value = result.get(key)
+        if isinstance(value, dict) and isinstance(base_value, dict) and _is_same_component(base_value, value):
+            value = merged(base_value, value)
+        result[key] = value
+    return result
 
 
-def _is_same_component(own: Settings, change: Settings) -> bool:
-    return all(key not in change or change[key] == own.get(key) for key in _COMPONENT_KEYS)
+def _is_same_component(base: Settings, change: Settings) -> bool:
+    return all(key not in change or change[key] == base.get(key) for key in _COMPONENT_KEYS)
 
 
 def extended(base: Document, own: Document) -> Document:
     """Merge two documents. Each key keeps the file and line that its value comes from."""
     document = Document(merged(base.data, own.data))
-    places = base.places | own.places
+    locations = base.places | own.places
     for path in _paths(document.data, ()):
-        document.set_place(path, places[path])
+        document.set_place(path, locations[path])
     return document
 
 
 def _paths(value: Any, path: KeyPath) -> Iterator[KeyPath]:
     yield path
     if isinstance(value, dict | list):
-        for key, inner in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _paths(inner, (*path, key))
+        for key, child in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _paths(child, (*path, key))

@@ -1,4 +1,4 @@
-"""Loading of YAML files and recipes with overrides, validated against a schema, and dumping."""
+"""Loads YAML files and bundled recipes, applies overrides, validates them, and dumps configurations to YAML."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Schema = TypeVar("Schema", bound=Config)
 
 RECIPES = Path(__file__).parent
 RESOLVED = "config.resolved.yaml"
-"""Configuration of a run with all defaults. It contains no references, even if an earlier release wrote it."""
+"""File name of a run's fully resolved configuration. `${...}` in this file is always treated as plain text."""
 _LITERAL = "# References are resolved: while this is the first line, ${...} is plain text.\n"
 
 
@@ -34,11 +34,10 @@ class LoadedConfig(Generic[Schema]):
     """Configuration with its source.
 
     Attributes:
-        config: the validated configuration.
-        data: content of the file with the overrides, without defaults.
-        places: for each section, the file and line, or the override, that select its component; and for each
-            dotted key that an override has set, that override.
-        warnings: about text that may or may not be meant as a reference.
+        data: the file's content with overrides applied, but without defaults.
+        places: source locations for error messages: the `file:line` or override that selected each section's component,
+            and the override that set each overridden key.
+        warnings: messages about ambiguous `${...}` text.
     """
 
     config: Schema
@@ -60,11 +59,7 @@ def bundled_sweeps() -> dict[str, Path]:
 
 
 def recipe_path(name: str) -> Path:
-    """File of a recipe.
-
-    Raises:
-        ConfigError: no recipe has this name.
-    """
+    """Return the path of a bundled recipe. Raises `ConfigError` if the name is unknown."""
     if name not in recipes():
         raise ConfigError(f"no recipe called {describe(name)}{suggestion(name, recipes())}; expected {_names()}")
     return RECIPES / f"{name}.yaml"
@@ -79,7 +74,7 @@ def load(
         source: a YAML file; if it does not exist, the name of a recipe.
         overrides: `a.b.c=value` each, applied in this order.
         schema: `Config` class of the document.
-        known: values for references, by dotted key, of settings that the caller changes afterwards.
+        known: values that the caller will set after loading, by dotted key. `${...}` references resolve to them.
 
     Raises:
         ConfigError: the file cannot be read, is not plain YAML, or does not match the schema.
@@ -93,10 +88,10 @@ def load(
 def read_document(
     source: str | Path, schema: type[Config], extended_by: Sequence[Path] = ()
 ) -> tuple[Path, str, Document]:
-    """Return the path, the text and the mapping of a YAML file or a recipe, merged with the one it `extends`.
+    """Read a YAML file or recipe and merge it into the file that it `extends`. Returns (path, text, document).
 
     Args:
-        extended_by: the files that have led to this one.
+        extended_by: the chain of files that extend this file, for cycle detection.
 
     Raises:
         ConfigError: the file cannot be read, or is not a mapping in plain YAML.
@@ -118,73 +113,71 @@ def read_document(
 
 def _with_base(path: Path, document: Document, schema: type[Config], extended_by: Sequence[Path]) -> Document:
     name = document.data.pop("extends")
-    place = f"{document.place(('extends',))[1]}: extends"
+    location = f"{document.place(('extends',))[1]}: extends"
     if not isinstance(name, str):
-        raise ConfigError(f"{place}: got {describe(name)}, expected one YAML file or the name of a recipe")
-    if path.resolve() in [one.resolve() for one in extended_by]:
+        raise ConfigError(f"{location}: got {describe(name)}, expected one YAML file or the name of a recipe")
+    if path.resolve() in [file.resolve() for file in extended_by]:
         cycle = " -> ".join(map(str, [*extended_by, path]))
-        raise ConfigError(f"{place}: got a cycle ({cycle}), expected a file that does not extend this one")
-    beside = path.parent / name
-    source = beside if os.path.isfile(beside) else name  # noqa: PTH113 (the method raises for a name that is too long)
+        raise ConfigError(f"{location}: got a cycle ({cycle}), expected a file that does not extend this one")
+    sibling_path = path.parent / name
+    source = sibling_path if os.path.isfile(sibling_path) else name  # noqa: PTH113 (Path.is_file raises on overlong names)
     try:
         base = read_document(source, schema, [*extended_by, path])[2]
     except ConfigError as error:
-        raise ConfigError(f"{place}: {error}") from None
+        raise ConfigError(f"{location}: {error}") from None
     return extended(base, document)
 
 
 def validate(
     path: Path, text: str, document: Document, schema: type[Schema], known: Mapping[str, Any] | None = None
 ) -> LoadedConfig[Schema]:
-    """Return the configuration of a document, which may have been changed since `read_document`.
-
-    Raises:
-        ConfigError: it does not match the schema.
-    """
+    """Resolve a document's references and validate it. Raises `ConfigError` if it does not match the schema."""
     references = References(document.data, schema, known or {})
-    found = {problem.path: problem for problem in references.problems}
+    problems_by_path = {problem.path: problem for problem in references.problems}
     try:
-        # JSON mode is as strict, but accepts lists for tuples and text for paths, which do not exist in YAML.
+        # pydantic's JSON mode is still strict, but accepts lists for tuples and strings for paths, as YAML requires.
         config = schema.model_validate_json(json.dumps(references.data))
     except ValidationError as error:
-        found = {problem.path: problem for problem in problems(error, schema)} | found
-    if found:
-        raise ConfigError(*_located(document, list(found.values())))
-    named = components(schema)
-    paths = {key: (key, named[key].key) if key in named else (key,) for key in schema.model_fields}
-    places = {dotted(key): place for key, place in document.places.items() if place.startswith("override ")}
-    places |= {key: document.place(paths[key])[1] for key in paths}
-    return LoadedConfig(config, path, text, references.data, places, warnings=_located(document, references.warnings))
+        problems_by_path = {problem.path: problem for problem in problems(error, schema)} | problems_by_path
+    if problems_by_path:
+        raise ConfigError(*_located(document, list(problems_by_path.values())))
+    registries = components(schema)
+    paths = {key: (key, registries[key].key) if key in registries else (key,) for key in schema.model_fields}
+    locations = {dotted(key): location for key, location in document.places.items() if location.startswith("override ")}
+    locations |= {key: document.place(paths[key])[1] for key in paths}
+    return LoadedConfig(
+        config, path, text, references.data, locations, warnings=_located(document, references.warnings)
+    )
 
 
-def _located(document: Document, found: Sequence[Problem]) -> list[str]:
+def _located(document: Document, issues: Sequence[Problem]) -> list[str]:
     """Return messages that begin with the file and line, in the order of the document."""
-    located = sorted({(*document.place(problem.path), problem.text) for problem in found})
-    return [f"{place}: {text}" for _, place, text in located]
+    located = sorted({(*document.place(problem.path), problem.text) for problem in issues})
+    return [f"{location}: {text}" for _, location, text in located]
 
 
 def dump(config: Config) -> str:
-    """Configuration with all defaults as YAML, from which `load` creates an equal object."""
+    """Serialize a configuration, including defaults, to YAML that round-trips through `load`."""
     text = yaml.dump(config.model_dump(mode="json"), Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120)
     return _LITERAL + text if "${" in text else text
 
 
 def dump_value(value: Any) -> str:
-    """Plain data as one line of YAML, which an override reads back with the same types."""
+    """Serialize a value to one line of YAML that keeps its types when parsed as a command-line override."""
     text = yaml.dump(value, Dumper=_Dumper, sort_keys=False, default_flow_style=True, width=MAX_BYTES)
     return text.removesuffix("\n...\n").strip()
 
 
 def flatten(value: Any, separator: str = ".", prefix: str = "") -> dict[str, Any]:
-    """Nested mappings as one with keys such as `a.b`; lists of mappings are numbered."""
-    if isinstance(value, list) and any(isinstance(one, dict) for one in value):
+    """Flatten nested mappings into one dict with keys such as `a.b`. Lists of mappings use their indices as keys."""
+    if isinstance(value, list) and any(isinstance(item, dict) for item in value):
         value = dict(enumerate(value))
     if not isinstance(value, dict) or not value:
         return {prefix.removesuffix(separator): value}
-    found: dict[str, Any] = {}
-    for name, inner in value.items():
-        found |= flatten(inner, separator, f"{prefix}{name}{separator}")
-    return found
+    flat: dict[str, Any] = {}
+    for name, child in value.items():
+        flat |= flatten(child, separator, f"{prefix}{name}{separator}")
+    return flat
 
 
 def _names() -> str:
@@ -213,7 +206,7 @@ def _read(source: str | Path) -> tuple[Path, bytes]:
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise ConfigError(f"{clip(name, 300)}: cannot read the file ({reason})") from None
-    if len(text) > MAX_BYTES:  # before decoding: such a file is something else, such as weights
+    if len(text) > MAX_BYTES:  # check before decoding, because a file this large is probably binary
         raise ConfigError(f"{clip(name, 300)}: got a file of more than {MAX_BYTES >> 20} MiB, expected a YAML file")
     return path, text
 

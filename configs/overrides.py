@@ -13,67 +13,65 @@ from gosgd.utils.errors import ConfigError, KeyPath, clip, describe, dotted
 
 
 def override(document: Document, text: str, schema: type[BaseModel]) -> None:
-    """Set `a.b.c=value` in a document; missing sections are created.
+    """Apply an `a.b.c=value` override to a document in place, creating missing sections.
 
-    If the override selects another component (`exchange.method=none`), options in the file that the new one lacks
-    are removed, and so is an option in the file that excludes the new one (`train.epochs` for `train.steps=100`).
+    Switching components (`exchange.method=none`) removes the file's options that the new component does not accept.
+    Mutually exclusive options are removed too: `train.steps=100` removes `train.epochs`.
 
     Args:
-        document: changed in place; `document.data` is a mapping.
-        text: `key=value` with a YAML value. A number in the key is a list index, as in `regularizers.0.weight=1e-4`;
-            the length of the list appends an entry.
-        schema: class of the document.
+        text: `key=value` with a YAML value. A number in the key is a list index, as in `regularizers.0.weight=1e-4`.
+            An index equal to the list's length appends an entry.
 
     Raises:
         ConfigError: `text` is not `key=value`, or does not match the structure of the document.
     """
-    place = f"override {clip(text, 80)!r}"
+    location = f"override {clip(text, 80)!r}"
     key, equals, value = text.partition("=")
     parts = key.strip().split(".")
     if not equals or not all(parts):
-        raise ConfigError(f"{place}: expected KEY=VALUE, such as optimizer.lr=0.01")
+        raise ConfigError(f"{location}: expected KEY=VALUE, such as optimizer.lr=0.01")
     section: Any = document.data
     path: KeyPath = ()
     annotation, registry = options_class(schema, None, section), None
-    for part, following in zip(parts, [*parts[1:], None], strict=True):
-        at = part if isinstance(section, dict) else _index(section, part, f"{place}: {dotted(path)}")
-        path = (*path, at)
-        if following is None:
+    for part, next_part in zip(parts, [*parts[1:], None], strict=True):
+        item_key = part if isinstance(section, dict) else _index(section, part, f"{location}: {dotted(path)}")
+        path = (*path, item_key)
+        if next_part is None:
             break
-        inner = section.get(at) if isinstance(section, dict) else (section[at:] or [None])[0]
-        if inner is not None and hasattr(annotation, "long_form"):
-            inner = section[at] = annotation.long_form(part, inner)
-        if inner is None:
-            inner = [] if following == "0" else {}
-            _set_item(section, at, inner)
-            document.set_place(path, place)
-        if not isinstance(inner, dict | list):
-            raise ConfigError(f"{place}: {dotted(path)}: got {describe(inner, kind=True)}, expected a section")
-        section = inner
+        child = section.get(item_key) if isinstance(section, dict) else (section[item_key:] or [None])[0]
+        if child is not None and hasattr(annotation, "long_form"):
+            child = section[item_key] = annotation.long_form(part, child)
+        if child is None:
+            child = [] if next_part == "0" else {}
+            _set_item(section, item_key, child)
+            document.set_place(path, location)
+        if not isinstance(child, dict | list):
+            raise ConfigError(f"{location}: {dotted(path)}: got {describe(child, kind=True)}, expected a section")
+        section = child
         annotation, registry = member(annotation, part)
         annotation = options_class(annotation, registry, section)
-    new = parse(value, lambda _: place, path)
+    new = parse(value, lambda _: location, path)
     if " #" in value and isinstance(new.data, str) and "#" not in new.data:
-        raise ConfigError(f"{place}: ' #' begins a comment in YAML; write {key}=\"'{value}'\"")
-    if isinstance(new.data, int | float) and member(annotation, at)[0] is str:
+        raise ConfigError(f"{location}: ' #' begins a comment in YAML; write {key}=\"'{value}'\"")
+    if isinstance(new.data, int | float) and member(annotation, item_key)[0] is str:
         new.data = value.strip()  # the shell has removed the quotes of name='42'
     obsolete: list[str] = []
-    if registry and at == registry.key:
+    if registry and item_key == registry.key:
         obsolete = _options_of_old_component(section, registry, new.data)
-    elif new.data is not None and at in (alternatives := getattr(annotation, "alternatives", ())):
-        obsolete = [name for name in alternatives if name != at and name in section]
+    elif new.data is not None and item_key in (alternatives := getattr(annotation, "alternatives", ())):
+        obsolete = [name for name in alternatives if name != item_key and name in section]
     for option in obsolete:
-        if not document.places.get((*path[:-1], option), place).startswith("override "):
+        if not document.places.get((*path[:-1], option), location).startswith("override "):
             del section[option]
             _remove_places(document, (*path[:-1], option))
     _remove_places(document, path)
     for new_path in new.places:
-        document.set_place(new_path, place)
-    _set_item(section, at, new.data)
+        document.set_place(new_path, location)
+    _set_item(section, item_key, new.data)
 
 
 def options_class(annotation: Any, registry: Registry[Any] | None, section: Any) -> Any:
-    """Annotation of a section; if it selects a component, the class of its options."""
+    """Return the config class of the component that a section selects, or `annotation` for an ordinary section."""
     if registry is None:
         return annotation
     name = section.get(registry.key) if isinstance(section, dict) else None
@@ -81,7 +79,7 @@ def options_class(annotation: Any, registry: Registry[Any] | None, section: Any)
 
 
 def _options_of_old_component(section: dict[str, Any], registry: Registry[Any], new: Any) -> list[str]:
-    """Options in a section that its current component has, but not the new one."""
+    """Return the options to drop from a section when it switches to the component `new`."""
     old = section.get(registry.key)
     try:
         before, after = (registry.option_names(str(name)) for name in (old, new))
@@ -92,21 +90,21 @@ def _options_of_old_component(section: dict[str, Any], registry: Registry[Any], 
     return [option for option in section if option in before - after]
 
 
-def _index(section: list[Any], part: str, where: str) -> int:
+def _index(section: list[Any], part: str, error_prefix: str) -> int:
     if part.isdecimal() and part.isascii() and len(part) < 6 and int(part) <= len(section):
         return int(part)
     expected = f"an index from 0 to {len(section)} into {describe(section)} ({len(section)} appends)"
-    raise ConfigError(f"{where}: got {describe(part)}, expected {expected}")
+    raise ConfigError(f"{error_prefix}: got {describe(part)}, expected {expected}")
 
 
-def _set_item(section: Any, at: str | int, value: Any) -> None:
-    if isinstance(section, list) and at == len(section):
+def _set_item(section: Any, item_key: str | int, value: Any) -> None:
+    if isinstance(section, list) and item_key == len(section):
         section.append(value)
     else:
-        section[at] = value
+        section[item_key] = value
 
 
 def _remove_places(document: Document, path: KeyPath) -> None:
-    """Remove the places of a key and of all keys below it."""
-    for known in [known for known in document.places if known[: len(path)] == path]:
-        del document.places[known]
+    """Remove the recorded source locations of a key and its descendants."""
+    for key_path in [key_path for key_path in document.places if key_path[: len(path)] == path]:
+        del document.places[key_path]

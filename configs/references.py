@@ -1,4 +1,4 @@
-"""Resolves `${a.b}`, a reference to another key, in the notation of Hydra.
+"""Resolves Hydra-style `${a.b}` references to other configuration keys.
 
 This does not use OmegaConf, because text such as a prompt template may contain `${` without being a reference, and a
 reference may name a key that only has its default in the schema.
@@ -22,31 +22,31 @@ from gosgd.utils.errors import KeyPath, describe, dotted, suggestion
 
 _REFERENCE = re.compile(r"(?P<escape>\\?)\$\{(?P<key>[^${}]+)\}")
 _NEVER_TEMPLATES = (("name",), ("run", "dir"))
-"""Keys in which an unknown reference is certainly a mistake."""
+"""Keys that never hold templates, so an unresolvable `${...}` in them is an error rather than a warning."""
 
 
 def escaped(value: Any) -> Any:
-    """Return plain data in which nothing is taken for a reference."""
+    """Recursively escape every `${...}` in the value, so that it is treated as plain text."""
     if isinstance(value, dict):
-        return {key: escaped(inner) for key, inner in value.items()}
+        return {key: escaped(child) for key, child in value.items()}
     if isinstance(value, list):
-        return [escaped(inner) for inner in value]
+        return [escaped(child) for child in value]
     return _REFERENCE.sub(r"\\\g<0>", value) if isinstance(value, str) else value
 
 
 class _InvalidReferenceError(Exception):
-    """The message describes a reference that has no value."""
+    """Raised when a `${...}` reference cannot be resolved."""
 
 
 class References:
-    """The data of a document with its references resolved.
+    """Resolves all `${...}` references in a document, and stores the result in `data`.
 
     Args:
         known: values by dotted key that the caller will set after loading, such as the number of workers.
 
     Attributes:
-        problems: of the keys with an invalid reference, which keep their text.
-        warnings: about text that may or may not be meant as a reference.
+        problems: errors for invalid references. The affected keys keep their original text.
+        warnings: messages about ambiguous `${...}` text.
     """
 
     def __init__(self, data: dict[str, Any], schema: type[BaseModel], known: Mapping[str, Any]) -> None:
@@ -62,9 +62,9 @@ class References:
 
     def _resolve(self, value: Any, path: KeyPath) -> Any:
         if isinstance(value, dict):
-            return {key: self._resolve(inner, (*path, key)) for key, inner in value.items()}
+            return {key: self._resolve(child, (*path, key)) for key, child in value.items()}
         if isinstance(value, list):
-            return [self._resolve(inner, (*path, index)) for index, inner in enumerate(value)]
+            return [self._resolve(child, (*path, index)) for index, child in enumerate(value)]
         if not isinstance(value, str) or "${" not in value:
             return value
         if path in self._resolving:
@@ -77,10 +77,10 @@ class References:
     def _resolve_text(self, text: str, path: KeyPath) -> Any:
         self._resolving.append(path)
         try:
-            whole = _REFERENCE.fullmatch(text)
-            if whole is None or whole["escape"] or not self._names_key(whole):
+            full_match = _REFERENCE.fullmatch(text)
+            if full_match is None or full_match["escape"] or not self._names_key(full_match):
                 return _REFERENCE.sub(lambda match: self._substitute(match, path), text)
-            value = self._value_of(whole)
+            value = self._value_of(full_match)
             needs_text = isinstance(value, int | float) and self._annotation(path) is str
             return str(value) if needs_text else copy.deepcopy(value)
         except (_InvalidReferenceError, RecursionError) as error:
@@ -95,7 +95,7 @@ class References:
         return _parts(match)[0] in self._schema.model_fields
 
     def _substitute(self, match: re.Match[str], path: KeyPath) -> str:
-        """Return the replacement for a possible reference within a longer text."""
+        """Return the replacement for a `${...}` match inside a longer string."""
         if match["escape"]:
             return match[0][1:]
         if not self._names_key(match):
@@ -136,7 +136,7 @@ class References:
         return value
 
     def _find(self, match: re.Match[str]) -> tuple[Any, KeyPath]:
-        """Return the unresolved value or the default of the key that a reference names, and its path."""
+        """Look up the referenced key, and return its unresolved value (or schema default) and its path."""
         value: Any = self._given
         annotation: Any = self._schema
         path: KeyPath = ()
@@ -165,7 +165,7 @@ def _parts(match: re.Match[str]) -> list[str]:
 
 
 def _entries(value: Any, annotation: Any) -> dict[str, Any]:
-    """Return the entries of a list, or the keys of a section with its defaults."""
+    """Return the children of a list or section by key, including schema defaults."""
     if isinstance(value, list):
         return {str(index): entry for index, entry in enumerate(value)}
     if not isinstance(value, dict):

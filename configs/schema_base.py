@@ -21,31 +21,27 @@ class Config(BaseModel):
         extra="forbid", frozen=True, strict=True, allow_inf_nan=False, ser_json_inf_nan="constants"
     )
     alternatives: ClassVar[tuple[str, ...]] = ()
-    """Options of which exactly one must have a value."""
+    """Mutually exclusive options, exactly one of which must be set."""
     not_inherited: ClassVar[tuple[str, ...]] = ()
-    """Options that do not keep their value when an override replaces another component by this one."""
+    """Options that are reset when a command-line override switches from another component to this one."""
 
     @model_validator(mode="after")
     def _check_alternatives(self) -> Self:
-        given = {name: getattr(self, name) for name in self.alternatives}
-        if given and (count := sum(value is not None for value in given.values())) != 1:
-            got = " and ".join(f"{name}={value}" for name, value in given.items())
+        values = {name: getattr(self, name) for name in self.alternatives}
+        if values and (count := sum(value is not None for value in values.values())) != 1:
+            got = " and ".join(f"{name}={value}" for name, value in values.items())
             fix = "set the other to null" if count else f"set {self.alternatives[0]}"
             raise UserError(f"got {got}, expected exactly one of them; {fix}")
         return self
 
     @classmethod
     def long_form(cls, key: str, value: Any) -> Any:
-        """Return the section for which the value of a key stands, or the value itself if it is no short form."""
+        """Expand a shorthand value of `key` to its full section. Other values are returned unchanged."""
         return value
 
     @classmethod
     def of(cls, **options: Any) -> Self:
-        """Create options from keyword arguments.
-
-        Raises:
-            UserError: one line with the first invalid option, its value and the expected value.
-        """
+        """Create a config from keyword arguments. Raises a one-line `UserError` for the first invalid option."""
         try:
             return cls(**options)
         except ValidationError as error:

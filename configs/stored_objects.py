@@ -1,11 +1,11 @@
 """Finds and loads the Python objects that `gosgd.train` has stored because workers cannot import them.
 
-A configuration names one as `gosgd.objects:NAME`, and its files are in the folder objects/ beside the configuration.
-NAME ends with a digest of the object, so it means the same in every folder.
+A configuration refers to such an object as `gosgd.objects:NAME`. Its files are in objects/, next to the configuration
+file. NAME ends with a content hash, so it identifies the same object in every directory.
 
-NAME.cpython-311.pickle    the object, from cloudpickle, whose code runs only in this version of Python
-NAME.txt                   its source, for readers
-NAME.npy                   an array, in place of both
+NAME.cpython-311.pickle    the cloudpickled object, which loads only in the same Python version
+NAME.txt                   its source code, for reference
+NAME.npy                   used instead of both files if the object is an array
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ PICKLE_SUFFIX = f".{sys.implementation.cache_tag}.pickle"
 _REFERENCE = re.compile(rf"{re.escape(MODULE)}:(\w+)")
 
 searched: list[Path] = []
-"""The directories in whose folders objects/ this process looks, the newest last."""
+"""Directories whose objects/ subfolder is searched. Later entries take precedence."""
 
 
 def search_in(directory: Path) -> None:
-    """Look for objects in the folder objects/ of a directory first. This loads nothing."""
+    """Give `directory`/objects the highest priority in the search path for stored objects."""
     if (directory / FOLDER).is_dir():
         directory = directory.absolute()
         searched[:] = [*(other for other in searched if other != directory), directory]
@@ -39,7 +39,7 @@ def search_in(directory: Path) -> None:
 
 @functools.cache
 def load(name: str) -> Any:
-    """Load an object. Like an import, this may run any code.
+    """Load a stored object. Like an import, this can run arbitrary code.
 
     Raises:
         UserError: its file is missing or damaged, or is for another version of Python.
@@ -55,17 +55,17 @@ def load(name: str) -> Any:
             f"{min(files.values())} was saved by another Python version than this one"
             f" ({sys.implementation.cache_tag}); use the version of Python that trained the run"
         )
-    import numpy as np  # most commands start without it
+    import numpy as np  # imported lazily to keep CLI startup fast
 
     try:
         with file.open("rb") as content:
             return np.load(content, allow_pickle=False) if file.suffix == ".npy" else pickle.load(content)
-    except Exception as error:  # the modules that it imports may raise anything
+    except Exception as error:  # unpickling imports user modules, which may raise anything
         raise UserError(f"{file}: cannot be loaded: {type(error).__name__}: {error}") from error
 
 
 def copy_into(directory: Path, config: str) -> None:
-    """Copy the objects that the text of a configuration names, so that a run needs no other folder."""
+    """Copy the stored objects that a configuration refers to into `directory`, making the run self-contained."""
     for name in set(_REFERENCE.findall(config)):
         for file in _files_of(name):
             if not (copy := directory / FOLDER / file.name).exists():

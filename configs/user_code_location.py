@@ -1,4 +1,4 @@
-"""Location of an error in the user's code, and distinction between user mistakes and defects."""
+"""Locates errors in user code, and distinguishes user errors from bugs in gosgd."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ from gosgd.utils.errors import UserError
 
 _ROOT = Path(__file__).resolve().parent.parent
 _OURS = {_ROOT / name for name in ("configs", "gossip", "regularizers", "trainers", "launch", "benchmarks")}
-_OURS.add(Path(utils.__file__).resolve().parents[1])  # in a checkout, the packages above are symlinks out of it
+_OURS.add(Path(utils.__file__).resolve().parents[1])  # the gosgd/ directory, which is separate in a source checkout
 _PYTHON = {Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", "platstdlib")}
 _INSTALLED = {"site-packages", "dist-packages"}
 _FROM_LOADER = "\nOriginal Traceback (most recent call last):\n"
-"""Start of the traceback in the message of an error that torch transfers from a loader process."""
+"""Marks the start of the traceback that torch embeds in an error re-raised from a DataLoader worker."""
 _FRAME = re.compile(r'^  File "(.+)", line (\d+), in ', re.MULTILINE)
 
 
 class CodeOrigin(Enum):
-    """Whose code a file has."""
+    """Where a source file comes from: the user, a third-party library, the standard library or gosgd."""
 
     USER = auto()
     LIBRARY = auto()
@@ -33,7 +33,6 @@ class CodeOrigin(Enum):
 
 @functools.cache
 def origin_of(filename: str) -> CodeOrigin:
-    """Return whose code a frame with this file name runs."""
     if filename.startswith("<"):  # the import system, or generated code
         return CodeOrigin.PYTHON
     file = Path(filename).resolve()
@@ -55,7 +54,7 @@ def in_users_code(error: BaseException) -> bool:
 
 
 def message(error: BaseException, whole: bool = True) -> str:
-    """Message of an error (only its first line unless `whole`) with the file and line of the user's code."""
+    """Return the error message (only its first line unless `whole`), followed by its location in user code."""
     text = str(error).strip()
     if _FROM_LOADER in text:  # the last line of that traceback is "package.module.Type: message"
         text = text.rpartition("\n")[2].partition(f"{type(error).__name__}: ")[2]
@@ -63,9 +62,9 @@ def message(error: BaseException, whole: bool = True) -> str:
 
 
 def _location(error: BaseException) -> str:
-    """`" (file, line N)"` of the user's code that raised an error, directly or through a library.
+    """Return `" (file, line N)"` for the user code that raised an error, directly or through a library.
 
-    Empty for errors of this package, and for syntax errors, whose message already contains the location.
+    The result is empty for errors raised by gosgd, and for syntax errors, whose message already has the location.
     """
     if isinstance(error, SyntaxError):
         return ""

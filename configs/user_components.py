@@ -30,7 +30,7 @@ def import_object(path: str) -> Any:
             f"{path!r} names a file, expected a module name as in an import statement; write '{module}:{attribute}'"
         )
     try:
-        found: Any = importlib.import_module(module_name)
+        imported: Any = importlib.import_module(module_name)
     except ImportError as error:
         raise UserError(
             f"cannot import {module_name!r} for {path!r}: {error}; is the module installed or on PYTHONPATH?"
@@ -40,7 +40,7 @@ def import_object(path: str) -> Any:
             f"cannot import {module_name!r} for {path!r}: {type(error).__name__}: {message(error)}"
         ) from error
     except SystemExit as end:
-        if not in_users_code(end):  # a signal
+        if not in_users_code(end):  # the exit came from a signal handler, not from the imported module
             raise
         raise UserError(
             f"cannot import {module_name!r} for {path!r}: SystemExit: {message(end)}; put parse_args() and everything"
@@ -48,34 +48,29 @@ def import_object(path: str) -> Any:
         ) from end
     try:
         for part in attribute.split("."):
-            found = getattr(found, part)
+            imported = getattr(imported, part)
     except AttributeError as error:
-        file = getattr(sys.modules.get(module_name), "__file__", None)  # may be the standard library's, as for test.py
+        file = getattr(sys.modules.get(module_name), "__file__", None)  # reveals name clashes, as with stdlib `test`
         raise UserError(f"module {module_name!r} has no {attribute!r}" + f" ({file})" * bool(file)) from error
     except Exception as error:  # attributes of a module may be imported lazily
         raise UserError(f"cannot get {path!r}: {type(error).__name__}: {message(error)}") from error
-    return found
+    return imported
 
 
 def import_callable(kind: str, path: str, expected: str = "a class or function") -> Any:
     """Import the class or function `package.module:attribute`.
 
-    Args:
-        kind: kind of component for the error message, for example `"model"`.
-        path: `package.module:attribute`.
-        expected: expected object for the error message.
-
-    Raises:
-        UserError: the object cannot be imported or is not callable.
+    Raises `UserError` if the import fails or the object is not callable. `kind` (such as "model") and `expected` are
+    used in the error message.
     """
-    found = import_object(path)
-    if not callable(found):
-        raise UserError(f"{kind} {path!r} is a {type(found).__name__}, expected {expected}")
-    return found
+    imported = import_object(path)
+    if not callable(imported):
+        raise UserError(f"{kind} {path!r} is a {type(imported).__name__}, expected {expected}")
+    return imported
 
 
 def signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Parameters of a function; since Python 3.14 its annotations may use names that only type checkers know."""
+    """Like `inspect.signature`, but tolerates annotations with `TYPE_CHECKING`-only names on Python 3.14+."""
     if sys.version_info < (3, 14):
         return inspect.signature(function)
     from annotationlib import Format  # type: ignore[import-not-found]
@@ -84,11 +79,7 @@ def signature(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def check_call(kind: str, path: str, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> None:
-    """Check that the signature of a class or function accepts the arguments.
-
-    Raises:
-        UserError: it does not.
-    """
+    """Raise `UserError` if the arguments do not match the signature of the class or function."""
     parameters = signature(function)
     try:
         parameters.bind(*arguments, **options)

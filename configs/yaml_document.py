@@ -20,7 +20,7 @@ from gosgd.utils.errors import ConfigError, KeyPath, describe, dotted
 MAX_DEPTH = 50
 MAX_VALUES = 100_000
 MAX_BYTES = 4 << 20
-"""Size of a document. It has room for `MAX_VALUES` numbers, one on each line as in a resolved configuration."""
+"""Maximum document size, large enough for `MAX_VALUES` numbers written one per line."""
 
 HINTS = {
     "'\\t'": "; replace tabs by spaces",
@@ -50,7 +50,7 @@ CORE_SCALARS = [
 
 @dataclass
 class Document:
-    """Parsed data with the place of each key, such as `run.yaml:3`, in the order of the text."""
+    """Parsed YAML data with the source location of each key, such as `run.yaml:3`."""
 
     data: Any = None
     places: dict[KeyPath, str] = field(default_factory=dict)
@@ -58,13 +58,13 @@ class Document:
     _counter: Iterator[int] = field(default_factory=itertools.count, init=False, repr=False, compare=False)
 
     def set_place(self, path: KeyPath, place: str) -> None:
-        """Record the place of a key; a new key comes after all others."""
+        """Record a key's source location. New keys sort after all existing keys."""
         if path not in self.places:
             self._positions[path] = next(self._counter)
         self.places[path] = place
 
     def place(self, path: KeyPath) -> tuple[int, str]:
-        """Position in the text and place of a key, or of the innermost known section that contains it."""
+        """Return the sort index and source location of a key, falling back to its nearest known parent."""
         nearest = next(path[:length] for length in range(len(path), -1, -1) if path[:length] in self.places)
         return self._positions[nearest], self.places[nearest]
 
@@ -73,7 +73,7 @@ def parse(text: str, place: Callable[[int], str], at: KeyPath = ()) -> Document:
     """Parse `text`; the data of an empty document is None.
 
     Args:
-        place: returns the name of a line, counted from 1, for error messages.
+        place: formats a one-based line number as a source location for error messages.
         at: key path of the data within a larger document.
 
     Raises:
@@ -85,8 +85,8 @@ def parse(text: str, place: Callable[[int], str], at: KeyPath = ()) -> Document:
         return _Loader(text, place).document(at)
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
-        found = f"U+{error.character:04X}" if isinstance(error.character, int) else repr(error.character)
-        raise ConfigError(f"{place(line)}: got the character {found}, expected printable text") from None
+        character = f"U+{error.character:04X}" if isinstance(error.character, int) else repr(error.character)
+        raise ConfigError(f"{place(line)}: got the character {character}, expected printable text") from None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         line = mark.line + 1 if mark else 1
@@ -101,7 +101,7 @@ def parse(text: str, place: Callable[[int], str], at: KeyPath = ()) -> Document:
 
 
 class _Loader(yaml.SafeLoader):
-    """Converts YAML with the scalars above to plain data."""
+    """Loads YAML into built-in Python types, using the YAML 1.2 core schema for scalars."""
 
     def __init__(self, text: str, place: Callable[[int], str]) -> None:
         super().__init__(text)
@@ -109,7 +109,7 @@ class _Loader(yaml.SafeLoader):
         self._document = Document()
         self._depth = 0
         self._parsed_values = 0
-        # These two count an anchor once for each alias.
+        # These counters measure the expanded document, so an anchored value counts once per alias.
         self._values = 0
         self._characters = 0
 
@@ -146,14 +146,14 @@ class _Loader(yaml.SafeLoader):
 
     def _value(self, node: yaml.Node, path: KeyPath, parents: tuple[yaml.Node, ...]) -> Any:
         self._count(node, path, parents)
-        inside = (*parents, node)
+        ancestors = (*parents, node)
         if isinstance(node, yaml.MappingNode):
-            return self._mapping(node, path, inside)
+            return self._mapping(node, path, ancestors)
         if isinstance(node, yaml.SequenceNode):
             entries = []
             for index, entry in enumerate(node.value):
                 self._document.set_place((*path, index), self._place(entry.start_mark.line + 1))
-                entries.append(self._value(entry, (*path, index), inside))
+                entries.append(self._value(entry, (*path, index), ancestors))
             return entries
         return self._scalar(node, path)
 
@@ -167,14 +167,14 @@ class _Loader(yaml.SafeLoader):
         if self._values > MAX_VALUES:
             raise self._error(node, path, f"got more than {MAX_VALUES} values, expected fewer")
 
-    def _mapping(self, node: yaml.MappingNode, path: KeyPath, inside: tuple[yaml.Node, ...]) -> dict[str, Any]:
+    def _mapping(self, node: yaml.MappingNode, path: KeyPath, ancestors: tuple[yaml.Node, ...]) -> dict[str, Any]:
         data: dict[str, Any] = {}
         lines: dict[str, int] = {}
-        for key_node, value_node, own in self._pairs(node, path, inside):
+        for key_node, value_node, is_explicit in self._pairs(node, path, ancestors):
             key = self._scalar(key_node, path) if isinstance(key_node, yaml.ScalarNode) else None
             if not isinstance(key, str):
-                shown = describe(key) if isinstance(key_node, yaml.ScalarNode) else "a list or mapping"
-                raise self._error(key_node, path, f"got {shown} as a key, expected text")
+                key_description = describe(key) if isinstance(key_node, yaml.ScalarNode) else "a list or mapping"
+                raise self._error(key_node, path, f"got {key_description} as a key, expected text")
             plain = isinstance(key_node, yaml.ScalarNode) and key_node.style is None
             has_value = value_node.end_mark.index > value_node.start_mark.index
             if node.flow_style and plain and ":" in key and not has_value:
@@ -182,18 +182,18 @@ class _Loader(yaml.SafeLoader):
             if key not in data:
                 lines[key] = key_node.start_mark.line + 1
                 self._document.set_place((*path, key), self._place(lines[key]))
-                data[key] = self._value(value_node, (*path, key), inside)
-            elif own:
+                data[key] = self._value(value_node, (*path, key), ancestors)
+            elif is_explicit:
                 text = f"got a duplicate key, also given on line {lines[key]}, expected it once"
                 raise self._error(key_node, (*path, key), text)
-            else:  # an inherited key that is already there
-                self._count(key_node, path, inside)
+            else:  # a key merged with `<<` that is already overridden
+                self._count(key_node, path, ancestors)
         return data
 
     def _pairs(
-        self, node: yaml.MappingNode, path: KeyPath, inside: tuple[yaml.Node, ...]
+        self, node: yaml.MappingNode, path: KeyPath, ancestors: tuple[yaml.Node, ...]
     ) -> Iterator[tuple[yaml.Node, yaml.Node, bool]]:
-        """(key, value, True) for the pairs of the mapping, then (key, value, False) for pairs inherited by `<<`."""
+        """Yield (key, value, is_explicit): first the mapping's explicit pairs, then the pairs merged with `<<`."""
         yield from ((key, value, True) for key, value in node.value if key.tag != f"{TAG}merge")
         for key, value in node.value:
             if key.tag == f"{TAG}merge":
@@ -201,8 +201,8 @@ class _Loader(yaml.SafeLoader):
                     if not isinstance(parent, yaml.MappingNode):
                         text = "got '<<' before something else, expected an alias of a mapping"
                         raise self._error(key, path, text)
-                    self._count(parent, path, inside)
-                    inherited = self._pairs(parent, path, (*inside, parent))
+                    self._count(parent, path, ancestors)
+                    inherited = self._pairs(parent, path, (*ancestors, parent))
                     yield from ((name, content, False) for name, content, _ in inherited)
 
     def _scalar(self, node: yaml.Node, path: KeyPath) -> Any:
