@@ -1,10 +1,10 @@
-"""The arithmetic of `async_diloco`: the base that all workers share, and the packets that move it.
+"""Tensor operations of `async_diloco`: creates compressed updates and applies them to the global weights (the base).
 
-A worker with weights w and base b makes a packet p from its progress in a block:
+A worker with weights w and base b turns its pseudo-gradient d for a block into a packet p:
 
     d = w - b,   u = outer step of d,   p = compress(u),   w <- b
 
-Every worker, the sender too, then adds share * p to b and to w. Nothing here communicates, or waits for a GPU.
+Every worker, including the sender, adds share * p to b and w. This module never communicates or synchronizes a GPU.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ from gosgd.gossip.methods.async_diloco.sign_compression import SignCompression, 
 
 
 class BaseWeights:
-    """The base of one worker, on the device of its weights.
+    """One worker's replica of the global weights, on the model's device.
 
-    Packets are tensors of bytes in host memory. On a GPU they, and the result of `copy_block`, are complete when the
-    device has done the work that it has been given.
+    Packets are byte tensors in host memory. With a GPU, packets and `copy_block` results are filled asynchronously, and
+    are valid only after the enqueued work completes.
 
     Args:
-        weights: the vector of the worker [D], which is changed in place. The base begins as a copy of it.
-        parameters: number of its elements that are parameters, a multiple of 8. Buffers follow them.
-        matrices: the hidden matrices among the parameters, in their order.
+        weights: the worker's flat vector, shape [D], modified in place. The global weights start as a copy of it.
+        parameters: number of parameter elements, a multiple of 8. Module buffers follow them.
+        matrices: the hidden-layer matrices, sorted by offset.
 
     Attributes:
-        vector: the base [D].
-        blocks: the parts of the vector that have packets of their own. They do not depend on the outer rule.
+        vector: the global weights, shape [D].
+        blocks: the ranges that are sent as separate packets. They do not depend on the outer optimizer's options.
     """
 
     def __init__(self, weights: Tensor, parameters: int, matrices: Sequence[Matrix] = ()) -> None:
@@ -52,20 +52,20 @@ class BaseWeights:
     def _on_device(self, tensor: Tensor) -> Tensor:
         if self._device.type == "cpu":
             return tensor
-        return tensor.pin_memory().to(self._device, non_blocking=True)  # a copy from pageable memory would wait
+        return tensor.pin_memory().to(self._device, non_blocking=True)  # a copy from pageable memory would block
 
     # ---- packets
 
     def make_packet(self, number: int, header: Header, rule: OuterRule) -> Tensor:
-        """Take the progress of a block out of the weights, and return the packet for it. Its sender must `add` it."""
+        """Compress a block's pseudo-gradient and reset its local weights. The sender must also `add` the packet."""
         block = self.blocks[number]
         packet = self._on_host(block.packet_bytes(header.planes, self.vector.dtype), torch.uint8)
         header.write(packet)
-        built = self._on_device(packet)
-        body = block.body(built, header.planes, self.vector.dtype)
+        device_packet = self._on_device(packet)
+        body = block.body(device_packet, header.planes, self.vector.dtype)
         body.buffers.copy_(self._weights[block.buffers])
         weights, base = self._weights[block.parameters], self.vector[block.parameters]
-        # On a CPU, the first touch of a new block of memory takes about as long as its compression.
+        # Work in place if possible: on a CPU, page faults in a new buffer cost about as much as the compression.
         update = weights.sub_(base) if weights.dtype == torch.float32 else _take_progress(weights, base)
         with self._outer_steps[number].applied_to(update, rule, carried_share(header.planes)):
             for piece in self._pieces[number]:
@@ -73,16 +73,16 @@ class BaseWeights:
                     self._compression.compress(piece.values(update), rotation, piece.scales(scales), piece.signs(signs))
         if update is weights:
             weights.copy_(base)
-        if built is not packet:
-            packet.copy_(built, non_blocking=True)
+        if device_packet is not packet:
+            packet.copy_(device_packet, non_blocking=True)
         return packet
 
     def scales(self, number: int, packet: Tensor) -> Tensor:
-        """Return the scales of a complete packet. They are not finite, or huge, if the weights had diverged."""
+        """Return a packet's quantization scales. Non-finite or huge scales indicate that the weights diverged."""
         return self.blocks[number].body(packet, Header.of(packet).planes, self.vector.dtype).scales.flatten()
 
     def add(self, number: int, packet: Tensor) -> None:
-        """Add a complete packet of any worker to a block of the base and of the weights."""
+        """Apply any worker's packet to a block of both the global and the local weights."""
         block = self.blocks[number]
         header = Header.of(packet)
         body = block.body(self._on_device(packet), header.planes, self.vector.dtype)
@@ -95,36 +95,36 @@ class BaseWeights:
         if block.buffer_count:
             self._mix_buffers(number, body.buffers, header)
 
-    def _mix_buffers(self, number: int, theirs: Tensor, header: Header) -> None:
+    def _mix_buffers(self, block_index: int, received: Tensor, header: Header) -> None:
         """Average buffers instead of adding their changes, which could make a variance negative."""
-        part = self.blocks[number].buffers
-        self._weights[part].lerp_(theirs.to(self._weights.dtype), header.share)
-        if header.final:  # the mean of these does not depend on their order
-            self._final_packets[number] += 1
-            self.vector[part].lerp_(theirs, 1 / self._final_packets[number])
-        elif not self._final_packets[number]:
-            self.vector[part].lerp_(theirs, header.share)
+        part = self.blocks[block_index].buffers
+        self._weights[part].lerp_(received.to(self._weights.dtype), header.share)
+        if header.final:  # use a running mean, so that the final model does not depend on arrival order
+            self._final_packets[block_index] += 1
+            self.vector[part].lerp_(received, 1 / self._final_packets[block_index])
+        elif not self._final_packets[block_index]:
+            self.vector[part].lerp_(received, header.share)
 
     # ---- whole blocks
 
     def take_weights(self, number: int) -> None:
-        """Make a block of the weights the base, and forget its residual and momentum."""
+        """Copy a block of the local weights into the global weights, and reset its outer optimizer state."""
         for part in self.blocks[number]:
             self.vector[part].copy_(self._weights[part])
         self.forget_unsent(number)
 
     def reset_weights(self, number: int) -> None:
-        """Give a block of the weights the values of the base, and forget its residual and momentum."""
+        """Copy a block of the global weights into the local weights, and reset its outer optimizer state."""
         for part in self.blocks[number]:
             self._weights[part].copy_(self.vector[part])
         self.forget_unsent(number)
 
     def forget_unsent(self, number: int) -> None:
-        """Set the residual and the momentum of a block to 0."""
+        """Zero a block's error-feedback residual and momentum."""
         self._outer_steps[number].forget()
 
     def copy_block(self, number: int) -> Tensor:
-        """Return a block of the base as bytes in host memory."""
+        """Return a block of the global weights as bytes in host memory."""
         block = self.blocks[number]
         copy = self._on_host(block.parameter_count + block.buffer_count, self.vector.dtype)
         for values, part in zip(torch.split(copy, [block.parameter_count, block.buffer_count]), block, strict=True):
@@ -132,7 +132,7 @@ class BaseWeights:
         return copy.view(torch.uint8)
 
     def load_block(self, number: int, copy: Tensor) -> None:
-        """Set a block of the base and of the weights to the result of another worker's `copy_block`."""
+        """Load another worker's `copy_block` result into both the global and the local weights."""
         block = self.blocks[number]
         received = self._on_device(copy).view(self.vector.dtype)
         for values, part in zip(torch.split(received, [block.parameter_count, block.buffer_count]), block, strict=True):
@@ -141,16 +141,16 @@ class BaseWeights:
 
 
 def _take_progress(weights: Tensor, base: Tensor) -> Tensor:
-    """Return w - b in float32, and set w to b. 16-bit weights are compared with the base as they can hold it."""
-    progress = torch.sub(weights, base.to(weights.dtype), out=torch.empty_like(weights, dtype=torch.float32))
+    """Return `weights - base` in float32 and reset `weights` to `base`. The base is first rounded to their dtype."""
+    delta = torch.sub(weights, base.to(weights.dtype), out=torch.empty_like(weights, dtype=torch.float32))
     weights.copy_(base)
-    return progress
+    return delta
 
 
 def _add_to_both(weights: Tensor, base: Tensor, values: Tensor) -> None:
     if weights.dtype == base.dtype:
         weights.add_(values)
         base.add_(values)
-    else:  # otherwise what 16 bits round away would count as progress, and be sent back
-        progress = _take_progress(weights, base)
-        weights.copy_(base.add_(values)).add_(progress)
+    else:  # keep 16-bit rounding error out of the next pseudo-gradient
+        delta = _take_progress(weights, base)
+        weights.copy_(base.add_(values)).add_(delta)

@@ -1,11 +1,11 @@
-"""Protocol by which every worker adds every packet exactly once, and gets the base if it joins or has fallen behind.
+"""Reliable broadcast of outer updates (packets), so that every worker applies each packet exactly once.
 
-A member sends its packets to all others, and *reports* how many it has added of each origin. A packet is added only if
-it is the next one of its origin, so none is added twice. It is kept until all have reported it, so that any member can
-pass it on if its origin has died or is out of reach. A member that lacks a packet which another has dropped takes that
-member's base, with the numbers of the packets in it. Each block goes through all this by itself.
+A worker sends its packets to all peers, and *reports* how many packets it has applied from each origin. Packets are
+applied strictly in sequence per origin, so duplicates are ignored. A packet is buffered until all peers have reported
+it, so any worker can relay it if the origin fails or is unreachable. A worker that joins, or misses a packet that is no
+longer buffered, fetches a peer's global weights (the base) with their sequence numbers. Blocks are handled separately.
 
-Nothing here waits, and a member's state is in its own process alone: a kill loses only what nobody else has received.
+The protocol never blocks and keeps only process-local state, so a killed worker loses only its undelivered packets.
 """
 
 from __future__ import annotations
@@ -27,36 +27,35 @@ from gosgd.gossip.methods.async_diloco.records import BaseBlock, BlockReport, Co
 
 _log = logging.getLogger("gosgd")
 _REPORT_ROUNDS, _FEWEST_ADDITIONS = 2, 8
-"""After two additions for each member, and at least eight, a report is due even without a packet of this member, so
-that others can drop theirs. The period has no room on the link for more reports than one with each packet."""
+"""Reports normally accompany a packet, since the bandwidth budget allows no more. A standalone report is sent after
+applying two packets per worker (at least eight), so that peers can trim their logs."""
 _PATIENCE_S = 30.0
-"""Time after which a sponsor that does nothing is given up. It doubles each time, because steps may be that slow."""
+"""Timeout for an unresponsive bootstrap peer. It doubles after each expiry, because steps may simply be that slow."""
 _LOWER_YIELDS, _HIGHER_STAYS = 1.6, 1.8
-"""Ratios of packets that decide which of two members gives up its base. Their counts are a little out of date, so the
-ranges overlap: if both yield, one begins again, but if neither did, they would train apart for good."""
+"""Packet count ratios that decide which side of a healed partition discards its global weights. Counts may be stale, so
+the ranges overlap: both sides yielding is recoverable, whereas neither yielding would split the job permanently."""
 
 
 class Base(Protocol):
-    """The base of a member, as the protocol changes it."""
+    """The protocol's interface to a worker's replica of the global weights."""
 
     def add(self, block: int, packet: Bytes) -> None:
-        """Add a packet."""
+        """Apply a compressed update to a block."""
 
     def copy(self, block: int) -> tuple[Bytes, Event | None]:
         """Return a copy of a block, and the event after which it is complete."""
 
     def load(self, block: int, data: Bytes) -> None:
-        """Replace a block by another member's copy."""
+        """Overwrite a block with another worker's copy."""
 
 
 class Sizes(NamedTuple):
-    """Sizes that follow from those of the weights.
+    """Buffer sizes and limits of the protocol, derived from the model size.
 
     Attributes:
-        blocks: number of blocks.
         slot_bytes, timed_bytes: see `Channels`.
-        log_bytes: size of the packets of one block that are kept at most.
-        requests: number of blocks of the base that a member asks for at once.
+        log_bytes: maximum size of the buffered packets per block.
+        requests: number of blocks of the global weights that a worker requests at a time.
     """
 
     blocks: int
@@ -68,14 +67,15 @@ class Sizes(NamedTuple):
 
 @dataclass(slots=True)
 class _View:
-    """What a member knows of one block at one peer.
+    """Delivery state for one block and one peer.
 
     Attributes:
-        theirs, ours: the last report in each direction.
-        sent: number of the last packet of each origin that was sent to the peer's present edition.
-        served: the edition of the peer that has got the block of the base.
-        additions: `PacketLog.additions` at the time of `ours`.
-        due: whether this member has made a packet since then, or may want something else from the peer.
+        theirs: the last report received from the peer.
+        ours: the last report sent to the peer.
+        sent: the last sequence number sent for each origin. It is reset when the peer's block version changes.
+        served: the peer's block version whose request for the global weights was last answered.
+        additions: the value of `PacketLog.additions` when the last report was sent.
+        due: whether a report is due, because this worker has created a packet or its needs may have changed.
     """
 
     theirs: BlockReport | None = None
@@ -86,18 +86,18 @@ class _View:
     due: bool = False
 
     def has(self, origin: PacketOrigin) -> int:
-        """Return the number of packets of an origin that the peer has, or that are on their way to it."""
+        """Return how many of an origin's packets the peer has acknowledged or been sent."""
         return max(self.sent.get(origin, 0), 0 if self.theirs is None else self.theirs.added(origin))
 
 
 @dataclass(slots=True)
 class _Partner:
-    """What a member knows of one peer.
+    """Delivery state for one peer.
 
     Attributes:
         changed: the blocks for which there may be something to send.
-        last_fragment: number of fragments after which the peer has all packets of this member, once it is closed.
-        silent_at: its `_activity` while it may be frozen, and None as soon as that has changed.
+        last_fragment: after `close`, the number of fragments that the peer must read to have all this worker's packets.
+        silent_at: the peer's `_activity` count while it is suspected of hanging; None once it shows activity.
     """
 
     views: list[_View]
@@ -117,18 +117,17 @@ class _Partner:
 
 
 class Delivery:
-    """One member's part of the protocol.
+    """One worker's state machine for the reliable broadcast protocol.
 
     Attributes:
-        channels: to the other members.
-        logs: of all blocks.
-        complete: whether this member has all blocks of the base. Only then may it make packets.
-        had_base: whether it has ever been complete.
-        closed: whether it makes no more packets.
-        bootstrap_peer: the member that it has asked for the base.
-        packets_sent: number of packets with the first block that it has sent, once for each receiver.
-        packets_received: number of packets of others with the first block that it has added.
-        bases_received: number of times that it has got all blocks from others.
+        logs: one packet log per block.
+        complete: whether this worker has all blocks of the global weights, which it needs to create packets.
+        had_base: whether `complete` has ever been True.
+        closed: whether this worker has stopped creating packets.
+        bootstrap_peer: the peer from which the global weights were requested.
+        packets_sent: packets sent for block 0, counted once per receiver.
+        packets_received: peers' packets applied to block 0.
+        bases_received: number of completed transfers of the global weights to this worker.
     """
 
     def __init__(self, transport: Transport, base: Base, sizes: Sizes, channels: type[Channels] = Channels) -> None:
@@ -150,32 +149,32 @@ class Delivery:
         self.packets_received = 0
         self.bases_received = 0
 
-    # ---- calls of the method
+    # ---- called by the exchange
 
     def begin(self, checksum: int) -> None:
-        """Begin with this member's own base. Members with the same checksum of it have the same."""
+        """Start from this worker's copy of the global weights. Copies with equal checksums count as identical."""
         for log in self.logs:
             log.begin(checksum)
         self._become_complete()
 
     def send(self, block: int, packet: Bytes) -> None:
-        """Add a packet of this member, and send it with the next `exchange`."""
+        """Apply a local packet, and queue it for sending in the next `exchange`."""
         assert self.complete and not self.closed
         origin = self._origin(block)
         self._add(Packet(block, origin, self.logs[block].stream(origin).added + 1, packet))
         self._change(block, report=True)
 
     def count_without_packet(self, block: int) -> None:
-        """Take note that this member, which has no peers, has changed a block of its base directly."""
+        """Record that a worker without peers has updated a block of its global weights directly."""
         self.logs[block].count_without_packet(self._origin(block))
 
     def close(self) -> None:
-        """Tell the others that this member makes no more packets."""
+        """Tell the peers that this worker will create no more packets."""
         self.closed = True
         self._change_all()
 
     def exchange(self, now: float) -> None:
-        """Add what has arrived, and send what the peers lack."""
+        """Apply the received packets, and send each peer the packets or weights that it is missing."""
         self.channels.poll()
         self._update_partners()
         if self._ahead:
@@ -185,35 +184,39 @@ class Delivery:
         while self._untrimmed:
             self._trim(self._untrimmed.pop())
         for peer in self.channels.peers:
-            partner = self._partners[peer.member]
-            if partner.reachable:
+            peer_state = self._partners[peer.member]
+            if peer_state.reachable:
                 self.channels.flush(peer)
-                if partner.changed and not peer.unsent:  # so nothing piles up for a peer that does not read
-                    for block in sorted(partner.changed):
-                        self._serve(peer, partner.views[block], block)
-                    partner.changed.clear()
+                if peer_state.changed and not peer.unsent:  # backpressure: queue nothing for a peer that is not reading
+                    for block in sorted(peer_state.changed):
+                        self._serve(peer, peer_state.views[block], block)
+                    peer_state.changed.clear()
                     self.channels.flush(peer)
 
     def overhead_bytes(self) -> int:
-        """Return the bytes that the protocol adds to one packet of every block. They matter for small models."""
+        """Return the protocol overhead of one update of all blocks, which is significant for small models."""
         return sum(records.overhead_bytes(len(log.streams)) for log in self.logs)
 
     def has_delivered(self, peer: Channel) -> bool:
-        """Return whether a peer has read the last packets of this member, which is closed."""
-        partner = self._partners.get(peer.member)
-        if partner is None:
+        """After `close`, return whether a peer has read this worker's final packets."""
+        peer_state = self._partners.get(peer.member)
+        if peer_state is None:
             return False
-        all_sent = not peer.unsent and not partner.changed and all(view.theirs for view in partner.views)
-        if all_sent and partner.last_fragment is None:  # reports follow for as long as the peer sends packets
-            partner.last_fragment = peer.fragments_sent
-        return partner.last_fragment is not None and peer.has_read(partner.last_fragment)
+        all_sent = not peer.unsent and not peer_state.changed and all(view.theirs for view in peer_state.views)
+        if all_sent and peer_state.last_fragment is None:  # later fragments carry only reports, so do not wait for them
+            peer_state.last_fragment = peer.fragments_sent
+        return peer_state.last_fragment is not None and peer.has_read(peer_state.last_fragment)
 
     def agrees_with(self, peer: Channel) -> bool:
-        """Return whether a peer makes no more packets, has the same ones as this member, and knows that."""
-        partner = self._partners.get(peer.member)
-        if partner is None or partner.changed or not (peer.drained and self.complete and partner.is_complete()):
+        """Return whether a peer has finished, and both sides know that they have applied the same packets."""
+        peer_state = self._partners.get(peer.member)
+        if (
+            peer_state is None
+            or peer_state.changed
+            or not (peer.drained and self.complete and peer_state.is_complete())
+        ):
             return False
-        return all(report.closed and self._differences(report) == (0, 0) for report in partner.reports())
+        return all(report.closed and self._differences(report) == (0, 0) for report in peer_state.reports())
 
     # ---- receiving
 
@@ -234,23 +237,23 @@ class Delivery:
             self._change(packet.block)
         return is_next
 
-    def _take_report(self, member: WorkerId, report: BlockReport) -> None:
-        view = self._partner(member).views[report.block]
-        new_edition = view.theirs is None or view.theirs.edition != report.edition
-        if new_edition:
+    def _take_report(self, peer_id: WorkerId, report: BlockReport) -> None:
+        view = self._partner(peer_id).views[report.block]
+        is_new_version = view.theirs is None or view.theirs.edition != report.edition
+        if is_new_version:
             view.sent = {}
         view.theirs = report
         log = self.logs[report.block]
         for origin in report.counts:
-            log.stream(origin)  # this member asks for its packets if it has never heard of it
+            log.stream(origin)  # register unknown origins, so that the next report requests their packets
         if self._lacks_dropped(report):
-            self._ahead.add(member)
-        self._change(report.block, report=new_edition)  # others must pass on the packets of its earlier editions
+            self._ahead.add(peer_id)
+        self._change(report.block, report=is_new_version)  # packets from the peer's older versions now need relaying
 
     def _take_base(self, record: BaseBlock) -> None:
         log = self.logs[record.block]
         if log.present or record.edition != log.edition:
-            return  # of an earlier sponsor
+            return  # stale reply from a previous bootstrap peer
         self._base.load(record.block, record.data)
         for packet in log.adopt(record.streams):
             self._base.add(record.block, packet)
@@ -268,21 +271,21 @@ class Delivery:
 
     # ---- peers
 
-    def _partner(self, member: WorkerId) -> _Partner:
-        if member not in self._partners:
-            self._partners[member] = _Partner([_View() for _ in self.logs], set(range(len(self.logs))))
-        return self._partners[member]
+    def _partner(self, peer_id: WorkerId) -> _Partner:
+        if peer_id not in self._partners:
+            self._partners[peer_id] = _Partner([_View() for _ in self.logs], set(range(len(self.logs))))
+        return self._partners[peer_id]
 
     def _update_partners(self) -> None:
         peers = self.channels.peers
         changed = False
         for peer in peers:
-            partner = self._partner(peer.member)
+            peer_state = self._partner(peer.member)
             reachable = peer.valid and self.channels.transport.reachable(peer.member)
-            changed |= reachable != partner.reachable
-            partner.reachable = reachable
-            if partner.silent_at is not None and partner.silent_at != _activity(peer):
-                partner.silent_at = None
+            changed |= reachable != peer_state.reachable
+            peer_state.reachable = reachable
+            if peer_state.silent_at is not None and peer_state.silent_at != _activity(peer):
+                peer_state.silent_at = None
         if len(self._partners) > len(peers):
             self._partners = {peer.member: self._partners[peer.member] for peer in peers}
             changed = True
@@ -291,9 +294,9 @@ class Delivery:
 
     def _change(self, block: int, report: bool = False) -> None:
         self._untrimmed.add(block)
-        for partner in self._partners.values():
-            partner.changed.add(block)
-            partner.views[block].due |= report
+        for peer_state in self._partners.values():
+            peer_state.changed.add(block)
+            peer_state.views[block].due |= report
 
     def _change_all(self) -> None:
         for block in range(len(self.logs)):
@@ -305,20 +308,25 @@ class Delivery:
     # ---- sending
 
     def _serve(self, peer: Channel, view: _View, block: int) -> None:
-        """Send a peer the packets or the base that it wants, and then a report if one is due."""
-        log, theirs = self.logs[block], view.theirs
-        if theirs is not None and theirs.need == Need.PACKETS and log.present:
-            wanted = [origin for origin, count in theirs.counts.items() if count.relay]
-            for origin in (self._origin(block), *wanted):
+        """Send a peer the packets or global weights that it has requested, followed by a report if one is due."""
+        log, peer_report = self.logs[block], view.theirs
+        if peer_report is not None and peer_report.need == Need.PACKETS and log.present:
+            relayed_origins = [origin for origin, count in peer_report.counts.items() if count.relay]
+            for origin in (self._origin(block), *relayed_origins):
                 for number, packet in log.stream(origin).after(view.has(origin)):
                     _send(peer, Packet(block, origin, number, packet))
                     view.sent[origin] = number
                     self.packets_sent += block == 0
-        elif theirs is not None and theirs.need == Need.BASE and self.complete and view.served != theirs.edition:
-            view.served = theirs.edition
+        elif (
+            peer_report is not None
+            and peer_report.need == Need.BASE
+            and self.complete
+            and view.served != peer_report.edition
+        ):
+            view.served = peer_report.edition
             data, ready = self._base.copy(block)
             streams = {origin: (stream.added, [*stream.kept]) for origin, stream in log.streams.items()}
-            _send(peer, BaseBlock(block, theirs.edition, streams, data), ready)
+            _send(peer, BaseBlock(block, peer_report.edition, streams, data), ready)
         if self._report_is_due(view, block):
             report = self._report(block, peer.member)
             if report != view.ours:
@@ -326,12 +334,12 @@ class Delivery:
             view.ours, view.additions, view.due = report, log.additions, False
 
     def _report_is_due(self, view: _View, block: int) -> bool:
-        """Return whether to report now. While a member trains, most of its reports travel with its packets."""
+        """Return whether to send a report now. During training, most reports are piggybacked on packets."""
         if view.ours is None or view.due or self.closed or not self.complete:
             return True
         log = self.logs[block]
         if any(not self._sends_itself(origin, block) for origin in log.streams.keys() - view.ours.counts.keys()):
-            return True  # the peer may have to pass on the packets of a new origin
+            return True  # the peer may need to relay packets from a new origin
         return log.additions - view.additions >= max(_FEWEST_ADDITIONS, _REPORT_ROUNDS * (len(self._partners) + 1))
 
     def _report(self, block: int, receiver: WorkerId) -> BlockReport:
@@ -342,20 +350,20 @@ class Delivery:
             for origin, stream in log.streams.items():
                 counts[origin] = Count(stream.added, stream.dropped, not self._sends_itself(origin, block))
         elif sum(not earlier.present for earlier in self.logs[:block]) >= self._sizes.requests:
-            need = Need.NOTHING  # the transfer of a whole base can take longer than others could keep their packets
+            need = Need.NOTHING  # request a few blocks at a time, since peers cannot buffer for a full transfer
         else:
             need = Need.BASE if receiver == self.bootstrap_peer else Need.KEEP
         return BlockReport(block, log.edition, need, self.complete, self.closed, counts)
 
     def _sends_itself(self, origin: PacketOrigin, block: int) -> bool:
-        """Return whether this member gets the packets of an origin without the help of others."""
-        partner = self._partners.get(origin.member)
-        if partner is None:
+        """Return whether an origin's packets reach this worker directly, without a relay."""
+        peer_state = self._partners.get(origin.member)
+        if peer_state is None:
             return origin == self._origin(block)
-        theirs = partner.views[block].theirs
-        return partner.reachable and (theirs is None or theirs.edition <= origin.edition)
+        peer_report = peer_state.views[block].theirs
+        return peer_state.reachable and (peer_report is None or peer_report.edition <= origin.edition)
 
-    # ---- dropping packets
+    # ---- trimming the packet logs
 
     def _trim(self, block: int) -> None:
         log = self.logs[block]
@@ -364,21 +372,21 @@ class Delivery:
         reports = []
         for peer in self.channels.peers:
             view = self._partners[peer.member].views[block]
-            theirs = view.theirs
-            if theirs is not None and theirs.need == Need.PACKETS:
-                if not self._peer_lacks_dropped(view, block):  # otherwise it needs the base in any case
-                    reports.append(theirs)
+            peer_report = view.theirs
+            if peer_report is not None and peer_report.need == Need.PACKETS:
+                if not self._peer_lacks_dropped(view, block):  # otherwise the peer must refetch the weights anyway
+                    reports.append(peer_report)
                 continue
             awaited = peer.valid and not self.channels.transport.long_unreachable(peer.member)
-            if awaited and (theirs is None or theirs.need != Need.NOTHING):
-                log.trim(lambda _: 0)  # it is not known yet which packets this peer will lack
+            if awaited and (peer_report is None or peer_report.need != Need.NOTHING):
+                log.trim(lambda _: 0)  # keep all packets until this peer reports which ones it needs
                 return
         log.trim(lambda origin: min((report.added(origin) for report in reports), default=math.inf))
 
-    # ---- getting the base
+    # ---- fetching the global weights
 
     def _lacks_dropped(self, report: BlockReport) -> bool:
-        """Return whether the sender of a report has dropped a packet that this member lacks."""
+        """Return whether the reporting peer has already evicted a packet that this worker is missing."""
         log = self.logs[report.block]
         return log.present and any(count.dropped > log.stream(origin).added for origin, count in report.counts.items())
 
@@ -386,40 +394,46 @@ class Delivery:
         return any(stream.dropped > view.has(origin) for origin, stream in self.logs[block].streams.items())
 
     def _differences(self, report: BlockReport) -> tuple[int, int]:
-        """Return the numbers of packets that only this member has added, and that only the sender of a report has."""
+        """Return the number of packets applied only by this worker, and only by the reporting peer."""
         log = self.logs[report.block]
         gaps = [log.stream(origin).added - report.added(origin) for origin in {*log.streams, *report.counts}]
         return sum(gap for gap in gaps if gap > 0), -sum(gap for gap in gaps if gap < 0)
 
     def _follow_if_behind(self, now: float) -> None:
-        known = self._ahead & self._partners.keys()
-        self._ahead = {member for member in known if any(map(self._lacks_dropped, self._partners[member].reports()))}
-        for member in sorted(self._ahead):
-            partner = self._partners[member]
-            if partner.can_sponsor() and self._yields_to(member, partner):
+        known_peers = self._ahead & self._partners.keys()
+        self._ahead = {
+            peer_id for peer_id in known_peers if any(map(self._lacks_dropped, self._partners[peer_id].reports()))
+        }
+        for peer_id in sorted(self._ahead):
+            peer_state = self._partners[peer_id]
+            if peer_state.can_sponsor() and self._yields_to(peer_id, peer_state):
                 self.complete = False
                 for log in self.logs:
                     log.present = False
-                self._ask(member, now)
+                self._ask(peer_id, now)
                 return
 
-    def _yields_to(self, member: WorkerId, partner: _Partner) -> bool:
-        """Return whether to take the base of a peer that is ahead. After a long partition, each is ahead of the other.
+    def _yields_to(self, peer_id: WorkerId, peer_state: _Partner) -> bool:
+        """Return whether to adopt the global weights of a peer that is ahead.
 
-        Then the base with clearly more packets of its own remains, and otherwise that of the lower member.
+        After a long partition, both sides are ahead. The side with clearly more updates wins, or else the lower rank.
         """
         blocks = [block for block, log in enumerate(self.logs) if log.present]
-        if not any(self._peer_lacks_dropped(partner.views[block], block) for block in blocks):
+        if not any(self._peer_lacks_dropped(peer_state.views[block], block) for block in blocks):
             return True
-        differences = [self._differences(report) for report in partner.reports() if report.block in blocks]
-        ours, theirs = map(sum, zip(*differences, strict=True))
-        return theirs > _LOWER_YIELDS * ours if self._worker_id < member else ours <= _HIGHER_STAYS * theirs
+        differences = [self._differences(report) for report in peer_state.reports() if report.block in blocks]
+        local_only, peer_only = map(sum, zip(*differences, strict=True))
+        return (
+            peer_only > _LOWER_YIELDS * local_only
+            if self._worker_id < peer_id
+            else local_only <= _HIGHER_STAYS * peer_only
+        )
 
     def _keep_sponsor(self, now: float) -> None:
-        """Choose a member that has the base, and replace it if it is lost or silent. Without one, keep the old base."""
-        able = {peer.member: peer for peer in self.channels.peers if self._partners[peer.member].can_sponsor()}
-        if self.bootstrap_peer is not None and self.bootstrap_peer in able:
-            bootstrap_peer = able.pop(self.bootstrap_peer)
+        """Choose a bootstrap peer, and replace it on failure or timeout. If none is left, keep the local copy."""
+        candidates = {peer.member: peer for peer in self.channels.peers if self._partners[peer.member].can_sponsor()}
+        if self.bootstrap_peer is not None and self.bootstrap_peer in candidates:
+            bootstrap_peer = candidates.pop(self.bootstrap_peer)
             activity = _activity(bootstrap_peer)
             if activity != self._sponsor_progress[0]:
                 self._sponsor_progress = activity, now
@@ -428,17 +442,17 @@ class Delivery:
                 return
             self._partners[bootstrap_peer.member].silent_at = activity
             self._patience_s *= 2
-            if not able and self.had_base:
+            if not candidates and self.had_base:
                 self._keep_own_base()
                 return
-        if able:
+        if candidates:
             same_host = self.channels.transport.same_host
-            self._ask(min(able, key=lambda member: (not same_host(self._worker_id, member), member)), now)
+            self._ask(min(candidates, key=lambda peer_id: (not same_host(self._worker_id, peer_id), peer_id)), now)
         elif self.had_base and now - self._sponsor_progress[1] >= self._patience_s:
             self._keep_own_base()
 
     def _keep_own_base(self) -> None:
-        """Go on with the blocks that have not been replaced. Their logs are still right, so no packet is lost."""
+        """Continue with the local copy of the unfetched blocks. Their logs are still valid, so no packet is lost."""
         _log.warning(
             "worker %d: no peer has sent the global weights; keeping the local copy until one does",
             self._worker_id.rank,
@@ -450,7 +464,7 @@ class Delivery:
     def _ask(self, bootstrap_peer: WorkerId, now: float) -> None:
         self.bootstrap_peer = bootstrap_peer
         self._sponsor_progress = 0, now
-        for peer in self.channels.peers:  # all get a report, and one that does not read it must not be the next sponsor
+        for peer in self.channels.peers:  # a peer must show activity, by reading the report, to be a fallback
             self._partners[peer.member].silent_at = None if peer.member == bootstrap_peer else _activity(peer)
         for log in self.logs:
             if not log.present:

@@ -1,7 +1,7 @@
-"""Asynchronous DiLoCo: workers send their updates to all others in about one bit per weight, and wait for nobody.
+"""Asynchronous DiLoCo: workers broadcast their updates at about one bit per weight, without blocking.
 
-All workers have the same *base*, which is the sum of all packets. A worker's weights are the base plus its progress
-since its last packet. gossip/methods/async_diloco has the arithmetic and the protocol.
+A *packet* is a compressed outer update for one block of the weights. Every worker keeps a replica of the global
+weights, called the *base*, which accumulates all packets. Its local weights are the base plus its unsent progress.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.utils.errors import UserError
 
 _FINGERPRINT = 0xD110C1
-"""Changes the fingerprint of the model, so that workers of other methods or with other packets are refused."""
+"""Mixed into the model fingerprint to reject workers that use another method or packet format."""
 
 
 @METHODS.register(AsyncDiLoCoConfig)
@@ -61,12 +61,12 @@ class AsyncDiLoCo(PeerExchange):
         self._period = Period(self.options.period, self.options.bits, self.delivery, sizes)
         self._schedule = BlockSchedule(sizes, self.me.rank, self.job.workers)
         self._rotations = random.Random(repr((self.seed, *self.me)))
-        self._workers = [1] * len(weights.blocks)  # the most that the job has had since the last packet of each block
+        self._workers = [1] * len(weights.blocks)  # for each block, the peak worker count since its last packet
         self._had_base = False
         if isinstance(self.transport, MultiHost):
             self.queue.joining = HostJoining(self.transport, names_sponsor=False)
             self.transport.reads_remote_publications = self.options.evaluates_other_hosts
-            self.publish_regularly(False)  # the consensus is the base
+            self.publish_regularly(False)  # every worker already holds the global weights
 
     def _open_transport(self) -> Transport:
         job = self.job
@@ -88,20 +88,19 @@ class AsyncDiLoCo(PeerExchange):
         return self._period.steps
 
     def watch(self, optimizer: Optimizer) -> None:
-        """Take note of an optimizer; see `Exchange.watch`. With any kind of Muon, `auto` is the plain rule."""
+        """Register an optimizer; see `Exchange.watch`. Any Muon variant turns `orthogonalize="auto"` off."""
         super().watch(optimizer)
-        # Its updates are orthogonal already, so the orthogonal rule would cost time and gain little.
-        if any("muon" in kind.__name__.lower() for kind in type(optimizer).__mro__):
+        # Muon's updates are already orthogonal, so orthogonalizing them again would cost time for little gain.
+        if any("muon" in cls.__name__.lower() for cls in type(optimizer).__mro__):
             self.options = self.options.preferring_plain_rule()
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        """Refuse a trace."""
         raise UserError("async_diloco cannot record a trace, because compressed updates cannot be replayed")
 
-    # ---- start
+    # ---- startup
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
-        """Join the job; see `PeerExchange.start`. Founders that resume all take the weights of the first one."""
+        """Join the job; see `PeerExchange.start`. On resume, all initial workers adopt the same weights."""
         received = super().start(steps, interrupted)
         self._workers = [self._count_workers()] * len(self._workers)
         return received
@@ -110,38 +109,38 @@ class AsyncDiLoCo(PeerExchange):
         self._base.begin()
         self._had_base = True
 
-    # ---- steps
+    # ---- training steps
 
     def step(self) -> None:
-        """Add the packets that have arrived, and send those of the blocks that are due."""
+        """Send outer updates for the blocks that are due, and apply the updates received from peers."""
         self.count_step()
         self._base.backend.wait_for_last_step()  # otherwise packets would queue behind the kernels of many steps
         self._period.after_step(time.monotonic(), self.options.shortest_period)
-        present = self._count_workers()
-        self._workers = [max(workers, present) for workers in self._workers]
+        num_workers = self._count_workers()
+        self._workers = [max(workers, num_workers) for workers in self._workers]
         if self.delivery.complete and not self._period.pauses:
             for block in self._schedule.after_step(self.period):
                 self._send(block, self._period.bits)
-                self._workers[block] = present
+                self._workers[block] = num_workers
         self._maintain()
         if not self.delivery.complete:
             self._wait_for_base()
         self._base.backend.end_step()
 
     def _count_workers(self) -> int:
-        """Return the number of workers whose updates are averaged. Those that have made all their steps still count."""
+        """Return the number of workers whose updates are averaged, including workers that have finished training."""
         statuses = [peer.status for peer in self.queue.expected() if peer.valid]
         return 1 + sum(
             status.state in (State.ACTIVE, State.LEAVING) and status.finish != StopReason.WITHDRAWN
             for status in statuses
         )
 
-    def _send(self, block: int, planes: int, final: bool = False) -> None:
+    def _send(self, block: int, bits: int, final: bool = False) -> None:
         workers = self._workers[block]
         if workers == 1 and not self.queue.peers:
             self._base.keep_progress(block)
             return
-        header = Header(1 / workers, planes, final, self._rotations.randrange(ROTATIONS))
+        header = Header(1 / workers, bits, final, self._rotations.randrange(ROTATIONS))
         self._base.send(block, header, self.options.rule(self.period, workers))
 
     def _maintain(self) -> None:
@@ -165,25 +164,25 @@ class AsyncDiLoCo(PeerExchange):
             self.status.begin_again()
 
     def _take_over(self) -> None:
-        """Become active with the base that has arrived."""
+        """Start training from the global weights that were just received from a peer."""
         if not self._had_base:
             self.steps = max((peer.status.step for peer in self.queue.peers), default=self.steps)
         self._had_base = True
-        self._base.reset_weights()  # steps while blocks were missing were computed with a mixture of two models
+        self._base.reset_weights()  # discard steps taken while only some of the blocks had been replaced
         self.status.begin_again()
 
     def _must_begin_again(self) -> bool:
-        """Return whether all workers wait for a base, and this is the first of those that have had one."""
-        others = [peer for peer in self.queue.expected() if peer.status.process_steps]
-        return first_weights.weights_are_lost(self.queue) and all(self.me < peer.member for peer in others)
+        """Return whether all workers are waiting for global weights, and this is the lowest rank with an old copy."""
+        trained_peers = [peer for peer in self.queue.expected() if peer.status.process_steps]
+        return first_weights.weights_are_lost(self.queue) and all(self.me < peer.member for peer in trained_peers)
 
     def _wait_for_base(self) -> None:
-        """Wait while the base arrives. If nothing does, the peers may be waiting for this worker in their script."""
-        received = -1
+        """Wait for the global weights. Time out if nothing arrives: the peers' scripts may be waiting for this rank."""
+        received_bytes = -1
         start_time = deadline = time.monotonic()
         while not self.delivery.complete and not self._interrupted():
-            if received != self.queue.received_bytes:
-                received = self.queue.received_bytes
+            if received_bytes != self.queue.received_bytes:
+                received_bytes = self.queue.received_bytes
                 deadline = time.monotonic() + PATIENCE_S
             elif time.monotonic() > deadline:
                 break
@@ -192,7 +191,7 @@ class AsyncDiLoCo(PeerExchange):
         self.flat.reshard()
 
     def answer(self) -> None:
-        """Add and pass on packets in a pause, so that the others need not keep them for this worker."""
+        """Apply and relay updates while training is paused, so that peers need not buffer them for this worker."""
         if not self._consensus.in_model and self._trains():
             self.flat.synchronize()
             self._maintain()
@@ -205,8 +204,8 @@ class AsyncDiLoCo(PeerExchange):
         return super().check_weights() and self.status.state != State.JOINING
 
     def _replace_weights(self) -> RecoveryResult:
-        """Continue from the base, which no packet of diverged weights has reached."""
-        if not self.queue.peers:  # alone, the base follows the weights unchecked
+        """Recover from divergence by resetting to the global weights, which never receive diverged updates."""
+        if not self.queue.peers:  # without peers, the global weights copy the local weights unchecked
             return RecoveryResult.IMPOSSIBLE
         self._base.finish()
         self._base.reset_weights()
@@ -216,19 +215,18 @@ class AsyncDiLoCo(PeerExchange):
     # ---- consensus, metrics and checkpoints
 
     def central(self) -> Tensor | None:
-        """Return a copy of the base in a job on several hosts, where it is the consensus, and None on one host."""
+        """Return a copy of the global weights, the consensus model of a multi-host job. Return None on one host."""
         if self.job.hosts is None or not self.delivery.complete:
             return None
         return self.base.to("cpu", self.flat.vector.dtype, copy=True)
 
     def all_published(self, job_step: int) -> bool:
-        """Return whether the workers of this host that train have published since this global step."""
+        """Return whether all training workers on this host have published their weights since this global step."""
         if self.job.hosts is None:
             return super().all_published(job_step)
         return self.view.all_published(job_step, on_host_of=self.me)
 
     def stats(self) -> dict[str, float | None]:
-        """Return counts since the start, the period and the bits."""
         return {
             "sent": self.delivery.packets_sent,
             "received": self.delivery.packets_received,
@@ -243,19 +241,18 @@ class AsyncDiLoCo(PeerExchange):
         }
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the progress of the job, and which rule its outer step has."""
+        """Return the global step and whether the outer optimizer orthogonalizes its updates."""
         return {**super().state_dict(), **self.options.decisions()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the result of `state_dict`. Call it before `start`."""
         self._check_state(state, "job_step")
         self._loaded_job_step = state["job_step"]
         self.options = self.options.resumed(state)
 
-    # ---- end
+    # ---- shutdown
 
     def _gets_weights_while_it_stays(self) -> bool:
-        """A worker that has given up its base still needs the final model, and others may lack its packets."""
+        """A worker that is refetching the global weights still needs the final model, and peers need its updates."""
         return self.status.state == State.JOINING and self._had_base
 
     def _stay(self, timeout_s: float) -> None:
@@ -266,26 +263,26 @@ class AsyncDiLoCo(PeerExchange):
         if self.delivery.closed:
             return
         if self.delivery.complete:
-            # No later packet corrects the last one. So it has two bits, unless all would wait for a link to carry them.
-            planes = self._period.bits if seconds_per_byte(self.queue.peers) else 2
+            # Error feedback cannot correct the last update, so use two bits unless a network link would delay shutdown.
+            bits = self._period.bits if seconds_per_byte(self.queue.peers) else 2
             for block in self._base.blocks:
-                self._send(block, planes, final)
+                self._send(block, bits, final)
         self._base.finish()
         self.delivery.close()
 
     def _leave(self, timeout_s: float) -> bool:
-        """Deliver the last packets, take the weights of the base, and return whether this worker reports them."""
+        """Send the last updates and load the global weights. Return whether this worker reports the final model."""
         self._send_last_packets(final=False)
         leaving = Leaving(self.delivery, self.job, self._maintain, timeout_s)
         shard = self.job.shard
         if shard is None or shard.index == 0:
-            holds = leaving.run()
+            holds_final_model = leaving.run()
             if shard is not None:
-                shard.from_first(holds, self.flat.vector.device)[1].wait()
-        else:  # the processes of a sharded worker must all hold their parts of the consensus, or none of them
+                shard.from_first(holds_final_model, self.flat.vector.device)[1].wait()
+        else:  # follow shard 0's decision, so that all shards of the final model are on the same worker
             self.status.become_leaving()
-            flag, decision = shard.from_first(False, self.flat.vector.device)
-            self._answer_while(lambda: not decision.is_completed(), float("inf"))
-            holds = leaving.run(decided=bool(flag))
+            decision_tensor, broadcast_work = shard.from_first(False, self.flat.vector.device)
+            self._answer_while(lambda: not broadcast_work.is_completed(), float("inf"))
+            holds_final_model = leaving.run(decided=bool(decision_tensor))
         self._base.reset_weights()
-        return holds
+        return holds_final_model

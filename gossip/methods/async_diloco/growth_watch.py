@@ -1,4 +1,4 @@
-"""Notices that the base swings ever further, which the weights show only much later, or never."""
+"""Detects growing oscillation of the outer optimizer, which the weight magnitudes reveal late or not at all."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from collections import deque
 _PACKETS_IN_WINDOW = 4
 _WINDOWS = 6
 _GROWTH = 1.5
-"""From each window to the next. A warm-up of the learning rate is linear, and grows less after its third window."""
+"""Growth factor per window that indicates instability. A linear LR warm-up stays below it after three windows."""
 
 
 class GrowthWatch:
-    """Follows the size of the packets of one block. They contain its residual and its momentum."""
+    """Tracks the magnitude of one block's outer updates, which include the error-feedback residual and momentum."""
 
     def __init__(self) -> None:
         self._window: list[float] = []
         self._sizes: deque[float] = deque(maxlen=_WINDOWS)
 
     def grows(self, size: float) -> bool:
-        """Take the root mean square of a packet, and return whether the packets have lately grown exponentially."""
+        """Record an update's RMS magnitude, and return whether recent updates have grown exponentially."""
         self._window.append(size)
         if len(self._window) < _PACKETS_IN_WINDOW:
             return False

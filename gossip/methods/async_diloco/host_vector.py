@@ -1,4 +1,4 @@
-"""State of a block that stays in host memory between two of its packets."""
+"""Offloads a block's outer optimizer state to host memory between updates."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ import torch
 from torch import Tensor
 
 STATE = torch.bfloat16
-"""Dtype of residual and momentum. Their rounding errors are far smaller than those of the signs."""
+"""Dtype of the residual and momentum. Its rounding error is negligible compared with sign quantization."""
 _PINNED_PART = 1 << 21
-"""torch rounds the size of pinned memory up to a power of two, so a vector consists of parts of such a size."""
+"""PyTorch rounds pinned allocations up to a power of two, so vectors are pinned in chunks of this many elements."""
 
 
 def part_lengths(length: int) -> list[int]:
-    """Return the lengths of the parts in which a vector is pinned."""
+    """Return the chunk sizes for pinning a vector of this length."""
     return [min(_PINNED_PART, length - start) for start in range(0, length, _PINNED_PART)]
 
 
 class HostVector:
-    """A vector that begins at 0, and is computed with on `device`. No method waits for the device."""
+    """A zero-initialized vector in host memory that is copied to `device` for use. All copies are non-blocking."""
 
     def __init__(self, length: int, device: torch.device) -> None:
         self._device = device
@@ -26,7 +26,7 @@ class HostVector:
         self._parts = [torch.zeros(part, dtype=STATE, device="cpu", pin_memory=pinned) for part in self._lengths]
 
     def fetch(self) -> Tensor:
-        """Return the vector on the device. After a change, `store` it."""
+        """Return the vector on the device. Call `store` after modifying it."""
         if self._device.type == "cpu":
             return self._parts[0]
         vector = self._empty()
@@ -35,12 +35,12 @@ class HostVector:
         return vector
 
     def store(self, vector: Tensor) -> None:
-        """Keep the values of a vector on the device."""
+        """Copy a device tensor back to host memory."""
         for on_device, on_host in zip(torch.split(vector, self._lengths), self._parts, strict=True):
             on_host.copy_(on_device, non_blocking=True)
 
     def clear(self) -> None:
-        """Set the vector to 0. A GPU may still be writing to it, so the zeros pass through its stream."""
+        """Zero the vector through the device's stream, because an earlier asynchronous copy may still be writing it."""
         self.store(self._empty().zero_())
 
     def _empty(self) -> Tensor:

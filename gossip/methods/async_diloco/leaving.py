@@ -1,6 +1,6 @@
-"""The end of a worker: it delivers its last packets, and one worker is chosen to report the final model.
+"""Shutdown for `async_diloco`: workers deliver their last updates and elect one worker to report the final model.
 
-Workers that have made all their steps stay until all of them have the same base. So the final model need not be sent.
+Finished workers wait until they all have the same global weights, so the final model never has to be transferred.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ _SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.001, 0.1
 
 
 class Leaving:
-    """Takes one worker out of the job, after it has made its last packets.
+    """Runs one worker's shutdown after it has created its last packets.
 
     Args:
-        exchange: makes one round of the protocol.
-        timeout_s: time after which a peer from which nothing arrives is no longer waited for.
+        exchange: runs one round of the delivery protocol.
+        timeout_s: how long to wait for an unresponsive peer.
     """
 
     def __init__(self, delivery: Delivery, job: Job, exchange: Callable[[], None], timeout_s: float) -> None:
@@ -35,37 +35,37 @@ class Leaving:
         self._timeout_s = timeout_s
         self._deadline = time.monotonic() + timeout_s
         self._progress = 0, 0
-        self._outdated: set[WorkerId] = set()  # their bases must not be the final model
+        self._outdated: set[WorkerId] = set()  # peers that missed updates and must not report the final model
         self._completed = self._status.finish == StopReason.ALL_STEPS_DONE
-        self._each_host = job.elastic and self._completed  # every host of an elastic job ends with the consensus
+        self._each_host = job.elastic and self._completed  # in an elastic job, each host reports a final model
 
     def run(self, decided: bool | None = None) -> bool:
-        """Return whether this worker holds the final model. If not, it is gone.
+        """Run the shutdown, and return whether this worker holds the final model.
 
         Args:
-            decided: the result, if another process of this worker has found it.
+            decided: the election result, if another shard of this worker has already determined it.
         """
         self._status.become_leaving()
         if not self._wait_until(self._has_delivered):
-            lacking = {peer.member for peer in self._peers() if not self._has_delivered_to(peer)}
+            outdated_peers = {peer.member for peer in self._peers() if not self._has_delivered_to(peer)}
             _log.warning(
                 "worker %d: exiting after %.0f s, although workers %s have not received its last updates",
                 self._transport.me.rank,
                 self._timeout_s,
-                sorted(member.rank for member in lacking),
+                sorted(worker_id.rank for worker_id in outdated_peers),
             )
             if self._completed:
-                self._outdated = lacking
-        holds = decided
-        if holds is None:
+                self._outdated = outdated_peers
+        holds_final_model = decided
+        if holds_final_model is None:
             self._wait_until(lambda: self._holds(patient=True) is not None)
-            holds = bool(self._holds(patient=False))
-        if holds:
+            holds_final_model = bool(self._holds(patient=False))
+        if holds_final_model:
             self._status.set_final_model(FinalModel.HELD)
-            self._wait_until(lambda: not self._rivals())  # their last packets may still arrive
+            self._wait_until(lambda: not self._rivals())  # the peers' last packets may still arrive
         else:
             self._status.become_gone()
-        return holds
+        return holds_final_model
 
     def _wait_until(self, condition: Callable[[], bool]) -> bool:
         start_time = time.monotonic()
@@ -73,10 +73,10 @@ class Leaving:
             self._exchange()
             if condition():
                 return True
-            present = self._channels.received_bytes, sum(peer.fragments_sent for peer in self._channels.peers)
-            # A slow link may need longer than the time limit. After a signal the worker has no more time.
-            if present != self._progress and self._completed:
-                self._progress = present
+            traffic = self._channels.received_bytes, sum(peer.fragments_sent for peer in self._channels.peers)
+            # Extend the deadline while a slow link makes progress, unless the worker was stopped by a signal.
+            if traffic != self._progress and self._completed:
+                self._progress = traffic
                 fragment_s = self._transport.spec.slot_bytes * seconds_per_byte(self._channels.peers)
                 self._deadline = time.monotonic() + self._timeout_s + fragment_s
             elif time.monotonic() > self._deadline:
@@ -87,38 +87,40 @@ class Leaving:
         return [peer for peer in self._channels.expected() if peer.valid]
 
     def _has_delivered(self) -> bool:
-        """Return whether all peers have read this worker's packets, and those that have completed have its base."""
+        """Return whether all peers have read this worker's packets, and all finished peers have the same weights."""
         return all(map(self._has_delivered_to, self._peers()))
 
     def _has_delivered_to(self, peer: Channel) -> bool:
         if not self._completed or peer.status.finish != StopReason.ALL_STEPS_DONE:
             return self._delivery.has_delivered(peer)
-        # A peer that holds the final model has agreed with this worker, and may read no more.
+        # A peer that holds the final model is already in sync with this worker, and may have stopped reading.
         return peer.status.final_model == FinalModel.HELD or self._delivery.agrees_with(peer)
 
-    def _competes(self, member: WorkerId) -> bool:
-        return not self._each_host or self._transport.same_host(self._transport.me, member)
+    def _competes(self, worker_id: WorkerId) -> bool:
+        return not self._each_host or self._transport.same_host(self._transport.me, worker_id)
 
     def _rivals(self) -> list[Channel]:
         """Return the peers that might hold the final model instead of this worker."""
         return [peer for peer in self._peers() if self._competes(peer.member) and peer.member not in self._outdated]
 
     def _holds(self, patient: bool) -> bool | None:
-        """Return whether this worker is the one with the final model: the lowest that finds no other one training.
+        """Return whether this worker is elected to hold the final model: the lowest rank once no peer is training.
 
         Args:
             patient: whether to return None while the result depends on a peer that is joining or has not decided.
         """
         transport = self._transport
-        # A worker reports its result before it is gone, so the states are read first.
+        # Read the states first: a worker publishes its result before exiting, so this order cannot miss a result.
         states = {peer.member: peer.state() for peer in self._rivals()}
-        for member in filter(self._competes, transport.members()):
-            status = transport.status_of(member)
-            if status.final_model == FinalModel.HELD and (member in states or status.gone):
+        for worker_id in filter(self._competes, transport.members()):
+            status = transport.status_of(worker_id)
+            if status.final_model == FinalModel.HELD and (worker_id in states or status.gone):
                 return False
         if State.ACTIVE in states.values():
             return False
-        lower = any(member < transport.me and state == State.LEAVING for member, state in states.items())
-        if patient and (lower or State.JOINING in states.values()):
+        lower_rank_is_leaving = any(
+            worker_id < transport.me and state == State.LEAVING for worker_id, state in states.items()
+        )
+        if patient and (lower_rank_is_leaving or State.JOINING in states.values()):
             return None
-        return not lower and self._delivery.complete
+        return not lower_rank_is_leaving and self._delivery.complete

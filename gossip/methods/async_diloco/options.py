@@ -1,4 +1,4 @@
-"""Options of `async_diloco`, with the sizes and the schedule that follow from them."""
+"""Options of `async_diloco`, and the buffer sizes and communication schedule derived from them."""
 
 from __future__ import annotations
 
@@ -25,23 +25,23 @@ _SLOTS_IN_A_COPY = 128
 _PAGE = 4096
 _SMALL_SLOT, _LARGEST_SLOT = 256 << 10, 32 << 20
 _USUALLY_KEPT = 0.25
-"""Copies of the weights in the packets that a worker keeps until all have reported them."""
+"""Typical memory for unacknowledged packets, as a fraction of the model size."""
 _SHORTEST_ORTHOGONAL_PERIOD = 6
-"""Steps. A shorter period costs more and does not lower the loss. With the plain rule that is true from 10 on."""
+"""In steps. Shorter periods cost more without lowering the loss. Without orthogonalization, the threshold is 10."""
 _GAIN = 0.6
-"""outer_lr / (1 - outer_momentum) is this times sqrt(M). The mean of M noisy updates is up to sqrt(M) times shorter."""
+"""outer_lr / (1 - outer_momentum) is this times sqrt(M): averaging M noisy updates shrinks them by up to sqrt(M)."""
 _MOMENTUM_STEPS, _MOST_MOMENTUM = 16, 0.65
-"""The momentum reaches back about this many steps, whatever the period. More of it adds too much delay."""
+"""Outer momentum horizon in local steps, independent of the period, and a cap that limits the added delay."""
 _HIGHEST_AUTOMATIC_LR = 0.9
-"""With more, a direction in which the workers reach the minimum within a period would swing."""
+"""A higher outer learning rate oscillates in directions where workers reach the minimum within one period."""
 _MOST_MOMENTUM_FOR_GAIN = 0.5
-"""With many workers that rate does not reach the gain. The momentum then makes up for it, up to this value."""
+"""With many workers, momentum is raised up to this value to make up for the cap on the outer learning rate."""
 
 
 def slot_bytes(weight_bytes: int) -> int:
-    """Return the size of a slot. Those of small models are larger in proportion, so that a base arrives sooner."""
-    wanted = max(weight_bytes // _SLOTS_IN_A_COPY, min(weight_bytes // MAX_BLOCKS, _SMALL_SLOT), 1)
-    return min(_LARGEST_SLOT, -(-wanted // _PAGE) * _PAGE)
+    """Return the message buffer size. Small models get relatively larger buffers to speed up full weight transfers."""
+    target_bytes = max(weight_bytes // _SLOTS_IN_A_COPY, min(weight_bytes // MAX_BLOCKS, _SMALL_SLOT), 1)
+    return min(_LARGEST_SLOT, -(-target_bytes // _PAGE) * _PAGE)
 
 
 class AsyncDiLoCoConfig(MethodConfig):
@@ -79,28 +79,28 @@ class AsyncDiLoCoConfig(MethodConfig):
 
     @property
     def first_period(self) -> int:
-        """The period with which a job begins, and for which its figures are computed."""
+        """The initial communication period, which is also used for cost estimates and simulations."""
         return FIRST_PERIOD if self.period == "auto" else self.period
 
     @property
     def orthogonalizes(self) -> bool:
-        """Whether the outer step has the orthogonal rule."""
+        """The `orthogonalize` option with `auto` resolved."""
         if self.orthogonalize == "auto":
             return self.outer_lr == "auto" and self.outer_momentum == "auto"
         return self.orthogonalize
 
     @property
     def shortest_period(self) -> int:
-        """The period that `auto` has on a fast link."""
+        """The period that `period="auto"` selects on a fast network."""
         return _SHORTEST_ORTHOGONAL_PERIOD if self.orthogonalizes else FIRST_PERIOD
 
     def rule(self, period: float, workers: int) -> OuterRule:
-        """Return the outer step for a packet that has the progress of `period` steps of one of `workers`."""
+        """Return the outer optimizer's hyperparameters, resolving `auto` for this period and number of workers."""
         orthogonal = self.orthogonalizes
         gain = _GAIN * math.sqrt(workers)
-        for_period = min(_MOST_MOMENTUM, _MOMENTUM_STEPS / (_MOMENTUM_STEPS + period))
-        for_gain = min(_MOST_MOMENTUM_FOR_GAIN, 1 - _HIGHEST_AUTOMATIC_LR / gain)
-        momentum = max(for_period, for_gain) if orthogonal else 0.0
+        period_momentum = min(_MOST_MOMENTUM, _MOMENTUM_STEPS / (_MOMENTUM_STEPS + period))
+        gain_momentum = min(_MOST_MOMENTUM_FOR_GAIN, 1 - _HIGHEST_AUTOMATIC_LR / gain)
+        momentum = max(period_momentum, gain_momentum) if orthogonal else 0.0
         if self.outer_momentum != "auto":
             momentum = self.outer_momentum
         lr = min(_HIGHEST_AUTOMATIC_LR, gain * (1 - momentum)) if orthogonal else 1.0
@@ -112,15 +112,14 @@ class AsyncDiLoCoConfig(MethodConfig):
         return {"orthogonalize": self.orthogonalizes}
 
     def resumed(self, decisions: Mapping[str, Any]) -> Self:
-        """Keep the plain rule if the checkpoint has it, as all of gosgd 0.3.0 do."""
+        """Keep orthogonalization off if the checkpoint did not use it, which includes all gosgd 0.3.0 checkpoints."""
         return self if decisions.get("orthogonalize") else self.preferring_plain_rule()
 
     def preferring_plain_rule(self) -> Self:
-        """Return the options with the plain rule, unless the user has chosen one."""
+        """Return options with orthogonalization disabled, unless the user set it explicitly."""
         return self.model_copy(update={"orthogonalize": False}) if self.orthogonalize == "auto" else self
 
     def check(self, workers: int) -> None:
-        """Refuse a trace."""
         if self.trace != "off":
             raise UserError(
                 f"got trace={self.trace} with async_diloco, expected off: compressed updates cannot be replayed"
@@ -133,34 +132,34 @@ class AsyncDiLoCoConfig(MethodConfig):
         )
 
     def blocks_of(self, dimension: int) -> int:
-        """Return the number of lanes between two workers. Packets have blocks of their own."""
+        """Return the number of mailboxes per worker pair, which is independent of how packets split the weights."""
         return MAX_BLOCKS
 
     def message_slots(self, dimension: int) -> int:
-        """Return the memory of the slots in blocks, each of which has room for several of this method's slots."""
+        """Return the send buffer memory in units of weight blocks. One block holds several of this method's buffers."""
         nbytes = dimension * torch.float32.itemsize
         return min(SLOTS, math.ceil(SLOTS * slot_bytes(nbytes) * MAX_BLOCKS / nbytes))
 
     def receive_buffers(self, dimension: int, workers: int) -> int:
-        """Return the memory for messages from other hosts, in blocks."""
+        """Return the receive buffer memory in units of weight blocks."""
         return self.message_slots(dimension)
 
     def copies(self, dimension: int) -> float:
-        """Return the copies in the base, the residual, the momentum, the kept packets and the slots."""
-        state = 0.5 if self.orthogonalizes or self.outer_momentum in ("auto", 0) else 1.0
-        return 1 + state + _USUALLY_KEPT + self.message_slots(dimension) / MAX_BLOCKS
+        """Count the global weights, error-feedback residual, momentum, packet log and send buffers in model sizes."""
+        optimizer_copies = 0.5 if self.orthogonalizes or self.outer_momentum in ("auto", 0) else 1.0
+        return 1 + optimizer_copies + _USUALLY_KEPT + self.message_slots(dimension) / MAX_BLOCKS
 
     def copies_on_device(self, dimension: int) -> float:
-        """Return 1, for the base."""
+        """Only the global weights must be on the device."""
         return 1.0
 
     def message_bytes(self, dimension: int, dtype: torch.dtype, buffers: int = 0) -> int:
-        """Return the bytes of one packet of every block, for D elements of which the last `buffers` are buffers."""
+        """Return the bytes of one update of all blocks. The last `buffers` elements are module buffers."""
         bits = 1 if self.bits == "auto" else self.bits
         return round_bytes(split_into_blocks(dimension - buffers, buffers), bits, dtype)
 
     def exchanges(self, workers: int) -> Schedule:
-        """Return one packet of each worker in a period, at even distances, with the plain rule and nothing else."""
+        """Model one update per worker and period, evenly staggered, without momentum or compression."""
         period, rows = self.first_period, all_workers(workers)
         outer_lr = 1.0 if self.outer_lr == "auto" else self.outer_lr
         return [

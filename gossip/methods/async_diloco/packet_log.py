@@ -1,4 +1,4 @@
-"""The packets that one block of a member's base contains, and the last ones of them, which others may still lack."""
+"""Tracks which packets were applied to a block of the global weights, and buffers recent packets for relaying."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ _NO_RANK = _WORD - 1
 
 @dataclass(slots=True)
 class Stream:
-    """The packets of one origin. The base contains those from 1 to `added`, and `kept` are the last ones."""
+    """One origin's packet sequence. Packets 1 to `added` have been applied, and `kept` buffers the most recent."""
 
     added: int = 0
     kept: deque[Bytes] = field(default_factory=deque)
 
     @property
     def dropped(self) -> int:
-        """Number of the last packet that is not kept."""
+        """Sequence number of the last packet that was evicted from the buffer."""
         return self.added - len(self.kept)
 
     def after(self, number: int) -> Iterator[tuple[int, Bytes]]:
-        """Yield the packets after a number, with their numbers. There are none if the next one has been dropped."""
+        """Yield (sequence number, packet) pairs after `number`, or nothing if the next packet was already evicted."""
         if number >= self.dropped:
-            for later in range(number + 1, self.added + 1):
-                yield later, self.kept[later - self.dropped - 1]
+            for sequence in range(number + 1, self.added + 1):
+                yield sequence, self.kept[sequence - self.dropped - 1]
 
 
 class PacketLog:
-    """The log of one block.
+    """The applied and buffered packets of one weight block, by origin.
 
     Args:
-        limit: bytes of packets that are kept at most.
+        limit: maximum total size of the buffered packets, in bytes.
 
     Attributes:
-        edition: see `PacketOrigin`.
-        present: whether the member has this block of the base. If not, the streams are those of its earlier base.
-        additions: number of packets added so far.
+        edition: the version of this worker's copy of the block; see `PacketOrigin`.
+        present: whether the worker has this block of the global weights. If not, `streams` describes its old copy.
+        additions: total number of packets applied.
     """
 
     def __init__(self, limit: int) -> None:
@@ -53,15 +53,15 @@ class PacketLog:
         self.kept_bytes = 0
 
     def stream(self, origin: PacketOrigin) -> Stream:
-        """Return the packets of an origin, which is known from now on."""
+        """Return an origin's packet sequence, creating it if necessary."""
         if origin not in self.streams:
             self.streams[origin] = Stream()
         return self.streams[origin]
 
     def begin(self, checksum: int) -> None:
-        """Begin with weights that no member has sent. They count as a dropped packet of an origin of their own.
+        """Start a new log, with the initial weights as an evicted packet whose origin encodes their checksum.
 
-        So members that have begun with different weights notice that they lack something that cannot be sent.
+        Workers that started from different weights thus see an unrecoverable gap, and resynchronize.
         """
         self.streams = {PacketOrigin(_NO_RANK, *divmod(checksum % _WORD**2, _WORD)): Stream(added=1)}
         self.kept_bytes = 0
@@ -69,7 +69,7 @@ class PacketLog:
         self.present = True
 
     def append(self, origin: PacketOrigin, number: int, packet: Bytes) -> bool:
-        """Keep a packet and return True if it is the next one of its origin. Only then may it be added to the base."""
+        """Buffer a packet if it is next in its origin's sequence. Return whether the caller may apply it."""
         stream = self.stream(origin)
         if not self.present or number != stream.added + 1:
             return False
@@ -80,30 +80,30 @@ class PacketLog:
         return True
 
     def count_without_packet(self, origin: PacketOrigin) -> None:
-        """Count a change of the base for which there is no packet. Whoever lacks it needs the base."""
+        """Record an update that has no packet. Peers can obtain it only by fetching the global weights."""
         stream = self.stream(origin)
         while stream.kept:
             self._drop(stream)
         stream.added += 1
 
     def adopt(self, streams: Mapping[PacketOrigin, tuple[int, list[Bytes]]]) -> list[Bytes]:
-        """Take over the log of a base that has arrived, and return the kept packets that must be added to that base."""
-        earlier = self.streams
+        """Adopt the log of newly fetched global weights. Return the buffered packets that they do not include yet."""
+        old_streams = self.streams
         self.streams = {origin: Stream(added, deque(kept)) for origin, (added, kept) in streams.items()}
         self.kept_bytes = sum(len(packet) for _, kept in streams.values() for packet in kept)
         self.present = True
-        lacking = []
-        for origin, stream in earlier.items():
+        to_apply = []
+        for origin, stream in old_streams.items():
             for number, packet in stream.after(self.stream(origin).added):
                 self.append(origin, number, packet)
-                lacking.append(packet)
-        return lacking
+                to_apply.append(packet)
+        return to_apply
 
-    def trim(self, everywhere: Callable[[PacketOrigin], float]) -> None:
-        """Drop the packets up to the number that all others have of each origin, and more if they exceed the limit."""
+    def trim(self, min_acknowledged: Callable[[PacketOrigin], float]) -> None:
+        """Evict the packets that all peers have acknowledged, and more if the buffer still exceeds its limit."""
         for origin, stream in self.streams.items():
             if stream.kept:
-                number = everywhere(origin)
+                number = min_acknowledged(origin)
                 while stream.kept and stream.dropped < number:
                     self._drop(stream)
         while self.kept_bytes > self._limit:

@@ -1,7 +1,7 @@
-"""Blocks of the weights, and the format of a packet.
+"""Splits the weights into blocks, and defines the wire format of a packet (one block's compressed update).
 
-A packet has a header, the exact values of the buffers of its block, and one or two *planes*. A plane is the scales and
-signs of the parameters of the block. A second plane compresses what the first one has left out.
+A packet contains a header, the block's unquantized module buffers, and one or two *bit planes*. A plane holds the signs
+and group scales of the update. The second plane quantizes the residual of the first.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ _HEADER = struct.Struct("<fB?H")
 
 
 class Header(NamedTuple):
-    """The first bytes of a packet.
+    """The fixed-size header of a packet.
 
     Attributes:
-        share: 1 divided by the number of workers that trained when the packet was made.
-        planes: bits for each parameter.
-        final: whether the sender has made all its steps, so that its buffers count in the final model.
-        rotation: selects the rotation of the first plane. The second plane has the next one.
+        share: averaging weight: 1 / the number of training workers when the packet was created.
+        planes: bits per parameter.
+        final: whether the sender has finished training, so that its module buffers count towards the final model.
+        rotation: index of the first plane's random rotation. The second plane uses the next index.
     """
 
     share: float
@@ -48,7 +48,7 @@ class Header(NamedTuple):
 
 
 class Body(NamedTuple):
-    """Views of the rest of a packet: buffers [n], scales [planes, groups] and signs [planes, parameters / 8]."""
+    """Views of a packet's payload: buffers [n], scales [planes, groups] and signs [planes, parameters / 8]."""
 
     buffers: Tensor
     scales: Tensor
@@ -56,7 +56,7 @@ class Body(NamedTuple):
 
 
 class Matrix(NamedTuple):
-    """A hidden matrix whose rows follow each other in a vector, from the element `start` on."""
+    """Location of a hidden-layer weight matrix in the flat vector, stored row-major at offset `start`."""
 
     start: int
     rows: int
@@ -64,7 +64,6 @@ class Matrix(NamedTuple):
 
     @property
     def stop(self) -> int:
-        """Index of the first element after the matrix."""
         return self.start + self.rows * self.columns
 
     def of(self, vector: Tensor) -> Tensor:
@@ -73,19 +72,17 @@ class Matrix(NamedTuple):
 
 
 class Block(NamedTuple):
-    """The elements of the vector that one packet is about: a part of the parameters, and a part of the buffers."""
+    """The slices of the flat vector that one packet covers: a range of parameters and a range of module buffers."""
 
     parameters: slice
     buffers: slice
 
     @property
     def parameter_count(self) -> int:
-        """Number of elements in `parameters`."""
         return int(self.parameters.stop - self.parameters.start)
 
     @property
     def buffer_count(self) -> int:
-        """Number of elements in `buffers`."""
         return int(self.buffers.stop - self.buffers.start)
 
     def packet_bytes(self, planes: int, dtype: torch.dtype) -> int:
@@ -93,7 +90,7 @@ class Block(NamedTuple):
         return _HEADER.size + self.buffer_count * dtype.itemsize + planes * compressed_bytes(self.parameter_count)
 
     def body(self, packet: Tensor, planes: int, dtype: torch.dtype) -> Body:
-        """Return the parts of a packet on any device."""
+        """Return views of a packet's payload. The packet may be on any device."""
         scale_bytes = planes * groups_in(self.parameter_count) * SCALE.itemsize
         sizes = [_HEADER.size, self.buffer_count * dtype.itemsize, scale_bytes, planes * self.parameter_count // 8]
         _, buffers, scales, signs = torch.split(packet, sizes)
@@ -101,12 +98,12 @@ class Block(NamedTuple):
 
 
 def split_into_blocks(parameters: int, buffers: int, matrices: Sequence[Matrix] = ()) -> list[Block]:
-    """Divide a vector into blocks of similar size, none of which ends within a matrix.
+    """Split the flat vector into blocks of similar size, without cutting through a matrix.
 
     Args:
-        parameters: number of its first elements that are parameters, a multiple of 8.
-        buffers: number of the elements that follow them.
-        matrices: each begins at a multiple of 8.
+        parameters: number of parameter elements at the start of the vector; a multiple of 8.
+        buffers: number of module buffer elements after the parameters.
+        matrices: the hidden-layer matrices. Each must start at a multiple of 8.
     """
     count = _count_blocks(parameters)
     bounds = [0]
@@ -115,13 +112,13 @@ def split_into_blocks(parameters: int, buffers: int, matrices: Sequence[Matrix] 
         for matrix in matrices:
             if matrix.start < bound < matrix.stop:
                 bound = matrix.start if bound - matrix.start < matrix.stop - bound else -(-matrix.stop // 8) * 8
-        # The smallest block sets the size from which packets are timed, and how many of them are kept.
+        # Avoid tiny blocks: the smallest block sets the size threshold for timing transfers, and the log capacity.
         if min(bound - bounds[-1], parameters - bound) > parameters / count / 4:
             bounds.append(bound)
     bounds.append(parameters)
     buffer_bounds = [parameters + buffers * block // (len(bounds) - 1) for block in range(len(bounds))]
     pairs = zip(itertools.pairwise(bounds), itertools.pairwise(buffer_bounds), strict=True)
-    return [Block(slice(*of_parameters), slice(*of_buffers)) for of_parameters, of_buffers in pairs]
+    return [Block(slice(*parameter_range), slice(*buffer_range)) for parameter_range, buffer_range in pairs]
 
 
 def _count_blocks(parameters: int) -> int:
@@ -129,20 +126,20 @@ def _count_blocks(parameters: int) -> int:
 
 
 def split_large(matrices: Sequence[Matrix], parameters: int) -> Iterator[Matrix]:
-    """Divide the rows of each matrix that is larger than two blocks. In one packet it would arrive too late."""
-    largest = 2 * parameters // _count_blocks(parameters)
+    """Split matrices larger than two blocks by rows, because a single packet that large would arrive too late."""
+    max_numel = 2 * parameters // _count_blocks(parameters)
     for start, rows, columns in matrices:
-        parts = -(-rows * columns // largest)
-        step = -(-rows // (8 * parts)) * 8  # so that each part begins at a multiple of 8
-        for row in range(0, rows, step):
-            yield Matrix(start + row * columns, min(step, rows - row), columns)
+        parts = -(-rows * columns // max_numel)
+        rows_per_part = -(-rows // (8 * parts)) * 8  # so that each part begins at a multiple of 8
+        for row in range(0, rows, rows_per_part):
+            yield Matrix(start + row * columns, min(rows_per_part, rows - row), columns)
 
 
 def base_dtype(weights: torch.dtype) -> torch.dtype:
-    """Return the dtype of the base. With 16 bits, its sums would depend too much on the order of the packets."""
+    """Return the global weights' dtype. 16-bit sums would depend too much on the order in which packets arrive."""
     return torch.promote_types(weights, torch.float32)
 
 
 def round_bytes(blocks: list[Block], planes: int, weights: torch.dtype) -> int:
-    """Return the size of one packet of every block."""
+    """Return the total packet size for one update of all blocks."""
     return sum(block.packet_bytes(planes, base_dtype(weights)) for block in blocks)

@@ -1,4 +1,4 @@
-"""When a worker sends which block, and the period and the bits that a link allows."""
+"""Schedules block updates, and adapts the communication period and bit width to the network bandwidth."""
 
 from __future__ import annotations
 
@@ -16,27 +16,24 @@ from gosgd.gossip.methods.async_diloco.delivery import Delivery
 _log = logging.getLogger("gosgd")
 
 FIRST_PERIOD = 10
-"""Steps. With `auto`, this period and one bit are in effect until the link has been measured."""
+"""Period in steps that `auto` uses, with one-bit quantization, until the bandwidth has been measured."""
 _LONGEST_WITH_TWO_BITS = 8
-"""Steps. Above this period, one bit at half the period gives the lower loss."""
+"""In steps. Above this period, one-bit updates at half the period reach a lower loss than two-bit updates."""
 _LINK_LOAD = 0.9
-"""With `auto`, the fraction of the time between two blocks that the transfer of one may take."""
+"""Target network utilization with `period="auto"`."""
 _LOAD_DURING_JOIN = 0.45
-"""The same while a worker of another host waits for the base, which needs the rest of the link."""
+"""Target network utilization while a remote worker joins, which leaves bandwidth for sending it the global weights."""
 _LONGEST_DELAY = 0.25
-"""The fraction of a period that the transfer of a block may take. With a longer delay the base can swing."""
+"""Maximum transfer time of a block, as a fraction of the period. Longer delays can make training oscillate."""
 _TIMED_STEPS = 15
 _LONGEST_PAUSE = 2
-"""Periods for which a worker makes no packets at most, while the link carries its first ones."""
+"""Maximum number of periods for which a worker stops sending while its initial backlog drains."""
 
 
 class BlockSchedule:
-    """Lets the blocks take turns, so that each is due once in a period, and the link has time for it before the next.
+    """Round-robin schedule that sends each block once per period, spaced in proportion to the block sizes.
 
-    Workers begin with different blocks. The packets for one block then arrive spread over the period.
-
-    Args:
-        sizes: of the blocks.
+    Workers start at different blocks, so the updates to any one block are spread over the period.
     """
 
     def __init__(self, sizes: Sequence[int], rank: int, workers: int) -> None:
@@ -60,16 +57,16 @@ class BlockSchedule:
 
 
 class Period:
-    """Follows the duration of the steps and the link, and chooses the period and the bits of one worker.
+    """Adapts one worker's communication period and bit width to the measured step time and bandwidth.
 
-    Each worker publishes how long its packets take to arrive, and all use the longest of these times.
+    Each worker publishes its packets' transfer time, and all workers use the maximum.
 
     Args:
-        wanted, wanted_bits: the options `period` and `bits`.
-        packet_bytes: of each block, with one bit.
+        wanted, wanted_bits: the `period` and `bits` options.
+        packet_bytes: the size of each block's one-bit packet.
 
     Attributes:
-        steps, bits: in effect.
+        steps, bits: the current period and bit width.
     """
 
     def __init__(
@@ -95,18 +92,18 @@ class Period:
 
     @property
     def pauses(self) -> bool:
-        """Whether the link still carries the packets that were made before its speed was known.
+        """Whether sending is paused to drain the packets that were queued before the bandwidth was known.
 
-        Later packets must not queue behind them: the spare tenth of the link would need ten times as long to catch up.
+        Without a pause, only the spare 10% of the bandwidth would drain the backlog, which takes ten times as long.
         """
         return self._pause_steps >= 1
 
     def after_step(self, now: float, shortest: int) -> None:
-        """Measure a step, and choose anew. `shortest` is the period below which more packets gain nothing."""
-        before, self._stepped_at = self._stepped_at, now
-        if before is None:
+        """Time a step, and update the period and bit width. `shortest` is the minimum useful period."""
+        previous_time, self._stepped_at = self._stepped_at, now
+        if previous_time is None:
             return
-        self._durations.append(now - before)
+        self._durations.append(now - previous_time)
         step_s = max(statistics.median(self._durations), 1e-9)  # the median ignores evaluations and checkpoints
         channels = self._channels
         channels.status.set_step_s(step_s)
@@ -118,31 +115,35 @@ class Period:
             self._unmeasured_steps += 1
             return  # the link has not been measured yet
         self._follow_pause(self.bits * round_s / step_s)
-        joins = any(peer.state() == State.JOINING and self._is_remote(peer) for peer in peers)
-        load = min(self._load, _LOAD_DURING_JOIN) if joins else self._load
-        steps_per_bit = round_s / load / step_s
+        peer_is_joining = any(peer.state() == State.JOINING and self._is_remote(peer) for peer in peers)
+        utilization = min(self._load, _LOAD_DURING_JOIN) if peer_is_joining else self._load
+        steps_per_bit = round_s / utilization / step_s
         if self._wanted == "auto":
-            # A worker adds packets only between its steps, and others cannot keep many periods of them for it.
+            # Send at most once per step of the slowest worker, since its unread packets can only be buffered briefly.
             slowest_s = max((peer.status.step_s for peer in peers), default=0.0)
-            least = max(shortest, slowest_s / step_s)
-            self._choose_bits(steps_per_bit, max(least, _LONGEST_WITH_TWO_BITS))
-            self.steps = max(least, self.bits * steps_per_bit)
+            min_period = max(shortest, slowest_s / step_s)
+            self._choose_bits(steps_per_bit, max(min_period, _LONGEST_WITH_TWO_BITS))
+            self.steps = max(min_period, self.bits * steps_per_bit)
             return
         self._choose_bits(steps_per_bit, self._wanted)
-        carried = self.bits * steps_per_bit
-        if not self._overloaded and carried * load > self._wanted and any(peer.unsent for peer in peers):
+        sustainable_period = self.bits * steps_per_bit
+        if (
+            not self._overloaded
+            and sustainable_period * utilization > self._wanted
+            and any(peer.unsent for peer in peers)
+        ):
             self._overloaded = True
             _log.warning(
                 "worker %d: the network is too slow for period=%d, so the period now adapts to the bandwidth (about"
                 " %.0f steps); set period=auto",
                 channels.transport.me.rank,
                 self._wanted,
-                carried,
+                sustainable_period,
             )
-        self.steps = max(self._wanted, carried) if self._overloaded else self._wanted
+        self.steps = max(self._wanted, sustainable_period) if self._overloaded else self._wanted
 
     def _follow_pause(self, transfer_steps: float) -> None:
-        """Begin or shorten the pause. The link needs `transfer_steps` for the packets of a period."""
+        """Start or count down the sending pause. `transfer_steps` is the transfer time of one period's packets."""
         backlog = self._unmeasured_steps * (transfer_steps / self.steps - 1)
         self._pause_steps = max(self._pause_steps - 1, min(backlog, _LONGEST_PAUSE * transfer_steps))
         self._unmeasured_steps = 0
@@ -151,6 +152,6 @@ class Period:
         transport = self._channels.transport
         return not transport.same_host(transport.me, peer.member)
 
-    def _choose_bits(self, steps_per_bit: float, longest: float) -> None:
+    def _choose_bits(self, steps_per_bit: float, max_period: float) -> None:
         if self._wanted_bits == "auto":
-            self.bits = 2 if 2 * steps_per_bit <= longest else 1
+            self.bits = 2 if 2 * steps_per_bit <= max_period else 1

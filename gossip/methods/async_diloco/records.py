@@ -1,4 +1,4 @@
-"""What workers send each other through their channels: packets, reports, and blocks of the base."""
+"""Message types of `async_diloco` and their encoding: packets, reports and blocks of the global weights."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _PACKET, _REPORT, _BASE = range(3)
 
 
 class PacketOrigin(NamedTuple):
-    """A member that numbers its packets of a block from 1. It begins again, in a new *edition*, with each new base."""
+    """Identifies a packet sequence: a worker and its block version (`edition`). Each sequence is numbered from 1."""
 
     rank: int
     generation: int
@@ -23,30 +23,29 @@ class PacketOrigin(NamedTuple):
 
     @property
     def member(self) -> WorkerId:
-        """The member that has made the packets."""
         return WorkerId(self.rank, self.generation)
 
 
 class Need(IntEnum):
-    """What a member wants for a block from the receiver of its report."""
+    """What a report's sender requests from its receiver for one weight block."""
 
     PACKETS = 0
-    """It has the block, and wants the packets that it lacks."""
+    """The sender has the block and requests any packets that it is missing."""
     NOTHING = 1
-    """It will ask for the block later."""
+    """The sender will request the block later."""
     KEEP = 2
-    """It has asked another member for the block, and will want the packets that are not in it."""
+    """The sender is fetching the block from another peer, so the receiver should keep buffering packets."""
     BASE = 3
-    """It asks the receiver for the block."""
+    """The sender requests the receiver's copy of the block."""
 
 
 class Count(NamedTuple):
-    """The packets of one origin at one member.
+    """A worker's position in one origin's packet sequence.
 
     Attributes:
-        added: its base contains the packets 1 to this number.
-        dropped: it can no longer pass on the packets 1 to this number.
-        relay: whether it wants the packets from every member, because the origin no longer sends them to it.
+        added: sequence number of the last applied packet.
+        dropped: sequence number of the last evicted packet, which can no longer be relayed.
+        relay: whether peers should relay these packets, because the origin no longer sends them directly.
     """
 
     added: int = 0
@@ -55,7 +54,7 @@ class Count(NamedTuple):
 
 
 class Packet(NamedTuple):
-    """A packet with its number."""
+    """A compressed update with its origin and sequence number."""
 
     block: int
     origin: PacketOrigin
@@ -64,12 +63,12 @@ class Packet(NamedTuple):
 
 
 class BlockReport(NamedTuple):
-    """The state of one block at a member. A later report replaces an earlier one.
+    """A worker's acknowledgements and requests for one weight block. Each report supersedes the previous one.
 
     Attributes:
-        edition: grows whenever the member asks for the block, or begins with its own.
-        complete: whether the member has all blocks, so that it can give them to others.
-        closed: whether it makes no more packets.
+        edition: block version, incremented whenever the worker requests the block or restarts from its local copy.
+        complete: whether the worker has all blocks, and can therefore bootstrap its peers.
+        closed: whether the worker has stopped creating packets.
     """
 
     block: int
@@ -80,16 +79,16 @@ class BlockReport(NamedTuple):
     counts: dict[PacketOrigin, Count]
 
     def added(self, origin: PacketOrigin) -> int:
-        """Return the number of packets of an origin that the base contains."""
+        """Return how many of an origin's packets the reporting worker has applied."""
         return self.counts[origin].added if origin in self.counts else 0
 
 
 class BaseBlock(NamedTuple):
-    """A block of the base, and the log of its sender.
+    """A block of the global weights, together with the sender's packet log.
 
     Attributes:
-        edition: of the report that has asked for it.
-        streams: for each origin, the number of packets that the block contains, and the last ones of them.
+        edition: the block version in the report that requested this block.
+        streams: for each origin, the number of applied packets and the packets that are still buffered.
     """
 
     block: int
@@ -102,7 +101,7 @@ Record = Packet | BlockReport | BaseBlock
 
 
 def encode(record: Record) -> list[Bytes]:
-    """Return the parts of a record: a list of numbers, and then its data, which is not copied."""
+    """Serialize a record as an integer header followed by its payload buffers, which are not copied."""
     if isinstance(record, Packet):
         return [_pack([_PACKET, record.block, *record.origin, record.number]), record.data]
     if isinstance(record, BlockReport):
@@ -116,17 +115,17 @@ def encode(record: Record) -> list[Bytes]:
 
 
 def overhead_bytes(origins: int) -> int:
-    """Return the bytes that travel with the data of a packet: its numbers, and a report on this many origins."""
+    """Return the per-packet overhead: the record header plus a report that lists this many origins."""
     return 88 + 24 * origins
 
 
 def _pack(numbers: list[int]) -> bytes:
-    """The length is a multiple of 8 bytes, so that the data after it is aligned."""
+    """Pack integers with a length prefix, padded to a multiple of 8 bytes so that the payload is aligned."""
     return struct.pack(f"<Q{len(numbers) + len(numbers) % 2}I", len(numbers), *numbers, *[0] * (len(numbers) % 2))
 
 
 def decode(record: bytearray) -> Record:
-    """Return the record whose parts `encode` has given. The argument becomes its data."""
+    """Deserialize the output of `encode`. The argument is modified in place and reused as the payload."""
     (count,) = _COUNT.unpack_from(record)
     numbers = iter(struct.unpack_from(f"<{count}I", record, _COUNT.size))
     del record[: _COUNT.size + 4 * (count + count % 2)]

@@ -1,4 +1,4 @@
-"""Connects the base on its device with the protocol, which knows only bytes in host memory."""
+"""Connects the global weights on the device to the delivery protocol, which handles only bytes in host memory."""
 
 from __future__ import annotations
 
@@ -24,17 +24,14 @@ from gosgd.gossip.weights.tensor_pieces import checksum
 
 _log = logging.getLogger("gosgd")
 _SMALLEST_LOG, _MOST_PACKETS = 64 << 20, 1024
-"""Packets are kept up to the size of the base. Small models keep more: this many bytes, or packets of each block."""
+"""Packet logs may grow to the model size. Small models may use up to this many bytes, or packets per block."""
 
 
 class SharedBase:
-    """The base of one worker, which follows the packets of all. Only `begin` and `finish` wait for a GPU.
+    """Keeps a worker's global weights in sync with its peers. Only `begin` and `finish` synchronize the GPU.
 
     Args:
-        approve: returns whether a packet whose scales have this magnitude may be sent.
-
-    Attributes:
-        backend: has the events of the device.
+        approve: divergence check that returns whether a packet with scales of this magnitude may be sent.
     """
 
     def __init__(
@@ -58,7 +55,7 @@ class SharedBase:
             slot_bytes=slot_bytes,
             timed_bytes=min(packet_bytes, slot_bytes),
             log_bytes=max(base.nbytes // count, min(_SMALLEST_LOG // count, _MOST_PACKETS * packet_bytes)),
-            requests=1 + transport.blocks * slot_bytes * count // base.nbytes,  # enough to fill all lanes
+            requests=1 + transport.blocks * slot_bytes * count // base.nbytes,  # enough to fill all mailboxes
         )
 
     def _changed(self, block: int) -> None:
@@ -66,16 +63,16 @@ class SharedBase:
             if part.start < part.stop:
                 self._flat.write_back(part)
 
-    # ---- calls of the method
+    # ---- called by the exchange
 
     def begin(self) -> None:
-        """Make the weights of this worker the base."""
+        """Initialize the global weights from this worker's local weights."""
         for block in self.blocks:
             self.weights.take_weights(block)
         self.delivery.begin(int(checksum(self.weights.vector)))
 
     def send(self, block: int, header: Header, rule: OuterRule) -> None:
-        """Make a packet from the progress of a block. On a GPU it is added and sent once it is in host memory."""
+        """Create a block's outer update. On a GPU, it is applied and sent once its copy to the host completes."""
         packet = self.weights.make_packet(block, header, rule)
         self._changed(block)
         self._completions.add(self.backend.record(), partial(self._send_if_good, block, packet))
@@ -96,37 +93,34 @@ class SharedBase:
             )
 
     def keep_progress(self, block: int) -> None:
-        """Move a block of the base to the weights without a packet, because this worker is alone."""
+        """Copy a block of the local weights directly into the global weights, for a worker without peers."""
         self.weights.take_weights(block)
         self.delivery.count_without_packet(block)
 
     def exchange(self, now: float) -> None:
-        """Add the packets that have arrived or are complete, and send what the peers lack."""
+        """Apply the local packets that the device has finished, then run one round of the delivery protocol."""
         self._completions.run_completed()
         self.delivery.exchange(now)
 
     def finish(self) -> None:
-        """Wait until the device has completed all packets, and add them."""
+        """Wait for the device to finish all pending local packets, and apply them."""
         self._completions.finish()
 
     def reset_weights(self) -> None:
-        """Give the worker the weights of the base."""
+        """Reset the local weights to the global weights."""
         for block in self.blocks:
             self.weights.reset_weights(block)
         self._flat.write_back()
 
-    # ---- calls of the protocol
+    # ---- called by the delivery protocol
 
     def add(self, block: int, packet: Bytes) -> None:
-        """Add a packet to the base and to the weights."""
         self.weights.add(block, torch.frombuffer(packet, dtype=torch.uint8))
         self._changed(block)
 
     def copy(self, block: int) -> tuple[Bytes, Event | None]:
-        """Return a copy of a block of the base, and the event after which it is complete."""
         return self.weights.copy_block(block).numpy(), self.backend.record()
 
     def load(self, block: int, data: Bytes) -> None:
-        """Set a block of the base and of the weights to the copy of another worker."""
         self.weights.load_block(block, torch.frombuffer(data, dtype=torch.uint8))
         self._changed(block)

@@ -1,14 +1,14 @@
 """Compression of a vector to one bit per value, with one scale for every group of values.
 
-The signs of a group say little if a few of its values are much larger than the others. A random rotation spreads these
-over the whole group (DRIVE, Vargaftik et al. 2021). Each group takes the signs of its values or those of the rotated
-values, whichever leave the smaller error. On average they carry at least half of its squared norm, whatever its values.
+Sign quantization is inaccurate for groups with outliers. A random rotation spreads outliers over the whole group
+(DRIVE, Vargaftik et al. 2021). Each group is quantized with or without rotation, whichever gives the smaller error. In
+expectation, this preserves at least half of the squared norm of any input.
 
-The rotation flips random signs and multiplies by a Hadamard matrix. Expanding a group only adds small whole numbers
-before it applies the scale, so all devices get the same result, also with TF32.
+The rotation is a random sign flip followed by a Hadamard transform. Decompression only adds small integers before
+applying the scale, so the result is bitwise identical on all devices, even with TF32.
 
-Values have the shape [groups, 8, width], scales [groups, 1, 1] and signs [groups, 1, width]: byte i has the sign of
-value i of each of the 8 rows. The scale of a rotated group is negative. No operation makes the host wait for a GPU.
+Values have the shape [groups, 8, width], scales [groups, 1, 1] and signs [groups, 1, width], where byte i packs the 8
+signs of column i. A negative scale marks a rotated group. No operation synchronizes the host with the GPU.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from torch import Tensor
 
 GROUP = 512
 _GROUPS = GROUP, 64, 8
-"""The end of a vector has shorter groups."""
+"""Quantization group sizes. The smaller sizes cover the remainder at the end of a vector."""
 SCALE = torch.bfloat16
 ROTATIONS = 4096
 """Number of different rotations."""
 _CPU_PIECE = 1 << 19
-"""With smaller pieces the calls of torch take more time, and larger ones do not stay in the cache of the processor."""
+"""Smaller chunks add PyTorch dispatch overhead, and larger chunks do not fit in the CPU cache."""
 _GPU_PIECE = 1 << 23
-"""On a GPU, smaller pieces need more kernels, and larger ones more memory."""
+"""On a GPU, smaller chunks need more kernel launches, and larger chunks need more memory."""
 _SIGN_BIT = -(1 << 31)
 _BITS_OF_ONE = 0x3F800000
 
 
 class Piece(NamedTuple):
-    """Groups of one length that are processed together. `start` values and `first_group` groups precede them."""
+    """A chunk of equal-sized quantization groups, at element offset `start` and group offset `first_group`."""
 
     start: int
     first_group: int
@@ -44,34 +44,31 @@ class Piece(NamedTuple):
     width: int
 
     def values(self, vector: Tensor) -> Tensor:
-        """Return this piece of a vector."""
         return vector.narrow(0, self.start, self.groups * 8 * self.width).view(self.groups, 8, self.width)
 
     def scales(self, scales: Tensor) -> Tensor:
-        """Return this piece's part of the scales of a vector."""
         return scales.narrow(0, self.first_group, self.groups).view(self.groups, 1, 1)
 
     def signs(self, signs: Tensor) -> Tensor:
-        """Return this piece's part of the signs of a vector."""
         return signs.narrow(0, self.start // 8, self.groups * self.width).view(self.groups, 1, self.width)
 
 
 def pieces_of(length: int, device: torch.device) -> Iterator[Piece]:
-    """Divide a vector whose length is a multiple of 8."""
-    most_values = _CPU_PIECE if device.type == "cpu" else _GPU_PIECE
+    """Split a vector, whose length must be a multiple of 8, into chunks for compression."""
+    max_numel = _CPU_PIECE if device.type == "cpu" else _GPU_PIECE
     start = first_group = 0
-    for group in _GROUPS:
-        while groups := min(length - start, most_values) // group:
-            yield Piece(start, first_group, groups, group // 8)
-            start += groups * group
+    for group_size in _GROUPS:
+        while groups := min(length - start, max_numel) // group_size:
+            yield Piece(start, first_group, groups, group_size // 8)
+            start += groups * group_size
             first_group += groups
 
 
 def groups_in(length: int) -> int:
-    """Return the number of scales of a vector."""
+    """Return the number of quantization groups, and therefore of scales, for a vector of this length."""
     count = 0
-    for group in _GROUPS:
-        groups, length = divmod(length, group)
+    for group_size in _GROUPS:
+        groups, length = divmod(length, group_size)
         count += groups
     return count
 
@@ -82,10 +79,7 @@ def compressed_bytes(length: int) -> int:
 
 
 def carried_share(planes: int) -> float:
-    """Return the factor between what a packet stands for, on average, and values that are normally distributed.
-
-    Each plane compresses what those before it have left out.
-    """
+    """Return the expected fraction of a Gaussian vector that survives `planes` rounds of residual sign quantization."""
     return 1 - (1 - 2 / math.pi) ** planes
 
 
@@ -95,10 +89,10 @@ def _hadamard(size: int) -> Tensor:
 
 
 class SignCompression:
-    """Compresses and expands pieces in float32 on one device. `rotation` is any whole number, which selects one.
+    """Quantizes and dequantizes float32 chunks on one device. Any integer `rotation` selects a random rotation.
 
     Attributes:
-        selects_groups: whether `expand` transforms only the rotated groups. On a GPU the host would wait to find them.
+        selects_groups: whether `expand` transforms only the rotated groups. Off on GPUs, where `nonzero` synchronizes.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -106,24 +100,24 @@ class SignCompression:
         self._shifts = torch.arange(31, 23, -1, dtype=torch.int32, device=device).view(8, 1)
         self._place_values = 1 << (31 - self._shifts)
         self._hadamard = {size: _hadamard(size).to(device) for size in (1, 8, 16, 32)}
-        # All hosts need the same flips, and the random numbers of torch may change with its version.
+        # Use a hash, because all hosts need the same sign flips and PyTorch's RNG may differ between versions.
         random_bytes = hashlib.shake_128(b"gosgd").digest(ROTATIONS + GROUP)
         self._flips = torch.tensor([1 - byte % 2 * 2 for byte in random_bytes], dtype=torch.float32, device=device)
 
     def compress(self, values: Tensor, rotation: int, scales: Tensor, signs: Tensor) -> None:
-        """Write the signs of each group and their best scale, and subtract what they stand for from the values."""
+        """Write each group's signs and optimal scale, and leave the quantization residual in `values`."""
         rotated = self._transform(values * self._flips_for(values, rotation))
         plain_scales = values.abs().mean((1, 2), keepdim=True)
         rotated_scales = rotated.abs().mean((1, 2), keepdim=True).mul_(values[0].numel() ** -0.5)
-        rotates = rotated_scales > plain_scales
-        scales.copy_(torch.where(rotates, -rotated_scales, plain_scales))
-        chosen = rotated.mul_(rotates).addcmul_(values, ~rotates)  # on a CPU several times as fast as `where`
+        use_rotation = rotated_scales > plain_scales
+        scales.copy_(torch.where(use_rotation, -rotated_scales, plain_scales))
+        chosen = rotated.mul_(use_rotation).addcmul_(values, ~use_rotation)  # on a CPU several times as fast as `where`
         all_bits_if_negative = chosen.view(torch.int32).bitwise_right_shift_(31)
         signs.copy_(all_bits_if_negative.bitwise_and_(self._place_values).sum(1, keepdim=True, dtype=torch.int32))
         values.sub_(self.expand(rotation, scales.float(), signs))
 
     def expand(self, rotation: int, scales: Tensor, signs: Tensor) -> Tensor:
-        """Return the values that signs and scales in float32 stand for."""
+        """Dequantize packed signs with their float32 scales."""
         units = (signs.int() << self._shifts).bitwise_and_(_SIGN_BIT).bitwise_or_(_BITS_OF_ONE).view(torch.float32)
         flips, is_rotated = self._flips_for(units, rotation), scales < 0
         if self.selects_groups:
@@ -141,7 +135,9 @@ class SignCompression:
         groups, length = len(values), 8 * values.shape[2]
         rows = 16 if length == GROUP else 8  # two matrices of similar size need the fewest operations
         grid = values.view(groups, rows, length // rows)
-        # Autocast leaves operations with `out` alone.
-        of_rows = torch.matmul(grid, self._hadamard[length // rows], out=torch.empty_like(grid))
-        of_both = torch.bmm(self._hadamard[rows].expand(groups, rows, rows), of_rows, out=torch.empty_like(grid))
-        return of_both.view_as(values)
+        # `out=` keeps autocast from lowering the precision.
+        row_transformed = torch.matmul(grid, self._hadamard[length // rows], out=torch.empty_like(grid))
+        transformed = torch.bmm(
+            self._hadamard[rows].expand(groups, rows, rows), row_transformed, out=torch.empty_like(grid)
+        )
+        return transformed.view_as(values)

@@ -1,11 +1,11 @@
-"""The rule by which every member applies every sum of gradients exactly once.
+"""Commit protocol that makes every worker apply each all-reduced gradient exactly once.
 
-An all-reduce can succeed on some members and fail on others. So a member that has the sum does not apply it yet. It
-takes part in a small all-gather, and *commits* the sum if that succeeds. Then every member of the group has the
-sum. In the next group, a member whose all-gather has failed learns from the others whether one has committed:
-if so, it commits the sum that it holds; if not, nobody has, and the sum is formed again.
+An all-reduce can succeed on some workers and fail on others, so a worker does not apply the result immediately. It
+first joins a small all-gather, whose success proves that every worker has the result, and only then *commits*. If the
+all-gather fails, the worker asks its peers in the next process group whether any of them committed. If so, it commits
+its pending result too; otherwise the all-reduce is repeated.
 
-Nothing here waits, so that a test can try every interleaving.
+This module never blocks, so that tests can explore every interleaving.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from typing import NamedTuple
 
 
 class Standing(NamedTuple):
-    """How far a member is. The members of a new group tell each other.
+    """A worker's position in the commit protocol, which is all-gathered when a new process group forms.
 
     Attributes:
-        in_job: whether its state is that of a group. Otherwise it is initial, or comes from a checkpoint.
-        steps: that its state contains.
-        sums: that it has committed since its last step. A loop may have several backward passes for one step.
-        committed: name of the last sum that it has committed. Members with the same name have the same state.
-        pending: name of a later sum that it has, but has not committed.
+        in_job: True once the worker has synced with a group; False for freshly initialized or checkpointed state.
+        steps: number of optimizer steps taken.
+        sums: all-reduces committed since the last step. A step may have several backward passes.
+        committed: ID of the last committed all-reduce. Workers with the same ID have the same state.
+        pending: ID of an all-reduce that has completed locally but is not committed yet.
     """
 
     in_job: bool
@@ -34,25 +34,25 @@ class Standing(NamedTuple):
 
     @property
     def progress(self) -> tuple[bool, int, int]:
-        """Orders members by how far they are. A running job has priority over any checkpoint."""
+        """Sort key for finding the most advanced worker. A running job takes priority over any checkpoint."""
         return self.in_job, self.steps, self.sums
 
 
 class Action(Enum):
-    """What a member of a new group does to reach the state of the furthest one."""
+    """How a worker catches up with the most advanced worker of a new process group."""
 
     CONTINUE = auto()
     COMMIT = auto()
-    """It commits its pending sum."""
+    """Commit the pending all-reduce result."""
     RECEIVE = auto()
-    """It takes the state of the furthest member."""
+    """Load the full training state from the most advanced worker."""
 
 
 class Commits:
-    """The sums of one member.
+    """Tracks one worker's pending and committed gradient all-reduces.
 
     Args:
-        name: of its initial state, which differs from that of every other member.
+        name: ID of the worker's initial state, unique among all workers.
     """
 
     def __init__(self, name: str, steps: int) -> None:
@@ -61,42 +61,41 @@ class Commits:
         self._count = 0
 
     def enter_group(self, name: str) -> None:
-        """Take note that all members of a new group have one state. No two groups have the same name."""
+        """Record that all workers of a new process group are in sync. `name` must be unique to that group."""
         self._group, self._count = name, 0
         self.standing = self.standing._replace(in_job=True)
 
     def sum_arrived(self) -> None:
-        """Take note that this member has the next sum of its group. Call it before the all-gather."""
+        """Mark a locally completed all-reduce as pending. Call this before the commit all-gather."""
         self._count += 1
         self.standing = self.standing._replace(pending=f"{self._group}/{self._count}")
 
     def commit(self) -> None:
-        """Take note that the pending sum will be applied."""
+        """Mark the pending all-reduce as committed."""
         standing = self.standing
         assert standing.pending is not None
         self.standing = standing._replace(sums=standing.sums + 1, committed=standing.pending, pending=None)
 
     def discard(self) -> None:
-        """Take note that no member will commit the pending sum."""
+        """Drop the pending all-reduce, once it is known that no worker will commit it."""
         self.standing = self.standing._replace(pending=None)
 
     def count_step(self, steps: int) -> None:
-        """Take note that the optimizer has made a step."""
         self.standing = self.standing._replace(steps=steps, sums=0)
 
     def received(self, source: Standing) -> None:
-        """Take note that this member has taken the state of another one."""
+        """Adopt the commit state of the worker whose training state was just loaded."""
         self.standing = source._replace(pending=None)
 
 
 def reconcile(standings: Sequence[Standing]) -> tuple[int, list[Action]]:
-    """Return the index of the furthest member of a new group, and what each member does."""
+    """Return the index of a new group's most advanced worker, and each worker's catch-up action."""
     source = max(range(len(standings)), key=lambda index: standings[index].progress)
-    furthest = standings[source]
+    most_advanced = standings[source]
 
     def action(standing: Standing) -> Action:
-        if (standing.committed, standing.steps) == (furthest.committed, furthest.steps):
+        if (standing.committed, standing.steps) == (most_advanced.committed, most_advanced.steps):
             return Action.CONTINUE
-        return Action.COMMIT if standing.pending == furthest.committed else Action.RECEIVE
+        return Action.COMMIT if standing.pending == most_advanced.committed else Action.RECEIVE
 
     return source, [action(standing) for standing in standings]

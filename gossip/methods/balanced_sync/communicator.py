@@ -1,7 +1,7 @@
-"""NCCL's communicator of a group, with the thread that aborts it.
+"""An NCCL communicator with a watchdog thread that can abort it.
 
-A kernel of NCCL waits for a dead peer without end. So does every thread that then waits for the device, and the
-training thread may do so anywhere: in `cudaFree` when memory is short, or in `.item()`. Only another thread can abort.
+An NCCL kernel waits forever for a failed peer, which blocks any thread that synchronizes with the device. The training
+thread can do that anywhere, such as in `.item()` or in `cudaFree` under memory pressure, so another thread must abort.
 """
 
 from __future__ import annotations
@@ -18,20 +18,17 @@ import torch.distributed as dist
 
 _WATCH_S = 0.25
 _SETTINGS = {"TORCH_NCCL_BLOCKING_WAIT": "1", "TORCH_NCCL_NAN_CHECK": "0"}
-"""The first one starts no watchdog of torch. After an error, that would sleep for a minute with a lock that operations
-need, and then end the process or abort the communicator, after which a failed operation reports success. The second
-one allows gradients that have overflowed in float16."""
+"""Blocking wait disables PyTorch's watchdog. After an error, that watchdog would sleep for a minute holding a lock that
+collectives need, then kill the process or abort the communicator, which makes failed operations report success. The NaN
+check is disabled to allow float16 gradient overflow."""
 
 
 class Communicator:
-    """The NCCL backend of one member.
+    """Owns one worker's `ProcessGroupNCCL` and its watchdog thread.
 
     Args:
         pg_options: as for `init_process_group`; see `nccl_options`.
-        must_abort: is called often in the watching thread. It must not use the device, whose calls may block.
-
-    Attributes:
-        backend: torch's `ProcessGroupNCCL`.
+        must_abort: polled by the watchdog thread. It must not make CUDA calls, which may block.
     """
 
     def __init__(
@@ -51,20 +48,20 @@ class Communicator:
         nccl: Any = dist.ProcessGroupNCCL
         options = nccl_options(nccl.Options(), pg_options)
         options._timeout = timedelta(seconds=2 * timeout_s)
-        # These two are read once in a process. NCCL would otherwise connect further in a later operation, and block.
+        # Both variables are read once per process. Disable lazy connection, which could block in a later collective.
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(round(timeout_s)))
         os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
-        with _environment(_SETTINGS):  # the constructor reads them
+        with _environment(_SETTINGS):  # `ProcessGroupNCCL` reads these variables in its constructor
             self.backend = nccl(store, rank, size, options)
-        torch.cuda.empty_cache()  # NCCL's buffers are outside torch's cache, which may have taken all memory by now
+        torch.cuda.empty_cache()  # NCCL allocates outside the caching allocator, which may hold all GPU memory
 
     def connect(self) -> Any:
-        """Begin the first operation, and return its work. NCCL connects in it, which blocks the calling thread."""
+        """Launch a warm-up all-reduce and return its `Work`. This blocks while NCCL connects."""
         try:
-            self._first_sum = torch.zeros(1, device=self._device)  # its kernel may write to it until the abort
+            self._first_sum = torch.zeros(1, device=self._device)  # kept alive while the kernel may write to it
             return self.backend.allreduce([self._first_sum])
         finally:
-            self._watcher.start()  # until now torch has held a lock that `abort` needs
+            self._watcher.start()  # not earlier: while connecting, PyTorch holds a lock that `abort` needs
 
     def _watch(self) -> None:
         try:
@@ -74,19 +71,19 @@ class Communicator:
             self.backend.abort()
 
     def close(self) -> None:
-        """Abort the communicator. If it is still connecting, that happens afterwards and is not waited for."""
+        """Abort the communicator. If it is still connecting, return at once; the watchdog aborts it afterwards."""
         self._closed.set()
         if self._watcher.is_alive():
             self._watcher.join()
 
 
 def nccl_options(options: Any, given: Any) -> Any:
-    """Prepare new options of NCCL for a group that can be given up, and return them.
+    """Configure fresh NCCL options for an abortable process group, and return them.
 
-    Of a user's options they take those that only tune streams and kernels. The others would undo the abort: `blocking`
-    forbids it, and `split_from` needs all ranks of another group. The user's object may serve several groups.
+    Only stream and kernel tuning is copied from the user's options: `blocking` would prevent aborts, and `split_from`
+    needs all ranks of another group. The user's object is not modified, because several groups may share it.
     """
-    options.config.blocking = 0  # NCCL can abort a communicator at any time only in this mode
+    options.config.blocking = 0  # only a non-blocking communicator can be aborted at any time
     if isinstance(given, type(options)):
         options.is_high_priority_stream = given.is_high_priority_stream
         for name in ("cga_cluster_size", "min_ctas", "max_ctas"):
@@ -96,12 +93,12 @@ def nccl_options(options: Any, given: Any) -> Any:
 
 @contextlib.contextmanager
 def _environment(settings: Mapping[str, str]) -> Iterator[None]:
-    before = {name: os.environ.get(name) for name in settings}
+    saved_values = {name: os.environ.get(name) for name in settings}
     os.environ.update(settings)
     try:
         yield
     finally:
-        for name, value in before.items():
+        for name, value in saved_values.items():
             if value is None:
                 del os.environ[name]
             else:

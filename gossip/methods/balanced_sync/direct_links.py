@@ -1,6 +1,6 @@
-"""A TCP connection between every two members of a group, for the small message of each commit.
+"""A full mesh of TCP connections for the small all-gather that commits each gradient all-reduce.
 
-gloo hands each message through two further threads. While all cores are busy, that takes milliseconds.
+gloo passes each message through two extra threads, which adds milliseconds of latency when all CPUs are busy.
 """
 
 from __future__ import annotations
@@ -17,37 +17,37 @@ _GREETING_BYTES = 20
 
 
 class DirectLinks:
-    """The connections of one member. Its methods raise an `OSError` if one of them fails.
+    """One worker's TCP connections to all its peers. Methods raise `OSError` if a connection fails.
 
     Args:
-        host: the address at which the others reach this member.
-        look: is called after each `look_s` of a wait, and ends the wait by an exception.
+        host: the address at which peers can reach this worker.
+        look: called every `look_s` seconds while waiting. It may raise to abort the wait.
 
     Attributes:
-        card: what the others need to connect. Its token keeps strangers from taking their place.
+        card: the (host, port, token) that peers connect to. The token keeps other processes from posing as a peer.
     """
 
-    def __init__(self, rank: int, host: str, look: Callable[[], None], look_s: float) -> None:
+    def __init__(self, rank: int, host: str, check_liveness: Callable[[], None], check_interval_s: float) -> None:
         self._rank = rank
-        self._look = look
-        self._look_s = look_s
+        self._look = check_liveness
+        self._look_s = check_interval_s
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
-        self._listener.settimeout(look_s)
+        self._listener.settimeout(check_interval_s)
         self._token = secrets.token_hex(8)
         self._links: dict[int, socket.socket] = {}
         self.card = host, self._listener.getsockname()[1], self._token
 
-    def connect(self, cards: Sequence[Any]) -> None:
-        """Call the lower members, and accept the higher ones."""
-        for rank, (host, port, token) in enumerate(cards[: self._rank]):
+    def connect(self, endpoints: Sequence[Any]) -> None:
+        """Connect to all lower ranks, and accept connections from all higher ranks."""
+        for rank, (host, port, token) in enumerate(endpoints[: self._rank]):
             while rank not in self._links:
                 try:
                     self._links[rank] = socket.create_connection((host, port), _CONNECT_S)
                 except TimeoutError:
                     self._look()
             self._links[rank].sendall(f"{token}{self._rank:04}".encode())
-        while len(self._links) < len(cards) - 1:
+        while len(self._links) < len(endpoints) - 1:
             self._accept()
         self._listener.close()
         for link in self._links.values():
@@ -60,17 +60,17 @@ class DirectLinks:
             self._look()
             return
         try:
-            greeting = self._receive({0: link}, _GREETING_BYTES)[0]
+            handshake = self._receive({0: link}, _GREETING_BYTES)[0]
         except BaseException:
             link.close()
             raise
-        if greeting.startswith(self._token.encode()):
-            self._links[int(greeting[len(self._token) :])] = link
+        if handshake.startswith(self._token.encode()):
+            self._links[int(handshake[len(self._token) :])] = link
         else:
             link.close()
 
     def gather(self, own: bytes) -> list[bytes]:
-        """Return the bytes of every member, which must be equally many."""
+        """All-gather one byte string per worker. All strings must have the same length."""
         for link in self._links.values():
             link.sendall(own)
         messages = self._receive(self._links, len(own)) | {self._rank: own}
@@ -78,23 +78,23 @@ class DirectLinks:
 
     def _receive(self, links: dict[int, socket.socket], size: int) -> dict[int, bytes]:
         messages = dict.fromkeys(links, b"")
-        with selectors.PollSelector() as waiting:
+        with selectors.PollSelector() as selector:
             for rank, link in links.items():
-                waiting.register(link, selectors.EVENT_READ, rank)
-            while waiting.get_map():
-                ready = [key.data for key, _ in waiting.select(self._look_s)]
+                selector.register(link, selectors.EVENT_READ, rank)
+            while selector.get_map():
+                ready = [key.data for key, _ in selector.select(self._look_s)]
                 for rank in ready:
                     if not (data := links[rank].recv(size - len(messages[rank]))):
                         raise ConnectionResetError("a worker has closed its connection")
                     messages[rank] += data
                     if len(messages[rank]) == size:
-                        waiting.unregister(links[rank])
+                        selector.unregister(links[rank])
                 if not ready:
                     self._look()
         return messages
 
     def close(self) -> None:
-        """End the connections, also if a forked loader process has copies of them."""
+        """Shut down the connections, even if a forked DataLoader worker has inherited the sockets."""
         for link in (self._listener, *self._links.values()):
             with contextlib.suppress(OSError):
                 link.shutdown(socket.SHUT_RDWR)

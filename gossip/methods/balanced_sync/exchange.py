@@ -1,7 +1,7 @@
-"""Fully synchronous SGD with every batch divided by speed, on workers that may die, freeze and join.
+"""Synchronous SGD that splits each global batch by worker speed, and tolerates workers that fail, hang or join.
 
-Every row of K is (0, n_1/N, ..., n_M/N), where worker m computes n_m of the N samples of a step. So the update is that
-of one process with the whole batch, up to rounding.
+Every row of the mixing matrix K is (0, n_1/N, ..., n_M/N), where worker m computes n_m of a step's N samples. Up to
+rounding, the update therefore equals single-process training on the whole batch.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ from gosgd.gossip.weights.tensor_pieces import checksum, pieces
 from gosgd.utils.errors import UserError
 
 _COMPARED_EVERY = 100
-"""Steps between two comparisons of the workers' weights. Different GPUs may round the same update differently."""
+"""Steps between checksum comparisons of the workers' weights, since different GPUs may round updates differently."""
 _FINGERPRINT = 0x62616C616E636564
-"""Keeps workers of other methods with the same model out of the job."""
+"""Mixed into the model fingerprint, so that workers running another exchange method cannot join the job."""
 
 
 class BalancedSyncConfig(MethodConfig):
@@ -65,12 +65,11 @@ class BalancedSyncConfig(MethodConfig):
     publishes: ClassVar[bool] = False
 
     def exchanges(self, workers: int) -> Schedule:
-        """All workers and w~ take the mean of the workers after every step, weighted by their parts."""
+        """Model every step as an average of all workers, weighted by their shares of the batch."""
         ratio = None if isinstance(self.split, str) or len(self.split) != workers else tuple(self.split)
         return [SyncMixing("every step", Average(all_workers(workers), CENTER, ratio), always=True)]
 
     def assumption(self) -> str:
-        """Return that the speeds are unknown before the training."""
         return (
             "assumes equally fast workers; otherwise each worker's column is weighted by its speed"
             if self.split == "auto"
@@ -78,11 +77,10 @@ class BalancedSyncConfig(MethodConfig):
         )
 
     def copies(self, dimension: int) -> float:
-        """Return 1: the sum of the gradients, beside the local one."""
+        """Count one model-sized buffer, which holds the all-reduced gradients separately from the local ones."""
         return 1.0
 
     def check(self, workers: int) -> None:
-        """Check the ratio, and refuse a trace."""
         if self.trace != "off":
             raise UserError(
                 f"got trace={self.trace} with balanced_sync, expected off: it is equivalent to single-process"
@@ -137,18 +135,18 @@ class BalancedSync(Exchange):
             KEPT,
             OUTSIDE,
             UNFROZEN,
-        }  # all workers compute them from the same gradients
-        self._sums_by_itself = True  # whether a backward pass ends with a sum
+        }  # these tensors stay in sync because all workers apply the same gradients
+        self._sums_by_itself = True  # False inside `no_sync`
         self._sum_is_queued = False
         self._has_local_gradient = False
         self._largest_pass: int | None = None
-        self._is_timed = False  # the first step of a process loads and compiles
+        self._is_timed = False  # the first step is not timed, because it includes data loading and compilation
         self._weights_differ = False
         self._idle: set[int] = set()
         self.status.set_part(0)
 
     def _open_transport(self) -> Transport:
-        """Open a transport without messages. It carries only the states and the notes of the members."""
+        """Open a transport that carries only worker status and quorum state, and no weight messages."""
         job, spec = self.job, self._vector_spec()
         spec = replace(spec, fingerprint=spec.fingerprint ^ _FINGERPRINT, blocks=1, slot_bytes=8)
         if job.hosts is None:
@@ -161,32 +159,30 @@ class BalancedSync(Exchange):
     def share(self, *objects: Stateful) -> None:
         """Register objects, such as a scheduler or a `GradScaler`, whose state is sent to joining workers.
 
-        All workers must name the same objects in the same order, before their first step. Weights, buffers and the
-        optimizers of `attach` are always received.
+        All workers must register the same objects in the same order, before their first step. Weights, buffers and the
+        optimizers passed to `attach` are always sent.
         """
         self._state.objects += objects
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
-        """Refuse a trace."""
         raise UserError(
             "balanced_sync cannot record a trace: the method is equivalent to single-process training, so there is no"
             " weight exchange to replay"
         )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the step of the job."""
         return {"job_step": self.steps}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Check a state from `state_dict`. The step count is an argument of `start`."""
+        """Only validate the state. The step count is restored through `start(steps)`."""
         self._check_state(state, "job_step")
 
-    # ---- start
+    # ---- startup
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:
-        """Join the job, and take the state of the worker that is furthest. Return whether `steps` has changed by that.
+        """Join the job and load the most advanced worker's state. Return whether that changed the step count.
 
-        If `interrupted` ends the wait, this worker has no weights, and `close` lets it leave at once.
+        If `interrupted` ends the wait, this worker has no weights, and `close` returns immediately.
         """
         self._interrupted = interrupted
         if self.status.started:
@@ -221,7 +217,7 @@ class BalancedSync(Exchange):
         self.continue_at(steps)
         self._timer.reset()
 
-    # ---- a loop that lets the exchange divide its batches
+    # ---- training loops that use `compute_gradient` to split a global batch
 
     def compute_gradient(
         self,
@@ -242,7 +238,7 @@ class BalancedSync(Exchange):
             exchange.compute_gradient(backward, samples=256)
             optimizer.step()
 
-        A worker that was left behind takes the state of the others in this call, so `steps` may have grown after it.
+        A worker that had dropped out reloads its peers' state in this call, so `steps` may jump forward.
 
         Args:
             backward: runs a forward and a backward pass. It may be called any number of times, or not at all. If it
@@ -250,104 +246,108 @@ class BalancedSync(Exchange):
             samples: the global batch size, or a function of the step that returns it.
             largest_pass: maximum micro-batch size.
             smallest_pass: minimum micro-batch size, such as 2 with batch normalization; the same on all workers.
-            totals: tensors that `backward` adds to. They are set to 0 first, and end as the sum of all workers.
+            totals: tensors that `backward` accumulates into. They are zeroed first and summed over all workers.
 
         Raises:
-            StoppedError: `interrupted` of `start` has returned True while this worker waited for others.
+            StoppedError: the `interrupted` callback passed to `start` returned True while waiting for other workers.
         """
         self._prepare_sum()
-        total = self._sum
-        total.follow_parameters()
-        total.totals = totals
+        reducer = self._sum
+        reducer.follow_parameters()
+        reducer.totals = totals
         self._state.note_buffers()
-        total.drop_gradient()
+        reducer.drop_gradient()
         self._timer.reset()
-        batch = 0
+        batch_size = 0
 
         def compute(group: QuorumGroup) -> None:
-            nonlocal batch
-            batch = samples(self.steps) if callable(samples) else samples
-            if not total.held:
+            nonlocal batch_size
+            batch_size = samples(self.steps) if callable(samples) else samples
+            if not reducer.held:
                 self._timer.reset()
-            missing = self._own_parts(gaps(batch, total.covered), group, smallest_pass)
-            self._make_passes(backward, missing, batch, largest_pass, smallest_pass)
+            missing = self._own_parts(gaps(batch_size, reducer.covered), group, smallest_pass)
+            self._make_passes(backward, missing, batch_size, largest_pass, smallest_pass)
 
         def report() -> Report:
             measured = self._timer.seconds()
-            seconds = self.job.clock.compute_seconds(total.samples, measured if self._is_timed else 0.0)
-            return Report(seconds=seconds, batch=batch, checksum=self._checksum(), began=self.job.clock.step_began())
+            seconds = self.job.clock.compute_seconds(reducer.samples, measured if self._is_timed else 0.0)
+            return Report(
+                seconds=seconds, batch=batch_size, checksum=self._checksum(), began=self.job.clock.step_began()
+            )
 
         try:
             with self.no_sync():
-                total.run(compute, report)
+                reducer.run(compute, report)
         except BaseException as error:
-            self._membership.give_up_group(repr(error))  # a part of the buckets may have been sent
+            self._membership.give_up_group(repr(error))  # some buckets may already be in an all-reduce
             self._has_local_gradient = False
-            total.drop_gradient()  # so that the state can be saved
+            reducer.drop_gradient()  # leave a consistent state for checkpointing
             raise
         finally:
-            total.totals = ()
+            reducer.totals = ()
         self._after_sum()
-        if total.has_fresh_outcome:
+        if reducer.has_fresh_outcome:
             self._follow_speeds(smallest_pass)
 
     def skip_measurement(self) -> None:
-        """Keep the time of the present step from counting for this worker's speed. Call it in `backward`."""
+        """Exclude the current step from this worker's speed estimate. Call this from the `backward` callback."""
         self._is_timed = False
 
-    def _own_parts(self, missing: Sequence[range], group: QuorumGroup, smallest: int) -> list[range]:
-        ranks = [member.rank for member in self._membership.members]
-        own = []
+    def _own_parts(self, missing: Sequence[range], group: QuorumGroup, min_size: int) -> list[range]:
+        ranks = [worker_id.rank for worker_id in self._membership.members]
+        local_ranges = []
         for gap in missing:
-            parts = self._split.parts(len(gap), ranks, smallest)
-            own.append(gap[sum(parts[: group.rank]) :][: parts[group.rank]])
-        return own
+            parts = self._split.parts(len(gap), ranks, min_size)
+            local_ranges.append(gap[sum(parts[: group.rank]) :][: parts[group.rank]])
+        return local_ranges
 
     def _make_passes(
-        self, backward: Callable[[Part], object], parts: list[range], batch: int, largest: int | None, smallest: int
+        self, backward: Callable[[Part], object], parts: list[range], batch: int, max_size: int | None, min_size: int
     ) -> None:
-        total = self._sum
+        reducer = self._sum
         while True:
-            limit = min(filter(None, (largest, self._largest_pass)), default=None)
-            todo = [one for part in parts for one in passes(part, limit, smallest)]
-            repeated = [*total.held, *parts]
+            limit = min(filter(None, (max_size, self._largest_pass)), default=None)
+            micro_batches = [micro_batch for part in parts for micro_batch in passes(part, limit, min_size)]
+            retry_ranges = [*reducer.held, *parts]
             self._timer.start()
             try:
-                for index, one in enumerate(todo):
-                    if index == len(todo) - 1:
-                        total.overlap_next_pass()
-                    backward(Part(self.steps, slice(one.start, one.stop), len(one) / batch))
-                    total.held.append(one)
-                    total.samples += len(one)
+                for index, micro_batch in enumerate(micro_batches):
+                    if index == len(micro_batches) - 1:
+                        reducer.overlap_next_pass()
+                    backward(Part(self.steps, slice(micro_batch.start, micro_batch.stop), len(micro_batch) / batch))
+                    reducer.held.append(micro_batch)
+                    reducer.samples += len(micro_batch)
             except RuntimeError as error:
-                if not is_out_of_memory(error) or len(one) < 2 * smallest:
+                if not is_out_of_memory(error) or len(micro_batch) < 2 * min_size:
                     raise
-                self._largest_pass = -(-len(one) // 2)
+                self._largest_pass = -(-len(micro_batch) // 2)
             else:
                 self._timer.stop()
                 return
-            # The buckets that have been sent were complete. All other gradients contain a part of the failed pass.
+            # Buckets that were already sent are valid. The failed pass has corrupted the rest, so recompute them.
             log.warning(
-                "worker %d: out of memory with %d samples; retrying with smaller micro-batches", self.me.rank, len(one)
+                "worker %d: out of memory with %d samples; retrying with smaller micro-batches",
+                self.me.rank,
+                len(micro_batch),
             )
-            total.buckets.send_when_ready(None)
-            total.drop_gradient()
+            reducer.buckets.send_when_ready(None)
+            reducer.drop_gradient()
             self._timer.reset()
-            parts = repeated
+            parts = retry_ranges
 
-    def _follow_speeds(self, smallest: int) -> None:
+    def _follow_speeds(self, min_size: int) -> None:
         reports = self._sum.outcome.reports
-        ranks = [member.rank for member in self._membership.members]
-        samples, seconds = [int(one.samples) for one in reports], [one.seconds for one in reports]
-        own_samples = samples[ranks.index(self.me.rank)]
-        self.status.set_part(own_samples)
-        self._is_timed |= own_samples > 0
-        self._split.observe(ranks, samples, seconds, smallest)
+        ranks = [worker_id.rank for worker_id in self._membership.members]
+        samples, seconds = [int(report.samples) for report in reports], [report.seconds for report in reports]
+        local_samples = samples[ranks.index(self.me.rank)]
+        self.status.set_part(local_samples)
+        self._is_timed |= local_samples > 0
+        self._split.observe(ranks, samples, seconds, min_size)
         if self.job.clock.simulated:
-            self._simulate_step(max(one.began for one in reports), dict(zip(ranks, seconds, strict=True)))
+            self._simulate_step(max(report.began for report in reports), dict(zip(ranks, seconds, strict=True)))
             seconds = [self._timer.seconds()]  # failure detection stays on the wall clock
         self._membership.set_step_time(max(seconds), self.options.silence_s)
-        idle = self._split.idle(sum(samples), ranks, smallest)
+        idle = self._split.idle(sum(samples), ranks, min_size)
         if idle != self._idle and self.evaluates():
             for rank in sorted(idle - self._idle):
                 self._show(f"worker {rank} gets no samples, because it would only slow the others down")
@@ -356,23 +356,23 @@ class BalancedSync(Exchange):
         self._idle = idle
 
     def _simulate_step(self, began: float, seconds: dict[int, float]) -> None:
-        """Report the computation, the sums of the gradients and the buffers, and the commit."""
+        """Advance the simulated clock by the computation, the gradient and buffer all-reduces, and the commit."""
         clock = self.job.clock
         clock.divide_step(began, seconds)
         clock.all_reduce_gradients(self._sum.buckets.parameters)
         clock.all_reduce(self.flat.vector[self.flat.parameter_size :].nbytes)
         clock.all_gather()
 
-    # ---- a loop in which each worker has its own batches
+    # ---- DDP-style training loops, in which each worker loads its own batches
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
         """Context manager that accumulates gradients locally without an all-reduce, like DDP's `no_sync`."""
-        before, self._sums_by_itself = self._sums_by_itself, False
+        previous, self._sums_by_itself = self._sums_by_itself, False
         try:
             yield
         finally:
-            self._sums_by_itself = before
+            self._sums_by_itself = previous
 
     def _on_gradient(self) -> None:
         self._has_local_gradient = True
@@ -389,7 +389,7 @@ class BalancedSync(Exchange):
         self._sum.run(lambda group: None, lambda: Report(checksum=self._checksum()))
         self._after_sum()
 
-    # ---- both kinds of loop
+    # ---- shared by both styles of training loop
 
     def _prepare_sum(self) -> None:
         if self._closed:
@@ -407,7 +407,7 @@ class BalancedSync(Exchange):
     def _after_sum(self) -> None:
         self._has_local_gradient = False
         reports = self._sum.outcome.reports
-        self._weights_differ = self._sum.has_fresh_outcome and len({one.checksum for one in reports}) > 1
+        self._weights_differ = self._sum.has_fresh_outcome and len({report.checksum for report in reports}) > 1
 
     def step(self) -> None:
         """Count the step. The gradients were summed before the optimizer used them.
@@ -427,7 +427,7 @@ class BalancedSync(Exchange):
         self._state.note_buffers()
 
     def _equalize_weights(self) -> None:
-        """Give all workers the weights of the first one, so that differences in rounding do not add up."""
+        """Broadcast rank 0's weights, so that rounding differences between workers do not accumulate."""
         self._weights_differ = False
         log.info(
             "worker %d: the weights of the workers differ at step %d, and are being resynchronized",
@@ -438,7 +438,7 @@ class BalancedSync(Exchange):
         assert group is not None
         try:
             for piece in pieces(self.flat.vector[: self.flat.parameter_size]):
-                received = piece.clone()  # a failed operation leaves any values
+                received = piece.clone()  # a failed broadcast leaves undefined values in its buffer
                 group.broadcast(received, source=0)
                 piece.copy_(received)
         except GroupBrokenError as error:
@@ -446,7 +446,7 @@ class BalancedSync(Exchange):
         self.flat.write_back()
 
     def stats(self) -> dict[str, float | None]:
-        """Return this worker's part, speed, sent bytes and time in waits, and the numbers of workers and groups."""
+        """Return the local batch size, throughput, traffic, wait time, world size and number of groups formed."""
         return {
             "part": self.status.part,
             "speed": self._split.samples_per_second(self.me.rank),
@@ -456,39 +456,39 @@ class BalancedSync(Exchange):
             "groups": self._sum.groups,
         }
 
-    # ---- progress and consensus: every worker has the model of the job
+    # ---- progress and consensus (every worker holds the consensus model)
 
     @property
     def exchanges_further_tensors(self) -> bool:
-        """True: every tensor with a gradient is kept equal, also if it is unfrozen later."""
+        """Always True: every tensor with a gradient is synchronized, even if it is unfrozen later."""
         return True
 
     @property
     def job_step(self) -> int:
-        """The number of updates."""
         return self.steps
 
     def total_steps(self, earlier: bool = False) -> int:
-        """Return the updates, times the workers with which the job began. Without `earlier`, those of this job."""
-        before = 0 if earlier else max(status.earlier_steps for status in [self.status, *self.transport.all_statuses()])
-        return max(0, self.steps * self.job.workers - before)
+        """Return the step count times the initial world size. `earlier` includes the steps before a resume."""
+        steps_before_resume = (
+            0 if earlier else max(status.earlier_steps for status in [self.status, *self.transport.all_statuses()])
+        )
+        return max(0, self.steps * self.job.workers - steps_before_resume)
 
     def publish(self) -> None:
-        """Do nothing: no worker needs the weights of another one."""
+        """Do nothing, because all workers already have identical weights."""
 
     def all_published(self, job_step: int) -> bool:
-        """Return True."""
         return True
 
     def consensus(self) -> Consensus | None:
-        """Return a copy of this worker's weights, which all workers of its group have."""
+        """Return a copy of the local weights, which are identical on all workers."""
         return Consensus(self.flat.vector.clone(), 0.0, [self.steps] * len(self._membership.members))
 
     def gather(self, value: Any) -> list[Any] | None:
-        """Return a JSON value of every worker. All workers must call this after the same step.
+        """All-gather a JSON value. All workers must call this after the same step.
 
         Returns:
-            None if the process group has failed or changed since that step, so that others may be past this call.
+            None if the process group has failed or changed since that step, because peers may have skipped this call.
         """
         group = self._membership.group
         if group is None or not self._sum.has_fresh_outcome:
@@ -510,13 +510,13 @@ class BalancedSync(Exchange):
         return self.leave(timeout_s, stay)
 
     def evaluates(self) -> bool:
-        """Return whether this worker is the first of its group, or in an elastic job the first of its host."""
+        """Return whether this worker is the lowest rank in its group, or on its host in an elastic job."""
         return self.me == next(filter(self.transport.evaluated_here, self._membership.members), None)
 
-    # ---- end
+    # ---- shutdown
 
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
-        """Leave the job. A worker that has no weights, or has not started and must not stay, leaves at once."""
+        """Leave the job, without coordination if this worker has no weights, or is unstarted and `stay` is False."""
         if self.status.state == State.JOINING or not (self.status.started or stay):
             self.abandon()
             return False

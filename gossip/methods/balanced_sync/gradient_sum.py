@@ -1,11 +1,11 @@
-"""Sums the gradients of all workers exactly once, whoever dies, freezes or joins meanwhile.
+"""Fault-tolerant gradient all-reduce that applies each result exactly once, even if workers fail, hang or join.
 
-One attempt at a sum has these phases. A `GroupBrokenError` in any of them begins the next attempt, in a new group.
+Each attempt has the following phases. A `GroupBrokenError` in any phase starts a new attempt in a new process group.
 
-    form a group    only if there is none: agree on a quorum, connect, and bring all members to one state
-    compute         the caller's passes; complete buckets are sent meanwhile
-    send            the other buckets, and wait for all sums
-    commit          every member sends all others its `Report`; see commits.py
+    form a group    if there is none: agree on a quorum, connect, and sync all workers' state
+    compute         run the caller's forward and backward passes, all-reducing buckets as they become ready
+    send            all-reduce the remaining buckets, and wait for all results
+    commit          all-gather every worker's `Report`; see commits.py
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ _log = logging.getLogger("gosgd")
 
 
 class Report(NamedTuple):
-    """What a member tells the others with each sum. All fields travel as float64.
+    """Per-worker metadata that is all-gathered after each gradient all-reduce. All fields are sent as float64.
 
     Attributes:
-        samples: that its gradient contains. In a loop that divides no batch, a gradient counts as one.
-        seconds: of its own work on them; 0 if they say nothing about its speed.
-        batch: samples of the whole batch; 0 in a loop that divides no batch.
-        checksum: of its weights, in the steps in which they are compared.
-        learning_rates: their sum.
-        sees_applicant: whether a member waits for the next group.
-        send_again: whether its gradient has changed after it was sent.
-        began: the simulated time at which its step began.
+        samples: number of samples in the local gradient; 1 in a DDP-style loop without `compute_gradient`.
+        seconds: local compute time; 0 if the step was not timed.
+        batch: global batch size; 0 in a DDP-style loop.
+        checksum: checksum of the weights, on steps where they are compared.
+        learning_rates: sum of all learning rates.
+        sees_applicant: whether a worker is waiting to join.
+        send_again: whether a gradient changed after its bucket was all-reduced.
+        began: simulated start time of the step.
     """
 
     samples: float = 0.0
@@ -61,29 +61,29 @@ _REPORT = struct.Struct(f"<{len(Report._fields)}d")
 
 
 class Outcome(NamedTuple):
-    """The reports of all members for a committed sum, and for each parameter whether any had a gradient."""
+    """Metadata of a committed all-reduce: every worker's report, and which parameters had a gradient on any worker."""
 
     reports: Sequence[Report]
     used: Sequence[bool]
 
 
 class GradientSum:
-    """The sums of one worker.
+    """Runs one worker's gradient all-reduces, and retries them in a new process group after a failure.
 
     Args:
-        on_gradient: is called in the backward pass for each gradient.
-        on_state: is called with the step count when this worker has taken the state of another one.
+        on_gradient: called for each gradient during the backward pass.
+        on_state: called with the new step count after this worker has loaded a peer's state.
 
     Attributes:
         samples: number of samples that the local gradient contains; see `Report`.
-        held: which samples of a divided batch these are.
-        covered: those that the gradients of all members contained when the group was formed.
-        totals: tensors that the passes add to, which are summed together with the gradient.
-        outcome: of the last sum.
-        has_fresh_outcome: whether that was formed in the present group, so that all its members act on it together.
-        groups: number of groups in which this worker has trained.
-        waited_s: time that it has spent waiting for sums.
-        sent_bytes: of gradients and buffers in its complete sums.
+        held: the ranges of the global batch that the local gradient contains.
+        covered: the ranges that some worker had already computed when the process group was formed.
+        totals: user accumulators that are all-reduced together with the gradients.
+        outcome: metadata of the last committed all-reduce.
+        has_fresh_outcome: whether `outcome` comes from the current group, so that all its workers act on it together.
+        groups: number of process groups in which this worker has trained.
+        waited_s: total time spent waiting for all-reduces.
+        sent_bytes: gradient and buffer bytes sent in completed all-reduces.
     """
 
     def __init__(
@@ -114,7 +114,7 @@ class GradientSum:
         self.sent_bytes = 0
 
     def start(self, name: str, steps: int, interrupted: Callable[[], bool]) -> None:
-        """Join a group. `name` and `steps` describe this worker's own state, which is used if no other is further."""
+        """Join a process group. `name` and `steps` identify the local state, which is used unless a peer is ahead."""
         self.commits = Commits(name, steps)
         self._interrupted = interrupted
         self._state.note_buffers()
@@ -125,11 +125,11 @@ class GradientSum:
                 self._membership.give_up_group(str(error))
 
     def run(self, compute: Callable[[QuorumGroup], None], report: Callable[[], Report]) -> None:
-        """Replace the gradient of every parameter by that of all workers.
+        """All-reduce every parameter's gradient, retrying until the result is committed.
 
         Args:
-            compute: adds what this worker still has to compute to its gradient. It is called again after a failure.
-            report: describes the local gradient.
+            compute: accumulates gradients for this worker's remaining samples. It is called again after a failure.
+            report: returns the metadata of the local gradient.
         """
         while True:
             try:
@@ -156,15 +156,15 @@ class GradientSum:
 
     @property
     def _admits_now(self) -> bool:
-        """Whether the group makes room for a worker, which can only begin with the first backward pass of a step."""
+        """Whether to re-form the group for a joining worker, which is possible only at a step's first all-reduce."""
         return self._admits and self.commits.standing.sums == 0
 
     def overlap_next_pass(self) -> None:
-        """Send the buckets during the next backward pass, which must be the last one before the sum."""
+        """Overlap the all-reduce with the next backward pass, which must be the last of the gradient accumulation."""
         self.buckets.send_when_ready(self._membership.group if self._overlaps and not self._admits_now else None)
 
     def drop_gradient(self) -> None:
-        """Forget all passes of this worker for the present sum."""
+        """Discard the local gradients, accumulators and buffer updates that have not been committed."""
         for parameter in self.buckets.parameters:
             parameter.grad = None
         for total in self.totals:
@@ -173,7 +173,7 @@ class GradientSum:
         self.samples, self.held = 0, []
 
     def follow_parameters(self) -> None:
-        """Make new buckets if other parameters are trained now. No sum may be under way."""
+        """Rebuild the buckets if the set of trainable parameters has changed. No all-reduce may be in flight."""
         if self._has_other_parameters():
             self.buckets.close()
             self.buckets = Buckets(self._state.trained(), self._on_gradient)
@@ -185,56 +185,56 @@ class GradientSum:
 
     def _send(self, group: QuorumGroup) -> None:
         self.buckets.send_rest(group)
-        change = self._state.change_of_buffers().mul_(self.samples)
-        self._further_sums = [change, *(total.clone() for total in self.totals)]
+        delta = self._state.change_of_buffers().mul_(self.samples)
+        self._further_sums = [delta, *(total.clone() for total in self.totals)]
         waits = [group.begin_sum(tensor) for tensor in self._further_sums if tensor.numel()]
         self.buckets.wait()
         for wait in waits:
             wait()
-        self.sent_bytes += all_reduce_bytes(self.buckets.nbytes + change.nbytes, group.size)
+        self.sent_bytes += all_reduce_bytes(self.buckets.nbytes + delta.nbytes, group.size)
         self.commits.sum_arrived()
 
-    def _commit(self, group: QuorumGroup, own: Report) -> bool:
-        """Exchange the reports. Commit the sum and return True, unless they show that it has to be formed again."""
-        own = own._replace(
+    def _commit(self, group: QuorumGroup, local: Report) -> bool:
+        """All-gather the reports and commit the gradients. Return False if the all-reduce must be repeated."""
+        local = local._replace(
             samples=self.samples,
             learning_rates=self._state.learning_rates(),
             sees_applicant=self._membership.has_applicant(),
             send_again=self.buckets.changed_late or self._has_other_parameters(),
         )
-        has_gradient = np.packbits([one.grad is not None for one in self.buckets.parameters])
-        messages = group.gather_bytes(_REPORT.pack(*own) + has_gradient.tobytes())
+        has_gradient = np.packbits([item.grad is not None for item in self.buckets.parameters])
+        messages = group.gather_bytes(_REPORT.pack(*local) + has_gradient.tobytes())
         reports = [Report(*_REPORT.unpack_from(message)) for message in messages]
-        self._check_agreement(own, reports)
-        if any(one.send_again for one in reports):
+        self._check_agreement(local, reports)
+        if any(item.send_again for item in reports):
             self.commits.discard()
             self._overlaps &= not self.buckets.changed_late
             self.buckets.forget_sums()
             self.follow_parameters()
-            self.covered = [range(int(own.batch))]
+            self.covered = [range(int(local.batch))]
             return False
         used = np.bitwise_or.reduce([np.frombuffer(message, np.uint8, offset=_REPORT.size) for message in messages])
         self._deliver(Outcome(reports, [*map(bool, np.unpackbits(used, count=len(self.buckets.parameters)))]))
         self.has_fresh_outcome = True
         self.covered = []
-        self._admits = all(one.sees_applicant for one in reports)
+        self._admits = all(item.sees_applicant for item in reports)
         return True
 
-    def _check_agreement(self, own: Report, reports: Sequence[Report]) -> None:
-        """End a worker whose loop has gone another way than that of the longest-serving one. The others go on."""
+    def _check_agreement(self, local: Report, reports: Sequence[Report]) -> None:
+        """Fail a worker whose batch size or learning rate differs from the oldest worker's. Its peers continue."""
         seats = self._membership.quorum.seats
-        first = reports[max(range(len(seats)), key=lambda index: (seats[index].attempt, -index))]
-        if all(_agree(one, first) for one in reports):
+        oldest = reports[max(range(len(seats)), key=lambda index: (seats[index].attempt, -index))]
+        if all(_agree(report, oldest) for report in reports):
             return
         self.commits.discard()
-        if own.batch != first.batch:
+        if local.batch != oldest.batch:
             raise UserError(
-                f"got a batch of {own.batch:.0f} samples, expected {first.batch:.0f} as on the other workers: all of"
+                f"got a batch of {local.batch:.0f} samples, expected {oldest.batch:.0f} as on the other workers: all of"
                 " them must load the same global batch for a step"
             )
-        if not _agree(own, first):
+        if not _agree(local, oldest):
             raise UserError(
-                f"got the learning rate {own.learning_rates:g}, expected {first.learning_rates:g} as on the other"
+                f"got the learning rate {local.learning_rates:g}, expected {oldest.learning_rates:g} as on the other"
                 " workers; compute it from exchange.steps, or call exchange.share(scheduler) before the loop"
             )
         raise GroupBrokenError("a worker has a different batch size or learning rate")
@@ -242,25 +242,25 @@ class GradientSum:
     def _deliver(self, outcome: Outcome) -> None:
         self.commits.commit()
         self.outcome = outcome
-        samples = int(sum(one.samples for one in outcome.reports))
+        samples = int(sum(report.samples for report in outcome.reports))
         batch = int(outcome.reports[0].batch)
         assert samples == batch or not batch, "every sample is in exactly one gradient"
         self.buckets.deliver(outcome.used, divisor=1 if batch else samples)
-        change, *totals = self._further_sums
-        self._state.change_buffers(change.div_(max(1, samples)))
-        for own, total in zip(self.totals, totals, strict=True):
-            own.copy_(total)
+        delta, *totals = self._further_sums
+        self._state.change_buffers(delta.div_(max(1, samples)))
+        for local_total, total in zip(self.totals, totals, strict=True):
+            local_total.copy_(total)
         self._further_sums = []
         self.samples, self.held = 0, []
 
-    # ---- a new group
+    # ---- forming a new process group
 
     def _form_group(self) -> Action:
-        """Form a group in which all members have one state, and return how this worker has reached it."""
+        """Form a process group and sync all workers' state. Return the catch-up action that this worker took."""
         commits = self.commits
         self._admits = self.has_fresh_outcome = False
         group = self._membership.form_group(self._interrupted, commits.standing.steps)
-        greetings = group.gather(
+        handshakes = group.gather(
             {
                 "standing": commits.standing,
                 "held": [(part.start, part.stop) for part in self.held],
@@ -268,29 +268,29 @@ class GradientSum:
                 "split": self._split.state.model_dump(),
             }
         )
-        standings = [Standing(*greeting["standing"]) for greeting in greetings]
+        standings = [Standing(*handshake["standing"]) for handshake in handshakes]
         source, actions = reconcile(standings)
         action = actions[group.rank]
-        reports, used = greetings[source]["outcome"]
-        outcome = Outcome([Report(*one) for one in reports], used)
+        reports, used = handshakes[source]["outcome"]
+        outcome = Outcome([Report(*fields) for fields in reports], used)
         if Action.RECEIVE in actions:
             state = self._state.state_dict() if group.rank == source else None
             state = transfer_state(group, source, state, receives=action is Action.RECEIVE)
             if state is not None:
                 self._receive(state, standings[source])
-                self.outcome = outcome  # this member may be the source of the next group
+                self.outcome = outcome  # needed if this worker is the state source in the next group
         group.barrier()
 
         self._membership.confirm()
         commits.enter_group(hashlib.sha256(repr(self._membership.quorum).encode()).hexdigest()[:16])
         self.groups += 1
-        self._split.state = SplitState.model_validate(greetings[source]["split"])
+        self._split.state = SplitState.model_validate(handshakes[source]["split"])
         if action is Action.COMMIT:
             self._deliver(outcome)
         commits.discard()
         self.buckets.forget_sums()
-        self._keep_passes(greetings, actions, group.rank)
-        ranks = [member.rank for member in self._membership.members]
+        self._keep_passes(handshakes, actions, group.rank)
+        ranks = [worker_id.rank for worker_id in self._membership.members]
         _log.info("worker %d: trains with workers %s from step %d", ranks[group.rank], ranks, standings[source].steps)
         return action
 
@@ -300,25 +300,25 @@ class GradientSum:
                 f"this worker has run {self.commits.standing.sums} backward passes in the current step, but the other"
                 f" workers have run {source.sums}; it must be restarted to rejoin them"
             )
-        # A compiled model makes its first backward pass before the start. That is valid if all began with one seed.
+        # A compiled model runs its first backward pass before `start`. Keep that gradient if the weights are equal.
         if self.held or source.steps != self.commits.standing.steps or not self._state.has_weights_of(state):
             self.drop_gradient()
         self._state.load_state_dict(state)
         self.commits.received(source)
         self._on_state(source.steps)
 
-    def _keep_passes(self, greetings: Sequence[Any], actions: Sequence[Action], rank: int) -> None:
-        """Find the samples that need not be computed again. Two members have the same if one was left behind."""
+    def _keep_passes(self, handshakes: Sequence[Any], actions: Sequence[Action], rank: int) -> None:
+        """Find the samples that need no recomputation. If a rejoining worker causes an overlap, drop one gradient."""
         self.covered = []
-        for index, (greeting, action) in enumerate(zip(greetings, actions, strict=True)):
-            held = [range(*part) for part in greeting["held"]] if action is Action.CONTINUE else []
-            if not any(one.start < other.stop and other.start < one.stop for one in held for other in self.covered):
+        for index, (handshake, action) in enumerate(zip(handshakes, actions, strict=True)):
+            held = [range(*part) for part in handshake["held"]] if action is Action.CONTINUE else []
+            if not any(span.start < other.stop and other.start < span.stop for span in held for other in self.covered):
                 self.covered += held
             elif index == rank:
                 self.drop_gradient()
 
 
-def _agree(one: Report, other: Report) -> bool:
-    """Return whether two loops agree. A schedule may round differently on different processors."""
+def _agree(report: Report, other: Report) -> bool:
+    """Compare batch sizes and learning rates, with a tolerance because CPUs may round an LR schedule differently."""
     tolerance = 1e-9 * abs(other.learning_rates)
-    return one.batch == other.batch and abs(one.learning_rates - other.learning_rates) <= tolerance
+    return report.batch == other.batch and abs(report.learning_rates - other.learning_rates) <= tolerance

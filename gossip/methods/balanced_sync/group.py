@@ -1,4 +1,4 @@
-"""A process group of gloo, and of NCCL if each member has a GPU of its own, that can be given up at any moment."""
+"""A process group that can be aborted at any time. It uses gloo, plus NCCL if every worker has a separate GPU."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from gosgd.gossip.methods.balanced_sync.communicator import Communicator
 from gosgd.gossip.methods.balanced_sync.direct_links import DirectLinks
 
 _LOOK_S = 0.02
-"""Time between two looks at the other members, while an operation is under way."""
+"""Interval between peer liveness checks while waiting for a collective."""
 _POLL_S = 0.0001
 _UNWATCHED_S = 0.25
-"""Age from which on the watcher of NCCL looks after an operation. Short steps then do not share the interpreter."""
+"""The NCCL watchdog ignores operations younger than this, so that it does not compete for the GIL in short steps."""
 _CONNECT_S = 20.0
-"""Time limit of gloo's connection. A process that has given up its group cannot end before it."""
+"""Timeout for connecting gloo. A process that aborts its group while connecting cannot exit until it expires."""
 
 Address = tuple[str, int]
 
 
 _retired: list[tuple[Any, list[Any]]] = []
-"""Closed backends of gloo with their operations. If a connection ends in the middle of a message, gloo does not wake
-the operation, which runs until its time limit. The destructor of the backend would wait for it."""
+"""Closed gloo backends, kept alive until their operations finish. If a connection drops mid-message, the operation
+hangs until its timeout, and the backend's destructor would block on it."""
 
 
 def _release_retired() -> None:
@@ -55,36 +55,36 @@ def _never_release_retired() -> None:
 
 
 class GroupBrokenError(Exception):
-    """A group cannot complete an operation. The operation may have succeeded on other members."""
+    """A collective failed on this worker. It may still have succeeded on other workers."""
 
 
 class ConnectError(GroupBrokenError):
-    """gloo or NCCL has raised an error in this member while it connected."""
+    """gloo or NCCL raised an error while this worker was connecting."""
 
 
 class Peers(Protocol):
-    """The other members of a group."""
+    """Failure detection and rendezvous with the other workers of a process group."""
 
     def check(self) -> None:
-        """Raise a `GroupBrokenError` if one of them will not take part. Any one thread may call it at a time."""
+        """Raise `GroupBrokenError` if a peer has dropped out. Any thread may call this, but only one at a time."""
 
     def swap_records(self, own: Mapping[str, bytes]) -> Mapping[str, bytes]:
-        """Publish this member's records for the connection, and return those of the others that have arrived."""
+        """Publish this worker's rendezvous store entries, and return the entries received from its peers so far."""
 
 
 class QuorumGroup:
     """The process group of one quorum. It is independent of torch.distributed's default group.
 
-    Every wait looks at the other members meanwhile, and raises a `GroupBrokenError` if one of them is lost. Then the
-    caller must `close` the group, and must not reuse the tensors of operations that it has begun.
+    Every wait also polls the peers' liveness, and raises `GroupBrokenError` if a peer is lost. The caller must then
+    `close` the group, and must not reuse the tensors of unfinished operations.
 
     Args:
-        timeout_s: longest wait for an operation.
-        while_waiting: is called often during every wait.
+        timeout_s: timeout of each collective.
+        while_waiting: callback that runs periodically during every wait.
 
     Attributes:
-        gloo: carries tensors on the CPU, and those on GPUs if there is no `nccl`. It is None for a single member.
-        waiting_since: when the last wait began, on the monotonic clock.
+        gloo: the backend for CPU tensors, and for GPU tensors if `nccl` is None. It is None for a single worker.
+        waiting_since: `time.monotonic` timestamp at which the last wait began.
     """
 
     def __init__(
@@ -111,10 +111,10 @@ class QuorumGroup:
     # ---- connection
 
     def connect(self, host: str, device: torch.device, pg_options: Any = None) -> None:
-        """Connect to the other members.
+        """Connect to the other workers.
 
         Args:
-            host: the address at which they reach this one.
+            host: the address at which peers can reach this worker.
             pg_options: as for `init_process_group`; see `communicator.nccl_options`.
         """
         if self.size == 1:
@@ -124,28 +124,28 @@ class QuorumGroup:
         options = gloo._Options()
         options._timeout = timedelta(seconds=_CONNECT_S)
         options._threads = 2
-        before = _listening_addresses()
+        existing_listeners = _listening_addresses()
         interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
         options._devices = [gloo.create_device(interface=interface) if interface else gloo.create_device(hostname=host)]
-        self._listeners = sorted(_listening_addresses() - before)
+        self._listeners = sorted(_listening_addresses() - existing_listeners)
         self._store.set(f"listeners/{self.rank}", json.dumps(self._listeners))
         self.gloo = self._with_records(lambda: gloo(self._store, self.rank, self.size, options))
         self.gloo._set_default_timeout(timedelta(seconds=2 * self._timeout_s))
 
         gpus = self.gather(str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else None)
-        if all(gpus) and len(set(gpus)) == self.size and dist.is_nccl_available():  # NCCL refuses two ranks on a GPU
+        if all(gpus) and len(set(gpus)) == self.size and dist.is_nccl_available():  # NCCL needs one GPU per rank
             self._connect_gpus(device, pg_options)
 
     def _connect_gpus(self, device: torch.device, pg_options: Any) -> None:
-        self._store.set_timeout(timedelta(seconds=_CONNECT_S))  # for NCCL's address, which the first member sends
+        self._store.set_timeout(timedelta(seconds=_CONNECT_S))  # bounds the wait for rank 0's NCCL unique ID
         store = PrefixStore("nccl", self._store)
         self.nccl = Communicator(store, self.rank, self.size, device, self._timeout_s, pg_options, self._is_stuck)
-        first = self._with_records(self.nccl.connect)
-        self.track(first, on_nccl=True)
-        self.wait(first)
+        warmup_work = self._with_records(self.nccl.connect)
+        self.track(warmup_work, on_nccl=True)
+        self.wait(warmup_work)
 
     def _with_records(self, connect: Callable[[], Any]) -> Any:
-        """Call a function that blocks in a thread, and copy records between its store and the others meanwhile."""
+        """Run the blocking `connect` in a thread, while syncing the local rendezvous store with the peers' stores."""
         result: Future[Any] = Future()
 
         def call() -> None:
@@ -159,9 +159,11 @@ class QuorumGroup:
         self.waiting_since = time.monotonic()
         while True:
             thread.join(0.001)
-            done = result.done()  # first, because the others may need the last record of the thread
-            own = {key: self._store.get(key) for key in self._store.list_keys() if key not in self._foreign_keys}
-            for key, value in self._peers.swap_records(own).items():
+            done = result.done()  # read before syncing, so that the thread's final entries are still published
+            local_records = {
+                key: self._store.get(key) for key in self._store.list_keys() if key not in self._foreign_keys
+            }
+            for key, value in self._peers.swap_records(local_records).items():
                 if key not in self._foreign_keys:
                     self._foreign_keys.add(key)
                     self._store.set(key, value)
@@ -170,24 +172,24 @@ class QuorumGroup:
             self._look()
 
     def mark_failed(self, reason: str) -> None:
-        """Let all later operations fail. No other thread asks the `Peers` anything after this has returned."""
+        """Make all later operations fail. Once this returns, the watchdog thread no longer calls `Peers.check`."""
         with self._checking:
             self._failure = self._failure or reason
 
     def close(self) -> None:
-        """End all operations and connections at once, whatever the other members do."""
+        """Abort all operations and connections immediately, without waiting for the other workers."""
         self.mark_failed("the group is closed")
         if self._links is not None:
             self._links.close()
         if self.nccl is not None:
             self.nccl.close()
-        # gloo's `abort` does nothing, and its threads would wait for a frozen member until their time limit.
+        # gloo's `abort` is a no-op, so shut down its sockets to stop its threads from waiting for a hung peer.
         keys = [key for key in self._foreign_keys if key.startswith("listeners/")]
-        theirs = {(host, port) for key in keys for host, port in json.loads(self._store.get(key))}
-        for found in _sockets() if self._listeners else ():
+        peer_addresses = {(host, port) for key in keys for host, port in json.loads(self._store.get(key))}
+        for sock in _sockets() if self._listeners else ():
             with contextlib.suppress(OSError):
-                if found.getpeername()[:2] in theirs or found.getsockname()[:2] in self._listeners:
-                    found.shutdown(socket.SHUT_RDWR)
+                if sock.getpeername()[:2] in peer_addresses or sock.getsockname()[:2] in self._listeners:
+                    sock.shutdown(socket.SHUT_RDWR)
         self._listeners = []
         if self.gloo is not None:
             _retired.append((self.gloo, self._on_gloo))
@@ -198,18 +200,18 @@ class QuorumGroup:
     # ---- operations
 
     def begin_sum(self, tensor: Tensor) -> Callable[[], None]:
-        """Begin to replace a tensor by its sum over all members. Return a function that waits for the result.
+        """Start an asynchronous in-place all-reduce, and return a function that waits for it.
 
-        On a GPU the result is valid only if a later operation on the CPU succeeds too; see `_complete`.
+        A GPU result is valid only once a later CPU collective has also succeeded; see `_complete`.
         """
         return self._begin(tensor, lambda backend: backend.allreduce([tensor]))
 
     def sum(self, tensor: Tensor) -> None:
-        """Replace a tensor by its sum over all members."""
+        """Sum a tensor over all workers in place (blocking all-reduce)."""
         self._complete(tensor, self.begin_sum(tensor))
 
     def broadcast(self, tensor: Tensor, source: int) -> None:
-        """Replace a tensor by that of the member with a rank in this group."""
+        """Broadcast a tensor in place. `source` is a rank within this group."""
         options = dist.BroadcastOptions()
         options.rootRank = source
         self._complete(tensor, self._begin(tensor, lambda backend: backend.broadcast([tensor], options)))
@@ -217,45 +219,44 @@ class QuorumGroup:
     def _complete(self, tensor: Tensor, wait: Callable[[], None]) -> None:
         wait()
         if self.nccl is not None and tensor.is_cuda:
-            # The kernel of a member that aborts skips its copies, but still signals them. So the operation can end here
-            # without an error, and with any values. That member does not take part in the barrier.
+            # An aborted NCCL kernel skips its copies but still signals them, so peers can finish without an error and
+            # with garbage values. The barrier detects this, because the aborting worker never joins it.
             self.barrier()
 
     def gather(self, value: Any) -> list[Any]:
-        """Return the value of every member. It is sent as JSON, because unpickling would run the sender's code."""
+        """All-gather one value per worker. It is sent as JSON, because unpickling would run the sender's code."""
         text = json.dumps(value).encode()
         lengths = torch.zeros(self.size, dtype=torch.int64, device="cpu")
         lengths[self.rank] = len(text)
         self.sum(lengths)
-        joined = torch.zeros(int(lengths.sum()), dtype=torch.uint8, device="cpu")
-        parts = torch.split(joined, lengths.tolist())
+        gathered = torch.zeros(int(lengths.sum()), dtype=torch.uint8, device="cpu")
+        parts = torch.split(gathered, lengths.tolist())
         parts[self.rank].copy_(torch.frombuffer(bytearray(text), dtype=torch.uint8))
-        self.sum(joined)
+        self.sum(gathered)
         return [json.loads(part.numpy().tobytes()) for part in parts]
 
     def gather_bytes(self, own: bytes) -> list[bytes]:
-        """Return the bytes of every member, which must be equally many. Each sends its own directly to all others."""
+        """All-gather equal-length byte strings over direct TCP connections."""
         if self.size == 1:
             return [own]
         self.waiting_since = time.monotonic()
         if not self._failure:
             try:
                 if self._links is None:
-                    host = self._listeners[0][0] if self._listeners else self._host  # on the interface of gloo
+                    host = self._listeners[0][0] if self._listeners else self._host  # use the same interface as gloo
                     self._links = links = DirectLinks(self.rank, host, self._look, _LOOK_S)
                     links.connect(self.gather(links.card))
                 return self._links.gather(own)
             except OSError as error:
                 self._failure = str(error)
-            self._look()  # it may know the cause
+            self._look()  # the liveness check may raise a more specific error
         raise GroupBrokenError(self._failure)
 
     def barrier(self) -> None:
-        """Wait until all members have called this."""
         self.sum(torch.zeros(1, device="cpu"))
 
     def _begin(self, tensor: Tensor, operation: Callable[[Any], Any]) -> Callable[[], None]:
-        """Begin an operation. An error is kept for the wait, because the caller may be a hook of the backward pass."""
+        """Start a collective. Errors are deferred until the wait, because the caller may be a backward hook."""
         if self.size == 1:
             return lambda: None
         nccl = self.nccl if tensor.is_cuda else None
@@ -269,7 +270,7 @@ class QuorumGroup:
         return lambda: self.wait(work)
 
     def track(self, work: Any, on_nccl: bool) -> None:
-        """Take note of an operation of `gloo` or `nccl` that has begun. It must be passed to `wait` later."""
+        """Register an in-flight gloo or NCCL `Work`, which the caller must later pass to `wait`."""
         if on_nccl:
             self._on_nccl[work] = time.monotonic()
         else:
@@ -277,53 +278,55 @@ class QuorumGroup:
             _release_retired()
 
     def wait(self, work: Any) -> None:
-        """Wait on the host for an operation. Only then is it known whether its result is valid."""
+        """Block the host until an operation completes. Its result is not known to be valid before that."""
         self.waiting_since = time.monotonic()
-        completes = _completes_on_nccl if work in self._on_nccl else _completes_on_gloo
+        poll_work = _completes_on_nccl if work in self._on_nccl else _completes_on_gloo
         while not self._failure:
             try:
-                if completes(work) and not self._failure:  # an aborted operation may report success
+                if poll_work(work) and not self._failure:  # an aborted operation may report success
                     self._on_nccl.pop(work, None)
-                    self._on_gloo = [other for other in self._on_gloo if other is not work]  # it keeps its tensor
+                    self._on_gloo = [
+                        other for other in self._on_gloo if other is not work
+                    ]  # releases the work's tensor
                     return
             except RuntimeError as error:
                 self._failure = self._failure or text_of(error)
-            self._look()  # after an error it may know the cause
+            self._look()  # after a backend error, the liveness check may raise a more specific one
         raise GroupBrokenError(self._failure)
 
     def _look(self) -> None:
         self._check(self.waiting_since)
         self._while_waiting()
 
-    def _check(self, began_at: float) -> None:
+    def _check(self, start_time: float) -> None:
         with self._checking:
             self._peers.check()
-        if time.monotonic() - began_at > self._timeout_s:
+        if time.monotonic() - start_time > self._timeout_s:
             raise GroupBrokenError(f"a collective operation timed out after {self._timeout_s:g} s")
 
     def _is_stuck(self) -> bool:
-        """Return whether an operation of NCCL will not end. The group has failed then. Its watcher calls this."""
-        began_at = min(self._on_nccl.copy().values(), default=math.inf)
-        if time.monotonic() - began_at < _UNWATCHED_S:
+        """Watchdog callback: if a pending NCCL operation can never finish, mark the group failed and return True."""
+        start_time = min(self._on_nccl.copy().values(), default=math.inf)
+        if time.monotonic() - start_time < _UNWATCHED_S:
             return False
         with self._checking:
             try:
                 if not self._failure:
-                    self._check(began_at)
+                    self._check(start_time)
             except GroupBrokenError as error:
                 self._failure = str(error)
         return bool(self._failure)
 
 
 def _completes_on_gloo(work: Any) -> bool:
-    with contextlib.suppress(RuntimeError):  # the time limit of this wait, or an error that is raised again below
+    with contextlib.suppress(RuntimeError):  # either the polling timeout, or a real error that is re-raised below
         return bool(work.wait(timedelta(seconds=_LOOK_S)))
     return bool(work.is_completed() and work.wait())
 
 
 def _completes_on_nccl(work: Any) -> bool:
-    # With a time limit, `wait` aborts the communicator when that is over. It is still needed: it raises the error of
-    # a failed operation, which counts as completed, and it lets the current stream wait for the result.
+    # Poll, because `wait(timeout)` aborts the communicator when the timeout expires. The final `wait` is still needed:
+    # it raises if the completed operation failed, and makes the current stream wait for the result.
     deadline = time.monotonic() + _LOOK_S
     while not work.is_completed():
         if time.monotonic() > deadline:
@@ -333,23 +336,23 @@ def _completes_on_nccl(work: Any) -> bool:
 
 
 def text_of(error: Exception) -> str:
-    """Return an error of gloo or NCCL as one line, without its stack. NCCL has the cause in its last line."""
+    """Join all lines of a gloo or NCCL error, since NCCL puts the cause last, and drop the stack trace."""
     return " ".join(str(error).partition("\nException raised from")[0].split())
 
 
 def _sockets() -> Iterator[socket.socket]:
-    """Yield the internet sockets of this process. Each is a copy of the descriptor, which is closed afterwards."""
+    """Yield a temporary duplicate of each IPv4 or IPv6 socket that this process has open."""
     for path in [*Path("/proc/self/fd").iterdir()]:
         try:
             if not str(path.readlink()).startswith("socket:"):
                 continue
-            found = socket.socket(fileno=os.dup(int(path.name)))
-        except OSError:  # it has been closed meanwhile
+            sock = socket.socket(fileno=os.dup(int(path.name)))
+        except OSError:  # the descriptor was closed after the directory was listed
             continue
-        with found:
-            if found.family in (socket.AF_INET, socket.AF_INET6):
-                yield found
+        with sock:
+            if sock.family in (socket.AF_INET, socket.AF_INET6):
+                yield sock
 
 
 def _listening_addresses() -> set[Address]:
-    return {one.getsockname()[:2] for one in _sockets() if one.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)}
+    return {sock.getsockname()[:2] for sock in _sockets() if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)}

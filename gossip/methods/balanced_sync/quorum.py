@@ -1,13 +1,13 @@
-"""Agreement on the members of the next process group, without a leader and without a store.
+"""Leaderless agreement on the workers of the next process group, without a central store.
 
-Every member posts a `Note` that the others read, sooner or later. A member without a group posts the quorum that it
-wishes for, and enters it when all its members have posted the same wish. A quorum is *confirmed* when all its members
-have the state of the training.
+Every worker publishes its state as a `Note`, which its peers eventually read. A worker without a group proposes a
+quorum, and enters it once all workers in that quorum have made the same proposal. A quorum is *confirmed* when all its
+workers have the training state.
 
-A member wishes only for a quorum with a majority of the newest confirmed one, and of each that was entered since
-(dynamic voting, Jajodia and Mutchler 1990). So of a split network at most one side goes on.
+A proposal must contain a majority of the latest confirmed quorum, and of every quorum entered since (dynamic voting,
+Jajodia and Mutchler 1990). After a network partition, at most one side therefore continues training.
 
-Nothing here waits, so that a test can try every interleaving.
+This module never blocks, so that tests can explore every interleaving.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ Voter = TypeVar("Voter")
 
 
 class Seat(NamedTuple):
-    """A member in a quorum.
+    """A worker's entry in a quorum.
 
     Attributes:
-        attempt: number of quorums that it has entered before. So no two quorums are equal.
-        address: at which other hosts test whether it lives; None in a job on one host.
+        attempt: number of quorums that the worker has entered before, which makes every quorum unique.
+        address: where other hosts probe the worker's liveness; None in a single-host job.
     """
 
     member: WorkerId
@@ -37,7 +37,7 @@ class Seat(NamedTuple):
 
 
 class Quorum(NamedTuple):
-    """The members of a process group in the order of their ranks in it. A later quorum has a higher number."""
+    """The workers of a process group, in group rank order. Later quorums have higher numbers."""
 
     number: int
     seats: tuple[Seat, ...]
@@ -48,11 +48,11 @@ class Quorum(NamedTuple):
 
 
 class Departure(NamedTuple):
-    """A member makes no more steps.
+    """Announces that a worker has stopped training.
 
     Attributes:
-        steps: that its weights contain.
-        holds_model: whether it reports the final model; None until it has decided.
+        steps: the worker's final step count.
+        holds_model: whether the worker reports the final model; None until that is decided.
     """
 
     steps: int
@@ -60,15 +60,15 @@ class Departure(NamedTuple):
 
 
 class Note(BaseModel):
-    """All that a member tells the others. A later note replaces an earlier one, so notes may be lost or repeated.
+    """A worker's full quorum protocol state. Each note supersedes the last, so lost or duplicate notes are harmless.
 
     Attributes:
-        has_state: whether the training could continue from this member's state.
-        wish: the quorum that it wants to enter, or has entered.
-        awaits: the members for whose steps it waits before it can wish for a quorum.
-        confirmed: the newest confirmed quorum that it knows of.
-        unconfirmed: later quorums that it knows to have been entered.
-        records: for the connection of the process group; they are valid for `wish`.
+        has_state: whether training could continue from this worker's state.
+        wish: the quorum that the worker proposes or has entered.
+        awaits: the workers that must finish their step before this worker can propose a quorum.
+        confirmed: the latest confirmed quorum known to the worker.
+        unconfirmed: later quorums that are known to have been entered.
+        records: rendezvous store entries for connecting the process group of `wish`.
     """
 
     model_config = ConfigDict(frozen=True)
@@ -85,29 +85,28 @@ class Note(BaseModel):
 
     @property
     def seeks(self) -> bool:
-        """Whether the member is looking for a quorum."""
         return not self.entered and self.departure is None
 
 
 class Others(Protocol):
-    """How a member reaches the others."""
+    """The quorum protocol's interface to the other workers."""
 
     def post(self, note: Note) -> None:
-        """Replace the note of this member."""
+        """Publish this worker's protocol state, replacing the previous version."""
 
     def notes(self) -> Mapping[WorkerId, Note]:
-        """Return the newest known note of each other member, also of those that have ended."""
+        """Return the latest known protocol state of every peer, including peers that have exited."""
 
     def liveness(self, seat: Seat) -> Liveness:
-        """Return what is known of the process of another member."""
+        """Return the failure detector's view of a peer."""
 
 
 class Agreement:
-    """The part of one member in the choice of quorums.
+    """One worker's state machine for the quorum protocol.
 
     Attributes:
-        note: what it has posted last.
-        obstacle: why the last call of `poll` could not wish for a quorum, for the user; empty if it could.
+        note: the state that this worker last published.
+        obstacle: user-facing reason why the last `poll` could not propose a quorum, or an empty string.
     """
 
     def __init__(self, others: Others, seat: Seat, has_state: bool) -> None:
@@ -116,75 +115,79 @@ class Agreement:
         self._passed_over: set[WorkerId] = set()
         self.obstacle = ""
         self.note = Note(seat=seat, has_state=has_state)
-        # A restarted member must not forget that other hosts may be training.
+        # Learn the existing quorums first: after a restart, other hosts may still be training.
         confirmed, unconfirmed = self._known_quorums(others.notes())
         self.change(confirmed=confirmed, unconfirmed=unconfirmed)
         others.post(self.note)
 
     def change(self, **fields: Any) -> None:
-        """Post the note with other values in some fields."""
+        """Update fields of this worker's `Note`, and publish it if anything changed."""
         if any(getattr(self.note, name) != value for name, value in fields.items()):
             self.note = self.note.model_copy(update=fields)
             self._others.post(self.note)
 
-    # ---- without a quorum
+    # ---- seeking a quorum
 
     def poll(self, patient: bool = True) -> Quorum | None:
-        """Enter the wished quorum and return it if all its members agree. Otherwise bring the wish up to date.
+        """Enter and return the proposed quorum if all its workers agree. Otherwise update the proposal.
 
         Args:
-            patient: whether to wait for members that respond, but are still busy with a step or an evaluation.
+            patient: whether to wait for responsive workers that are still busy with a step or an evaluation.
         """
         notes = self._others.notes()
-        wish = self.note.wish
-        if wish is not None and not self._dissenters(wish, notes):
+        proposal = self.note.wish
+        if proposal is not None and not self._dissenters(proposal, notes):
             self._passed_over.clear()
-            self.change(entered=True, unconfirmed=(*self.note.unconfirmed, wish))
-            return wish
+            self.change(entered=True, unconfirmed=(*self.note.unconfirmed, proposal))
+            return proposal
         self._wish({**notes, self._worker_id: self.note}, patient)
         return None
 
     def pass_over_dissenter(self) -> None:
-        """Go on without one member that keeps wishing for another quorum, as it does if it cannot reach all."""
+        """Exclude one worker that keeps proposing a different quorum, typically because it cannot reach all peers."""
         notes = self._others.notes()
         dissenters = [] if self.note.wish is None else self._dissenters(self.note.wish, notes)
         if not dissenters:
             self._passed_over.clear()
             return
-        earlier = self.note.confirmed.members if self.note.confirmed else []
-        self._passed_over.add(max(dissenters, key=lambda member: (member not in earlier, member)))
+        previous_workers = self.note.confirmed.members if self.note.confirmed else []
+        self._passed_over.add(max(dissenters, key=lambda worker: (worker not in previous_workers, worker)))
 
     def _dissenters(self, wish: Quorum, notes: Mapping[WorkerId, Note]) -> list[WorkerId]:
-        others = [member for member in wish.members if member != self._worker_id]
-        return [member for member in others if member not in notes or notes[member].wish != wish]
+        peers = [worker for worker in wish.members if worker != self._worker_id]
+        return [worker for worker in peers if worker not in notes or notes[worker].wish != wish]
 
     def _wish(self, notes: Mapping[WorkerId, Note], patient: bool) -> None:
         confirmed, unconfirmed = self._known_quorums(notes)
-        earlier = [confirmed, *unconfirmed] if confirmed else [*unconfirmed]
-        voters = {seat.member: seat for quorum in earlier for seat in quorum.seats}
-        seats = voters | {member: note.seat for member, note in notes.items()}
-        liveness = {member: self._liveness(seat, notes.get(member)) for member, seat in seats.items()}
-        responding = [member for member in sorted(seats) if liveness[member] is Liveness.RESPONDS]
-        candidates = [member for member in responding if member in notes and self._is_available(notes[member])]
-        busy = [member for member in responding if member in voters and member not in candidates]
-        liveness |= dict.fromkeys(busy, Liveness.FROZEN)  # they, too, will see what has been decided without them
+        previous_quorums = [confirmed, *unconfirmed] if confirmed else [*unconfirmed]
+        voters = {seat.member: seat for quorum in previous_quorums for seat in quorum.seats}
+        seats = voters | {worker: note.seat for worker, note in notes.items()}
+        liveness = {worker: self._liveness(seat, notes.get(worker)) for worker, seat in seats.items()}
+        responding = [worker for worker in sorted(seats) if liveness[worker] is Liveness.RESPONDS]
+        candidates = [worker for worker in responding if worker in notes and self._is_available(notes[worker])]
+        busy = [worker for worker in responding if worker in voters and worker not in candidates]
+        liveness |= dict.fromkeys(busy, Liveness.FROZEN)  # like paused workers, they will see the new quorum later
 
         self.obstacle = ""
         if busy and patient:
             self.obstacle = f"{_describe(busy)} to finish a step"
-        elif not any(notes[member].has_state for member in candidates):
+        elif not any(notes[worker].has_state for worker in candidates):
             self.obstacle = "a worker that has weights"
-        for quorum in earlier:
+        for quorum in previous_quorums:
             if not self.obstacle and not may_succeed(quorum.members, candidates, liveness, quorum is confirmed):
-                missing = [one for one in quorum.members if one not in candidates and liveness[one] != Liveness.ENDED]
+                missing = [
+                    worker_id
+                    for worker_id in quorum.members
+                    if worker_id not in candidates and liveness[worker_id] != Liveness.ENDED
+                ]
                 self.obstacle = f"{_describe(missing)}, which may be training without it"
-        number = 1 + max((quorum.number for quorum in earlier), default=0)
-        wish = None if self.obstacle else Quorum(number, tuple(seats[member] for member in candidates))
-        awaits = tuple(member for member in busy if member in notes)
-        self.change(wish=wish, awaits=awaits, confirmed=confirmed, unconfirmed=unconfirmed)
+        number = 1 + max((quorum.number for quorum in previous_quorums), default=0)
+        proposal = None if self.obstacle else Quorum(number, tuple(seats[worker] for worker in candidates))
+        awaits = tuple(worker for worker in busy if worker in notes)
+        self.change(wish=proposal, awaits=awaits, confirmed=confirmed, unconfirmed=unconfirmed)
 
     def _is_available(self, note: Note) -> bool:
-        """Return whether a member can be in the wish of this one. It may have seen the agreement first."""
+        """Return whether a peer is seeking a quorum, or has already entered the quorum that this worker proposes."""
         return note.seeks or (note.wish is not None and note.wish == self.note.wish)
 
     def _liveness(self, seat: Seat, note: Note | None) -> Liveness:
@@ -193,24 +196,26 @@ class Agreement:
         if note is not None and note.departure is not None:
             return Liveness.ENDED
         liveness = self._others.liveness(seat)
-        passed_over = liveness is Liveness.RESPONDS and seat.member in self._passed_over
-        return Liveness.UNREACHABLE if passed_over else liveness
+        is_excluded = liveness is Liveness.RESPONDS and seat.member in self._passed_over
+        return Liveness.UNREACHABLE if is_excluded else liveness
 
     def _known_quorums(self, notes: Mapping[WorkerId, Note]) -> tuple[Quorum | None, tuple[Quorum, ...]]:
-        """Return the newest confirmed quorum, and those that were entered later, except for the present wish."""
-        every = [self.note, *notes.values()]
-        confirmed = max((note.confirmed for note in every if note.confirmed), default=None)
-        later = {quorum for note in every for quorum in note.unconfirmed if not confirmed or quorum > confirmed}
-        return confirmed, tuple(sorted(later - {self.note.wish}))
+        """Return the latest confirmed quorum and the quorums entered after it, excluding the current proposal."""
+        all_notes = [self.note, *notes.values()]
+        confirmed = max((note.confirmed for note in all_notes if note.confirmed), default=None)
+        unconfirmed = {
+            quorum for note in all_notes for quorum in note.unconfirmed if not confirmed or quorum > confirmed
+        }
+        return confirmed, tuple(sorted(unconfirmed - {self.note.wish}))
 
-    # ---- in a quorum
+    # ---- after entering a quorum
 
     def confirm(self) -> None:
-        """Record that all members of the entered quorum have the state of the training."""
+        """Record that all workers in the current quorum have the training state."""
         self.change(confirmed=self.note.wish, unconfirmed=(), has_state=True, records=())
 
     def reason_to_give_up(self) -> str:
-        """Return why the entered quorum cannot complete its operations; empty if nothing speaks against it."""
+        """Return why the current quorum can no longer complete collectives, or an empty string if it is healthy."""
         quorum = self.note.wish
         assert quorum is not None and self.note.entered
         notes = self._others.notes()
@@ -228,7 +233,7 @@ class Agreement:
         return ""
 
     def has_applicant(self) -> bool:
-        """Return whether a member outside the entered quorum reaches all its members, and waits for them."""
+        """Return whether a worker outside the quorum can reach all its workers and is waiting to join."""
         quorum = self.note.wish
         assert quorum is not None
         return any(
@@ -237,7 +242,7 @@ class Agreement:
         )
 
     def give_up(self) -> None:
-        """Leave the entered quorum, and seek another one."""
+        """Leave the current quorum and start seeking a new one."""
         seat = self.note.seat
         self.change(seat=seat._replace(attempt=seat.attempt + 1), wish=None, entered=False, awaits=(), records=())
 
@@ -252,21 +257,21 @@ _WHAT_HAPPENED = {
 def may_succeed(
     members: Sequence[Voter], candidates: Collection[Voter], liveness: Mapping[Voter, Liveness], needs_member: bool
 ) -> bool:
-    """Return whether the candidates have a majority of a quorum's members that could be in another group.
+    """Return whether the candidates include a majority of a quorum's workers that could still form a rival group.
 
-    Of two equal halves, the one with the lowest member wins.
+    A tie goes to the half with the lowest rank.
 
     Args:
-        needs_member: whether to wait for frozen members if no other is left, because only they have the newest state.
+        needs_member: if only paused workers remain, whether to wait for them because they alone have the latest state.
     """
-    living = [member for member in members if liveness[member] is not Liveness.ENDED]
-    voters = [member for member in living if liveness[member] is not Liveness.FROZEN]
+    alive = [worker for worker in members if liveness[worker] is not Liveness.ENDED]
+    voters = [worker for worker in alive if liveness[worker] is not Liveness.FROZEN]
     if not voters:
-        return not (living and needs_member)
-    votes = sum(member in candidates for member in voters)
+        return not (alive and needs_member)
+    votes = sum(worker in candidates for worker in voters)
     return 2 * votes > len(voters) or (2 * votes == len(voters) and voters[0] in candidates)
 
 
 def _describe(members: Collection[WorkerId]) -> str:
-    ranks = ", ".join(str(member.rank) for member in members)
+    ranks = ", ".join(str(worker.rank) for worker in members)
     return f"workers {ranks}" if len(members) > 1 else f"worker {ranks}"

@@ -1,4 +1,4 @@
-"""Sends the state of the training from one member of a group to those that lack it."""
+"""Broadcasts the training state to workers that are joining or have fallen behind."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ _PIECE_BYTES = 32 << 20
 
 
 def transfer_state(group: QuorumGroup, source: int, state: Any, receives: bool) -> Any:
-    """Broadcast nested state. All members call this.
+    """Broadcast a nested state dict. All workers in the group must call this.
 
-    A receiver collects the tensors in host memory, so that its own state stays whole if the source dies meanwhile.
+    Receivers stage the tensors in host memory, so their current state stays intact if the source fails midway.
 
     Args:
-        source: rank in the group of the member that passes `state`; that of the others is ignored.
-        receives: whether this member wants the state. Otherwise the result is None.
+        source: group rank of the sender. `state` is ignored on all other ranks.
+        receives: whether this worker needs the state. If False, the result is None.
 
     Raises:
-        GroupBrokenError: a member is lost.
+        GroupBrokenError: a worker failed during the transfer.
     """
     is_source = group.rank == source
     tensors: dict[str, Any] = {}
@@ -36,14 +36,14 @@ def transfer_state(group: QuorumGroup, source: int, state: Any, receives: bool) 
         dtype = getattr(torch, dtype_name.removeprefix("torch."))
         if receives:
             tensors[name] = torch.empty(shape, dtype=dtype, device="cpu")
-        size = torch.Size(shape).numel() * dtype.itemsize
-        whole = _bytes_of(tensors[name]) if size and (is_source or receives) else None
-        for start in range(0, size, _PIECE_BYTES):
-            if whole is None:
-                piece = torch.empty(min(_PIECE_BYTES, size - start), dtype=torch.uint8, device="cpu")
+        nbytes = torch.Size(shape).numel() * dtype.itemsize
+        tensor_bytes = _bytes_of(tensors[name]) if nbytes and (is_source or receives) else None
+        for start in range(0, nbytes, _PIECE_BYTES):
+            if tensor_bytes is None:
+                chunk = torch.empty(min(_PIECE_BYTES, nbytes - start), dtype=torch.uint8, device="cpu")
             else:
-                piece = whole[start : start + _PIECE_BYTES].cpu()
-            group.broadcast(piece, source)
+                chunk = tensor_bytes[start : start + _PIECE_BYTES].cpu()
+            group.broadcast(chunk, source)
     return from_tree(tree, tensors) if receives else None
 
 

@@ -1,4 +1,4 @@
-"""All that must be equal on the workers of `balanced_sync`: weights, buffers, optimizers and the like."""
+"""The state that `balanced_sync` keeps identical on all workers: weights, buffers, optimizers and shared objects."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ class Stateful(Protocol):
 
 
 class TrainingState:
-    """The state of one worker.
+    """One worker's replica of the model, optimizer and user-registered state.
 
     Args:
         optimizers: a list that the caller may extend later.
 
     Attributes:
-        objects: further objects whose state a joining worker receives.
+        objects: additional stateful objects that are sent to joining workers.
     """
 
     def __init__(self, flat: FlatParameters, modules: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -> None:
@@ -37,24 +37,26 @@ class TrainingState:
         self._modules = nn.ModuleList(modules)
         self._optimizers = optimizers
         self.objects: list[Stateful] = []
-        # The backward pass reaches the last layers first. Regularizers get their gradients all along the way.
-        self._parameters = [one for module in modules for one in reversed([*module.parameters()])]
+        # Reverse each module's parameters to match backward order. Regularizers get gradients throughout, so come last.
+        self._parameters = [p for module in modules for p in reversed([*module.parameters()])]
         self._buffers = flat.vector[flat.parameter_size :]
         self._agreed_buffers = self._buffers.clone()
 
     def trained(self) -> list[Tensor]:
-        """Return the tensors that get gradients now, in the order in which they are expected to."""
-        stepped = [one for optimizer in self._optimizers for group in optimizer.param_groups for one in group["params"]]
-        return [*{id(one): one for one in (*self._parameters, *stepped) if one.requires_grad}.values()]
+        """Return the tensors that currently require gradients, in the expected order of the backward pass."""
+        optimizer_params = [
+            p for optimizer in self._optimizers for group in optimizer.param_groups for p in group["params"]
+        ]
+        return [*{id(p): p for p in (*self._parameters, *optimizer_params) if p.requires_grad}.values()]
 
     def learning_rates(self) -> float:
         """Return the sum of all learning rates."""
         return sum(float(group.get("lr") or 0) for optimizer in self._optimizers for group in optimizer.param_groups)
 
-    # ---- buffers, which each worker's forward passes change in their own way
+    # ---- module buffers, which each worker's forward passes update differently
 
     def note_buffers(self) -> None:
-        """Take note that all workers have the present buffers."""
+        """Snapshot the buffers at a point where they are identical on all workers."""
         self._agreed_buffers.copy_(self._buffers)
 
     def restore_buffers(self) -> None:
@@ -63,16 +65,16 @@ class TrainingState:
         self._flat.write_back(slice(self._flat.parameter_size, self._flat.dimension))
 
     def change_of_buffers(self) -> Tensor:
-        """Return the changes since `note_buffers`. Unlike the values, their mean leaves a constant buffer exact."""
+        """Return the buffer delta since `note_buffers`. Averaging deltas, not values, keeps constant buffers exact."""
         self._flat.check()
         return self._buffers.to(torch.promote_types(self._buffers.dtype, torch.float32)) - self._agreed_buffers
 
-    def change_buffers(self, change: Tensor) -> None:
-        """Replace this worker's changes by those of all."""
-        self._agreed_buffers += change
+    def change_buffers(self, delta: Tensor) -> None:
+        """Replace the local buffer updates with the delta averaged over all workers."""
+        self._agreed_buffers += delta
         self.restore_buffers()
 
-    # ---- for a worker that joins
+    # ---- state transfer to joining workers
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state at the beginning of the step. The tensors are not copied."""
@@ -82,33 +84,31 @@ class TrainingState:
             "buffers": self._agreed_buffers,
             "others": self._outside_vector(self._flat.constants()),
             "optimizers": [optimizer.state_dict() for optimizer in self._optimizers],
-            "objects": [one.state_dict() for one in self.objects],
+            "objects": [obj.state_dict() for obj in self.objects],
         }
 
     def _outside_vector(self, constants: set[int]) -> dict[str, Tensor]:
-        """Return counters, parameters that were frozen at first, and tensors that only an optimizer has."""
-        named = {name: one for name, one in self._modules.state_dict(keep_vars=True).items() if isinstance(one, Tensor)}
-        known = {*map(id, self._parameters)}
-        stepped = [one for optimizer in self._optimizers for group in optimizer.param_groups for one in group["params"]]
-        named |= {f"stepped {index}": one for index, one in enumerate(stepped) if id(one) not in known}
-        return {name: one for name, one in named.items() if id(one) not in constants and not self._flat.exchanges(one)}
+        """Return the tensors outside the flat vector: counters, initially frozen and optimizer-only parameters."""
+        tensors = {name: t for name, t in self._modules.state_dict(keep_vars=True).items() if isinstance(t, Tensor)}
+        model_param_ids = {*map(id, self._parameters)}
+        optimizer_params = [
+            t for optimizer in self._optimizers for group in optimizer.param_groups for t in group["params"]
+        ]
+        tensors |= {f"stepped {index}": t for index, t in enumerate(optimizer_params) if id(t) not in model_param_ids}
+        return {name: t for name, t in tensors.items() if id(t) not in constants and not self._flat.exchanges(t)}
 
     def has_weights_of(self, state: dict[str, Any]) -> bool:
-        """Return whether the state of another worker has the same weights."""
+        """Return whether another worker's state dict has the same weights as this worker."""
         pairs = zip(pieces(self._flat.vector[: self._flat.parameter_size]), pieces(state["weights"]), strict=True)
-        return all(torch.equal(own.cpu(), theirs) for own, theirs in pairs)
+        return all(torch.equal(local.cpu(), received) for local, received in pairs)
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take the state of another worker.
-
-        Raises:
-            UserError: that worker has other optimizers or objects.
-        """
-        for name, own in (("optimizers", self._optimizers), ("objects", self.objects)):
-            if len(state[name]) != len(own):
+        """Load another worker's state. Raise `UserError` if it has a different number of optimizers or objects."""
+        for name, dst in (("optimizers", self._optimizers), ("objects", self.objects)):
+            if len(state[name]) != len(dst):
                 raise UserError(
-                    f"got {len(own)} shared {name} on this worker, expected {len(state[name])} as on the other workers;"
+                    f"got {len(dst)} shared {name} on this worker, expected {len(state[name])} as on the other workers;"
                     " make the same exchange.share() calls on every worker, before the first forward pass"
                 )
         self._flat.check()
@@ -119,7 +119,7 @@ class TrainingState:
         for name, tensor in self._outside_vector(set()).items():
             if name in state["others"]:
                 tensor.copy_(state["others"][name])
-        for own_one, its_state in zip(
+        for obj, obj_state in zip(
             [*self._optimizers, *self.objects], state["optimizers"] + state["objects"], strict=True
         ):
-            own_one.load_state_dict(its_state)
+            obj.load_state_dict(obj_state)

@@ -1,4 +1,4 @@
-"""Measures the time of a worker's own passes. On a GPU it uses events, so that the host need not wait between them."""
+"""Times a worker's forward and backward passes. On a GPU it uses events to avoid host synchronization."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from torch import Event
 
 
 def timing_events(device: torch.device) -> Callable[[], Event] | None:
-    """Return a function for the event after the work that a device has been given. A CPU has none."""
+    """Return a function that records a timing event on the device's current stream, or None for a CPU."""
     if device.type == "cpu":
         return None
 
@@ -23,7 +23,7 @@ def timing_events(device: torch.device) -> Callable[[], Event] | None:
 
 
 class WorkTimer:
-    """Adds up the times between `start` and `stop`."""
+    """Accumulates the elapsed time between pairs of `start` and `stop` calls."""
 
     def __init__(self, device: torch.device) -> None:
         self._record = timing_events(device)
@@ -43,7 +43,7 @@ class WorkTimer:
             self._events.append(self._record())
 
     def seconds(self) -> float:
-        """Return the sum. This waits for the last pass, so call it when the all-reduce has been waited for."""
+        """Return the total time. This synchronizes with the last pass, so call it after the all-reduce finishes."""
         if not self._events:
             return self._host_s
         self._events[-1].synchronize()

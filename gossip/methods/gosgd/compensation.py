@@ -1,8 +1,8 @@
 """Learning rate compensation, so that the consensus model learns as fast as with DDP regardless of message timing.
 
 An update u on a worker with mass (push-sum weight) lambda moves the consensus model by lambda u, compared with u / M in
-DDP. The two agree only if workers hold an equal share of the mass, on average, when they take a step. But in-flight mass
-receives no updates, and mass that is forwarded quickly receives several per global step.
+DDP. The two agree only if workers hold an equal share of the mass, on average, when they take a step. But in-flight
+mass receives no updates, and mass that is forwarded quickly receives several per global step.
 
 Each worker therefore publishes its *update weight*: lambda divided by the equal share. The mean of all workers' recent
 update weights is the *progress* per step, which is 1 with DDP. The learning rate is divided by the progress. When

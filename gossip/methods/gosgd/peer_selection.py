@@ -85,12 +85,12 @@ def chooser(peers: str | Chooser, leave_host: float = 0.0, local: Callable[[int]
 
 def _checked(function: Chooser, name: str) -> Chooser:
     def choose(ranks: Sequence[int], rank: int, sent: int, generator: random.Random) -> int | None:
-        chosen_rank = function(ranks, rank, sent, generator)
-        if chosen_rank is not None and chosen_rank not in ranks:
+        choice = function(ranks, rank, sent, generator)
+        if choice is not None and choice not in ranks:
             raise UserError(
-                f"return value of the peers function {name}: got {chosen_rank!r}, expected None or one of the given ranks"
+                f"return value of the peers function {name}: got {choice!r}, expected None or one of the given ranks"
                 f" {[*ranks]}"
             )
-        return chosen_rank
+        return choice
 
     return choose
