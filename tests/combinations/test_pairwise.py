@@ -52,12 +52,12 @@ def job(request, tmp_path, monkeypatch):
     return TinyJob(request.param)
 
 
-def test_the_accepted_rows_cover_exactly_the_pairs_without_a_conflict():
+def test_generated_configs_cover_exactly_the_compatible_option_pairs():
     assert set().union(*map(pairs_of, ACCEPTED)) == set(all_pairs(DIMENSIONS)) - set(FORBIDDEN)
 
 
 @pytest.mark.parametrize("job", cases(REJECTED), indirect=True)
-def test_validate_and_train_reject_a_conflict(job):
+def test_validate_and_train_reject_conflicting_options(job):
     for command in ("train", "validate"):
         code, errors = job.command(command, "job.yaml", "run.dir=run")
         assert code == 2, f"{command} exits with {code}: {errors}"
@@ -66,7 +66,7 @@ def test_validate_and_train_reject_a_conflict(job):
 
 
 @pytest.mark.parametrize("job", cases(ACCEPTED, PINNED), indirect=True)
-def test_invariants(job, subtests):
+def test_compatible_options_train_and_satisfy_all_invariants(job, subtests):
     if job.settings.get("train.init_from") == "source":
         job.train("source", "data.path=source.npz", "train={steps: 2, stop: each}")
     assert main(["validate", "job.yaml"]) == 0

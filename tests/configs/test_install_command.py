@@ -26,7 +26,7 @@ IN_A_CHECKOUT = "pip install '.[plots]' in a checkout of gosgd"
         (None, IN_A_CHECKOUT),
     ],
 )
-def test_the_command_installs_from_where_gosgd_came(tmp_path, monkeypatch, origin, expected):
+def test_install_command_matches_original_install_source(tmp_path, monkeypatch, origin, expected):
     (tmp_path / "my checkout").mkdir()
     (tmp_path / "gosgd.whl").touch()
     installed = tmp_path / "gosgd-1.0.dist-info"
@@ -38,7 +38,7 @@ def test_the_command_installs_from_where_gosgd_came(tmp_path, monkeypatch, origi
     assert install_command("plots") == expected.replace("HERE", str(tmp_path))
 
 
-def test_no_message_or_page_installs_gosgd_by_its_name_alone():
+def test_no_source_or_doc_suggests_installing_gosgd_from_pypi():
     folders = ("benchmarks", "configs", "docs", "examples", "gossip", "launch", "regularizers", "trainers")
     folders += ("gosgd/extras", "gosgd/utils")
     files = [*ROOT.glob("*.md"), *(path for folder in folders for path in (ROOT / folder).rglob("*"))]

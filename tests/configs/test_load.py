@@ -18,7 +18,7 @@ loader = importlib.import_module("gosgd.configs.loader")  # the package's `load`
 pytestmark = pytest.mark.usefixtures("in_a_folder_of_its_own")
 
 
-def test_a_good_file_is_checked_and_its_text_and_data_are_kept() -> None:
+def test_valid_file_loads_with_source_text_and_raw_data() -> None:
     loaded = read(GOOD, "train.lr=1e-4")
     assert loaded.config.model == MlpConfig(width=3)
     assert loaded.config.exchange == GossipConfig(rho=0.02)
@@ -31,21 +31,21 @@ def test_a_good_file_is_checked_and_its_text_and_data_are_kept() -> None:
     }
 
 
-def test_lists_become_tuples_text_becomes_paths_and_integers_become_floats() -> None:
+def test_values_are_coerced_to_tuple_path_and_float() -> None:
     loaded = read("model: {name: cnn, channels: [1, 2]}\ntrain: {steps: 1, lr: 1, precision: half}\ndir: runs/x\n")
     assert loaded.config.model == CnnConfig(channels=(1, 2))
     assert loaded.config.dir == Path("runs/x")
     assert loaded.config.train.lr == 1.0 and isinstance(loaded.config.train.lr, float)
 
 
-def test_a_component_of_the_users_own_keeps_every_option() -> None:
+def test_custom_component_keeps_arbitrary_options() -> None:
     model = read("model: {name: 'my.module:Net', depth: 3, scale: .inf, on: off}\ntrain: {steps: 1}\n").config.model
     assert isinstance(model, Custom)
     assert model.options() == {"depth": 3, "scale": float("inf"), "on": "off"}
 
 
 @pytest.mark.parametrize("written", ["on", "off", "yes", "no", "010", "1:30", "0x10", "1_000", "2024-01-01", "=", "<<"])
-def test_what_yaml_1_1_would_turn_into_something_else_stays_text(written: str) -> None:
+def test_yaml_1_1_implicit_values_stay_strings(written: str) -> None:
     assert read(GOOD, f"name={written}").config.name == written
 
 
@@ -86,7 +86,7 @@ def test_a_byte_order_mark_and_windows_line_ends_are_accepted() -> None:
     assert read(b"\xef\xbb\xbf" + GOOD.replace("\n", "\r\n").encode()).config == read(GOOD).config
 
 
-def test_another_component_takes_over_the_options_it_knows() -> None:
+def test_switching_component_keeps_options_it_supports() -> None:
     text = "model: {name: mlp, width: 7}\nexchange: {method: gosgd, rho: 0.5}\ntrain: {steps: 1}\n"
     assert read(text, "exchange.method=none").config.exchange == NoneConfig()
     assert read(text, "exchange.method=gosgd").config.exchange == GossipConfig(rho=0.5)
@@ -121,7 +121,7 @@ own_samples = [(0.0, 0)]
         ("digits", "exchange.method=gosgd.gossip.methods.none:NoExchange", None),
     ],
 )
-def test_an_override_drops_options_of_the_file_that_do_not_go_with_it(recipe: str, override: str, section: Any) -> None:
+def test_override_drops_conflicting_file_options(recipe: str, override: str, section: Any) -> None:
     found: Any = load(recipe, [override], RunConfig).data
     *path, last = override.partition("=")[0].split(".")
     for name in path:
@@ -130,12 +130,12 @@ def test_an_override_drops_options_of_the_file_that_do_not_go_with_it(recipe: st
     assert found == (section or {last: override.partition("=")[2]})
 
 
-def test_overrides_that_exclude_each_other_are_refused() -> None:
+def test_mutually_exclusive_overrides_are_rejected() -> None:
     with pytest.raises(ValueError, match=r"train: got steps=100 and epochs=2.0, expected exactly one of them; set the"):
         load("digits", ["train.steps=100", "train.epochs=2"], RunConfig)
 
 
-def test_an_option_on_the_command_line_is_not_dropped_if_another_component_is_selected_after_it() -> None:
+def test_override_unsupported_by_later_selected_component_is_rejected() -> None:
     message = mistake(GOOD, "exchange.rho=0.5", "exchange.method=none")
     assert message.startswith("override 'exchange.rho=0.5': exchange.rho: got an unknown key")
 
@@ -163,11 +163,11 @@ def test_overrides_set_replace_and_append() -> None:
     assert (loaded.config.name, loaded.config.dir) == ("x=y", None)
 
 
-def test_quotes_keep_a_number_sign_in_an_override() -> None:
+def test_quoted_override_preserves_hash_character() -> None:
     assert read(GOOD, "name='exp #2'").config.name == "exp #2"
 
 
-def test_a_number_on_the_command_line_is_text_where_text_is_expected() -> None:
+def test_numeric_override_stays_string_for_string_field() -> None:
     config = read(GOOD, "name=20240612", "train.note=1e-4").config
     assert (config.name, config.train.note) == ("20240612", "1e-4")
 
@@ -215,31 +215,31 @@ def test_a_source_that_cannot_be_read_is_a_config_error(source: str, message: st
 
 
 @pytest.mark.usefixtures("_digits")
-def test_the_path_of_an_unknown_recipe_is_a_config_error() -> None:
+def test_unknown_recipe_raises_with_suggestion() -> None:
     with pytest.raises(ConfigError) as caught:
         recipe_path("../digits")
     assert str(caught.value) == "no recipe called '../digits'; did you mean 'digits'?; expected one of digits, mnist"
 
 
-def test_without_recipes_the_message_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_message_reports_when_no_recipes_are_installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loader, "RECIPES", tmp_path)
     with pytest.raises(ConfigError, match="expected a path or the name of a recipe \\(none is installed\\)"):
         load("digits", [], Schema)
 
 
-def test_an_absurdly_long_source_is_a_config_error() -> None:
+def test_overlong_path_raises_config_error() -> None:
     with pytest.raises(ConfigError, match=r"x\.\.\.: cannot read the file \(File name too long\)"):
         load("x" * 5000, [], Schema)
 
 
-def test_a_file_as_large_as_weights_is_not_read_whole() -> None:
+def test_oversized_config_file_is_rejected() -> None:
     with Path("model.safetensors").open("wb") as file:
         file.truncate(2**24 + 1)
     with pytest.raises(ConfigError, match=r"model\.safetensors: got a file of more than 4 MiB, expected"):
         load("model.safetensors", [], Schema)
 
 
-def test_a_dump_names_every_default_in_the_schemas_order_and_loads_to_an_equal_object() -> None:
+def test_dump_includes_defaults_in_schema_order_and_round_trips() -> None:
     config = read(GOOD, "evaluator={name: 'a.b:C', z: .inf, a: on}", "dir=x/y", "name='1e-4'").config
     text = dump(config)
     assert list(yaml.safe_load(text)) == FIELDS.split(", ")

@@ -1,4 +1,4 @@
-"""Large documents get an answer after a bounded amount of work; the tests count that work."""
+"""Large documents are loaded or rejected with a bounded amount of work, which the tests count."""
 
 import difflib
 
@@ -27,35 +27,35 @@ def calls_of(monkeypatch, owner, name):
 
 
 @pytest.mark.parametrize("letter", ["x", "ö"])
-def test_yaml_above_the_limit_is_refused_before_it_is_parsed(monkeypatch, letter):
+def test_oversized_yaml_is_rejected_before_parsing(monkeypatch, letter):
     monkeypatch.delattr(yaml_document, "_Loader")
     said = mistake("#" + letter * (LIMIT // len(letter.encode())))
     assert "more than 4 MiB" in said and said.startswith("run.yaml")
 
 
-def test_yaml_at_the_limit_is_read(monkeypatch):
+def test_yaml_at_size_limit_is_accepted(monkeypatch):
     monkeypatch.setattr(yaml_document, "MAX_BYTES", len(GOOD))
     assert read(GOOD).text == GOOD
 
 
-def test_the_parser_stops_at_the_first_value_too_many(monkeypatch):
+def test_parser_stops_once_value_limit_is_exceeded(monkeypatch):
     monkeypatch.setattr(yaml_document, "MAX_VALUES", 100)
     scalars = calls_of(monkeypatch, yaml.SafeLoader, "compose_scalar_node")
     assert "got more than 100 values" in mistake("a: [" + "1, " * 1000 + "]")
     assert len(scalars) <= 101
 
 
-def test_keys_that_are_inherited_again_and_again_count_as_values(monkeypatch):
+def test_merge_key_expansion_counts_toward_value_limit(monkeypatch):
     monkeypatch.setattr(yaml_document, "MAX_VALUES", 1000)
     keys = ", ".join(f"k{number}: 1" for number in range(100))
     assert "got more than 1000 values" in mistake(f"a: &a {{{keys}}}\nb: {{<<: [{'*a, ' * 100}]}}")
 
 
-def test_aliases_cannot_multiply_a_long_text_beyond_the_limit():
+def test_alias_expansion_beyond_size_limit_is_rejected():
     assert "got aliases that expand to more than 4 MiB" in mistake(f"a: &a {'x' * 10_000}\nb: [{'*a, ' * 500}]")
 
 
-def test_thousands_of_unknown_keys_take_as_many_searches_for_hints_as_hundreds(monkeypatch):
+def test_suggestion_search_is_bounded_for_many_unknown_keys(monkeypatch):
     similar = calls_of(monkeypatch, difflib, "get_close_matches")
     walks = calls_of(monkeypatch, error_messages, "key_paths")
     work = []
@@ -68,7 +68,7 @@ def test_thousands_of_unknown_keys_take_as_many_searches_for_hints_as_hundreds(m
     assert work[0] == work[1]
 
 
-def test_the_place_of_a_key_is_found_without_comparing_it_with_all_others():
+def test_key_line_lookup_avoids_linear_scan():
     comparisons = []
 
     class Key(str):

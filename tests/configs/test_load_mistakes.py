@@ -266,12 +266,12 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize(("text", "message"), MISTAKES.values(), ids=MISTAKES.keys())
-def test_a_mistake_in_the_file_is_named_by_line_and_key(text: str | bytes, message: str) -> None:
+def test_invalid_file_is_reported_with_line_and_key(text: str | bytes, message: str) -> None:
     assert mistake(text) == message
 
 
 @pytest.mark.slow
-def test_aliases_that_multiply_are_refused_quickly() -> None:
+def test_exponential_alias_expansion_is_rejected() -> None:
     lists = "a0: &a0 [1,1,1,1,1,1,1,1,1,1]\n"
     merges = "a0: &a0 {x: 1}\n"
     for n in range(1, 12):
@@ -281,7 +281,7 @@ def test_aliases_that_multiply_are_refused_quickly() -> None:
     assert mistake(merges).endswith("got more than 100000 values, expected fewer")
 
 
-def test_a_message_stays_short_whatever_was_written() -> None:
+def test_message_is_truncated_for_very_long_input() -> None:
     for message in (
         mistake(GOOD + f"{'k' * 5000}: 1\n"),
         mistake(GOOD + f"name: [{'k' * 5000}]\n"),
@@ -328,18 +328,18 @@ OVERRIDE_MISTAKES = {
 
 
 @pytest.mark.parametrize(("override", "message"), OVERRIDE_MISTAKES.items(), ids=OVERRIDE_MISTAKES.keys())
-def test_a_mistake_in_an_override_names_the_override(override: str, message: str) -> None:
+def test_invalid_override_is_quoted_in_message(override: str, message: str) -> None:
     assert mistake(GOOD, override) == message
 
 
 @pytest.mark.parametrize("index", ["x", "-1", "2", "1_0", "²", "9" * 5000])
-def test_an_index_outside_a_list_is_refused(index: str) -> None:
+def test_out_of_range_list_index_is_rejected(index: str) -> None:
     message = mistake(GOOD + "extras: [{name: mlp}]\n", f"extras.{index}.width=3")
     assert message.startswith(f"override 'extras.{index[:40]}")
     assert "expected an index from 0 to 1 into a list of 1 entry (1 appends)" in message
 
 
-def test_mistakes_of_the_file_come_before_those_of_overrides() -> None:
+def test_file_problems_are_listed_before_override_problems() -> None:
     assert mistake(GOOD + "name: 5\n", "model.width=0").splitlines() == [
         "run.yaml:7: name: got 5, expected text; put it in quotes",
         "override 'model.width=0': model.width: got 0, expected a number >= 1",
@@ -356,7 +356,7 @@ def test_mistakes_of_the_file_come_before_those_of_overrides() -> None:
         ({"rho": 0.333}, "got rho 0.333, expected another"),
     ],
 )
-def test_options_given_in_a_program_are_refused_in_the_words_of_a_file(options: dict[str, Any], message: str) -> None:
+def test_python_api_uses_same_validation_messages_as_yaml(options: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError) as refusal:
         GossipConfig.of(**options)
     assert str(refusal.value) == message

@@ -86,7 +86,7 @@ def write(text: str, folder: str) -> Path:
 @pytest.mark.slow
 @with_a_file
 @given(RUN)
-def test_a_dump_loads_to_an_equal_object(config: Schema) -> None:
+def test_dump_and_load_round_trip(config: Schema) -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = write(dump(config), folder)
         assert load(path, [], Schema).config == config
@@ -119,7 +119,7 @@ def loads_or_config_error(path: Path, *overrides: str) -> None:
 @example("%YAML 1.1.1\n---\n")
 @example('"\\U11111111"')
 @example("? ? ? a")
-def test_any_text_loads_or_is_a_config_error(text: str) -> None:
+def test_arbitrary_text_loads_or_raises_config_error(text: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         loads_or_config_error(write(text, folder))
         loads_or_config_error(write(GOOD + text, folder))
@@ -127,7 +127,7 @@ def test_any_text_loads_or_is_a_config_error(text: str) -> None:
 
 @with_a_file
 @given(st.binary())
-def test_any_bytes_load_or_are_a_config_error(raw: bytes) -> None:
+def test_arbitrary_bytes_load_or_raise_config_error(raw: bytes) -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "run.yaml"
         path.write_bytes(raw)
@@ -141,7 +141,7 @@ def test_any_bytes_load_or_are_a_config_error(raw: bytes) -> None:
     YAML_BITS,
     st.text(),
 )
-def test_any_override_is_applied_or_a_config_error(parts: list[str], value: str, text: str) -> None:
+def test_arbitrary_override_applies_or_raises_config_error(parts: list[str], value: str, text: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = write(GOOD, folder)
         loads_or_config_error(path, f"{'.'.join(parts)}={value}", "extras.0.name=mlp")
@@ -156,6 +156,6 @@ VALUES = st.recursive(
 @pytest.mark.slow
 @with_a_file
 @given(st.dictionaries(st.sampled_from(list(Schema.model_fields)), VALUES))
-def test_any_data_fits_the_schema_or_is_a_config_error(data: dict[str, Any]) -> None:
+def test_arbitrary_data_validates_or_raises_config_error(data: dict[str, Any]) -> None:
     with tempfile.TemporaryDirectory() as folder:
         loads_or_config_error(write(yaml.safe_dump(data), folder))

@@ -24,7 +24,9 @@ PERIOD = {"cpu/cpu.cfs_period_us": "100000"}
         ("3:cpu,cpuacct:/", {"cpu/cpu.cfs_quota_us": "-1", **PERIOD}, "", 64),
     ],
 )
-def test_the_smallest_limit_counts_on_a_node_with_64_cpus(tmp_path, monkeypatch, group, files, share, expected):
+def test_cpu_count_is_minimum_of_affinity_cgroup_quota_and_env_limit(
+    tmp_path, monkeypatch, group, files, share, expected
+):
     for name, text in {"own": group, **files}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
@@ -36,7 +38,7 @@ def test_the_smallest_limit_counts_on_a_node_with_64_cpus(tmp_path, monkeypatch,
 
 
 @pytest.mark.parametrize("share", ["0", "half"])
-def test_an_invalid_share_is_rejected(monkeypatch, share):
+def test_invalid_cpu_count_environment_variable_is_rejected(monkeypatch, share):
     monkeypatch.setenv(CPUS, share)
     with pytest.raises(UserError, match="expected a number of CPUs"):
         usable_processors()

@@ -30,9 +30,7 @@ MODULES = {
 
 
 @pytest.mark.parametrize("name", MODULES)
-def test_what_went_wrong_in_a_module_is_said_with_its_line(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_import_failure_reports_cause_and_line(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     text, said = MODULES[name]
     (tmp_path / f"{name}.py").write_text(text)
     monkeypatch.syspath_prepend(str(tmp_path))
@@ -50,14 +48,12 @@ def test_what_went_wrong_in_a_module_is_said_with_its_line(
         ("queue:Net", r"module 'queue' has no 'Net' \(.*/queue.py\)"),
     ],
 )
-def test_a_path_that_leads_nowhere_is_refused(path: str, said: str) -> None:
+def test_unresolvable_import_path_is_rejected(path: str, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         import_object(path)
 
 
-def test_a_module_that_fails_to_import_a_part_when_it_is_asked_for_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lazy_import_failure_reports_cause_and_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "own_lazy.py").write_text("def __getattr__(name):\n    import not_to_be_found\n")
     monkeypatch.syspath_prepend(str(tmp_path))
     with pytest.raises(ValueError, match=r"^cannot get 'own_lazy:Net': ModuleNotFound.*\(.*own_lazy.py, line 2\)$"):
@@ -72,7 +68,7 @@ class Failing(Dataset[int]):
         return {"image": index}["sample"]
 
 
-def test_an_error_is_told_with_its_place_in_the_users_code_only() -> None:
+def test_exception_message_shows_location_only_for_user_code() -> None:
     def fails(option: object) -> None:
         raise KeyError(option)
 

@@ -1,4 +1,4 @@
-"""Moves, their matrices and what they conserve; the schedules of all methods as matrices."""
+"""Mixing operations, their matrices and their invariants; the mixing matrices of all methods."""
 
 import numpy as np
 import pytest
@@ -90,7 +90,7 @@ def definition(move):
 
 
 @given(moves, st.integers(0, 1000))
-def test_a_move_in_place_is_its_matrix_applied(move, seed):
+def test_in_place_mixing_op_matches_matrix_multiplication(move, seed):
     before = random_state(seed)
     state = before.copy()
     move.apply(state)
@@ -99,7 +99,7 @@ def test_a_move_in_place_is_its_matrix_applied(move, seed):
 
 @pytest.mark.slow
 @given(st.lists(moves, min_size=1, max_size=6), st.integers(0, 1000))
-def test_later_matrices_stand_on_the_left(sequence, seed):
+def test_mixing_ops_compose_by_left_multiplication(sequence, seed):
     before = random_state(seed)
     state, product = before.copy(), np.eye(ROWS)
     for move in sequence:
@@ -118,7 +118,7 @@ def test_a_consensus_with_empty_accumulators_is_a_fixed_point(sequence):
 
 
 @given(several, st.integers(0, 1000))
-def test_an_average_keeps_the_sum(chosen, seed):
+def test_averaging_conserves_weight_sum(chosen, seed):
     before = random_state(seed)
     state = before.copy()
     Average(chosen).apply(state)
@@ -127,7 +127,7 @@ def test_an_average_keeps_the_sum(chosen, seed):
 
 @pytest.mark.slow
 @given(several.filter(lambda chosen: 0 not in chosen), st.floats(0.01, 0.5), st.integers(0, 1000))
-def test_elastic_moves_keep_the_sum_of_workers_and_center(chosen, alpha, seed):
+def test_elastic_update_conserves_sum_of_worker_and_central_weights(chosen, alpha, seed):
     before = random_state(seed)
     state = before.copy()
     Elastic(chosen, 0, alpha).apply(state)
@@ -176,14 +176,14 @@ def exchange(config, workers):
 
 
 @given(st.sampled_from(CONFIGS), many)
-def test_every_method_keeps_a_consensus(config, workers):
+def test_mixing_matrix_of_every_method_is_row_stochastic(config, workers):
     for k in (exchange(config, workers), expected_matrix(config.exchanges(workers), workers)):
         assert k.dtype == np.float64
         np.testing.assert_allclose(k.sum(1), 1, atol=1e-9)
 
 
 @given(st.sampled_from([PerSynConfig(tau=1), GoSGDConfig()]), many)
-def test_methods_without_a_master_leave_row_and_column_0_alone(config, workers):
+def test_decentralized_methods_do_not_touch_central_row_or_column(config, workers):
     k, unit = exchange(config, workers), np.eye(workers + 1)[0]
     assert np.array_equal(k[0], unit) and np.array_equal(k[:, 0], unit)
 
@@ -215,7 +215,7 @@ def test_gosgd_keeps_the_weighted_sum(workers, sender_mass, receiver_mass):
 
 
 @given(st.integers(2, 5), st.floats(0, 1))
-def test_expected_matrices_are_means_over_all_choices(workers, weight):
+def test_symmetrized_matrix_is_mean_over_all_worker_pairs(workers, weight):
     everybody = range(1, workers + 1)
     pairs = [(s, r) for s in everybody for r in everybody if r != s]
     for move in (lambda s, r: Merge(r, s, weight), lambda s, r: Average([s, r]), lambda s, r: Elastic([s], 0, weight)):
@@ -232,7 +232,7 @@ def test_a_push_of_downpour_adds_the_accumulator_and_clears_it():
     np.testing.assert_allclose(state, [10.25, 10.25, 2.0, 0.5, 0.0])
 
 
-def test_a_mix_counts_no_message_for_vectors_that_worker_1_holds():
+def test_message_count_excludes_transfers_local_to_first_worker():
     assert Mix(range(4), np.eye(4)).vectors == 0
     assert Mix(range(4), matrix([Average(range(1, 4))], 3)).vectors == 2 * (3 - 1), "a ring all-reduce"
     elastic = matrix([Elastic(range(1, 4), 0, 0.1)], 3)
@@ -253,7 +253,7 @@ def test_spectral_gap_is_0_without_exchange_and_1_with_a_full_average():
         ({"alpha": 1.0, "mode": "async"}, r"expected 0 < alpha < 1"),
     ],
 )
-def test_a_diverging_elastic_rate_is_refused(options, says):
+def test_unstable_easgd_alpha_is_rejected(options, says):
     with pytest.raises(ValueError, match=says):
         EASGDConfig(**options).exchanges(3)
 
@@ -263,7 +263,7 @@ def test_a_diverging_elastic_rate_is_refused(options, says):
     [GoSGDConfig(rho=1.0), GoSGDConfig(rho=0.0), PerSynConfig(tau=1), PerSynConfig(rho=0.02), EASGDConfig(tau=1)],
     ids=named,
 )
-def test_alternatives_differ_from_the_configuration_and_have_distinct_names(config):
+def test_suggested_alternative_configs_are_new_and_uniquely_named(config):
     found = list(alternatives(config, 4))
     assert config not in [other for _, other in found]
     names = [name for name, _ in found]

@@ -104,7 +104,7 @@ def gossip_while_busy(overlap, rounds=3):
     assert there.queue.counters.received > 1
 
 
-def test_a_message_is_announced_when_its_copy_is_over_and_not_before(stand_in_log):
+def test_message_is_announced_only_after_copy_completes(stand_in_log):
     meeting, here, there = pair()
     stand_in_log.clear()
     with here.busy():
@@ -120,7 +120,7 @@ def test_a_message_is_announced_when_its_copy_is_over_and_not_before(stand_in_lo
     assert not stand_in_log.events("sync")
 
 
-def test_a_merge_is_acknowledged_when_it_is_over_and_the_slot_is_free_then(stand_in_log):
+def test_message_is_acknowledged_and_buffer_freed_after_merge_completes(stand_in_log):
     meeting, here, there = pair()
     stand_in_log.clear()
     here.send()
@@ -141,7 +141,7 @@ def test_a_merge_is_acknowledged_when_it_is_over_and_the_slot_is_free_then(stand
     assert there.flat.vector[0] < 1
 
 
-def test_mass_that_came_is_passed_on_after_its_receipt_only():
+def test_received_mass_is_forwarded_only_after_acknowledgement():
     meeting, here, there = pair()
     here.send()
     during_merge = there.busy()
@@ -160,13 +160,13 @@ def test_mass_that_came_is_passed_on_after_its_receipt_only():
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_neither_an_update_nor_a_merge_overtakes_a_snapshot(stand_in_log, overlap):
+def test_updates_and_merges_do_not_race_with_weight_snapshot(stand_in_log, overlap):
     gossip_while_busy(overlap)
     assert not stand_in_log.events("race")
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_the_next_forward_pass_runs_beside_the_snapshot_if_the_optimizer_waits_for_it(overlap):
+def test_overlap_lets_forward_pass_run_during_weight_snapshot(overlap):
     _, here, _ = pair(overlap=overlap)
     compute = torch.accelerator.current_stream(here.device)
     with blocked(here.messages.backend._streams._sides[0]):
@@ -178,7 +178,7 @@ def test_the_next_forward_pass_runs_beside_the_snapshot_if_the_optimizer_waits_f
     assert (here.slot.tolist(), here.flat.vector.tolist()) == ([0.0] * D, [1.0] * D)
 
 
-def test_statistics_that_the_forward_pass_changes_are_copied_before_it(stand_in_log):
+def test_model_buffers_are_copied_before_next_forward_modifies_them(stand_in_log):
     """Running averages of batch normalization change before the optimizer runs; only the weights wait for it."""
     slot, vector = torch.zeros(D, pin_memory=True), torch.ones(D, device=GPU)
     event = GpuBackend(Streams(GPU)).snapshot(slot, vector, 12)
@@ -187,7 +187,7 @@ def test_statistics_that_the_forward_pass_changes_are_copied_before_it(stand_in_
     assert slot.tolist() == [1.0] * D and not stand_in_log.events("race")
 
 
-def test_messages_from_host_memory_share_one_buffer_without_a_race(stand_in_log):
+def test_host_messages_share_one_staging_buffer_without_races(stand_in_log):
     backend, total = GpuBackend(Streams(GPU)), torch.zeros(D, device=GPU)
     slots = [torch.ones(D, dtype=dtype, pin_memory=True) for dtype in (torch.float32, torch.float16, torch.int8)]
     storages = set()
@@ -201,7 +201,7 @@ def test_messages_from_host_memory_share_one_buffer_without_a_race(stand_in_log)
     assert total.tolist() == [3.0] * D
 
 
-def test_a_computed_message_is_not_replaced_while_it_is_copied_to_host_memory(stand_in_log):
+def test_staging_buffer_is_not_overwritten_during_copy_to_host(stand_in_log):
     backend, slots = GpuBackend(Streams(GPU)), [torch.zeros(D, dtype=torch.int8, pin_memory=True) for _ in range(3)]
     for value, slot in enumerate(slots):
         event = backend.compute_into(slot, lambda message, value=value: message.fill_(value))
@@ -209,7 +209,7 @@ def test_a_computed_message_is_not_replaced_while_it_is_copied_to_host_memory(st
     assert [int(slot[0]) for slot in slots] == [0, 1, 2] and not stand_in_log.events("race")
 
 
-def test_a_computed_message_in_gpu_memory_needs_no_buffer():
+def test_compute_into_gpu_buffer_allocates_no_staging_memory():
     backend, slot = GpuBackend(Streams(GPU)), torch.zeros(D, dtype=torch.int8, device=GPU)
     before = torch.cuda.memory_allocated(GPU)
     with blocked(torch.accelerator.current_stream(GPU)):
@@ -217,7 +217,7 @@ def test_a_computed_message_in_gpu_memory_needs_no_buffer():
     assert (slot.tolist(), torch.cuda.memory_allocated(GPU)) == ([7] * D, before)
 
 
-def test_only_a_death_waits_for_the_device(stand_in_log):
+def test_removing_dead_peer_waits_for_pending_copy_and_reclaims_mass(stand_in_log):
     """A message that is being copied is announced first, then taken back like any other."""
     meeting, here, there = pair()
     stand_in_log.clear()
@@ -236,7 +236,7 @@ def test_only_a_death_waits_for_the_device(stand_in_log):
     assert ledger.balanced and here.queue.peers == []
 
 
-def test_a_message_that_a_dead_sender_has_not_announced_is_lost_with_its_mass():
+def test_unannounced_message_of_dead_sender_counts_as_lost_mass():
     meeting, here, there = pair()
     with here.busy():
         here.push()
@@ -247,7 +247,7 @@ def test_a_message_that_a_dead_sender_has_not_announced_is_lost_with_its_mass():
     assert there.queue.mass == TOTAL - share_out(2)[0]
 
 
-def test_the_estimate_of_the_consensus_error_takes_in_what_was_left_on_a_gpu():
+def test_consensus_error_estimate_on_gpu_matches_cpu():
     on_cpu, on_gpu = OnlineEstimate(), OnlineEstimate()
     for value in range(80):
         for estimate, device in ((on_cpu, "cpu"), (on_gpu, GPU)):
@@ -266,7 +266,7 @@ def is_locked(address):
     return not was_free
 
 
-def test_memory_is_page_locked_in_the_background_until_it_is_released(monkeypatch):
+def test_memory_is_pinned_in_background_and_unpinned_on_release(monkeypatch):
     """Waiting would delay a step by a second per gigabyte. Other memory may be mapped at the same address later."""
     may_lock, lock = threading.Event(), Driver.lock
     monkeypatch.setattr(Driver, "lock", lambda *arguments: may_lock.wait() and lock(*arguments))
@@ -281,7 +281,7 @@ def test_memory_is_page_locked_in_the_background_until_it_is_released(monkeypatc
     until(lambda: not locks._known and not is_locked(start))
 
 
-def test_memory_that_another_library_has_locked_stays_locked():
+def test_memory_pinned_by_another_library_stays_pinned():
     memory = bytearray(4 * D)
     locks, slot = PageLocks(GPU), torch.frombuffer(memory, dtype=torch.float32)
     start = slot.data_ptr()
@@ -293,7 +293,7 @@ def test_memory_that_another_library_has_locked_stays_locked():
     Driver(GPU).unlock(start)
 
 
-def test_that_memory_cannot_be_page_locked_is_said_once(monkeypatch, caplog):
+def test_pinning_failure_is_logged_once(monkeypatch, caplog):
     monkeypatch.setenv("STANDIN_NO_PAGE_LOCKS", "1")
     locks, slots = PageLocks(GPU), [torch.zeros(D) for _ in range(3)]
     for slot in slots:
@@ -305,20 +305,20 @@ def test_that_memory_cannot_be_page_locked_is_said_once(monkeypatch, caplog):
 # ---- the stand-in finds defects that are planted in gosgd
 
 
-def test_a_buffer_on_the_wrong_device_is_found(monkeypatch):
+def test_injected_wrong_device_buffer_is_detected(monkeypatch):
     monkeypatch.setattr(GpuBackend, "_allocate", lambda _, nbytes: torch.empty(nbytes, dtype=torch.uint8, device=GPU))
     with pytest.raises(RuntimeError, match="found at least two devices"):
         gossip_while_busy(overlap=True)
 
 
-def test_a_missing_wait_between_streams_is_found(monkeypatch, stand_in_log):
+def test_injected_missing_stream_wait_is_detected_as_race(monkeypatch, stand_in_log):
     monkeypatch.setattr(GpuBackend, "protect_snapshot", lambda self: None)
     gossip_while_busy(overlap=True)
     assert any(race.detail.endswith("during copy_") for race in stand_in_log.events("race"))
 
 
 @pytest.mark.parametrize("leaks", [False, True])
-def test_a_leak_is_found(monkeypatch, leaks):
+def test_gpu_memory_grows_only_with_injected_leak(monkeypatch, leaks):
     fetch, kept = GpuBackend.fetch, []
     if leaks:
         monkeypatch.setattr(GpuBackend, "fetch", lambda *arguments: kept.append(fetch(*arguments).clone()) or kept[-1])

@@ -41,7 +41,7 @@ class Reader:
         return value
 
 
-def test_memory_is_made_and_mapped_whatever_its_size():
+def test_ipc_memory_can_be_allocated_mapped_by_peer_and_freed():
     ipc = CudaIpc(GPU)
     vector, handle = ipc.make(ELEMENTS, torch.float16)
     assert (len(handle), vector.numel(), vector.device) == (64, ELEMENTS, GPU)
@@ -56,7 +56,7 @@ def test_memory_is_made_and_mapped_whatever_its_size():
 
 
 @pytest.mark.gpu(only="stand-in")
-def test_memory_that_cannot_be_shared_is_not_kept(monkeypatch):
+def test_allocation_is_freed_when_ipc_is_unsupported(monkeypatch):
     monkeypatch.setenv("STANDIN_NO_IPC", "1")
     ipc = ipc_of(torch.zeros(1, device=GPU))
     before = free_memory()
@@ -66,13 +66,13 @@ def test_memory_that_cannot_be_shared_is_not_kept(monkeypatch):
 
 
 @pytest.mark.gpu(devices=2)
-def test_a_thread_that_reads_the_gpus_of_other_hosts_has_the_context_of_its_own_gpu():
+def test_network_thread_binds_cuda_context_of_worker_device():
     agent = object.__new__(Agent)
     agent._device = torch.device("cuda", 1)
     assert in_new_thread(lambda: agent.bind_thread() or device_of_context(Driver(GPU))) == 1
 
 
-def test_pages_are_locked_by_whoever_comes_first_and_the_context_is_given_back():
+def test_host_memory_is_pinned_once_and_cuda_context_is_restored():
     def lock_and_unlock():
         driver, page = Driver(GPU), torch.zeros(1 << 12)
         assert driver.lock(page.data_ptr(), page.nbytes)
@@ -85,6 +85,6 @@ def test_pages_are_locked_by_whoever_comes_first_and_the_context_is_given_back()
     assert in_new_thread(lock_and_unlock) is None
 
 
-def test_a_function_that_a_driver_does_not_have_is_told_of():
+def test_missing_driver_function_reports_outdated_driver():
     with pytest.raises(DriverError, match=r"the CUDA driver is too old: .*cuMemFuture"):
         Driver(GPU).call("cuMemFuture")

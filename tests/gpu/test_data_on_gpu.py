@@ -29,7 +29,7 @@ def test_batches_on_the_gpu_are_not_pinned(options):
         assert x.is_cuda and torch.equal(x[:, 0] > 0, y == 1)
 
 
-def test_dataloader_workers_are_rejected():
+def test_dataloader_workers_are_rejected_for_gpu_dataset():
     with pytest.raises(ValueError, match=r"set data\.loader_workers=0"):
         build(CustomData(name=f"{__name__}:samples", loader_workers=2))
 

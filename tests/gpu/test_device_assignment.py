@@ -103,29 +103,29 @@ def test_without_accelerators_workers_are_on_the_cpu(machine):
     assert (ask("indices", 2), str(ask("accelerators"))) == ([None, None], "the CPU")
 
 
-def test_more_workers_than_gpus_share_all_of_them(machine):
+def test_extra_workers_share_gpus_round_robin(machine):
     assert machine(*[H200] * 3)("indices", 4) == [0, 1, 2, 0]
 
 
-def test_workers_share_as_many_gpus_as_asked_for_and_are_told_when_that_is_impossible(machine):
+def test_workers_per_device_is_honored_or_rejected_if_too_low(machine):
     ask = machine(H200, H200)
     assert ask("indices", 4, 2) == [0, 0, 1, 1]
     with pytest.raises(RemoteError, match="workers_per_device: got 1 for 5 workers on 2 H200, expected at least 3 or"):
         ask("indices", 5, 1)
 
 
-def test_a_worker_that_joins_later_takes_a_gpu_in_turn(machine):
+def test_late_joining_workers_get_gpus_round_robin(machine):
     ask = machine(H200, H200)
     assert ask("indices", 2, "auto", 2) == ask("indices", 2, 1, 2) == [0, 1, 0, 1]
 
 
 @pytest.mark.parametrize("error", [OLD_DRIVER, NO_FABRIC_MANAGER])
-def test_gpus_that_cuda_cannot_initialise_leave_the_cpu_and_a_loop_is_told_once(machine, error):
+def test_cuda_init_failure_falls_back_to_cpu_and_warns_once(machine, error):
     devices, warnings = machine(H200, H200, error=error)("devices_and_warnings")
     assert (devices, warnings) == ([torch.device("cpu")] * 2, [f"not used: 2 GPUs: {error}"])
 
 
-def test_gpus_without_kernels_are_left_out_and_the_others_used(machine):
+def test_gpus_with_unsupported_architecture_are_skipped(machine):
     ask = machine(K80, H200, ("NVIDIA B300", "10.3"), ("of 2030", "13.0"))
     assert ask("accelerators").names == {1: "NVIDIA H200", 3: "of 2030"}, "which runs PTX"
     assert ask("indices", 3) == [1, 3, 1]
@@ -146,16 +146,16 @@ def test_collective_operations_use_nccl_if_each_worker_has_a_gpu_of_its_own(mach
         (4, [H200], OLD_DRIVER, "shared memory", "the CPU", f"; not used: 1 GPU: {OLD_DRIVER}"),
     ],
 )
-def test_the_first_line_names_the_devices_in_use(machine, workers, gpus, error, memory, devices, remark):
+def test_startup_message_lists_devices_in_use(machine, workers, gpus, error, memory, devices, remark):
     said = machine(*gpus, error=error)("description", workers, memory)
     assert said == f"{workers} workers on {devices}, messages in {memory}, precision auto{remark}"
 
 
-def test_the_memory_of_adam_is_estimated_without_a_gpu(machine):
+def test_adam_memory_estimate_does_not_initialize_cuda(machine):
     assert machine(H200)("adam_bytes_and_use_of_cuda") == machine()("adam_bytes_and_use_of_cuda")
 
 
-def test_a_job_trains_on_the_cpu_if_the_driver_is_too_old_and_says_so_in_one_line(tmp_path):
+def test_outdated_driver_falls_back_to_cpu_with_one_line_notice(tmp_path):
     words = ["train", "digits", "--workers=1", "train={steps: 5}", "run.dir=run"]
     with Command(tmp_path, words, environment() | variables_of([H200], OLD_DRIVER), gosgd_with_forks) as process:
         _, err = process.communicate()

@@ -26,7 +26,7 @@ def train(folder, words, code=0, program=gosgd_with_forks, **variables):
     return output
 
 
-def test_the_recipe_gpt_learns_real_text(tmp_path):
+def test_gpt_recipe_learns_real_text(tmp_path):
     """The text is Python's standard library. The workers are new interpreters, as on every machine with GPUs."""
     small = ["model={name: gpt, layers: 2, heads: 2, width: 32}", "train.steps=60", "optimizer.schedule.warmup=5"]
     # With this capability Muon does without bfloat16, which is very slow on many processors.
@@ -37,7 +37,7 @@ def test_the_recipe_gpt_learns_real_text(tmp_path):
     assert len(json.loads((tmp_path / "run/env.json").read_text())["devices"]) >= 2
 
 
-def test_balanced_sync_has_the_weights_that_it_has_on_the_cpu(tmp_path):
+def test_balanced_sync_weights_on_gpu_match_cpu(tmp_path):
     train(tmp_path / "gpus", BALANCED)
     train(tmp_path / "cpu", [*BALANCED, "run.device=cpu"])
     on_gpus, on_cpu = (load_file(tmp_path / name / "run/final/model.safetensors") for name in ("gpus", "cpu"))
@@ -45,12 +45,12 @@ def test_balanced_sync_has_the_weights_that_it_has_on_the_cpu(tmp_path):
 
 
 @pytest.mark.gpu(devices=2, only="stand-in")
-def test_an_error_of_the_connection_of_nccl_ends_the_job_with_its_text(tmp_path):
+def test_nccl_connection_failure_ends_job_with_original_message(tmp_path):
     assert "Error while creating shared memory segment" in train(tmp_path, BALANCED, 2, STANDIN_NCCL_FAILS_ON="1")
 
 
 @pytest.mark.gpu(devices=2, only="stand-in")
-def test_a_job_that_requires_gpus_fails_with_the_error_of_the_driver(tmp_path):
+def test_device_cuda_reports_driver_failure_instead_of_using_cpu(tmp_path):
     output = train(tmp_path, [*BALANCED, "run.device=cuda"], 2, STANDIN_DRIVER_ERROR="The driver is too old")
     assert "run.device: cuda needs a GPU" in output
     assert f"({torch.cuda.device_count()} GPUs: The driver is too old); check the driver" in output

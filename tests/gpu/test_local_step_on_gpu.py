@@ -75,7 +75,7 @@ def test_training_on_the_gpu_agrees_with_the_cpu(tmp_path, overrides, near):
         )
 
 
-def test_a_step_with_regularizers_does_not_wait_for_the_gpu(tmp_path):
+def test_step_with_regularizers_needs_no_host_device_sync(tmp_path):
     source = tmp_path / "run.yaml"
     source.write_text(RUN)
     run = load(source, ["exchange={method: none}"], RunConfig).config
@@ -93,7 +93,7 @@ def test_a_step_with_regularizers_does_not_wait_for_the_gpu(tmp_path):
         torch.cuda.set_sync_debug_mode("default")
 
 
-def test_padding_does_not_make_the_regularizers_wait_for_the_gpu():
+def test_regularizer_padding_mask_needs_no_host_device_sync():
     model = nn.Sequential(nn.Linear(4, 8), nn.LayerNorm(8), nn.GELU(), nn.Linear(8, 2)).to("cuda:0")
     x, mask = torch.randn(4, 6, 4).to("cuda:0"), torch.ones(4, 6).tril(2).to("cuda:0")
     regularizers = [kind(model, example_inputs=x) for kind in (Shade, MeanSquare, VarianceConstancy)]
@@ -112,7 +112,7 @@ def test_padding_does_not_make_the_regularizers_wait_for_the_gpu():
 @pytest.mark.gpu(only="real")
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("how", ["true", "reduce-overhead"])
-def test_a_compiled_step_agrees_too(tmp_path, how):
+def test_compiled_gpu_training_matches_cpu(tmp_path, how):
     exact = trained(tmp_path, "cpu")
     for name, tensor in trained(tmp_path, "cuda:0", f"train.compile={how}").items():
         torch.testing.assert_close(
@@ -121,7 +121,7 @@ def test_a_compiled_step_agrees_too(tmp_path, how):
 
 
 @pytest.mark.parametrize("method", ["gosgd, rho: 1.0", "persyn, tau: 5", "easgd, tau: 5", "fully_sync"])
-def test_workers_of_a_run_share_a_gpu(tmp_path, method):
+def test_two_workers_can_train_on_shared_gpu(tmp_path, method):
     source = tmp_path / "run.yaml"
     source.write_text(RUN)
     small = ["model={name: mlp, hidden: [32]}", "train={steps: 40, precision: bf16}"]
@@ -131,13 +131,13 @@ def test_workers_of_a_run_share_a_gpu(tmp_path, method):
     assert summary["workers"] == 2
 
 
-def test_a_text_is_continued_as_on_the_cpu():
+def test_text_generation_on_gpu_matches_cpu():
     model = nn.Embedding(9, 9)
     here, there = (generate(model.to(device), [1], length=5, context=4) for device in ("cpu", "cuda:0"))
     assert here == there
 
 
-def test_more_workers_than_gpus_are_refused_with_the_way_out(tmp_path):
+def test_too_many_workers_per_gpu_are_rejected_with_hint(tmp_path):
     source = tmp_path / "run.yaml"
     source.write_text(RUN)
     count = torch.cuda.device_count() + 1

@@ -1,4 +1,4 @@
-"""On a GPU, regularizers process small layers together, and have the results that they have on the CPU in float64."""
+"""On a GPU, regularizers batch small layers together and match the float64 results of the CPU."""
 
 import json
 
@@ -48,7 +48,7 @@ def three_steps(build, kind, options, device, dtype):
     ("kind", "options"),
     [(Shade, {}), (Shade, {"form": "sigmoid", "reduction": "sum"}), (VarianceConstancy, {"n": 2}), (MeanSquare, {})],
 )
-def test_buckets_of_any_size_give_the_results_of_single_layers(monkeypatch, bucket, build, kind, options):
+def test_bucketed_layers_match_per_layer_cpu_results(monkeypatch, bucket, build, kind, options):
     monkeypatch.setitem(layer_batching.BUCKET_ELEMENTS, "cuda", bucket)
     options = options | {"layer_weights": {"2": 0.3}}
     expected = three_steps(build, kind, options, "cpu", torch.float64)
@@ -59,14 +59,14 @@ def test_buckets_of_any_size_give_the_results_of_single_layers(monkeypatch, buck
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 @pytest.mark.parametrize("kind", [Shade, VarianceConstancy])
-def test_buckets_of_16_bit_activations(kind, dtype):
+def test_bucketed_half_precision_activations_match_cpu(kind, dtype):
     found, expected = (three_steps(padded_sequences, kind, {}, device, dtype) for device in ("cuda", "cpu"))
     torch.testing.assert_close(found, expected, rtol=0.05, atol=0.02)
 
 
 @pytest.mark.parametrize("shape", [(10, 104), (40, 12)])
 @pytest.mark.parametrize("values", [[1.0] * 10, [30, 3, 0.3, 0.03], [1e-6], []])
-def test_the_row_space_needs_no_eigendecomposition(shape, values):
+def test_row_space_on_gpu_matches_known_basis(shape, values):
     torch.manual_seed(0)
     left, right = (torch.linalg.qr(torch.randn(side, len(values)).double()).Q for side in shape)
     basis = row_space((left * torch.tensor(values) @ right.T).float().cuda()).cpu().double()
@@ -75,7 +75,7 @@ def test_the_row_space_needs_no_eigendecomposition(shape, values):
 
 @pytest.mark.gpu(only="stand-in")
 @pytest.mark.parametrize("kind", [Shade, VarianceConstancy, Reve])
-def test_a_step_does_not_wait_for_the_gpu_even_with_a_new_batch_size(kind):
+def test_new_batch_size_needs_no_host_device_sync(kind):
     model, x, _ = convolutions()
     model, x, targets = model.cuda(), x.cuda(), torch.zeros(6, dtype=torch.long, device="cuda")
     regularizer = kind(model, example_inputs=x)
@@ -89,11 +89,11 @@ def test_a_step_does_not_wait_for_the_gpu_even_with_a_new_batch_size(kind):
 
 
 @pytest.mark.parametrize("name", ["shade", "vcl"])
-def test_a_step_of_cifar10_has_few_operations(name):
+def test_cifar10_step_stays_within_operator_count_budget(name):
     assert operations.count("none")["operations"] < operations.count(name)["operations"] <= 130
 
 
 @pytest.mark.nightly
-def test_a_step_of_resnet_50_has_few_operations(tmp_path):
+def test_resnet50_step_stays_within_operator_count_budget(tmp_path):
     operations.main(["--quick", "--json", str(tmp_path / "counts.json")])
     assert json.loads((tmp_path / "counts.json").read_text())["results"]["ResNet-50, shade"]["operations"] <= 800

@@ -1,4 +1,4 @@
-"""Unchanged scripts for GPUs have torchrun's result under `gosgd run`, in torchrun's memory."""
+"""Unmodified GPU scripts give the same result under `gosgd run` as under torchrun, within the same memory."""
 
 import re
 
@@ -39,7 +39,7 @@ def without_last_rank(ranks):
 # ---- no fault
 
 
-def test_a_usual_script_has_the_weights_of_torchrun_to_the_bit(job, with_torchrun):
+def test_typical_ddp_script_is_bitwise_identical_to_torchrun(job, with_torchrun):
     """Its workers are new interpreters, as on every machine with GPUs."""
     found, expected = job.under_gosgd("usual.py", program=gosgd).result(), with_torchrun("usual.py").result()
     assert (found["device"], found["loss"]) == ("cuda:0", expected["loss"])
@@ -47,14 +47,14 @@ def test_a_usual_script_has_the_weights_of_torchrun_to_the_bit(job, with_torchru
     assert not job.log.events("race")
 
 
-def test_accelerate_builds_ddp_in_a_new_interpreter(job):
+def test_accelerate_script_in_fresh_interpreter_matches_single_process(job):
     """There the worker's own module is on the stack as `__main__`, like a script."""
     job.under_gosgd("with_accelerate.py", program=gosgd)
     check_weights(job, in_one_process(lambda step: range(2)), ranks=(0, 1))
 
 
 @pytest.mark.parametrize("library", [pytest.param("transformers", marks=pytest.mark.nightly), "lightning"])
-def test_a_trainer_has_the_weights_of_torchrun(tmp_path_factory, with_libraries, library):
+def test_third_party_trainer_weights_match_torchrun(tmp_path_factory, with_libraries, library):
     ddp = Job(tmp_path_factory.mktemp("torchrun"), with_libraries).under_torchrun(f"libraries.py {library}")
     job = Job(tmp_path_factory.mktemp("gosgd"), with_libraries).under_gosgd(f"libraries.py {library}", EQUAL)
     torch.testing.assert_close(job.result()["weights"], ddp.result()["weights"])
@@ -69,7 +69,7 @@ def test_a_script_may_make_its_gpu_the_default_device(job, method):
 
 @pytest.mark.gpu(devices=2, only="stand-in")
 @pytest.mark.parametrize(("traits", "waits"), [("", 1), ("logs", 2)])
-def test_the_host_waits_once_for_the_gradients_and_once_for_each_operation_of_the_script(job, traits, waits):
+def test_host_syncs_once_for_gradients_and_once_per_user_collective(job, traits, waits):
     events = [one for one in job.under_gosgd(f"train.py {traits}").log.events("script", "sync") if one.device == "1"]
     steps = "".join("|" if one.kind == "script" else "w" for one in events).split("|")
     assert steps[-8:-1] == ["w" * waits] * 7, events
@@ -84,7 +84,7 @@ def test_what_fits_under_torchrun_fits(job, with_torchrun, full, traits):
     check_weights(job, with_torchrun(f"train.py {traits}".strip()).result()["weights"])
 
 
-def test_operations_of_the_script_need_no_room_for_copies(job, with_torchrun, full):
+def test_user_collectives_need_no_extra_gpu_memory(job, with_torchrun, full):
     traits = f"gathers={WEIGHT_BYTES}"
     job.under_gosgd(full(traits), "--restarts 0")
     for rank in (0, 1):
@@ -92,14 +92,14 @@ def test_operations_of_the_script_need_no_room_for_copies(job, with_torchrun, fu
     assert len(job.log.events("communicator")) <= 4, "no rank has connected its two groups again"
 
 
-def test_a_backward_pass_that_needs_the_room_of_the_backups_gets_it(job, full):
+def test_oom_in_backward_frees_gradient_backups_and_restarts_step(job, full):
     job.under_gosgd(full(f"view spike={3 * WEIGHT_BYTES}"), "--restarts 0")
     assert set(re.findall(r"all ranks start again from step (\d+)", job.output)) == {"8"}
     check_weights(job, in_one_process(lambda step: range(2)))
 
 
 @pytest.mark.gpu(devices=2, only="stand-in")
-def test_the_slots_of_gossip_leave_room_for_adam_and_move_to_host_memory_after_a_cuda_error(job):
+def test_gossip_buffers_leave_room_for_adam_and_move_to_host_on_cuda_error(job):
     """Four slots would fit beside the weights and the gradients."""
     job.under_gosgd("train.py fails=1", "--exchange method=gosgd", STANDIN_MIB="26")
     first, *_, last = (one.detail for one in job.log.events("script") if one.device == "1" and "slots" in one.detail)
@@ -119,13 +119,13 @@ def rows_of_last_step(job, rank):
 @pytest.mark.parametrize(
     ("is_full", "of_helper"), [(False, [256, 128]), (True, [128, 256, 128])], ids=["with room", "recomputed"]
 )
-def test_a_fast_gpu_computes_rows_of_a_slow_one_also_if_it_is_full(job, with_torchrun, full, is_full, of_helper):
+def test_load_balancing_works_even_when_fast_gpu_memory_is_full(job, with_torchrun, full, is_full, of_helper):
     job.under_gosgd(full("rows=256") if is_full else "train.py rows=256", "--restarts 0 --exchange split=[3,1]")
     check_weights(job, with_torchrun("train.py rows=256").result()["weights"], ranks=(0, 1))
     assert [rows_of_last_step(job, rank) for rank in (0, 1)] == [of_helper, [128]]
 
 
-def test_a_helper_that_runs_out_of_memory_recomputes_from_then_on(job, with_torchrun, full):
+def test_oom_during_load_balancing_restarts_once_and_matches_torchrun(job, with_torchrun, full):
     """The first steps have left room for the activations of further rows."""
     script = f"rows=256 spike={3 * WEIGHT_BYTES}"
     job.under_gosgd(full(script), "--restarts 0 --exchange split=[3,1]")
@@ -134,7 +134,7 @@ def test_a_helper_that_runs_out_of_memory_recomputes_from_then_on(job, with_torc
 
 
 @pytest.mark.parametrize("rank", [0, 1], ids=["helper", "owner"])
-def test_no_gradient_of_moved_rows_is_lost_in_a_death(job, with_torchrun, rank):
+def test_rank_failure_loses_no_gradient_of_rebalanced_samples(job, with_torchrun, rank):
     job.under_gosgd(f"train.py rows=256 die={rank}", "--exchange split=[3,1]")
     check_weights(job, with_torchrun("train.py rows=256").result()["weights"], ranks=(0, 1))
 
@@ -144,7 +144,7 @@ def test_no_gradient_of_moved_rows_is_lost_in_a_death(job, with_torchrun, rank):
 
 @pytest.mark.gpu(devices=3)
 @pytest.mark.parametrize("traits", ["", "unused accumulate"])
-def test_the_survivors_sum_their_gradients_again_in_a_full_gpu(job, full, traits):
+def test_survivors_retry_all_reduce_with_full_gpu_memory(job, full, traits):
     job.under_gosgd(f"{full(traits)} die=2", f"--restarts 0 {EQUAL}", ranks=3)
     skips_layer = lambda step, rank: "unused" in traits and (step + rank) % 2 == 0  # noqa: E731
     check_weights(job, in_one_process(without_last_rank(3), 1 + ("accumulate" in traits), skips_layer), ranks=(0, 1))
@@ -156,29 +156,29 @@ def test_a_survivor_has_a_backup_of_its_gradient_if_that_fits(job, traits):
     check_weights(job, in_one_process(without_last_rank(2)))
 
 
-def test_without_a_backup_all_ranks_start_again_from_the_weights_of_the_survivor(job, full):
+def test_failure_without_gradient_backup_restarts_from_survivor_weights(job, full):
     job.under_gosgd(f"{full('view')} die=1", EQUAL)
     assert f"all ranks start again from step {FAULT_STEP}" in job.output and "Traceback" not in job.output
     check_weights(job, in_one_process(lambda step: range(2)), ranks=(0, 1))
 
 
-def test_without_a_backup_and_a_restart_one_step_lacks_the_gradient_and_the_job_says_so(job, full):
+def test_failure_without_backup_or_restart_drops_one_gradient_and_logs_it(job, full):
     job.under_gosgd(f"{full('view')} die=1", f"--restarts 0 {EQUAL}")
     assert f"step {FAULT_STEP} lacks the gradient of rank 0" in job.output
     check_weights(job, in_one_process(lambda step: [] if step == FAULT_STEP else without_last_rank(2)(step)))
 
 
-def test_a_rank_that_leaves_after_a_signal_costs_no_gradient(job, full):
+def test_graceful_rank_shutdown_loses_no_gradient(job, full):
     job.under_gosgd(f"{full('view')} stop=1", EQUAL)
     check_weights(job, in_one_process(lambda step: range(2 - (step > FAULT_STEP))))
 
 
-def test_a_survivor_that_waits_for_its_gpu_in_the_backward_pass_goes_on(job):
+def test_survivor_blocked_on_gpu_sync_in_backward_continues(job):
     job.under_gosgd("train.py frees die=1", f"--restarts 0 {EQUAL}")
     check_weights(job, in_one_process(without_last_rank(2)))
 
 
-def test_a_script_is_restarted_and_resumed_to_the_bit_in_the_memory_of_its_training(job, with_torchrun):
+def test_restart_and_resume_are_bitwise_identical_without_extra_memory(job, with_torchrun):
     ddp = with_torchrun("large_outputs.py")
     for _ in range(2):
         assert not (job.folder / "result-0.pt").exists()
@@ -192,7 +192,7 @@ def test_a_script_is_restarted_and_resumed_to_the_bit_in_the_memory_of_its_train
 
 
 @pytest.mark.gpu(devices=3, only="stand-in")
-def test_nccl_connects_in_the_constructor_of_ddp_and_finds_memory_after_a_death(job, with_torchrun):
+def test_nccl_connects_in_ddp_constructor_and_reconnects_despite_full_cache(job, with_torchrun):
     """The communicator needs memory outside torch's cache. By the time of the death, the cache has taken it."""
     capacity = with_torchrun("train.py").result()["peak"] + 3 * WEIGHT_BYTES
     memory = {"STANDIN_MIB": str(capacity >> 20), "STANDIN_NCCL_MIB": "4"}
@@ -202,7 +202,7 @@ def test_nccl_connects_in_the_constructor_of_ddp_and_finds_memory_after_a_death(
 
 
 @pytest.mark.gpu(devices=2, only="stand-in")
-def test_an_error_of_the_connection_ends_the_job_with_its_text(job):
+def test_nccl_connection_failure_ends_job_with_original_message(job):
     job.under_gosgd("train.py", code=1, STANDIN_NCCL_FAILS_ON="1")
     assert "Error while creating shared memory segment" in job.output
     assert len(job.log.events("communicator")) <= 3

@@ -1,4 +1,4 @@
-"""The stand-in for CUDA refuses what CUDA refuses, and makes the host wait where CUDA does."""
+"""The CUDA emulator raises the same errors as CUDA, and synchronizes the host at the same points."""
 
 import pytest
 import torch
@@ -18,13 +18,13 @@ MISTAKES = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_mistake_with_devices_raises_an_error(mistake):
+def test_cuda_emulator_raises_on_device_misuse(mistake):
     with pytest.raises((RuntimeError, TypeError)):
         MISTAKES[mistake](torch.ones(4, device="cuda:1"))
 
 
 @pytest.mark.gpu(only="stand-in")
-def test_a_copy_to_the_host_arrives_only_after_a_wait(stand_in_log):
+def test_non_blocking_copy_to_host_is_visible_only_after_synchronize(stand_in_log):
     late = torch.ones(4, device="cuda").to("cpu", non_blocking=True)
     assert late.is_pinned() and late.isnan().all() and not stand_in_log.events("sync")
     torch.cuda.synchronize()
@@ -33,7 +33,7 @@ def test_a_copy_to_the_host_arrives_only_after_a_wait(stand_in_log):
 
 
 @pytest.mark.gpu(only="stand-in")
-def test_an_event_completes_with_the_work_of_all_streams_that_it_waits_for():
+def test_event_completes_only_after_awaited_streams_finish():
     side = torch.cuda.Stream()
     with blocked(side):
         assert torch.cuda.current_stream().record_event().query()
@@ -43,7 +43,7 @@ def test_an_event_completes_with_the_work_of_all_streams_that_it_waits_for():
     assert event.query()
 
 
-def test_freed_memory_stays_in_the_cache():
+def test_freed_memory_stays_reserved_until_empty_cache():
     torch.cuda.empty_cache()
     before = torch.cuda.memory_reserved()
     torch.empty(1 << 26, dtype=torch.uint8, device="cuda")

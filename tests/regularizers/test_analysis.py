@@ -60,7 +60,7 @@ class Tokens(nn.Module):
         return self.head(self.layer(x).relu().mean(1))
 
 
-def test_tokens_of_a_linear_layer_are_samples():
+def test_linear_layer_tokens_are_treated_as_samples():
     torch.manual_seed(0)
     model, x = Tokens().double(), torch.randn(5, 6, 3, dtype=torch.double)
     flat = model.layer(x).detach().reshape(30, 4)
@@ -71,7 +71,7 @@ def test_tokens_of_a_linear_layer_are_samples():
     assert torch.equal(found, flat)
 
 
-def test_edm_as_a_regularizer_takes_positions_for_samples_and_layers_wide_enough():
+def test_edm_treats_positions_as_samples_and_skips_narrow_layers():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(4 * 9, 3), nn.ReLU(), nn.Linear(3, 2))
     edm = Edm(model.double(), weight=0.5, groups=4)
@@ -95,7 +95,7 @@ def test_edm_as_a_regularizer_takes_positions_for_samples_and_layers_wide_enough
         alone(torch.zeros(1, dtype=torch.long))
 
 
-def test_modes_are_found_where_there_are_two_and_none_is_made_up():
+def test_mode_fit_distinguishes_bimodal_from_unimodal_activations():
     generator = torch.Generator().manual_seed(0)
     upper = torch.rand(4000, generator=generator) < 0.3
     two = torch.where(upper, 3.0, -1.0) + 0.5 * torch.randn(4000, generator=generator)
@@ -108,7 +108,7 @@ def test_modes_are_found_where_there_are_two_and_none_is_made_up():
     assert modes.separation[1] < 2 and modes.separation[2] == 0
 
 
-def test_a_density_has_mass_one_and_lies_where_the_values_are():
+def test_density_estimate_integrates_to_one_and_matches_gaussian():
     values = torch.randn(3000, generator=torch.Generator().manual_seed(0), dtype=torch.double)
     grid = torch.linspace(-6, 6, 601, dtype=torch.double)
     found = density(values, grid)
@@ -116,7 +116,7 @@ def test_a_density_has_mass_one_and_lies_where_the_values_are():
     assert found[300] == pytest.approx(1 / math.sqrt(2 * math.pi), abs=0.03)
 
 
-def test_neurons_are_taken_evenly_by_rank():
+def test_spread_out_picks_neurons_evenly_spaced_by_score():
     assert spread_out(torch.tensor([3.0, 1, 2, 5, 4]), 3) == [3, 0, 1]
     assert spread_out(torch.tensor([1.0, 2]), 6) == [1, 0]
     assert spread_out(torch.tensor([1.0]), 1) == [0]
@@ -136,7 +136,7 @@ def accuracy(model, x, y):
     return (model(x).argmax(1) == y).float().mean().item()
 
 
-def test_the_binary_activation_gives_zero_or_the_value_of_its_neuron():
+def test_binary_activation_outputs_zero_or_per_neuron_constant():
     y = torch.tensor([[0.5, -1.0], [2.0, 3.0]])
     binary = BinaryActivation(torch.tensor([1.0, 1.5]))
     assert binary(y).tolist() == [[0, 0], [1, 1.5]]
@@ -144,14 +144,14 @@ def test_the_binary_activation_gives_zero_or_the_value_of_its_neuron():
     assert torch.equal(binary(maps), binary(y)[:, :, None, None].expand(-1, -1, 2, 2))
 
 
-def test_the_threshold_is_the_mean_of_the_positive_values_alone():
+def test_binarization_threshold_is_mean_of_positive_activations():
     x = torch.tensor([[1.0, -1.0, 2.0], [3.0, -2.0, 4.0], [-5.0, 0.0, 6.0], [-7.0, -3.0, 8.0]])
     model = nn.Sequential(nn.ReLU())
     assert positive_means(model, "0", [(x[:1], None), (x[1:], None)]).tolist() == [2, 0, 5]
     assert positive_means(model, "0", [(x.mT[None], None)]).tolist() == [2, 0, 5], "positions count as samples"
 
 
-def test_one_bit_a_neuron_is_enough_once_the_layers_behind_are_tuned():
+def test_binarized_model_is_accurate_after_fine_tuning_later_layers():
     model, (x, y) = network(), points()
     batches = [(x[at : at + 50], y[at : at + 50]) for at in range(0, 400, 50)]
     tune(model, list(model.parameters()), batches * 20, lr=1e-2)
@@ -186,14 +186,14 @@ class Named(nn.Module):
         return Output(self.model(x))
 
 
-def test_a_model_that_returns_its_logits_by_name_is_tuned():
+def test_tune_supports_model_output_with_named_logits():
     model, batch = network(), points(50)
     before = model[0].weight.detach().clone()
     tune(Named(model), list(model.parameters()), [batch])
     assert not torch.equal(model[0].weight, before)
 
 
-def test_activations_are_collected_in_evaluation_mode_with_positions_spread():
+def test_collect_uses_eval_mode_and_subsamples_positions_evenly():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Conv2d(1, 2, 1), nn.Dropout(), nn.Flatten(), nn.Linear(18, 3))
     x = torch.randn(4, 1, 3, 3)
@@ -205,7 +205,7 @@ def test_activations_are_collected_in_evaluation_mode_with_positions_spread():
 
 
 @pytest.mark.slow
-def test_the_information_plane_tells_a_layer_that_knows_the_label_from_one_that_forgot_it():
+def test_information_plane_separates_informative_from_uninformative_layer():
     model, (x, y) = network(), points(800)
     with torch.no_grad():
         model[0].weight.copy_(torch.ones(16, 2))
@@ -220,7 +220,7 @@ def test_the_information_plane_tells_a_layer_that_knows_the_label_from_one_that_
 
 
 @pytest.mark.slow
-def test_pictures_are_drawn(tmp_path):
+def test_plot_functions_write_png_files(tmp_path):
     torch.manual_seed(0)
     plot_modes(
         {

@@ -37,7 +37,7 @@ def images(seed: int = 1) -> torch.Tensor:
     return torch.randn(6, 2, 5, 5, generator=torch.Generator().manual_seed(seed))
 
 
-def test_the_logits_are_left_out():
+def test_default_layers_exclude_classifier():
     assert list(preactivation_layers(network())) == ["features.0", "features.2", "head.1"]
     pooled = nn.Sequential(nn.Conv2d(3, 4, 1), nn.AdaptiveAvgPool2d(1))
     assert list(preactivation_layers(network(head=pooled))) == ["features.0", "features.2"]
@@ -46,20 +46,20 @@ def test_the_logits_are_left_out():
         preactivation_layers(nn.Sequential(nn.Flatten(), nn.Linear(3, 2)))
 
 
-def test_the_projection_that_an_attention_never_calls_is_left_out():
+def test_default_layers_exclude_uncalled_attention_out_proj():
     model = nn.Sequential(nn.TransformerEncoderLayer(4, 2, 8, batch_first=True), nn.Linear(4, 3))
     vcl = VarianceConstancy(model, at="layer", example_inputs=torch.randn(6, 5, 4))
     assert list(vcl.layers) == ["0.linear1", "0.linear2"]
 
 
-def test_shapes_are_found_in_float32_on_a_cpu():
+def test_shape_probe_ignores_cpu_autocast():
     model = nn.Linear(3, 2)
     with torch.autocast("cpu", torch.bfloat16):
         ((_, output),) = probe(model, {"": model}, torch.randn(4, 3))[""]
     assert output.dtype == torch.float32
 
 
-def test_layers_are_named_by_pattern_and_other_modules_by_name():
+def test_layers_are_selected_by_glob_pattern_or_module_name():
     model = network()
     assert list(named_layers(model, ["head.*", "features.0"])) == ["features.0", "head.1", "head.3"]
     assert list(named_layers(model, ["features.3"])) == ["features.3"]
@@ -74,7 +74,7 @@ def test_layers_are_named_by_pattern_and_other_modules_by_name():
     assert shade(TARGETS) > 0
 
 
-def test_each_layer_may_have_a_weight_of_its_own():
+def test_layer_weights_scale_per_layer_penalties():
     losses = []
     for weights in ({}, {"features.*": 0.0}, {"*": 0.0, "head.1": 1.0}, {"features.*": 3.0, "head.1": 3.0}):
         model = network()
@@ -90,7 +90,7 @@ def test_each_layer_may_have_a_weight_of_its_own():
 
 
 @pytest.mark.parametrize("inplace", [False, True])
-def test_it_sees_what_the_layers_gave_whatever_is_done_to_it_next(inplace):
+def test_gradients_match_autograd_reference_despite_inplace_activations(inplace):
     """All gradients equal those that autograd computes for the same losses on clones."""
     model = network(inplace).double()
     x = images().double()
@@ -132,7 +132,7 @@ def test_inplace_activations_do_not_change_the_gradients_with_pooled_critics():
 
 
 @pytest.mark.parametrize("kind", [Shade, VarianceConstancy, MeanSquare])
-def test_a_mean_over_many_keeps_its_small_gradients_in_float16(kind, monkeypatch):
+def test_loss_scaling_prevents_float16_gradient_underflow(kind, monkeypatch):
     """With a million positions each gradient underflows in float16 unless the loss is scaled."""
     monkeypatch.setattr("gosgd.utils.compile_with_fallback.SMALL", 1 << 30)  # avoids compilation
     model = nn.Sequential(nn.Conv2d(1, 1, 1), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(1, 2))
@@ -150,7 +150,7 @@ def test_a_mean_over_many_keeps_its_small_gradients_in_float16(kind, monkeypatch
     assert float((narrow - whole).norm() / whole.norm()) < 1e-3
 
 
-def test_its_own_loss_alone_can_be_differentiated_and_more_than_once():
+def test_penalty_alone_can_be_backpropagated_twice():
     model, x = network().double(), images().double()
     shade, vcl = Shade(model), VarianceConstancy(model, example_inputs=x)
     model(x)
@@ -162,7 +162,7 @@ def test_its_own_loss_alone_can_be_differentiated_and_more_than_once():
         torch.testing.assert_close(3 * one, other)
 
 
-def test_a_tapped_gradient_joins_the_one_from_above():
+def test_injected_gradient_adds_to_upstream_gradient():
     def function(x, parameter, rows):
         y = 2 * x
         value = (y.detach()[:rows].square() * parameter.detach()).sum()
@@ -180,7 +180,7 @@ def test_a_tapped_gradient_joins_the_one_from_above():
         )
 
 
-def test_a_module_that_is_called_twice_counts_twice():
+def test_penalty_includes_both_calls_of_reused_module():
     class Twice(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -204,7 +204,7 @@ def test_a_module_that_is_called_twice_counts_twice():
 
 
 @pytest.mark.parametrize("kind", [Shade, MeanSquare])
-def test_an_expert_without_samples_costs_nothing(kind):
+def test_expert_with_empty_batch_adds_no_penalty(kind):
     class Experts(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -219,7 +219,7 @@ def test_an_expert_without_samples_costs_nothing(kind):
     assert both(TARGETS) == one(TARGETS)
 
 
-def test_activations_that_the_backward_pass_computes_again_are_not_kept():
+def test_activations_recomputed_by_checkpointing_are_not_recorded():
     class Checkpointed(nn.Sequential):
         def forward(self, x):
             return self[1](checkpoint(self[0], x, use_reentrant=False))
@@ -231,7 +231,7 @@ def test_activations_that_the_backward_pass_computes_again_are_not_kept():
         square(TARGETS)
 
 
-def test_tokens_are_samples_of_a_linear_layer():
+def test_linear_layer_tokens_are_treated_as_samples():
     model = nn.Sequential(nn.Linear(4, 5), nn.GELU(), nn.Linear(5, 3)).double()
     shade = Shade(model, weight=1.0)
     x = torch.randn(6, 7, 4).double()
@@ -241,7 +241,7 @@ def test_tokens_are_samples_of_a_linear_layer():
     assert float(shade(TARGETS).detach()) == pytest.approx(float(shade_loss(y, -ones, ones)))
 
 
-def test_a_layer_normalization_of_tokens_has_its_units_last():
+def test_layer_norm_features_are_taken_from_last_dimension():
     model, x = nn.Sequential(nn.Linear(4, 5), nn.LayerNorm(5), nn.Linear(5, 3)), torch.randn(6, 7, 4)
     shade = Shade(model, layers=["0", "1"], example_inputs=x)
     assert [tuple(buffer.shape) for buffer in shade.buffers()] == [(4, 5), (4, 5)]
@@ -249,7 +249,7 @@ def test_a_layer_normalization_of_tokens_has_its_units_last():
     assert shade(TARGETS).isfinite()
 
 
-def test_evaluation_and_copies_change_nothing():
+def test_eval_mode_and_model_copies_do_not_update_regularizer_state():
     model = network()
     shade = Shade(model)
     before = {name: tensor.clone() for name, tensor in shade.state_dict().items()}
@@ -276,7 +276,7 @@ def test_evaluation_and_copies_change_nothing():
     assert unchanged()
 
 
-def test_the_loss_is_that_of_the_last_forward_pass():
+def test_penalty_uses_only_latest_forward_pass():
     model = network()
     square = MeanSquare(model, weight=1.0)
     model(images(1))
@@ -287,7 +287,7 @@ def test_the_loss_is_that_of_the_last_forward_pass():
 
 
 @pytest.mark.parametrize("kind", [Shade, MeanSquare, VarianceConstancy])
-def test_activations_that_are_not_finite_are_named_by_layer_and_do_not_spread(kind, caplog):
+def test_non_finite_activations_warn_with_layer_name_and_keep_buffers_finite(kind, caplog):
     model = network()
     regularizer = kind(model, example_inputs=images())
     with torch.no_grad():
@@ -320,7 +320,7 @@ def test_under_autocast_statistics_are_float32(kind):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Shade, MeanSquare, VarianceConstancy])
-def test_a_compiled_model_is_seen_as_well(kind):
+def test_compiled_model_gives_same_penalty_and_gradients_as_eager(kind):
     found = []
     for compiled in (False, True):
         torch._dynamo.reset()
@@ -340,7 +340,7 @@ def test_a_compiled_model_is_seen_as_well(kind):
         torch.testing.assert_close(eager, graph, rtol=1e-9, atol=1e-12)
 
 
-def test_what_a_named_layer_gives_must_be_a_tensor():
+def test_non_tensor_layer_output_is_rejected():
     model = nn.Sequential(nn.Identity())
     square = MeanSquare(model, layers=["0"])
     with pytest.raises(ValueError, match="got a str from layer '0', expected a tensor"):
@@ -348,7 +348,7 @@ def test_what_a_named_layer_gives_must_be_a_tensor():
     square.remove()
 
 
-def test_layers_are_unaware_of_a_removed_regularizer():
+def test_remove_detaches_all_forward_hooks():
     model = network()
     shade = Shade(model)
     shade.remove()
@@ -358,7 +358,7 @@ def test_layers_are_unaware_of_a_removed_regularizer():
     assert not any(layer._forward_hooks for layer in linear_layers(model).values())
 
 
-def test_a_function_without_a_compiler_runs_as_it_is(caplog, monkeypatch):
+def test_compile_failure_falls_back_to_eager_and_warns_once(caplog, monkeypatch):
     def refuse(*arguments, **options):
         raise RuntimeError("no compiler here\nand more")
 
@@ -378,7 +378,7 @@ def test_a_function_is_compiled_once_its_fallback_has_processed_enough_elements(
     assert [fused(torch.ones(size)) for size in (2, 1, 2, 2, 1)] == ["fallback"] * 3 + ["compiled", "fallback"]
 
 
-def test_compiled_code_of_another_user_is_not_run(tmp_path, caplog, monkeypatch):
+def test_inductor_cache_owned_by_another_user_is_not_used(tmp_path, caplog, monkeypatch):
     def double(x):
         return 2 * x
 

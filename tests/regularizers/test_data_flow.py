@@ -67,7 +67,7 @@ FORMS = {
 
 @pytest.mark.parametrize("has_example", [True, False])
 @pytest.mark.parametrize("form", FORMS)
-def test_it_sees_what_enters_the_activation(form, has_example, caplog):
+def test_regularizer_captures_input_of_activation_function(form, has_example, caplog):
     model, x = Model(FORMS[form]), torch.randn(6, 4, 4)
     keeper, shade = (kind(model, example_inputs=x if has_example else None) for kind in (Keeper, Shade))
     for _ in range(2):
@@ -81,7 +81,7 @@ def test_it_sees_what_enters_the_activation(form, has_example, caplog):
     torch.testing.assert_close(resumed.state_dict(), shade.state_dict())
 
 
-def test_the_units_are_followed_through_a_transposition():
+def test_feature_dimension_is_tracked_through_transpose():
     model = Model(lambda m, x: m.mark("dense", m.norm(m.dense(x).transpose(1, 2))).relu())
     shade = Shade(model, weight=1.0)
     model(torch.randn(6, 4, 4))
@@ -100,7 +100,7 @@ def test_the_units_are_followed_through_a_transposition():
         ({"layers": ["relu"]}, lambda m, x: m.mark("relu", m.relu(m.a(x)))),
     ],
 )
-def test_a_named_layer_is_followed_and_another_module_gives_its_output(options, function):
+def test_selected_layer_yields_preactivation_and_other_module_its_output(options, function):
     model = Model(function)
     keeper = Keeper(model, **options)
     model(torch.randn(6, 4, 4))
@@ -116,7 +116,7 @@ def test_a_named_layer_is_followed_and_another_module_gives_its_output(options, 
         (lambda m, x: (m.a(x) if m.training else m.norm(m.a(x))).relu(), "the same path through the model: a;"),
     ],
 )
-def test_what_cannot_be_followed_causes_one_warning(function, warning, caplog):
+def test_untraceable_data_flow_warns_once(function, warning, caplog):
     model = Model(function)
     square = MeanSquare(model)
     for _ in range(2):
@@ -125,7 +125,7 @@ def test_what_cannot_be_followed_causes_one_warning(function, warning, caplog):
     assert caplog.text.count(warning) == 1
 
 
-def test_a_model_that_is_only_called_in_parts_is_regularized_with_a_warning(caplog):
+def test_calling_forward_directly_still_regularizes_but_warns(caplog):
     model = Model(FORMS["normalization"])
     square = MeanSquare(model)
     model.forward(torch.randn(6, 4, 4))
@@ -133,7 +133,7 @@ def test_a_model_that_is_only_called_in_parts_is_regularized_with_a_warning(capl
     assert "pass example_inputs" in caplog.text
 
 
-def test_the_additional_pass_changes_neither_inputs_nor_statistics_nor_random_numbers():
+def test_tracing_pass_preserves_inputs_buffers_and_rng_state():
     results = []
     for regularized in (False, True):
         torch.manual_seed(0)
@@ -163,7 +163,7 @@ FORMULAS = {
 
 
 @pytest.mark.parametrize("kind", FORMULAS)
-def test_the_penalty_of_a_resnet_is_the_formula_on_the_inputs_of_its_relus(kind):
+def test_resnet_penalty_matches_formula_on_relu_inputs(kind):
     model, x = wide_resnet()
     regularizer, entering = kind(model, weight=1.0, example_inputs=x), []
     for module in model.modules():
@@ -175,7 +175,7 @@ def test_the_penalty_of_a_resnet_is_the_formula_on_the_inputs_of_its_relus(kind)
 
 @pytest.mark.parametrize("at", ["activation", "layer"])
 @pytest.mark.parametrize("kind", FORMULAS)
-def test_scaling_the_layers_before_their_normalizations_changes_only_the_penalty_at_the_layer(kind, at):
+def test_penalty_is_scale_invariant_only_when_taken_after_normalization(kind, at):
     penalties = []
     for scale in (1.0, 0.1):
         model, x = wide_resnet(scale)

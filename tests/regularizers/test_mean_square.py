@@ -23,7 +23,7 @@ class Twice(nn.Module):
         return torch.cat([self.layer(x[:2]), self.layer(x[2:])])
 
 
-def test_it_is_the_sum_over_layers_of_the_mean_square_and_leaves_the_logits_out():
+def test_penalty_sums_mean_squares_of_hidden_layers():
     model = network()
     penalty = MeanSquare(model, weight=0.5)
     inputs = torch.randn(7, 6, dtype=torch.double)
@@ -35,7 +35,7 @@ def test_it_is_the_sum_over_layers_of_the_mean_square_and_leaves_the_logits_out(
     assert torch.allclose(penalty(torch.zeros(7, dtype=torch.long)), expected, rtol=1e-12)
 
 
-def test_calls_of_a_layer_count_as_one_batch():
+def test_repeated_layer_calls_are_pooled_into_one_batch():
     model = network()
     penalty = MeanSquare(model, weight=1.0, layers=["0"])
     inputs = torch.randn(7, 6, dtype=torch.double)
@@ -47,7 +47,7 @@ def test_calls_of_a_layer_count_as_one_batch():
     assert torch.allclose(penalty(torch.zeros(7, dtype=torch.long)), expected, rtol=1e-12)
 
 
-def test_it_sees_training_passes_only_and_each_once():
+def test_penalty_requires_fresh_training_mode_forward_pass():
     model = network()
     penalty = MeanSquare(model)
     targets = torch.zeros(2, dtype=torch.long)
@@ -67,7 +67,7 @@ def test_it_sees_training_passes_only_and_each_once():
         penalty(targets)
 
 
-def test_wrong_options_and_models_are_refused():
+def test_invalid_options_and_models_are_rejected():
     with pytest.raises(ValueError, match="weight: got -1"):
         MeanSquare(network(), weight=-1.0)
     with pytest.raises(ValueError, match="has no linear or convolution layers"):

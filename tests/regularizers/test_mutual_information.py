@@ -31,7 +31,7 @@ def leaves(*arrays):
     return [torch.tensor(array, requires_grad=True) for array in arrays]
 
 
-def test_the_bound_and_its_gradient_are_donskers_and_varadhans():
+def test_donsker_varadhan_bound_and_gradient_match_reference():
     joint, marginal = scores()
     given = leaves(joint, marginal)
     bound = donsker_varadhan(*given)
@@ -45,13 +45,13 @@ def test_the_bound_and_its_gradient_are_donskers_and_varadhans():
     assert donsker_varadhan(torch.full((3,), 1e4), torch.full((5,), 1e4)).abs() < 1e-2
 
 
-def test_an_overflow_does_not_remain_in_the_critic():
+def test_critic_stays_finite_after_inf_input():
     trainer, x, t = CriticTrainer(Critic(2, 3)), torch.randn(4, 2), torch.randn(4, 3)
     trainer.step(x, t.index_fill(0, torch.tensor([1]), math.inf))
     assert trainer.step(x, t).isfinite()
 
 
-def test_the_moving_average_changes_the_critics_gradient_and_nothing_else():
+def test_moving_average_changes_gradient_but_not_bound_value():
     joint, marginal = scores()
     first = moved_average(torch.tensor(-math.inf), torch.tensor(marginal), 0.01)
     assert first.item() == pytest.approx(np.log(np.exp(marginal).mean()), rel=1e-12)
@@ -67,7 +67,7 @@ def test_the_moving_average_changes_the_critics_gradient_and_nothing_else():
     np.testing.assert_allclose(later.grad.numpy(), -np.exp(2 * marginal) / marginal.size / expected, rtol=1e-12)
 
 
-def test_pairs_are_the_diagonal_and_all_others():
+def test_paired_splits_scores_into_diagonal_and_off_diagonal():
     matrix = torch.arange(16.0).view(4, 4)
     own, others = paired(matrix)
     assert own.tolist() == [0, 5, 10, 15]
@@ -75,7 +75,7 @@ def test_pairs_are_the_diagonal_and_all_others():
 
 
 @pytest.mark.slow
-def test_correlated_gaussians_have_their_closed_form_information():
+def test_estimate_matches_closed_form_for_correlated_gaussians():
     rho, generator = 0.9, torch.Generator().manual_seed(0)
 
     def sample(count):
@@ -86,7 +86,7 @@ def test_correlated_gaussians_have_their_closed_form_information():
     assert found == pytest.approx(-5 * math.log(1 - rho**2), rel=0.05)
 
 
-def test_independent_variables_have_next_to_none():
+def test_estimate_is_near_zero_for_independent_variables():
     generator = torch.Generator().manual_seed(0)
 
     def sample(count):
@@ -106,7 +106,7 @@ def batch(count=16):
 
 
 @pytest.mark.parametrize("toward", ["input", "label"])
-def test_the_object_is_the_bound_of_the_noisy_representation_and_ascends_afterwards(toward):
+def test_forward_returns_bound_on_noisy_features_then_updates_critic(toward):
     model, (x, y) = network(), batch()
     regularizer = MutualInformation(model, weight=0.5, example_inputs=x, toward=toward, variance=0.25)
     assert list(regularizer.layers) == ["2"] and list(regularizer.parameters()) == []
@@ -132,7 +132,7 @@ def test_the_object_is_the_bound_of_the_noisy_representation_and_ascends_afterwa
 
 
 @pytest.mark.slow
-def test_the_critic_climbs_while_the_model_stands_still_and_the_model_then_brings_it_down():
+def test_critic_training_raises_bound_and_model_training_lowers_it():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(5, 4), nn.Linear(4, 3))
     x, y = torch.randn(128, 5), torch.arange(128) % 3
@@ -151,7 +151,7 @@ def test_the_critic_climbs_while_the_model_stands_still_and_the_model_then_bring
     assert found[99] > found[0] + 0.5 and found[-1] < 0.5 * found[99]
 
 
-def test_convolution_layers_and_images_are_averaged_down():
+def test_feature_maps_and_images_are_pooled_before_critic():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Conv2d(2, 3, 3), nn.ReLU(), nn.Flatten(), nn.Linear(3 * 36, 2))
     x, y = torch.randn(8, 2, 8, 8), torch.arange(8) % 2
@@ -162,7 +162,7 @@ def test_convolution_layers_and_images_are_averaged_down():
     assert (sides[0].in_features, sides[1].in_features) == (2 * 64, 3 * 4)
 
 
-def test_state_goes_on_and_evaluation_is_inert():
+def test_state_dict_round_trips_and_eval_does_not_change_state():
     x, y = batch()
     pairs = []
     for _ in range(2):
@@ -207,14 +207,14 @@ class Named(nn.Sequential):
         return Output(super().forward(x))
 
 
-def test_a_model_may_return_its_logits_by_name():
+def test_model_output_with_named_logits_is_supported():
     model, (x, y) = Named(*network()), batch()
     regularizer = MutualInformation(model, example_inputs=x, toward="label")
     model(x)
     assert regularizer(y).isfinite()
 
 
-def test_mistakes_are_told():
+def test_invalid_options_and_inputs_are_rejected():
     model, (x, y) = network(), batch()
     with pytest.raises(ValueError, match="no example_inputs"):
         MutualInformation(model)
@@ -226,7 +226,7 @@ def test_mistakes_are_told():
         MutualInformation(model, example_inputs=x, variance=0.0)
 
 
-def test_the_trainer_of_a_critic_is_saved_with_its_moving_average():
+def test_critic_trainer_state_dict_includes_moving_average():
     torch.manual_seed(0)
     x, t = torch.randn(8, 2), torch.randn(8, 3)
     one, other = CriticTrainer(Critic(2, 3)), CriticTrainer(Critic(2, 3))

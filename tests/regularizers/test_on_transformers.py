@@ -58,7 +58,7 @@ def inputs_of_activations(model):
 
 @LORA
 @TRANSFORMERS
-def test_shade_and_vcl_are_their_formulas_on_the_tokens_that_enter_the_activations(family, lora, caplog):
+def test_shade_and_vcl_match_formulas_on_token_preactivations(family, lora, caplog):
     model, example, inputs = build(family, lora), inputs_for(family, 11), inputs_for(family)
     shade, vcl = (kind(model, weight=1.0, example_inputs=example) for kind in (Shade, VarianceConstancy))
     entering = inputs_of_activations(model)
@@ -75,7 +75,7 @@ def test_shade_and_vcl_are_their_formulas_on_the_tokens_that_enter_the_activatio
     assert not caplog.messages
 
 
-def test_shade_takes_the_residual_sums_of_a_resnet():
+def test_shade_regularizes_resnet_after_residual_addition():
     model, inputs = build("resnet"), inputs_for("resnet")
     shade, entering = Shade(model, weight=1.0, example_inputs=inputs), inputs_of_activations(model)
     model(**inputs)
@@ -100,7 +100,7 @@ def test_more_padding_changes_neither_the_penalty_nor_the_averages(kind, at):
 @pytest.mark.nightly
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:The .grad attribute")
 @pytest.mark.parametrize("change", ["checkpointing", "compiled model", "compiled kernel"])
-def test_shade_on_a_padded_llama_with_lora_does_not_depend_on_how_it_is_run(change, monkeypatch, caplog):
+def test_shade_on_padded_lora_llama_agrees_across_execution_modes(change, monkeypatch, caplog):
     results = []
     for way in ("plain", change):
         model = called = build("llama", lora=True)
@@ -118,7 +118,7 @@ def test_shade_on_a_padded_llama_with_lora_does_not_depend_on_how_it_is_run(chan
     assert "not be compiled" not in caplog.text
 
 
-def test_any_module_can_be_named():
+def test_layers_option_accepts_arbitrary_modules():
     model = build("llama")
     shade = Shade(model, layers=["*.0.input_layernorm", "*.0.self_attn", "*.0.mlp.act_fn", "model.layers.1"])
     for length in (8, 12):
@@ -127,7 +127,7 @@ def test_any_module_can_be_named():
     assert [buffer.shape[1] for buffer in shade.buffers()] == [8, 12, 8, 8]
 
 
-def test_an_encoder_and_its_decoder_have_their_own_masks():
+def test_encoder_and_decoder_use_separate_attention_masks():
     model = transformers.T5Model(transformers.T5Config(vocab_size=30, d_model=8, d_ff=12, num_layers=1, num_heads=1))
     keeper, inputs = Keeper(model), inputs_for("llama")
     model(**inputs, decoder_input_ids=inputs["input_ids"], decoder_attention_mask=torch.ones(5, 7))
@@ -137,7 +137,7 @@ def test_an_encoder_and_its_decoder_have_their_own_masks():
 
 @LORA
 @TRANSFORMERS
-def test_reve_takes_the_representation_from_which_the_logits_come(family, lora):
+def test_reve_regularizes_input_of_classification_head(family, lora):
     model, received = build(family, lora), []
     reve = Reve(model, weight=1.0, variance=0.0, draws=1)
     (head,) = reve.layers.values()
@@ -149,7 +149,7 @@ def test_reve_takes_the_representation_from_which_the_logits_come(family, lora):
     assert_same_with_gradients(reve(CLASSES), expected, model, tolerance=1e-5)
 
 
-def test_reve_says_why_it_refuses_a_language_model():
+def test_reve_rejects_per_token_targets_with_explanation():
     model, inputs = build("gpt2", task="CausalLM"), inputs_for("gpt2")
     reve = Reve(model)
     model(**inputs)

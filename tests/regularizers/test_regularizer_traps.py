@@ -103,13 +103,13 @@ WAYS = [
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.in_ci("compiled-shade", "compiled-vcl", "compiled-manual")
-def test_penalties_gradients_and_state_are_those_of_the_plain_model(name, way):
+def test_model_variants_match_baseline_penalty_gradients_and_state(name, way):
     for got, expected in zip(three_passes(name, way), three_passes(name, Way()), strict=True):
         assert got.dtype == torch.float32
         assert (got - expected).norm() / expected.norm() < (0.15 if way.autocast else 1e-4)
 
 
-def test_the_example_of_the_manual_counts_both_calls_of_the_plain_model():
+def test_docs_example_penalizes_both_calls_of_reused_block():
     model = Network(Way())
     block, stem = model.block, model.stem(batch(0)[0])
     x, inner, sums = stem.relu(), [], []
@@ -123,13 +123,13 @@ def test_the_example_of_the_manual_counts_both_calls_of_the_plain_model():
 
 @pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")
 @pytest.mark.parametrize("name", [name for name in KINDS if name != "reve"])
-def test_reentrant_checkpointing_of_a_regularized_layer_is_refused(name):
+def test_reentrant_checkpointing_of_regularized_layer_is_rejected(name):
     with pytest.raises(ValueError, match="pass use_reentrant=False"):
         three_passes(name, Way(checkpointing=True, reentrant=True))
     assert not torch.overrides.has_torch_function((torch.ones(1),))
 
 
-def test_regularizers_on_one_model_and_copies_of_it_do_not_disturb_each_other():
+def test_multiple_regularizers_and_model_copies_do_not_interfere():
     model, names = Network(Way(in_place=True)), ["shade", "manual", "mean_square"]
     regularizers = [KINDS[name](model, weight=1.0) for name in names]
     x, y = batch(0)

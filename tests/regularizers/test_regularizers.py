@@ -92,7 +92,7 @@ ROWS = {
 EVERY = pytest.mark.parametrize("name", ROWS)
 
 
-def test_every_regularizer_has_a_row():
+def test_every_registered_regularizer_has_a_contract_test_case():
     assert sorted(ROWS) == REGULARIZERS.names()
     assert {kind for kind in vars(regularizers).values() if isinstance(kind, type)} >= {
         REGULARIZERS.get(name) for name in ROWS
@@ -100,7 +100,7 @@ def test_every_regularizer_has_a_row():
 
 
 @EVERY
-def test_its_core_has_the_right_gradient(name):
+def test_functional_loss_passes_gradcheck(name):
     row = ROWS[name]
     value = row.core(row.point)
     assert value.shape == () and value.isfinite()
@@ -110,7 +110,7 @@ def test_its_core_has_the_right_gradient(name):
 
 
 @pytest.mark.parametrize("name", [name for name, row in ROWS.items() if row.zero])
-def test_its_core_is_0_where_the_mathematics_says_so(name):
+def test_functional_loss_is_zero_on_analytic_zero_case(name):
     assert float(ROWS[name].zero()) == pytest.approx(0, abs=1e-12)
 
 
@@ -146,7 +146,7 @@ def steps(model: nn.Module, regularizer: nn.Module, count: int, first: int = 0, 
 
 @EVERY
 @pytest.mark.parametrize("narrow", [False, True], ids=["fp32", "bf16"])
-def test_training_with_it_lowers_the_loss(name, narrow):
+def test_training_with_regularizer_lowers_loss(name, narrow):
     model = network()
     regularizer = REGULARIZERS.get(name)(model, example_inputs=batch(0)[0], **ROWS[name].options)
     model(batch(0)[0])
@@ -157,7 +157,7 @@ def test_training_with_it_lowers_the_loss(name, narrow):
 
 
 @EVERY
-def test_autocast_changes_neither_its_loss_nor_its_state_for_equal_activations(name):
+def test_autocast_does_not_change_penalty_or_state_for_same_activations(name):
     results = []
     for narrow in (False, True):
         model = network()
@@ -174,7 +174,7 @@ def test_autocast_changes_neither_its_loss_nor_its_state_for_equal_activations(n
 
 
 @EVERY
-def test_it_goes_on_from_its_state_to_the_bit(name):
+def test_resume_from_state_dict_is_bitwise_identical(name):
     made = []
     for _ in range(2):
         model = network()
@@ -187,7 +187,7 @@ def test_it_goes_on_from_its_state_to_the_bit(name):
 
 
 @EVERY
-def test_evaluation_leaves_it_alone(name):
+def test_eval_mode_gives_zero_penalty_and_keeps_state(name):
     model = network()
     regularizer = REGULARIZERS.get(name)(model, example_inputs=batch(0)[0], **ROWS[name].options)
     steps(model, regularizer, 1)
@@ -202,7 +202,7 @@ def test_evaluation_leaves_it_alone(name):
 
 
 @EVERY
-def test_a_negative_weight_is_refused(name):
+def test_negative_penalty_weight_is_rejected(name):
     with pytest.raises(ValueError, match="weight: got -1"):
         REGULARIZERS.get(name)(network(), example_inputs=batch(0)[0], weight=-1.0)
 
@@ -244,7 +244,7 @@ def states(folder: Path) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_all_of_them_compose_with_every_method_on_two_workers(job, capsys, method):
+def test_all_regularizers_train_with_every_exchange_method(job, capsys, method):
     wanted = [f"exchange={METHODS[method]}", "train.stop=each", "run.dir=run"]  # no worker takes the other's steps
     assert main(["train", "job.yaml", *wanted]) == 0, capsys.readouterr().err
     first_losses = []
@@ -271,7 +271,7 @@ def test_all_of_them_compose_with_every_method_on_two_workers(job, capsys, metho
         assert all(torch.equal(learned[0][name], learned[1][name]) for name in learned[0])
 
 
-def test_moving_averages_are_exchanged_where_asked_for(job, capsys):
+def test_exchange_regularizer_state_option_syncs_moving_averages(job, capsys):
     wanted = ["exchange={method: persyn, tau: 1}", "train.exchange_regularizer_state=true", "run.dir=run"]
     assert main(["train", "job.yaml", *wanted]) == 0, capsys.readouterr().err
     one, other = (state["local"]["regularizers"][1] for state in states(job / "run"))

@@ -69,7 +69,7 @@ def by_hand(h, weight, bias, targets, noise, variable="z", mixture=True):
 @pytest.mark.parametrize("variable", ["z", "y"])
 @pytest.mark.parametrize("mixture", [True, False])
 @pytest.mark.parametrize("classes", [C, 1, D + 2])
-def test_value_and_gradients_are_those_of_the_formula(variable, mixture, classes):
+def test_loss_and_gradients_match_numpy_reference(variable, mixture, classes):
     given = drawn(classes)
     h, weight, bias, targets, noise = tensors(*given)
     loss = reve_loss(h, weight, bias, targets, noise, variable=variable, mixture=mixture, floor=1e-30)
@@ -80,7 +80,7 @@ def test_value_and_gradients_are_those_of_the_formula(variable, mixture, classes
         np.testing.assert_allclose(leaf.grad.numpy(), slope, rtol=1e-10, atol=1e-13 * abs(slope).max())
 
 
-def test_the_classifiers_gradient_is_taken_at_z_and_not_at_y():
+def test_classifier_gradient_stays_in_row_space_of_its_weight():
     h, weight, bias, targets, noise = tensors(*drawn())
     reve_loss(h, weight, bias, targets, noise).backward()
     basis = row_space(weight.detach())
@@ -90,7 +90,7 @@ def test_the_classifiers_gradient_is_taken_at_z_and_not_at_y():
     assert (at_y - at_y @ basis @ basis.mT).abs().max() > 1e-3
 
 
-def test_log_density_is_scipys_and_does_not_underflow():
+def test_log_density_matches_scipy_and_does_not_underflow():
     rng = np.random.default_rng(1)
     z = np.concatenate([rng.normal(-3, 0.5, (40, 2)), rng.normal(2, 1.0, (60, 2))])
     alpha, high, low = (
@@ -115,7 +115,7 @@ def test_log_density_is_scipys_and_does_not_underflow():
     )
 
 
-def test_gradients_of_the_density_with_fixed_modes_are_right():
+def test_log_density_with_fixed_modes_passes_gradcheck():
     torch.manual_seed(0)
     z = torch.randn(5, 3, dtype=torch.double, requires_grad=True)
     alpha, *modes = torch.rand(5, 3, dtype=torch.double) + 0.5
@@ -130,7 +130,7 @@ def test_gradients_of_the_density_with_fixed_modes_are_right():
     assert torch.autograd.gradcheck(lambda h, bias: classified(h, weight.detach(), bias), (h, bias))
 
 
-def test_an_empty_mode_and_a_constant_coordinate_stay_finite():
+def test_log_density_is_finite_for_empty_mode_and_constant_feature():
     z = torch.cat([torch.full((20, 1), 200.0), torch.zeros(20, 1), torch.randn(20, 1)], 1).requires_grad_()
     found = log_density(z)
     found.sum().backward()
@@ -149,14 +149,14 @@ def test_the_basis_spans_the_row_space_whatever_its_rank(dtype, classes, rank):
 
 
 @pytest.mark.parametrize(("dtype", "features"), [(torch.bfloat16, 128), (torch.float16, 1024)])
-def test_a_classifier_of_16_bits_has_a_row_space_too(dtype, features):
+def test_row_space_supports_half_precision_weights(dtype, features):
     torch.manual_seed(0)
     weight = torch.randn(3, features).to(dtype)
     basis = row_space(weight).float()
     torch.testing.assert_close(weight.float() @ basis @ basis.mT, weight.float(), rtol=0, atol=0.1)
 
 
-def test_orthogonal_is_the_nearest_orthonormal_matrix():
+def test_orthogonal_returns_nearest_orthonormal_matrix():
     torch.manual_seed(0)
     start = torch.linalg.qr(torch.randn(9, 4, dtype=torch.double))[0]
     left, _, right = torch.linalg.svd(
@@ -171,7 +171,7 @@ def network(head=None):
     return nn.Sequential(nn.Linear(5, D), nn.ReLU(), head or nn.Linear(D, C))
 
 
-def test_the_object_adds_noise_of_its_variance_to_the_representation_before_the_classifier():
+def test_module_adds_noise_of_configured_variance_to_classifier_input():
     model, x, y = network(), torch.randn(K, 5), torch.arange(K) % C
     reve = Reve(model, weight=0.5, draws=S, variance=0.0)
     assert list(reve.layers) == ["2"]
@@ -247,7 +247,7 @@ class WithoutFloat64(TorchDispatchMode):
 
 
 @pytest.mark.parametrize(("classes", "features"), [(3, 8), (8, 3)])
-def test_a_device_without_float64_has_the_basis_found_elsewhere(classes, features):
+def test_row_space_works_on_device_without_float64(classes, features):
     with FakeTensorMode(), WithoutFloat64():
         weight = torch.empty(classes, features, device="mps")
         with pytest.raises(TypeError, match="float64"):
@@ -256,7 +256,7 @@ def test_a_device_without_float64_has_the_basis_found_elsewhere(classes, feature
     assert (basis.device, basis.dtype, tuple(basis.shape)) == (weight.device, torch.float32, (features, 3))
 
 
-def test_the_basis_is_refreshed_every_n_batches_and_kept_in_the_state():
+def test_basis_is_refreshed_periodically_and_saved_in_state_dict():
     model, x, y = network(), torch.randn(K, 5), torch.arange(K) % C
     reve = Reve(model, refresh=3, draws=2)
     bases = []
@@ -278,7 +278,7 @@ def test_the_basis_is_refreshed_every_n_batches_and_kept_in_the_state():
         assert torch.equal(first, other(y))
 
 
-def test_evaluation_adds_nothing_and_changes_nothing():
+def test_eval_mode_gives_zero_penalty_and_keeps_state():
     model = network().eval()
     reve = Reve(model, refresh=2)
     model(torch.randn(K, 5))
@@ -301,7 +301,7 @@ def test_half_precision_and_compilation_give_the_same_loss():
     assert torch.allclose(compiled(*given), reve_loss(*given), rtol=1e-12)
 
 
-def test_models_without_a_classifier_and_wrong_choices_are_refused():
+def test_missing_classifier_and_invalid_options_are_rejected():
     with pytest.raises(ValueError, match=r"got '0' \(Conv2d\) at the end of Sequential, expected a linear layer"):
         Reve(nn.Sequential(nn.Conv2d(1, 2, 3), nn.ReLU()))
     with pytest.raises(ValueError, match="got no linear layer"):
@@ -327,7 +327,7 @@ class Backwards(nn.Module):
 
 @pytest.mark.parametrize("compiled", [False, True])
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # the compiler hides it unless warnings are errors
-def test_a_classifier_that_is_defined_before_the_rest_has_to_be_named(compiled):
+def test_classifier_not_registered_last_must_be_selected_explicitly(compiled):
     model, x, y = Backwards(), torch.randn(K, 5), torch.arange(K) % C
     reve = Reve(model)
     (torch.compile(model, backend="aot_eager") if compiled else model)(x)
@@ -347,7 +347,7 @@ def test_a_warning_names_the_layer_whose_activations_are_not_finite(caplog):
     assert "activations of layer '2' are NaN" in caplog.text
 
 
-def test_all_of_the_representation_can_be_regularized_instead_of_what_the_classifier_sees():
+def test_variable_y_regularizes_full_representation_without_projection():
     model, x, y = network(), torch.randn(K, 5), torch.arange(K) % C
     reve = Reve(model, variable="y", draws=3, variance=0.3, weight=1.0)
     model(x)
@@ -359,7 +359,7 @@ def test_all_of_the_representation_can_be_regularized_instead_of_what_the_classi
     torch.testing.assert_close(found, reve_loss(h, head.weight, head.bias, y, noise, variable="y"))
 
 
-def test_a_linear_classifier_of_a_grid_of_positions_is_one_of_a_row_of_them():
+def test_loss_is_same_for_2d_and_flattened_spatial_positions():
     grid, row = nn.Sequential(nn.Linear(5, D), nn.Linear(D, C)), nn.Sequential(nn.Linear(5, D), nn.Linear(D, C))
     row.load_state_dict(grid.state_dict())
     x, y = torch.randn(K, 2, 3, 5), torch.arange(K) % C

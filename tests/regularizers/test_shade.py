@@ -52,7 +52,7 @@ def test_value_and_gradient_agree_with_numpy(shape, form):
 
 @FORMS
 @pytest.mark.parametrize("shape", [(7, 4), (5, 4, 6)])
-def test_the_pass_that_gives_all_at_once_agrees_with_autograd(shape, form):
+def test_fused_loss_and_gradient_match_autograd(shape, form):
     y = activations(*shape)
     low, high = torch.linspace(-2, 0, 4).double(), torch.linspace(0.5, 3, 4).double()
     shade_loss(y, low, high, form, "sum").backward()
@@ -67,14 +67,14 @@ def test_the_pass_that_gives_all_at_once_agrees_with_autograd(shape, form):
 
 
 @FORMS
-def test_its_gradient_is_right_and_none_flows_through_the_means(form):
+def test_loss_passes_gradcheck_and_means_get_no_gradient(form):
     means = torch.randn(2, 3, dtype=torch.double).requires_grad_()
     assert torch.autograd.gradcheck(lambda y: shade_loss(y, means[0], means[1], form), activations(6, 3))
     shade_loss(activations(6, 3), means[0], means[1], form).backward()
     assert means.grad is None
 
 
-def test_the_gradient_of_one_neuron_equals_that_of_appendix_b_2():
+def test_single_neuron_gradient_matches_thesis_formula():
     """(delta_1 + delta_2) x for a single linear neuron and sample; its discussion is true of the sigmoid only."""
     torch.manual_seed(1)
     x, weight = torch.randn(5).double(), torch.randn(5).double().requires_grad_()
@@ -101,7 +101,7 @@ def batches(count: int) -> list[torch.Tensor]:
 
 
 @FORMS
-def test_averages_follow_algorithm_5_and_the_loss_uses_those_before_the_batch(form):
+def test_moving_averages_match_reference_and_update_after_loss(form):
     model, targets = network(), torch.zeros(6, dtype=torch.long)
     shade = Shade(model, weight=0.5, form=form)
     state = {name: [-np.ones(n), np.ones(n), np.full(n, 0.5), np.full(n, 0.5)] for name, n in (("0", 3), ("3", 5))}
@@ -127,7 +127,7 @@ def test_averages_follow_algorithm_5_and_the_loss_uses_those_before_the_batch(fo
 
 
 @pytest.mark.slow
-def test_a_dead_neuron_leaves_finite_averages():
+def test_moving_averages_stay_finite_for_dead_neuron():
     model = nn.Sequential(nn.Linear(2, 1), nn.ReLU(), nn.Linear(1, 2))
     nn.init.constant_(model[0].bias, -50.0)
     shade = Shade(model)
@@ -142,7 +142,7 @@ def test_a_dead_neuron_leaves_finite_averages():
     assert mu0 == pytest.approx(-50, rel=1e-5)
 
 
-def test_an_overflow_does_not_remain_in_the_averages(monkeypatch):
+def test_moving_averages_recover_from_inf_activation(monkeypatch):
     model = nn.Sequential(nn.Linear(1, 2), nn.ReLU(), nn.Linear(2, 2))
     shade = Shade(model)
     monkeypatch.setattr(shade, "_finite", lambda *_: True)  # as in 49 of 50 calls on a GPU
@@ -152,7 +152,7 @@ def test_an_overflow_does_not_remain_in_the_averages(monkeypatch):
     assert loss.isfinite()
 
 
-def test_statistics_per_position_make_each_position_a_neuron():
+def test_per_position_statistics_treat_each_position_as_a_neuron():
     model, (x,) = network(), batches(1)
     shade = Shade(model, weight=1.0, statistics="position", layers=["0"], example_inputs=x)
     assert shade.averages("0").mu0.shape == (3, 4, 4)
@@ -171,7 +171,7 @@ def test_statistics_per_position_make_each_position_a_neuron():
         model(torch.randn(6, 2, 7, 7, dtype=torch.double))
 
 
-def test_a_sum_over_samples_grows_with_the_batch():
+def test_sum_reduction_equals_mean_times_batch_size():
     losses = []
     for reduction in ("mean", "sum"):
         model, (x,) = network(), batches(1)
@@ -181,7 +181,7 @@ def test_a_sum_over_samples_grows_with_the_batch():
     assert losses[1] == pytest.approx(6 * losses[0], rel=1e-12)
 
 
-def test_the_state_goes_on_where_it_was_saved():
+def test_state_dict_restores_moving_averages():
     model, (one, two) = network(), batches(2)
     shade = Shade(model)
     model(one)
@@ -198,7 +198,7 @@ def test_the_state_goes_on_where_it_was_saved():
     assert all(torch.equal(a, b) for a, b in zip(shade.buffers(), again.buffers(), strict=True))
 
 
-def test_the_functional_core_compiles_whole():
+def test_shade_loss_compiles_with_fullgraph():
     torch._dynamo.reset()
     compiled = torch.compile(shade_loss, backend="eager", fullgraph=True)
     y, means = activations(6, 3), torch.ones(3).double()

@@ -38,12 +38,12 @@ def test_value_and_gradients_agree_with_numpy(shape, n):
 
 
 @pytest.mark.parametrize(("n", "size"), [(2, 3), (1, 9), (5, 9)])
-def test_a_batch_that_is_too_small_is_refused(n, size):
+def test_batch_too_small_for_subset_size_is_rejected(n, size):
     with pytest.raises(ValueError, match=f"got a batch of {size} and subset size n = {n}, expected"):
         vcl_loss(torch.randn(size, 3), torch.ones(3), n)
 
 
-def test_two_equal_modes_cost_the_least():
+def test_symmetric_bimodal_distribution_has_lowest_loss():
     """Theorem 1: among distributions of one variance, a symmetric Bernoulli is the minimum."""
     torch.manual_seed(0)
     units, n = 20_000, 10
@@ -64,7 +64,7 @@ def test_two_equal_modes_cost_the_least():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("p", "separates"), [(0.12, False), (0.5, True), (0.3, True)])
-def test_descent_joins_a_rare_cluster_and_separates_frequent_ones(p, separates):
+def test_training_merges_rare_cluster_and_separates_balanced_clusters(p, separates):
     """Theorem 2: a unit on two Gaussians turns towards their difference for p above 0.2113, away from it below."""
     torch.manual_seed(3)
     weight = nn.Parameter(torch.tensor([1.0, 1.0]).double())
@@ -86,7 +86,7 @@ def network() -> nn.Sequential:
     return nn.Sequential(nn.Conv2d(2, 3, 3), nn.ReLU(), nn.Flatten(), nn.Linear(48, 5), nn.ReLU(), nn.Linear(5, 4))
 
 
-def test_beta_is_1_for_each_unit_learns_and_stays_positive():
+def test_beta_starts_at_one_is_learned_and_stays_positive():
     model, x = network(), torch.randn(8, 2, 6, 6)
     vcl = VarianceConstancy(model, n=2, weight=1.0, example_inputs=x)
     assert [tuple(one.shape) for one in vcl.parameters()] == [(3, 4, 4), (5,)]
@@ -102,7 +102,7 @@ def test_beta_is_1_for_each_unit_learns_and_stays_positive():
     assert any((one != 1).any() for one in vcl.parameters())
 
 
-def test_only_the_first_2n_samples_get_a_gradient_from_it():
+def test_only_first_two_sample_subsets_receive_gradient():
     model, x = nn.Sequential(nn.Linear(3, 4), nn.ReLU(), nn.Linear(4, 2)), torch.randn(9, 3, requires_grad=True)
     vcl = VarianceConstancy(model, n=3, weight=1.0, example_inputs=x)
     model(x)
@@ -111,7 +111,7 @@ def test_only_the_first_2n_samples_get_a_gradient_from_it():
     assert (x.grad[6:] == 0).all()
 
 
-def test_invalid_options_and_inputs_are_refused():
+def test_invalid_options_and_inputs_are_rejected():
     x = torch.randn(8, 2, 6, 6)
     with pytest.raises(ValueError, match="got no example_inputs, expected a batch"):
         VarianceConstancy(network())

@@ -58,7 +58,7 @@ class Counter(Worker):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.in_ci("2")
-def test_every_packet_is_added_once_whenever_its_sender_is_killed(team, seed):
+def test_updates_apply_exactly_once_when_senders_are_killed_at_random(team, seed):
     generator = random.Random(seed)
     job = team("async_diloco", WORKERS, {"period": 1}, worker=Counter, model=Cells)
     job.ask("start")

@@ -1,4 +1,4 @@
-"""Death of the launcher or its terminal: the workers save and end, and remove all files."""
+"""When the launcher or its terminal dies, the workers save a checkpoint, exit and remove their temporary files."""
 
 import contextlib
 import os
@@ -37,7 +37,7 @@ def checkpoints(job, workers: int) -> bool:
     return all(list((job / "run" / "checkpoints" / f"worker-{rank}").glob("step-*")) for rank in range(workers))
 
 
-def test_a_launcher_that_is_killed_while_the_job_starts_leaves_nothing(job):
+def test_killing_launcher_at_startup_leaks_no_processes_or_shared_memory(job):
     with started(job, *TRAIN, f"run.dir={job}/run") as process:
         until(lambda: list((job / "run").glob("workers/*/pid")))
         process.kill()
@@ -46,7 +46,7 @@ def test_a_launcher_that_is_killed_while_the_job_starts_leaves_nothing(job):
     assert not (job / "run" / "job.json").exists()
 
 
-def test_the_last_worker_keeps_the_process_id_of_its_successor(tmp_path, monkeypatch):
+def test_cleanup_keeps_pid_file_written_by_replacement_worker(tmp_path, monkeypatch):
     """A launcher that waits for the end of the job starts new workers while the shared memory is being deleted."""
     pid_file, release = RunDirectory(tmp_path).pid_file(1), ShmDirectory.release
     pid_file.write_text("1\n")
@@ -78,7 +78,7 @@ def inherit_an_orphan() -> int:
     return child.wait()
 
 
-def test_orphans_of_killed_workers_do_not_stay_in_a_container():
+def test_orphaned_processes_are_reaped_in_container():
     process = os.fork()  # without other children
     if process == 0:
         code = 1
@@ -89,7 +89,7 @@ def test_orphans_of_killed_workers_do_not_stay_in_a_container():
 
 
 @pytest.mark.slow
-def test_a_job_whose_terminal_is_closed_saves_and_ends(job):
+def test_closing_terminal_checkpoints_and_stops_job(job):
     """The workers have loader processes, and writing to the terminal fails."""
     (job / "slowly").touch()
     command = ["-m", "gosgd", *TRAIN, "data.loader_workers=1", f"run.dir={job}/run"]
@@ -107,7 +107,7 @@ def test_a_job_whose_terminal_is_closed_saves_and_ends(job):
     assert job_directories() == []
 
 
-def test_what_a_job_left_whose_every_process_was_killed_is_removed_by_the_next(job, monkeypatch):
+def test_next_job_removes_shared_memory_of_killed_job(job, monkeypatch):
     """Including the files of a central variable, and without touching a running job."""
     (job / "slowly").touch()
     monkeypatch.chdir(job.parent)  # processes with the working directory `job` are killed

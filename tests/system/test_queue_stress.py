@@ -52,7 +52,7 @@ def frozen_ledger(job: Processes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("dimension", "fewest"), [(4096, 200), (1_000_000, 10)])
-def test_no_message_is_torn_and_no_share_lost_at_full_speed(processes, dimension, fewest, tmp_path):
+def test_no_torn_messages_or_lost_mass_under_load(processes, dimension, fewest, tmp_path):
     job = processes(4, dimension=dimension)
     members = job.found()
     for seed, member in enumerate(members):
@@ -80,7 +80,7 @@ def test_no_message_is_torn_and_no_share_lost_at_full_speed(processes, dimension
 
 
 @pytest.mark.slow
-def test_members_killed_at_random_instants_with_forked_children_alive(processes, tmp_path):
+def test_mass_is_accounted_for_when_workers_with_forked_children_are_killed(processes, tmp_path):
     job = processes(4, dimension=20_000)
     generator = random.Random(11)
 
@@ -118,7 +118,7 @@ def test_members_killed_at_random_instants_with_forked_children_alive(processes,
     assert there <= {members[outcomes.index(True)].ask("me")}, "slots of everybody who is gone were unlinked"
 
 
-def test_a_stopped_peer_holds_nobody_up_and_resumes(processes, tmp_path):
+def test_suspended_peer_blocks_no_worker_and_resumes(processes, tmp_path):
     """With two slots, one of which holds the unread message to the stopped peer."""
     job = processes(3, dimension=20_000, slots=2)
     first, second, stopped = job.found(patience=5)

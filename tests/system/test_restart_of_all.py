@@ -41,7 +41,7 @@ def resumed_steps(job, attempt: str) -> list[int]:
 
 
 @pytest.mark.slow
-def test_all_workers_of_a_collective_job_are_restarted_together_from_their_newest_common_checkpoint(job, capsys):
+def test_collective_job_restarts_from_newest_common_checkpoint(job, capsys):
     def kill() -> None:
         until(have_saved_step_20)
         os.kill(pid_of(job, 1), signal.SIGKILL)
@@ -63,7 +63,7 @@ def test_all_workers_of_a_collective_job_are_restarted_together_from_their_newes
     check_result(job)
 
 
-def test_no_other_job_can_take_the_run_directory_while_all_workers_restart(job):
+def test_run_directory_stays_locked_during_full_restart(job):
     plan = make_plan(read("own.yaml", [f"run.dir={job}/run"]), "never")
     membership = JobMembership(plan)
     with reaped([in_new_process(RunDirectory, job / "run")]) as (other,):
@@ -77,7 +77,7 @@ def test_no_other_job_can_take_the_run_directory_while_all_workers_restart(job):
 
 
 @pytest.mark.slow
-def test_torchrun_restarts_all_and_they_go_on_from_their_newest_common_checkpoint(job):
+def test_torchrun_restart_resumes_from_newest_common_checkpoint(job):
     """Rank 0 is killed, which created the shared memory and the process group."""
 
     def kill() -> None:

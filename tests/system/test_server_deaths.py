@@ -1,4 +1,4 @@
-"""Servers and workers that die or stop: every move of the central variable is made exactly once."""
+"""Every update of the central weights is applied exactly once when servers or workers fail or stall."""
 
 import random
 import re
@@ -26,7 +26,7 @@ from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 
-def test_workers_that_are_killed_during_requests_leave_no_half_made_move(job):
+def test_killing_workers_mid_request_leaves_no_partial_update(job):
     """All pushes are vectors of ones, so a partial update would be visible."""
     running = ServerThread(job)
     dimension, chance = 100_000, random.Random(1)
@@ -70,7 +70,7 @@ def served(job):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("move", ["push", "pull"])
-def test_a_server_that_is_killed_at_any_time_loses_no_move_and_makes_none_twice(served, job, move):
+def test_updates_apply_exactly_once_across_random_server_kills(served, job, move):
     (_, *workers), again = served
     chance, count = random.Random(2), 300
     for worker in workers:
@@ -84,7 +84,7 @@ def test_a_server_that_is_killed_at_any_time_loses_no_move_and_makes_none_twice(
 
 
 @pytest.mark.parametrize("move", [push, pull])
-def test_a_move_whose_server_died_before_it_could_answer_is_not_made_again(job, caplog, move):
+def test_update_is_not_reapplied_if_server_dies_before_replying(job, caplog, move):
     with (
         reaped([in_new_process(ServerInProcess, str(job.path), Mute)]) as (dying,),
         ThreadPoolExecutor(1) as pool,
@@ -103,7 +103,7 @@ def test_a_move_whose_server_died_before_it_could_answer_is_not_made_again(job, 
     assert "request had been carried out" in caplog.text
 
 
-def test_workers_log_what_they_wait_for_while_a_server_is_stopped_and_continue_after_it(job, caplog, monkeypatch):
+def test_workers_log_wait_during_server_outage_and_then_continue(job, caplog, monkeypatch):
     monkeypatch.setattr("gosgd.gossip.communication.parameter_server.client._REPEAT_S", 0.2)
     with reaped([in_new_process(ServerInProcess, str(job.path))]) as (server,):
         server.answer()
@@ -127,7 +127,7 @@ def test_workers_log_what_they_wait_for_while_a_server_is_stopped_and_continue_a
     assert "the 'flush' request is sent again" in caplog.text
 
 
-def test_a_worker_that_is_interrupted_while_there_is_no_server_still_knows_what_the_server_knew(job):
+def test_interrupted_worker_can_read_central_weights_after_server_dies(job):
     stop = threading.Event()
     with reaped([in_new_process(ServerInProcess, str(job.path))]) as (server,):
         server.answer()
@@ -143,7 +143,7 @@ def test_a_worker_that_is_interrupted_while_there_is_no_server_still_knows_what_
     client.close()
 
 
-def test_a_request_that_an_interrupted_worker_has_given_up_still_moves_the_central_variable_as_it_should(job):
+def test_request_abandoned_by_interrupted_worker_is_still_applied(job):
     running, stop = ServerThread(job), threading.Event()
     client, other = client_of(job), client_of(job, 1)
     client.join(torch.zeros(D), 0, stop.is_set)
@@ -161,7 +161,7 @@ def test_a_request_that_an_interrupted_worker_has_given_up_still_moves_the_centr
 
 
 @pytest.mark.slow
-def test_a_restarted_worker_0_continues_after_all_workers_were_lost_and_the_server_ended(job):
+def test_restarted_rank_0_recovers_central_weights_after_server_exit(job):
     def start() -> CentralClient:
         transport = SharedMemory(job, 0, VectorSpec(D))
         process = ServerProcess(
@@ -185,7 +185,7 @@ def test_a_restarted_worker_0_continues_after_all_workers_were_lost_and_the_serv
     until(lambda: not is_held(job.path / "central.lock"))
 
 
-def test_an_interrupted_worker_waits_longer_for_the_answer_to_a_larger_vector(job, monkeypatch):
+def test_reply_timeout_after_interrupt_scales_with_model_size(job, monkeypatch):
     monkeypatch.setattr(
         "gosgd.gossip.communication.parameter_server.client._BYTES_PER_S", D / 25, raising=False
     )  # 100 s for this one
@@ -210,7 +210,7 @@ def two_joined(directory):
     return clients
 
 
-def test_the_last_worker_to_leave_stays_so_if_a_killed_server_makes_it_ask_again():
+def test_repeated_leave_request_returns_same_result():
     directory = ShmDirectory.create(2, 2)
     running = ServerThread(directory, restarts=True)
     first, second = two_joined(directory)
@@ -225,7 +225,7 @@ def test_the_last_worker_to_leave_stays_so_if_a_killed_server_makes_it_ask_again
 
 
 @pytest.mark.parametrize("launcher", [False, True])
-def test_a_worker_that_never_came_is_not_waited_for_at_the_end(launcher):
+def test_shutdown_does_not_wait_for_worker_that_never_joined(launcher):
     directory = ShmDirectory.create(2, 2)
     running = ServerThread(directory, launcher, start_s=0.1)
     client = client_of(directory)
@@ -239,7 +239,7 @@ def test_a_worker_that_never_came_is_not_waited_for_at_the_end(launcher):
     directory.remove()
 
 
-def test_a_worker_that_left_while_it_could_not_reach_the_server_is_not_waited_for():
+def test_shutdown_does_not_wait_for_worker_that_left_while_disconnected():
     directory = ShmDirectory.create(2, 2)
     running = ServerThread(directory, restarts=True)
     first, second = two_joined(directory)

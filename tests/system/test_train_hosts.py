@@ -142,7 +142,7 @@ def merged_twice(job):
 @needs_network
 @pytest.mark.parametrize("seconds", CUTS_S)
 @pytest.mark.slow
-def test_three_hosts_go_on_when_one_dies_and_meet_again_when_one_was_cut_off(job, cluster, seconds):
+def test_training_survives_host_failure_and_network_partition(job, cluster, seconds):
     (job / "hosts.yaml").write_text(JOB)
     (job / "slowly.py").write_text(SLOWLY)
     with network(3) as net:
@@ -208,7 +208,7 @@ def test_the_collective_methods_train_across_hosts(job, cluster, exchange):
 @pytest.mark.nightly
 @pytest.mark.slow
 @needs_network
-def test_hosts_that_divide_a_batch_survive_a_kill_and_end_with_the_weights_of_one_process(job, cluster):
+def test_balanced_sync_survives_kill_and_matches_single_process(job, cluster):
     given = ["own.yaml", "exchange={method: balanced_sync, batch_size: 32}", "train.steps=200"]
     assert main(["train", *given, "--workers", "1", "run.dir=alone"]) == 0
     (job / "slowly").touch()
@@ -228,7 +228,7 @@ def test_hosts_that_divide_a_batch_survive_a_kill_and_end_with_the_weights_of_on
 
 @pytest.mark.slow
 @needs_network
-def test_async_diloco_trains_across_hosts_and_one_of_them_evaluates_the_base(job, cluster):
+def test_async_diloco_trains_across_hosts_without_duplicate_evaluations(job, cluster):
     with network(2) as net:
         hosts = cluster(2, net)
         hosts.start_all("small.yaml", "exchange={method: async_diloco, period: 5}", "train.steps=150", in_step(100))
@@ -243,7 +243,7 @@ def test_async_diloco_trains_across_hosts_and_one_of_them_evaluates_the_base(job
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["{method: fully_sync}", "{method: persyn, tau: 50}"])
-def test_a_signal_to_one_host_stops_the_workers_of_all_at_the_same_step(job, cluster, exchange):
+def test_sigterm_on_one_host_stops_all_workers_at_same_step(job, cluster, exchange):
     (job / "hosts.yaml").write_text(JOB)
     (job / "slowly.py").write_text(SLOWLY)
     hosts = cluster(2)
@@ -293,9 +293,7 @@ def kill_the_server(hosts, net, own):
 )
 @pytest.mark.slow
 @pytest.mark.in_ci("downpour")
-def test_three_hosts_train_with_a_server_on_the_first_and_no_move_is_lost_or_made_twice(
-    job, cluster, exchange, befalls, moves, steps
-):
+def test_parameter_server_applies_updates_from_three_hosts_exactly_once(job, cluster, exchange, befalls, moves, steps):
     (job / "hosts.yaml").write_text(JOB.replace("lr: 0.3", "lr: 0.05"))
     (job / "held").touch()  # no worker ends before the fault
     (job / "slowly.py").write_text(SLOWLY)
@@ -327,7 +325,7 @@ def test_three_hosts_train_with_a_server_on_the_first_and_no_move_is_lost_or_mad
 
 @pytest.mark.slow
 @needs_nixl
-def test_the_loss_of_the_stores_host_stops_new_joins_only_and_the_others_say_so(job, cluster):
+def test_training_continues_and_logs_when_rendezvous_host_fails(job, cluster):
     (job / "hosts.yaml").write_text(JOB)
     (job / "slowly.py").write_text(SLOWLY)
     hosts = cluster(2)
@@ -376,7 +374,7 @@ HASTY = "from gosgd.gossip.communication.membership import signed_records; signe
     ],
     ids=["configuration", "version", "no nixl", "secret"],
 )
-def test_hosts_that_do_not_fit_together_refuse_to_start(job, cluster, changes, variables, said):
+def test_incompatible_hosts_fail_at_startup(job, cluster, changes, variables, said):
     (job / "other" / "gosgd-9.9.9.dist-info").mkdir(parents=True)
     (job / "other" / "gosgd-9.9.9.dist-info" / "METADATA").write_text("Name: gosgd\nVersion: 9.9.9\n")
     for name, text in (("without", HIDDEN), ("hasty", HASTY)):
@@ -406,7 +404,7 @@ class Other(socketserver.ThreadingTCPServer):
     allow_reuse_address = True
 
 
-def test_a_first_host_that_is_not_there_or_has_no_free_port_ends_every_host(job, cluster):
+def test_missing_master_or_busy_port_fails_all_hosts(job, cluster):
     hosts = cluster(2)
     hosts.start(1, "small.yaml", timeout_s=1)
     assert hosts.ended() == [1]

@@ -57,7 +57,7 @@ def runs(members, seconds, pause_s=0.001):
 
 @pytest.mark.slow
 @pytest.mark.in_ci("mixed*")
-def test_messages_pass_in_order_and_the_ledger_holds_at_every_instant(hosts):
+def test_messages_arrive_in_order_and_mass_ledger_stays_balanced(hosts):
     job = hosts(3)
     here, there, beside = job.found()
     kept = here.ask("mass")
@@ -88,7 +88,7 @@ def test_messages_pass_in_order_and_the_ledger_holds_at_every_instant(hosts):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", [Hosts], ids=lambda kind: kind.kind, indirect=True)
-def test_who_leaves_gives_its_mass_to_a_worker_of_its_own_host(hosts):
+def test_leaving_worker_hands_mass_to_peer_on_same_host(hosts):
     """Otherwise all weights of a host would cross the network at the end of a job."""
     _, near, leaving = members = hosts(3, where=[0, 1, 1]).found()
     assert leaving.ask("leave_once") is None
@@ -98,7 +98,7 @@ def test_who_leaves_gives_its_mass_to_a_worker_of_its_own_host(hosts):
 
 
 @pytest.mark.slow
-def test_nobody_waits_for_a_member_elsewhere_that_stands_still(hosts):
+def test_suspended_remote_peer_does_not_block_sender(hosts):
     job = hosts(2)
     here, there = job.found(patience=10)
     there.signal(signal.SIGSTOP)
@@ -113,7 +113,7 @@ def test_nobody_waits_for_a_member_elsewhere_that_stands_still(hosts):
 
 @pytest.mark.slow
 @pytest.mark.in_ci("mixed*")
-def test_a_death_is_proven_by_those_who_share_the_host_and_mail_returns(hosts):
+def test_failure_reported_by_same_host_peer_returns_unread_messages(hosts):
     job = hosts(3)
     _, there, beside = job.found()
     before = there.ask("mass")
@@ -137,7 +137,7 @@ def test_a_death_is_proven_by_those_who_share_the_host_and_mail_returns(hosts):
 
 @pytest.mark.slow
 @pytest.mark.in_ci("hosts*")
-def test_a_host_that_is_gone_is_out_of_reach_until_a_newer_member_tells_what_was_read(hosts):
+def test_messages_to_failed_host_stay_in_flight_until_worker_restarts(hosts):
     job = hosts(3, where=[0, 0, 1], capacity=3)
     here, beside, there = job.found()
     assert here.ask("push", 2)
@@ -161,7 +161,7 @@ def test_a_host_that_is_gone_is_out_of_reach_until_a_newer_member_tells_what_was
 
 @pytest.mark.slow
 @pytest.mark.in_ci("hosts*")
-def test_mail_to_a_host_whose_memory_is_gone_is_never_merged_twice(hosts):
+def test_message_to_host_that_lost_shared_memory_is_never_merged_twice(hosts):
     job = hosts(2, hosts=3, where=[0, 1])
     here, there = job.found()
     before = here.ask("mass")
@@ -184,7 +184,7 @@ def test_mail_to_a_host_whose_memory_is_gone_is_never_merged_twice(hosts):
 @pytest.mark.parametrize("seconds", [7.0, *map(float, os.environ.get("GOSGD_CUTS_S", "").split())])
 @pytest.mark.slow
 @pytest.mark.in_ci("7.0-hosts")
-def test_parts_heal_by_themselves_after_a_link_was_cut(hosts, seconds):
+def test_network_partition_heals_after_link_is_restored(hosts, seconds):
     with network(2) as net:
         job = hosts(3, net=net)
         here, there, beside = job.found()

@@ -24,7 +24,7 @@ METHODS = {
 
 
 @pytest.mark.parametrize(("name", "kind"), [*((name, "batch_norm") for name in METHODS), ("gosgd", "mlp")])
-def test_three_live_workers_end_where_their_matrices_say(team, tmp_path, name, kind):
+def test_replay_matches_final_weights_of_real_workers(team, tmp_path, name, kind):
     method, options = METHODS[name]
     job = team(method, 3, options, kind=kind, spread=1.0, trace=tmp_path)
     job.ask("start")
@@ -39,7 +39,7 @@ def test_three_live_workers_end_where_their_matrices_say(team, tmp_path, name, k
 
 
 @pytest.mark.slow
-def test_a_run_in_blocks_in_which_a_worker_was_killed_and_came_back_replays_as_well(team, tmp_path):
+def test_replay_matches_blockwise_run_with_worker_restart(team, tmp_path):
     job = team("gosgd", 3, {"rho": 0.5, "blocks": 3}, trace=tmp_path)
     job.ask("start")
     job.ask("steps", 20, 0.1)
@@ -58,7 +58,7 @@ def test_a_run_in_blocks_in_which_a_worker_was_killed_and_came_back_replays_as_w
     assert max(one.relative for one in replay.deviations) <= 1e-5
 
 
-def test_a_replay_that_leaves_out_one_move_does_not_end_there(team, tmp_path):
+def test_replay_deviates_when_a_merge_weight_is_altered(team, tmp_path):
     job = team("gosgd", 3, {"rho": 0.5}, trace=tmp_path)
     job.ask("start")
     for worker in 20 * job.workers:  # in turn: the weight of a message between equal workers would not matter
@@ -72,7 +72,7 @@ def test_a_replay_that_leaves_out_one_move_does_not_end_there(team, tmp_path):
     assert max(one.relative for one in replay.deviations) > 1e-4
 
 
-def test_a_trace_that_lacks_a_member_is_refused(team, tmp_path):
+def test_trace_with_missing_worker_is_rejected(team, tmp_path):
     job = team("gosgd", 2, {"rho": 1.0}, trace=tmp_path)
     job.ask("start")
     job.ask("steps", 5, 0.1)
@@ -82,7 +82,7 @@ def test_a_trace_that_lacks_a_member_is_refused(team, tmp_path):
         Replay(read(tmp_path)).run()
 
 
-def test_a_folder_without_traces_is_refused(tmp_path):
+def test_directory_without_traces_is_rejected(tmp_path):
     with pytest.raises(ValueError, match=r"without traces, expected a run with exchange\.trace"):
         read(tmp_path)
 
@@ -92,13 +92,13 @@ def test_a_folder_without_traces_is_refused(tmp_path):
     ["{torn\n", '{"do": "begin", "member": [0, 0], "dimension": 2, "dtype": "float32"}\n'],
     ids=["a damaged line", "no vectors"],
 )
-def test_a_damaged_trace_is_named(tmp_path, text):
+def test_corrupt_trace_is_reported_with_its_file_name(tmp_path, text):
     (tmp_path / "0-0.jsonl").write_text(text)
     with pytest.raises(ValueError, match=r"0-0\.jsonl: is damaged"):
         read(tmp_path)
 
 
-def test_a_trace_with_vectors_of_objects_is_refused(tmp_path):
+def test_trace_with_object_dtype_is_rejected(tmp_path):
     """Their addresses would be bytes of the file."""
     recorder = Recorder(tmp_path, WorkerId(0, 0), False, {"dimension": 1, "dtype": "O"}, None)
     recorder.end(torch.zeros(2))
@@ -106,7 +106,7 @@ def test_a_trace_with_vectors_of_objects_is_refused(tmp_path):
         read(tmp_path)
 
 
-def test_what_could_not_be_replayed_is_not_recorded(monkeypatch, tmp_path):
+def test_record_rejects_exchange_that_cannot_be_replayed(monkeypatch, tmp_path):
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB"):
         monkeypatch.delenv(name, raising=False)
     narrow = gosgd.build("none", make_model("mlp").bfloat16())
@@ -119,7 +119,7 @@ def test_what_could_not_be_replayed_is_not_recorded(monkeypatch, tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_a_vector_is_stored_whole_though_the_system_takes_a_part_of_it_at_a_time(tmp_path):
+def test_recorder_stores_full_vector_despite_partial_writes(tmp_path):
     """Simulates a file with more than 2 GiB."""
 
     class Part(FileIO):

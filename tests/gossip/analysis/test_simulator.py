@@ -82,7 +82,7 @@ def test_a_consensus_is_a_fixed_point_of_every_method(config, world):
 
 @settings(max_examples=60)
 @given(worlds, st.sampled_from(["uniform", "ring", "exponential", "adaptive"]))
-def test_mass_and_the_weighted_sum_are_kept_at_every_instant(world, peers):
+def test_gosgd_conserves_total_mass_and_weighted_sum_at_every_step(world, peers):
     simulation = GoSGDConfig(rho=0.6, peers=peers).simulation(world)
     generator = np.random.default_rng(world.seed)
     simulation.state[:] = generator.standard_normal(simulation.state.shape)
@@ -101,7 +101,7 @@ def test_mass_and_the_weighted_sum_are_kept_at_every_instant(world, peers):
 
 @settings(max_examples=30)
 @given(st.sampled_from([c for c in CONFIGS if not isinstance(c, MatrixConfig)]), worlds)
-def test_a_run_is_repeated_by_its_seed_and_measured_without_a_trace(config, world):
+def test_same_seed_gives_same_errors_regardless_of_measured_steps(config, world):
     once, again = simulate(config, world), simulate(config, world, [world.steps])
     assert once.errors.shape == (world.repeats, world.steps)
     np.testing.assert_array_equal(once.errors[:, -1:], again.errors)
@@ -109,7 +109,7 @@ def test_a_run_is_repeated_by_its_seed_and_measured_without_a_trace(config, worl
     np.testing.assert_array_equal(once.errors, beside.errors)
 
 
-def test_the_error_is_the_sum_of_squares_about_the_mean_of_the_workers():
+def test_consensus_error_is_sum_of_squared_deviations_from_worker_mean():
     simulation = EASGDConfig().simulation(ConsensusSimConfig(3, 4, 1, repeats=2))
     simulation.state[:] = np.random.default_rng(0).standard_normal(simulation.state.shape) + 1000
     w = simulation.weights.astype(np.float64)
@@ -123,7 +123,7 @@ def receivers_of_worker_6(config, steps):
         yield {rank for rank, messages in simulation.inbox[0].items() if 6 in [message.sender for message in messages]}
 
 
-def test_above_1_several_workers_get_equal_parts_of_the_mass():
+def test_rho_above_1_splits_mass_evenly_among_receivers():
     for rho, peers in ((3, "exponential"), (7, "exponential"), (64, "uniform")):
         config = GoSGDConfig(rho=rho, peers=peers)
         assert [len(receivers) for receivers in receivers_of_worker_6(config, 5)] == [min(rho, 7)] * 5
@@ -135,7 +135,7 @@ def test_above_1_several_workers_get_equal_parts_of_the_mass():
     assert result.messages == pytest.approx(2.5, rel=0.05)
 
 
-def test_peers_of_a_ring_of_an_exponential_graph_and_of_ones_own():
+def test_ring_exponential_and_custom_topologies_select_expected_peers():
     sent = []
 
     def next_but_one(ranks, rank, count, generator):
@@ -154,7 +154,7 @@ def test_peers_of_a_ring_of_an_exponential_graph_and_of_ones_own():
 @pytest.mark.slow
 @pytest.mark.parametrize(("delivery", "ratio"), [("instant", 0.7), ("queued", 0.8)])
 @pytest.mark.parametrize("rho", [0.1, 0.4])
-def test_adaptive_peers_hold_the_workers_closer_for_the_same_messages(rho, delivery, ratio):
+def test_adaptive_peers_lower_consensus_error_at_equal_message_rate(rho, delivery, ratio):
     world = ConsensusSimConfig(8, 16, 400, repeats=8, delivery=delivery, seed=3)
     uniform, adaptive = compare([GoSGDConfig(rho=rho, peers="uniform"), GoSGDConfig(rho=rho, peers="adaptive")], world)
     assert adaptive.messages == pytest.approx(rho, rel=0.05)
@@ -177,7 +177,7 @@ def test_mass_accumulates_at_a_slow_worker_with_uniform_peers_only(clock):
 
 
 @given(st.integers(2, 30), st.data())
-def test_the_sequence_of_other_workers_equals_the_list_without_one(workers, data):
+def test_others_sequence_behaves_like_rank_list_without_own_rank(workers, data):
     one = data.draw(st.integers(0, workers - 1))
     others, expected = Others(workers, one), [worker for worker in range(workers) if worker != one]
     assert list(others) == expected
@@ -204,7 +204,7 @@ def test_every_method_minimises_a_quadratic_loss(config, clock):
     assert np.abs(curvature * (simulation.weights[0].mean(0) - optimum)).max() < 0.02
 
 
-def test_before_gradient_takes_the_elastic_move_at_the_weights_before_the_update():
+def test_easgd_before_gradient_order_mixes_pre_update_weights():
     for order, expected in (("after_step", 0.75 * (2.0 - 0.2)), ("before_gradient", 0.75 * 2.0 - 0.2)):
         simulation = EASGDConfig(alpha=0.25, tau=1, order=order).simulation(
             ConsensusSimConfig(2, 1, 1, dtype=np.float64)
@@ -274,12 +274,12 @@ def test_a_million_workers_are_simulated_in_100_mib():
         (lambda: PerSynConfig.of(rho=1.5), r"rho: got 1\.5"),
     ],
 )
-def test_invalid_settings_are_refused(make, says):
+def test_invalid_settings_are_rejected(make, says):
     with pytest.raises(ValueError, match=says):
         make()
 
 
-def test_updates_that_a_thread_draws_ahead_are_the_same(monkeypatch):
+def test_prefetching_updates_in_a_thread_does_not_change_results(monkeypatch):
     arguments = PerSynConfig(rho=0.3), ConsensusSimConfig(8, 500, 30, variance=2.0, repeats=3)
     expected = simulate(*arguments).errors
     monkeypatch.setattr(simulator, "_BLOCK", 1)

@@ -1,4 +1,4 @@
-"""Closed forms and exact recursions beside the simulator: means within 3 standard errors under both clocks."""
+"""Simulated means match closed forms and exact recursions within 3 standard errors, under both clocks."""
 
 import math
 
@@ -35,7 +35,7 @@ EXACT_IN_ROUNDS = [EASGDConfig(alpha=0.3, tau=3, mode="async"), DownpourConfig(n
 
 @pytest.mark.slow
 @pytest.mark.parametrize("clock", ["round", "tick"])
-def test_simulated_means_are_the_expected_ones(clock):
+def test_simulated_mean_consensus_error_matches_theory(clock):
     configs = EXACT + (EXACT_IN_ROUNDS if clock == "round" else [])
     # A step of each kind, early and late; the last but one and the last are in different phases of every period.
     steps = [1, 2, 3, 7, 30, 59, 60] if clock == "round" else [1, 2, 15, 60, 149, 150]
@@ -64,7 +64,7 @@ def persyn_variance(since, clock, variance):
 
 
 @pytest.mark.parametrize("clock", ["round", "tick"])
-def test_the_variance_of_persyn_between_synchronisations_has_its_closed_form(clock):
+def test_persyn_error_variance_between_syncs_matches_closed_form(clock):
     since, repeats = (4, 4000) if clock == "round" else (4 * M, 2000)
     world = ConsensusSimConfig(M, D, since, clock=clock, variance=2.0, repeats=repeats, seed=6)
     errors = simulate(PerSynConfig(tau=5), world, [since]).errors[:, 0]
@@ -73,7 +73,7 @@ def test_the_variance_of_persyn_between_synchronisations_has_its_closed_form(clo
     assert abs(spread.mean() - expected) <= 3 * spread.std() / math.sqrt(repeats)
 
 
-def test_constant_weight_gossip_follows_the_recursion_of_one_tick():
+def test_constant_weight_gossip_error_matches_per_tick_recursion():
     """V' = V1 + rho [-2 a V1 + (1 - 1/M) a^2 (M x2 + V1)] / (M - 1), V1 = V + 1 - 1/M, x2 = V/M + (1 - 1/M)^2."""
     rho, a = 0.4, 0.3
     found = expected_error.expected(ConstantWeightConfig(rho=rho, weight=a), M, 1, 200, "tick")
@@ -84,7 +84,7 @@ def test_constant_weight_gossip_follows_the_recursion_of_one_tick():
         assert found[step] == pytest.approx(v)
 
 
-def test_symmetric_pairwise_gossip_follows_its_recursion():
+def test_pairwise_gossip_error_matches_analytic_recursion():
     """An average of two takes ||w_i - w_j||^2 / 2 off the error: V' = V1 - rho (V / (M - 1) + 1/2)."""
     rho, v = 0.4, 0.0
     found = expected_error.expected(PairwiseConfig(rho=rho), M, 1, 200, "tick")
@@ -94,7 +94,7 @@ def test_symmetric_pairwise_gossip_follows_its_recursion():
 
 
 @pytest.mark.parametrize("order", ["after_step", "before_gradient"])
-def test_easgd_follows_the_covariance_under_its_matrix(order):
+def test_easgd_error_matches_covariance_recursion(order):
     """C <- K (C + Q) K^T, or K C K^T + Q, with K as printed and Q the workers' updates."""
     config = EASGDConfig(alpha=0.2, tau=2, order=order)
     k, update = communication_matrices.first_exchange(config.exchanges(M), M)[1], np.diag([0.0, *[1.0] * M])
@@ -111,7 +111,7 @@ def test_easgd_follows_the_covariance_under_its_matrix(order):
         assert found[step] == pytest.approx(np.trace(mean @ covariance[1:, 1:]))
 
 
-def test_the_stationary_consensus_error_has_its_closed_form():
+def test_stationary_consensus_error_matches_closed_form():
     # Disagreement shrinks by 1 - alpha where it moves: u = (1 - alpha)^2 (u + 1) in every one of M - 1 modes.
     shrunk = 0.8**2
     level = expected_error.stationary(EASGDConfig(alpha=0.2, tau=1), M)
@@ -132,7 +132,7 @@ def test_the_stationary_consensus_error_has_its_closed_form():
     )
 
 
-def test_the_stationary_error_of_a_long_period_has_its_closed_form():
+def test_easgd_stationary_error_matches_closed_form_for_large_tau():
     """Right after a move u = (1 - alpha)^2 (u + tau) in each of M - 1 modes, and s steps later u + s."""
     tau = 20_000
     u = 0.8**2 * tau / (1 - 0.8**2)
@@ -141,7 +141,7 @@ def test_the_stationary_error_of_a_long_period_has_its_closed_form():
 
 
 @pytest.mark.slow
-def test_gosgd_is_simulated_because_nothing_exact_is_known():
+def test_gosgd_stationary_error_is_estimated_by_simulation():
     assert expected_error.expected(GoSGDConfig(rho=0.4), 8, 10, 5) is None
     for delivery, promised in (("instant", 28), ("queued", 36)):
         level = expected_error.stationary(GoSGDConfig(rho=0.4, peers="uniform"), 8, "round", delivery)
@@ -151,13 +151,13 @@ def test_gosgd_is_simulated_because_nothing_exact_is_known():
     assert expected_error.expected(EASGDConfig(mode="async", tau=2), M, D, 5, "tick") is None
 
 
-def test_a_large_ring_settles_too_slowly_for_a_simulation():
+def test_stationary_error_is_none_for_slowly_mixing_large_ring():
     assert expected_error.stationary(GoSGDConfig(rho=0.4, peers="ring"), 64) is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("clock", ["round", "tick"])
-def test_messages_sent_are_those_that_costs_names(clock):
+def test_simulated_message_rate_matches_cost_model(clock):
     configs = [*EXACT, *EXACT_IN_ROUNDS, FullySyncConfig(), GoSGDConfig(rho=0.3)]
     steps = 60 if clock == "round" else 60 * M
     for config, result in zip(
@@ -166,7 +166,7 @@ def test_messages_sent_are_those_that_costs_names(clock):
         assert result.messages == pytest.approx(messages(config, M), rel=0.05), config
 
 
-def test_each_method_states_its_messages_per_step():
+def test_cost_model_gives_messages_per_step_for_each_method():
     assert messages(NoneConfig(), 8) == 0.0
     assert messages(GoSGDConfig(rho=0.1), 8) == 0.1
     assert messages(GoSGDConfig(rho=0.1), 1) == 0.0

@@ -107,13 +107,13 @@ def explore(programs, founders, **options):
     return ChannelExplorer(Scenario(programs, founders, **options), acknowledged_records_have_arrived).run()
 
 
-def test_records_arrive_whole_and_in_order_through_two_lanes_that_are_used_again():
+def test_records_arrive_intact_and_in_order_when_mailboxes_are_reused():
     sender = [meet, write, write, flush, poll, flush, poll]
     report = explore({A: sender, B: [meet, poll, poll, poll, remove_dead]}, 2, blocks=2)
     assert report.outcomes == {0, 1, 2}
 
 
-def test_a_restarted_receiver_gets_no_fragment_that_was_meant_for_its_predecessor():
+def test_restarted_receiver_gets_no_fragment_sent_before_restart():
     sender = [meet, write, flush, meet, write, flush, poll]
     programs = {A: sender, B: [meet, poll], B1: [appear, meet, poll, poll]}
     report = explore(programs, 2, blocks=2, mortal=frozenset({B}), born_later=frozenset({B1}))
@@ -121,6 +121,6 @@ def test_a_restarted_receiver_gets_no_fragment_that_was_meant_for_its_predecesso
 
 
 @pytest.mark.slow
-def test_a_reader_survives_that_another_frees_the_slots_of_a_dead_sender():
+def test_reading_is_safe_while_peer_frees_buffers_of_dead_sender():
     programs = {A: [meet, write, flush], B: [meet, poll], C: [meet, remove_dead]}
     assert explore(programs, 3, blocks=2, slots=4, mortal=frozenset({A})).outcomes == {0, 1}

@@ -1,4 +1,4 @@
-"""Control words: packing is reversible, and words do not overlap."""
+"""Control block layout: packing round-trips, and fields do not overlap."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,7 +11,7 @@ generations = st.integers(0, (1 << 22) - 1)
 
 
 @given(sequences, generations)
-def test_packing_is_reversible_and_leaves_the_flag_free(sequence, generation):
+def test_pack_round_trips_and_leaves_flag_bit_clear(sequence, generation):
     word = control_block.pack(sequence, generation)
     assert not word & FLAG
     for kept in (word, word | FLAG):
@@ -21,12 +21,12 @@ def test_packing_is_reversible_and_leaves_the_flag_free(sequence, generation):
 
 
 @given(st.tuples(generations, sequences), st.tuples(generations, sequences))
-def test_later_generations_and_sequences_are_larger_words(one, other):
+def test_packed_values_sort_by_generation_then_sequence(one, other):
     assert (control_block.pack(one[1], one[0]) < control_block.pack(other[1], other[0])) == (one < other)
 
 
 @given(st.integers(1, 70))
-def test_no_two_facts_share_a_word(capacity):
+def test_field_offsets_do_not_overlap(capacity):
     used = [*range(control_block.HEADER)]
     for rank in range(capacity):
         used += [control_block.announcement(rank)]
@@ -44,7 +44,7 @@ def test_no_two_facts_share_a_word(capacity):
     assert control_block.PUBLICATION + 4 <= control_block.HEADER
 
 
-def test_members_are_ordered_by_rank_and_states_by_life():
+def test_worker_ids_sort_by_rank_and_states_by_lifecycle_order():
     assert WorkerId(0, 9) < WorkerId(1, 0) < WorkerId(1, 1)
     assert list(State) == sorted(State)
     assert State.ABSENT == 0, "the words of a member that never wrote any"

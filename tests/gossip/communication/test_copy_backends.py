@@ -1,4 +1,4 @@
-"""Copies on the CPU, and the timing of those on a GPU. tests/gpu/test_copies_on_streams.py has their order."""
+"""CPU copies and the timing of GPU copies. See tests/gpu/test_copies_on_streams.py for stream ordering."""
 
 import time
 
@@ -14,7 +14,7 @@ from gosgd.gossip.weights.int8_format import Int8Layout
 D = 16  # elements of a weight matrix of 4 x 4, 64 bytes
 
 
-def test_the_host_waits_for_the_last_step_and_its_snapshot_but_not_for_the_present_one():
+def test_host_waits_for_previous_step_and_snapshot_but_not_current_step():
     def steps():
         gpu = SimulatedGpu(BUSES["host"], magnification=0.25 * BUSES["host"].bytes_per_s / (4 * D))
         backend = GpuBackend(gpu)
@@ -41,7 +41,7 @@ def test_copies_on_the_cpu_are_complete_when_the_call_returns():
     assert type(backend_for(vector)) is CopyBackend
 
 
-def test_nothing_on_the_step_path_asks_a_device_for_a_number():
+def test_message_write_and_merge_need_no_host_device_sync():
     """Tensors without memory have no values, so every operation that waits for a value fails."""
     meta = torch.device("meta")
     flat = type("FlatParameters", (), {"vector": torch.empty(100_000, device=meta), "parameter_size": 90_000})()

@@ -1,4 +1,4 @@
-"""Weights in messages with rounded numbers, and their measurement."""
+"""Copying weights into reduced-precision messages, and measuring them for the divergence check."""
 
 import itertools
 import math
@@ -22,7 +22,7 @@ def passed_on(model: nn.Module, dtype: torch.dtype, weight: float) -> None:
 
 
 @pytest.mark.parametrize("weight", [0.25, 0.75, 1.0])
-def test_what_float16_has_no_room_for_stays_finite(weight):
+def test_float16_message_clamps_overflowing_values(weight):
     model = nn.BatchNorm1d(4)
     model.running_var.fill_(1e5)
     model.running_mean.fill_(-1e5)
@@ -32,14 +32,14 @@ def test_what_float16_has_no_room_for_stays_finite(weight):
     torch.testing.assert_close(model.running_mean, torch.full((4,), -expected))
 
 
-def test_bfloat16_has_room_for_all_that_float32_has():
+def test_bfloat16_message_preserves_large_float32_values():
     model = nn.BatchNorm1d(4)
     model.running_var.fill_(1e30)
     passed_on(model, torch.bfloat16, 0.5)
     torch.testing.assert_close(model.running_var, torch.full((4,), 1e30), rtol=0.01, atol=0)
 
 
-def test_a_model_of_float16_is_merged_as_it_is():
+def test_float16_message_is_lossless_for_float16_model():
     model = nn.Linear(3, 3).half()
     before = model.weight.detach().clone()
     passed_on(model, torch.float16, 0.5)
@@ -50,7 +50,7 @@ def test_a_model_of_float16_is_merged_as_it_is():
 @pytest.mark.parametrize("compile_after", [PAYS_OFF, pytest.param(0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("wire_dtype", [torch.float32, torch.int8])
 @pytest.mark.in_ci("wire_dtype1-*")
-def test_a_write_measures_every_parameter_of_its_block_and_no_buffer(wire_dtype, compile_after, caplog, monkeypatch):
+def test_write_and_measure_covers_all_block_parameters_but_no_buffers(wire_dtype, compile_after, caplog, monkeypatch):
     for module in ("copying", "int8_rounding"):
         monkeypatch.setattr(f"gosgd.gossip.communication.queue.{module}._SMALL", 1)
     model = nn.Linear(300, 300)

@@ -1,4 +1,4 @@
-"""Hosts join and leave a running job: they learn its position, and leave nothing behind."""
+"""Hosts join and leave a running job: they get its global step, and leak no resources."""
 
 import gc
 from pathlib import Path
@@ -33,7 +33,7 @@ def prompt_updates(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_host_learns_the_position_of_the_job_when_no_founder_is_left():
+def test_new_host_gets_global_step_after_all_initial_workers_left():
     with elastic_job(founders=2, capacity=6) as job:
         founders = job.start("A", 0, 1)
         job.train(10)
@@ -53,7 +53,7 @@ def test_a_host_learns_the_position_of_the_job_when_no_founder_is_left():
         until(lambda: JobHistory.read(job.directories["D"]).steps == 60)
 
 
-def test_a_worker_that_joins_with_a_checkpoint_of_the_job_does_not_count_its_steps_again():
+def test_joining_from_checkpoint_does_not_double_count_steps():
     with elastic_job(founders=1, capacity=2) as job:
         (first,) = job.start("A", 0)
         job.train(10)
@@ -88,7 +88,7 @@ def footprint(job, worker):
 
 
 @pytest.mark.slow
-def test_members_that_have_come_and_gone_leave_nothing_behind():
+def test_repeated_joins_and_leaves_leak_no_resources():
     with elastic_job(founders=1, capacity=3) as job:
         (first,) = job.start("A", 0)
 
@@ -110,7 +110,7 @@ def test_members_that_have_come_and_gone_leave_nothing_behind():
         assert first.total_steps() == 6 * 3 * 2
 
 
-def test_a_worker_whose_rank_was_given_to_another_host_ends_when_it_returns(monkeypatch):
+def test_reconnecting_worker_raises_if_its_rank_was_reassigned(monkeypatch):
     monkeypatch.setattr(f"{REMOTE}.network_thread.SILENCE_S", 0.5)
     with elastic_job(founders=1, capacity=2) as job:
         (first,) = job.start("A", 0)
@@ -125,7 +125,7 @@ def test_a_worker_whose_rank_was_given_to_another_host_ends_when_it_returns(monk
         assert first.total_steps() == 0, "no weights of the job contain the steps that it has made alone"
 
 
-def test_a_new_host_never_trains_its_own_initial_weights(monkeypatch):
+def test_new_host_raises_if_no_peer_can_send_weights(monkeypatch):
     monkeypatch.setattr(f"{REMOTE}.host_joining._JOIN_S", 0.2)
     with elastic_job(founders=1, capacity=2) as job:
         job.lose(*job.start("A", 0))
@@ -133,7 +133,7 @@ def test_a_new_host_never_trains_its_own_initial_weights(monkeypatch):
             job.build("B", 1).start()
 
 
-def test_a_new_host_ends_if_the_last_worker_with_weights_is_lost_while_it_joins(monkeypatch):
+def test_join_raises_if_last_worker_with_weights_fails_meanwhile(monkeypatch):
     monkeypatch.setattr(f"{REMOTE}.network_thread.SILENCE_S", 0.2)
     monkeypatch.setattr("gosgd.gossip.methods.peer_exchange._WAIT_TO_BEGIN_S", 0.1)
     with elastic_job(founders=1, capacity=2) as job:
@@ -146,7 +146,7 @@ def test_a_new_host_ends_if_the_last_worker_with_weights_is_lost_while_it_joins(
             job.wait(joining)
 
 
-def test_a_message_that_has_arrived_from_a_lost_host_does_not_keep_its_buffer(monkeypatch):
+def test_message_received_from_failed_host_is_consumed_to_free_its_buffer(monkeypatch):
     monkeypatch.setattr(f"{REMOTE}.network_thread.SILENCE_S", 0.5)
     with elastic_job(founders=1, capacity=2) as job:
         (first,) = job.start("A", 0)
@@ -168,7 +168,7 @@ def ledger_of(worker):
 
 
 @pytest.mark.slow
-def test_one_worker_of_every_host_ends_with_the_consensus_and_a_balanced_ledger():
+def test_each_host_ends_with_consensus_model_and_balanced_mass_ledger():
     with elastic_job(founders=2, capacity=6, rho=0.0) as job:
         lost = job.start("A", 0, 1)
         workers = [*job.start("B", 2, 3), *job.start("C", 4, 5)]
@@ -186,7 +186,7 @@ def test_one_worker_of_every_host_ends_with_the_consensus_and_a_balanced_ledger(
             assert 0 < ledger.lost < TOTAL
 
 
-def test_a_worker_that_has_left_learns_that_an_unread_message_to_it_was_taken_back():
+def test_departed_worker_sees_that_sender_reclaimed_unread_message():
     """It may still get the final model, and then writes the ledger."""
     with elastic_job(founders=1, capacity=2, rho=0.0) as job:
         (first,) = job.start("A", 0)
@@ -206,7 +206,7 @@ def test_a_worker_that_has_left_learns_that_an_unread_message_to_it_was_taken_ba
 
 
 @pytest.mark.slow
-def test_the_hosts_agree_on_a_final_model_if_the_last_worker_is_lost_with_it():
+def test_hosts_agree_on_final_model_after_its_holder_fails():
     with elastic_job(founders=1, capacity=3) as job:
         (last,) = job.start("A", 0)
         others = [*job.start("B", 1), *job.start("C", 2)]
@@ -221,7 +221,7 @@ def test_the_hosts_agree_on_a_final_model_if_the_last_worker_is_lost_with_it():
 
 
 @pytest.mark.slow
-def test_one_copy_of_the_weights_crosses_the_link_for_all_workers_of_a_new_host():
+def test_new_host_downloads_weights_once_for_all_its_workers():
     with elastic_job(founders=2, capacity=5, blocks=8, rho=0.0) as job:
         founders = [*map(job.build, "AB", range(2))]
         job.wait(*[job.begin(founder.start) for founder in founders])

@@ -1,4 +1,4 @@
-"""Messages in GPU memory: the initial check, the fallback to host memory, and cleanup after a death."""
+"""Messages in GPU memory: the initial check, the fallback to host memory, and cleanup after a worker failure."""
 
 import ctypes
 import logging
@@ -78,7 +78,7 @@ class Elsewhere:
         self.transport.slot(self.transport.me, word).fill_(value)
 
 
-def test_a_message_is_read_where_its_sender_wrote_it(directory):
+def test_message_is_read_directly_from_sender_gpu_memory(directory):
     here, there = started(enter(directory, 0), enter(directory, 1))
     assert here.in_gpu_memory and there.in_gpu_memory
     assert here.slot_word(1, False, there.me) & ON_GPU
@@ -93,9 +93,7 @@ def test_a_message_is_read_where_its_sender_wrote_it(directory):
     [(barred, "no way there"), (corrupt, "the data read back differs from the data written")],
     ids=["not mapped", "wrong data"],
 )
-def test_one_worker_that_cannot_read_the_others_moves_all_messages_to_host_memory(
-    directory, caplog, first, second, reason
-):
+def test_ipc_failure_on_one_worker_makes_all_fall_back_to_host_memory(directory, caplog, first, second, reason):
     here, there, beside = started(enter(directory, 0, first), enter(directory, 1, second), enter(directory, 2))
     assert not any(one.in_gpu_memory for one in (here, there, beside))
     assert not slot_files(directory, "ipc")
@@ -104,7 +102,7 @@ def test_one_worker_that_cannot_read_the_others_moves_all_messages_to_host_memor
     assert said == [f"worker 1: cannot read the GPU memory of worker 0, messages go through host memory: {reason}"]
 
 
-def test_a_worker_without_gpu_memory_moves_all_messages_to_host_memory(directory):
+def test_worker_without_gpu_ipc_makes_all_fall_back_to_host_memory(directory):
     here, plain = started(enter(directory, 0), enter(directory, 1, ipc=None))
     assert not here.in_gpu_memory
     assert send(here, plain, 2.0)[0] == send(plain, here, 2.0)[0] == 2
@@ -118,7 +116,7 @@ def write(slot, message_id):
     slot.fill_(4.0)
 
 
-def test_a_late_worker_without_gpu_memory_gets_messages_once_host_memory_is_there(directory, monkeypatch):
+def test_late_worker_without_gpu_ipc_receives_via_new_host_buffers(directory, monkeypatch):
     """It is allocated in the background: a training step neither waits for it nor ends with an error about it."""
     here, there = started(enter(directory, 0), enter(directory, 1))
     late = enter(directory, 2, ipc=None)
@@ -137,7 +135,7 @@ def test_a_late_worker_without_gpu_memory_gets_messages_once_host_memory_is_ther
     assert here.slot_word(0, False, there.me) & ON_GPU, "the others still read GPU memory"
 
 
-def test_slots_are_mapped_when_their_owner_is_met_and_later_ones_when_they_are_read(directory):
+def test_peer_buffers_are_mapped_on_discovery_and_added_ones_on_first_read(directory):
     here, there = started(enter(directory, 0), enter(directory, 1))
     assert there._gpu._ipc.mapped == 2
     here.grow()
@@ -149,7 +147,7 @@ def test_slots_are_mapped_when_their_owner_is_met_and_later_ones_when_they_are_r
     assert not list(directory.path.glob("0-0.ipc-*"))
 
 
-def test_mapped_memory_outlives_its_owner_and_other_memory_is_lost(directory):
+def test_dead_worker_buffer_is_readable_only_if_already_mapped(directory):
     here = enter(directory, 0)
     there = in_new_process(Elsewhere, str(directory.path), 1)
     there.answer()
@@ -168,7 +166,7 @@ def test_mapped_memory_outlives_its_owner_and_other_memory_is_lost(directory):
 
 @pytest.mark.gpu
 @pytest.mark.parametrize("first", ["memory", "all"])
-def test_who_joins_gets_the_mass_of_a_message_whose_vector_died_with_its_sender(first):
+def test_joining_worker_gets_mass_of_message_whose_buffer_died_with_sender(first):
     """Otherwise the mass would stay in flight forever."""
     job = OnGpu(1, capacity=2)
     try:
@@ -190,7 +188,7 @@ def test_who_joins_gets_the_mass_of_a_message_whose_vector_died_with_its_sender(
         job.end()
 
 
-def test_rounded_weights_are_found_in_gpu_memory(directory):
+def test_bfloat16_message_round_trips_through_gpu_memory(directory):
     here, there = started(*(enter(directory, rank, wire_dtype=torch.bfloat16) for rank in range(2)))
     found = send(here, there, 1.5)
     assert (found.dtype, found[-1]) == (torch.bfloat16, 1.5)
@@ -209,7 +207,7 @@ class Small(FileIpc):
 
 
 @pytest.mark.parametrize(("room", "slots"), [(9, 4), (3, 2), (2, 2), (1, 1), (0, 0)])
-def test_fewer_slots_are_made_when_the_gpu_is_full_and_finally_host_memory_is_used(directory, room, slots):
+def test_gpu_oom_reduces_buffer_count_then_falls_back_to_host_memory(directory, room, slots):
     here = enter(directory, 0, type("Full", (Small,), {"room": room}), slots=4)
     here.reserve()
     assert here.slots() == (slots or 4)
@@ -217,7 +215,7 @@ def test_fewer_slots_are_made_when_the_gpu_is_full_and_finally_host_memory_is_us
     assert here._gpu._ipc.made == 1 + slots, "what is not used is freed"
 
 
-def test_when_the_gpu_is_full_no_slot_is_added_and_that_is_said_once(directory, caplog):
+def test_gpu_oom_stops_buffer_pool_growth_and_warns_once(directory, caplog):
     here = enter(directory, 0, type("Full", (Small,), {"room": 1}), slots=1)
     here.reserve()
     for _ in range(3):
@@ -237,7 +235,7 @@ def test_gpu_memory_is_freed_when_the_last_worker_has_left(directory):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.bfloat16])
-def test_memory_at_an_address_is_a_tensor_that_shares_it(dtype):
+def test_as_tensor_wraps_raw_pointer_without_copying(dtype):
     memory = ctypes.create_string_buffer(D * dtype.itemsize)
     one, other = (as_tensor(ctypes.addressof(memory), D, dtype, torch.device("cpu")) for _ in range(2))
     one.copy_(torch.arange(D))
@@ -247,7 +245,7 @@ def test_memory_at_an_address_is_a_tensor_that_shares_it(dtype):
     assert other[-1] == D - 1
 
 
-def test_without_a_driver_there_is_no_device_memory(monkeypatch, caplog):
+def test_missing_cuda_driver_disables_ipc_and_warns(monkeypatch, caplog):
     def missing(name):
         raise OSError(f"{name}: cannot open shared object file")
 
@@ -286,7 +284,7 @@ class GpuOwner:
 
 
 @pytest.mark.gpu
-def test_memory_of_a_gpu_that_is_mapped_outlives_its_killed_owner():
+def test_mapped_gpu_memory_stays_readable_after_owner_is_killed():
     here, there = in_new_process(GpuOwner), in_new_process(GpuOwner)
     here.answer(), there.answer()
     handle = there.ask("make", 2.0)
@@ -300,7 +298,7 @@ def test_memory_of_a_gpu_that_is_mapped_outlives_its_killed_owner():
     here.kill()
 
 
-def test_of_two_messages_the_one_that_arrived_is_merged_once_when_the_other_is_lost(directory, monkeypatch):
+def test_delivered_block_is_merged_once_when_other_block_is_lost(directory, monkeypatch):
     here, there = (enter(directory, rank, ipc=None, slots=4, blocks=2) for rank in range(2))
     started(here, there)
     merged = []

@@ -1,4 +1,4 @@
-"""Rounding of weights to 8 bits: bias, size of the error, and special values."""
+"""Int8 quantization of weights: bias, error bound and special values."""
 
 import math
 
@@ -24,7 +24,7 @@ def normal(groups):
     return torch.randn(groups, GROUP, generator=torch.Generator().manual_seed(0))
 
 
-def test_the_mean_of_many_messages_is_the_weights_even_far_below_the_step():
+def test_quantization_is_unbiased_even_for_tiny_weights():
     weights = normal(2)
     weights[1, :32] = 1.0  # the weights of a norm, followed by biases of an eighth of a step
     weights[1, 32:] = 0.001
@@ -34,27 +34,27 @@ def test_the_mean_of_many_messages_is_the_weights_even_far_below_the_step():
     assert ((mean - weights).abs() < 4.5 * largest_deviation).all()
 
 
-def test_the_error_is_below_the_step_of_each_group_in_all_pieces():
+def test_error_is_bounded_by_per_group_quantization_step():
     weights = normal(2500) * torch.logspace(-30, 30, 2500).unsqueeze(1)
     steps = (received(weights) - weights) / (weights.abs().amax(1, keepdim=True) / 126)
     assert steps.abs().max() < 1.001
     assert steps.std().item() == pytest.approx(math.sqrt(1 / 6), rel=0.03)
 
 
-def test_workers_round_independently():
+def test_quantization_errors_are_uncorrelated_across_workers():
     weights = normal(100)
     errors = [(received(weights, Int8Rounding(weights.flatten(), seed)) - weights).flatten() for seed in "ab"]
     assert torch.corrcoef(torch.stack(errors))[0, 1].abs() < 0.06
 
 
-def test_zeros_stay_zero_alone_and_beside_other_weights():
+def test_quantization_preserves_exact_zeros():
     weights = normal(2)
     weights[0] = weights[1, :40] = 0
     assert not received(weights)[weights == 0].any()
 
 
 @pytest.mark.parametrize("value", [math.inf, -math.inf, math.nan])
-def test_a_weight_that_is_not_finite_shows_in_its_group_and_in_no_other(value):
+def test_non_finite_weight_affects_only_its_quantization_group(value):
     weights = normal(3)
     weights[1, 5] = value
     assert received(weights).isfinite().sum(1).tolist() == [GROUP, 0, GROUP]
@@ -64,7 +64,7 @@ def test_a_weight_that_is_not_finite_shows_in_its_group_and_in_no_other(value):
 @pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")  # torch's compiler imports it
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.in_ci("dtype0")
-def test_the_compiled_kernels_round_without_bias_and_merge_like_the_uncompiled_ones(dtype, caplog, monkeypatch):
+def test_compiled_kernels_are_unbiased_and_match_eager_merge(dtype, caplog, monkeypatch):
     monkeypatch.setattr("gosgd.gossip.communication.queue.int8_rounding._SMALL", 1)
     weights = (normal(1100) * torch.logspace(-30, 30, 1100).unsqueeze(1)).to(dtype)
     weights[0] = weights[1, :40] = 0
@@ -93,11 +93,11 @@ def test_the_compiled_kernels_round_without_bias_and_merge_like_the_uncompiled_o
     assert "not be compiled" not in caplog.text
 
 
-def test_groups_begin_at_the_same_weights_in_every_block():
+def test_quantization_groups_are_aligned_regardless_of_block_offset():
     assert Int8Layout.of(range(100, 1000), 900, torch.float32) == Int8Layout(torch.float32, 28, 12, 104)
 
 
-def test_a_message_with_an_unknown_block_is_refused():
+def test_decode_rejects_out_of_range_block_index():
     spec = VectorSpec(256, wire_dtype=torch.int8, blocks=2)
     word = spec.encode(0, exact=False)
     assert spec.decode(torch.empty(128), with_block(word, 1)).nbytes == 2 * (GROUP + 4)

@@ -86,7 +86,7 @@ def found(transport, mass: int, merge: Merged) -> MessageQueue:
 @settings(max_examples=300)
 @given(st.lists(junk, min_size=1, max_size=3))
 @example([{control_block.STATE: State.GONE, control_block.announcement(0): control_block.pack(1, 1)}])
-def test_a_member_lives_on_whatever_stands_in_anothers_words(changes):
+def test_worker_survives_arbitrary_values_in_peer_control_block(changes):
     meeting, merge = Meeting(CAPACITY), Merged()
     mine, theirs = (InProcess(meeting, rank, DIMENSION) for rank in (0, 1))
     queue = found(mine, share_out(2)[0], merge)
@@ -120,7 +120,7 @@ def announce(theirs, shares: int, step: int, slot: int, sequence: int = 1) -> No
         (5, 1, 1, "mmap length is greater than file size"),
     ],
 )
-def test_a_peer_that_announces_nonsense_is_left_out_with_one_warning(job, caplog, shares, step, slot, complaint):
+def test_peer_with_invalid_message_header_is_excluded_and_logged_once(job, caplog, shares, step, slot, complaint):
     merge, mine = Merged(), SharedMemory(job, 0, VectorSpec(DIMENSION, slots=2))
     theirs = SharedMemory(job, 1, VectorSpec(DIMENSION, slots=2))
     queue = found(mine, share_out(2)[0], merge)
@@ -154,7 +154,7 @@ def job():
 
 @few
 @given(st.binary(max_size=3000), st.integers(0, MASK))
-def test_files_of_any_bytes_and_any_length_are_read_without_harm(content, count):
+def test_arbitrary_shared_memory_file_contents_do_not_crash_readers(content, count):
     job = ShmDirectory.create(CAPACITY, 2)
     try:
         mine, merge = SharedMemory(job, 0, VectorSpec(DIMENSION, slots=1)), Merged()
@@ -178,7 +178,7 @@ def test_files_of_any_bytes_and_any_length_are_read_without_harm(content, count)
 
 @few
 @given(st.one_of(st.binary(max_size=200), st.text('{}[]:,"capityfound0123456789-.e ', max_size=60).map(str.encode)))
-def test_a_description_of_a_job_is_read_or_refused(job, content):
+def test_job_json_with_random_bytes_is_rejected(job, content):
     (job.path / "job.json").write_bytes(content)
     with pytest.raises(ValueError, match=r"job directory .* is (unreadable|damaged)"):
         ShmDirectory.open(job.path)
@@ -198,7 +198,7 @@ def test_a_description_of_a_job_is_read_or_refused(job, content):
     ],
     ids=lambda text: text[:40],
 )
-def test_an_invalid_description_of_a_job_is_refused(job, text):
+def test_job_json_with_invalid_contents_is_rejected(job, text):
     (job.path / "job.json").write_text(text)
     with pytest.raises(ValueError, match=r"job directory .* is (unreadable|damaged)"):
         ShmDirectory.open(job.path)
@@ -216,14 +216,14 @@ def receive(content: bytes) -> None:
 
 @few
 @given(st.binary(max_size=300))
-def test_a_request_of_any_bytes_is_refused(content):
+def test_server_request_with_random_bytes_is_rejected(content):
     receive(content)
 
 
 @pytest.mark.parametrize(
     "text", ["[" * 60_000, '{"a":' * 12_000, "1" * 60_000, "1" * 70_000], ids=lambda text: text[:5]
 )
-def test_a_request_that_no_worker_makes_is_refused(text):
+def test_malformed_server_request_is_rejected(text):
     receive(text.encode())
 
 
@@ -234,7 +234,7 @@ def no_umask():
     os.umask(before)
 
 
-def test_every_file_in_a_job_directory_is_the_users_alone_under_any_umask(no_umask):
+def test_shm_files_are_owner_only_under_any_umask(no_umask):
     job = ShmDirectory.create(CAPACITY, 2)
     mine = SharedMemory(job, 0, VectorSpec(DIMENSION, slots=1))
     found(mine, share_out(2)[0], Merged())
@@ -252,19 +252,19 @@ def test_every_file_in_a_job_directory_is_the_users_alone_under_any_umask(no_uma
 
 
 @pytest.mark.parametrize("mode", [0o770, 0o701, 0o755])
-def test_a_job_directory_that_others_can_enter_is_refused(job, mode):
+def test_shm_directory_accessible_to_other_users_is_rejected(job, mode):
     job.path.chmod(mode)
     with pytest.raises(ValueError, match="another user may have put files into it"):
         ShmDirectory.open(job.path)
 
 
-def test_a_job_directory_of_another_user_is_refused(job, monkeypatch):
+def test_shm_directory_owned_by_another_user_is_rejected(job, monkeypatch):
     monkeypatch.setattr(os, "getuid", lambda: 12345)
     with pytest.raises(ValueError, match=r"of user .* expected a directory that you \(user 12345\) own"):
         ShmDirectory.open(job.path)
 
 
-def test_a_link_is_no_job_directory_and_what_it_points_to_is_left_alone(job, tmp_path):
+def test_shm_symlinks_are_rejected_and_their_targets_untouched(job, tmp_path):
     link = root() / "gosgd-link"
     (tmp_path / "thesis.txt").touch()
     link.symlink_to(tmp_path)

@@ -31,7 +31,7 @@ events = st.lists(
 
 @settings(max_examples=60, deadline=None)
 @given(events)
-def test_no_step_is_counted_twice_and_no_count_falls(events):
+def test_step_count_is_monotonic_and_never_double_counts(events):
     histories = [JobHistory() for _ in range(3)]
     told_of_all = JobHistory()
     generations, steps, made = [0, 0], [0, 0], 0
@@ -51,7 +51,7 @@ def test_no_step_is_counted_twice_and_no_count_falls(events):
         assert told_of_all.steps == made
 
 
-def test_a_thousand_members_of_a_rank_take_the_room_of_a_few():
+def test_history_stays_small_after_1000_restarts():
     history = JobHistory()
     for generation in range(1000):
         history.record(WorkerId(0, generation), with_steps(7))
@@ -61,7 +61,7 @@ def test_a_thousand_members_of_a_rank_take_the_room_of_a_few():
     assert not history.has_ended(WorkerId(0, 999))
 
 
-def test_members_of_a_host_save_one_history_and_none_after_the_end_of_the_job():
+def test_save_merges_histories_and_is_noop_after_directory_removal():
     directory = ShmDirectory.create(2, 2)
     try:
         for rank in range(2):

@@ -1,4 +1,4 @@
-"""Shares: all operations conserve their sum."""
+"""Integer push-sum mass: all operations conserve the total."""
 
 from fractions import Fraction
 
@@ -12,7 +12,7 @@ shares = st.integers(0, TOTAL)
 
 
 @given(st.integers(1, 5000))
-def test_shares_add_up_to_the_whole_and_differ_by_one_at_most(workers):
+def test_initial_masses_sum_to_total_and_differ_by_at_most_one(workers):
     parts = share_out(workers)
     assert len(parts) == workers
     assert sum(parts) == TOTAL
@@ -20,36 +20,36 @@ def test_shares_add_up_to_the_whole_and_differ_by_one_at_most(workers):
 
 
 @pytest.mark.parametrize("workers", [0, -1])
-def test_no_workers_is_refused(workers):
+def test_non_positive_worker_count_is_rejected(workers):
     with pytest.raises(ValueError, match=f"got {workers} workers, expected at least 1"):
         share_out(workers)
 
 
 @given(shares)
-def test_halving_conserves_and_leaves_the_odd_share_with_the_sender(own):
+def test_split_conserves_mass_and_sender_keeps_remainder(own):
     kept, sent = split(own)
     assert kept + sent == own
     assert kept - sent in (0, 1)
 
 
-def test_who_has_one_share_sends_nothing():
+def test_split_sends_nothing_below_two_mass_units():
     assert split(1) == (1, 0)
     assert split(0) == (0, 0)
 
 
 @given(shares, st.integers(1, TOTAL))
-def test_the_merge_weight_is_the_messages_part_of_both(own, incoming):
+def test_merge_weight_is_incoming_fraction_of_combined_mass(own, incoming):
     weight = merge_weight(own, incoming)
     assert weight == pytest.approx(float(Fraction(incoming, own + incoming)), rel=1e-15)
     assert 0 < weight <= 1
 
 
 @given(st.integers(1, TOTAL))
-def test_a_receiver_without_mass_takes_the_message_as_it_is(incoming):
+def test_merge_weight_is_one_when_receiver_has_no_mass(incoming):
     assert merge_weight(0, incoming) == 1.0
 
 
-def test_a_ledger_is_balanced_when_every_share_is_somewhere():
+def test_ledger_is_balanced_only_if_all_mass_is_accounted_for():
     assert Ledger({(0, 0): TOTAL - 5}, in_flight=3, lost=2, minted=0).balanced
     assert Ledger({(0, 0): TOTAL}, in_flight=3, lost=2, minted=5).balanced
     assert not Ledger({(0, 0): TOTAL - 5}, in_flight=3, lost=1, minted=0).balanced

@@ -1,4 +1,4 @@
-"""Mass ledger: balanced after all operations and deaths, at any time."""
+"""The mass ledger stays balanced under any sequence of operations and worker failures."""
 
 import pytest
 from hypothesis import given, settings
@@ -67,7 +67,7 @@ events = st.lists(
 @pytest.mark.slow
 @settings(max_examples=150)
 @given(events, st.integers(1, 3))
-def test_every_share_is_accounted_for_after_any_sequence_of_transfers_and_deaths(events, slots):
+def test_ledger_balances_after_random_transfers_and_worker_failures(events, slots):
     job = Job(slots=slots)
     for event in events:
         match event:
@@ -91,7 +91,7 @@ def test_every_share_is_accounted_for_after_any_sequence_of_transfers_and_deaths
     assert job.audit().in_flight == 0, "all mail was read or taken back"
 
 
-def test_a_founder_that_never_appeared_counts_as_lost():
+def test_mass_of_worker_that_never_started_counts_as_lost():
     meeting = Meeting(2)
     transport = InProcess(meeting, 0, 1)
     transport.words[control_block.INITIAL] = share_out(2)[0]
@@ -102,7 +102,7 @@ def test_a_founder_that_never_appeared_counts_as_lost():
     assert ledger.lost == share_out(2)[1]
 
 
-def test_a_founder_that_died_before_it_wrote_what_it_holds_counts_as_lost():
+def test_mass_of_worker_that_died_during_startup_counts_as_lost():
     meeting = Meeting(1)
     InProcess(meeting, 0, 1).close()
     InProcess(meeting, 0, 1).appear()
@@ -111,7 +111,7 @@ def test_a_founder_that_died_before_it_wrote_what_it_holds_counts_as_lost():
     assert ledger.lost == TOTAL
 
 
-def test_a_worker_that_outlives_many_others_can_always_feed_the_next_one():
+def test_survivor_reissues_mass_to_bootstrap_peers_after_many_failures():
     """In a job of two, each death loses about half of the mass: after 62 deaths none would be left to send."""
     job = Job(founders=2)
     survivor = job.queues[0]
@@ -127,7 +127,7 @@ def test_a_worker_that_outlives_many_others_can_always_feed_the_next_one():
     assert job.audit().minted > 5 * MINT
 
 
-def test_minted_mass_is_next_to_nothing_beside_a_founder_that_comes_late():
+def test_reissued_mass_is_negligible_next_to_late_initial_worker():
     job = Job(founders=2)
     job.meeting = Meeting(CAPACITY)
     job.start(0, share_out(2)[0], State.ACTIVE)
@@ -146,7 +146,7 @@ def test_minted_mass_is_next_to_nothing_beside_a_founder_that_comes_late():
     assert (ledger.balanced, ledger.minted, ledger.lost) == (True, MINT, share_out(2)[0])
 
 
-def test_a_worker_that_mints_does_not_outweigh_others_that_hold_little_too():
+def test_reissued_mass_is_capped_at_largest_peer_mass():
     job = Job()
     job.meeting = Meeting(CAPACITY)
     for rank, mass in enumerate((SCANT // 2, 3 * SCANT, 4 * SCANT)):
@@ -195,7 +195,7 @@ def twice_around(job: Job) -> None:
             queue.poll()
 
 
-def test_an_audit_is_right_whenever_two_transfers_a_pair_interrupt_it():
+def test_audit_balances_when_transfers_interleave_at_any_read():
     """Two: details and running totals are used in turn, so the second overwrites what a word read earlier selects."""
     moment, balanced = 0, 0
     while True:
@@ -211,7 +211,7 @@ def test_an_audit_is_right_whenever_two_transfers_a_pair_interrupt_it():
     assert balanced > CAPACITY * control_block.size(CAPACITY)
 
 
-def test_an_audit_takes_no_longer_when_many_workers_have_ended():
+def test_audit_of_busy_job_succeeds_despite_many_exited_workers():
     """Mass moves after every thousand reads; the words of the ended workers alone are more than that."""
     job = Job()
     for _ in range(30):
@@ -229,7 +229,7 @@ def test_an_audit_takes_no_longer_when_many_workers_have_ended():
     assert audit(Busy(job, 1000, twice_around), CAPACITY, attempts=5).balanced
 
 
-def test_an_audit_gives_up_when_mass_never_stands_still():
+def test_audit_times_out_without_consistent_snapshot():
     job = Job()
 
     class Restless(Interrupted):

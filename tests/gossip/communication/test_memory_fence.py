@@ -15,16 +15,16 @@ def test_x86_needs_no_library(machine):
 @pytest.mark.parametrize(
     "library", ["/nowhere/libatomic.so", ctypes.util.find_library("m") or "libm.so.6"], ids=["missing", "another"]
 )
-def test_arm_without_libatomic_is_refused_with_the_way_out(library):
+def test_arm_without_libatomic_raises_with_install_hint(library):
     with pytest.raises(ValueError, match=r"got processor 'aarch64' without a usable libatomic .*; install libatomic1"):
         memory_fence.load("aarch64", library)
 
 
 @pytest.mark.skipif(not ctypes.util.find_library("atomic"), reason="libatomic is not installed")
-def test_libatomic_is_called_where_it_is_needed():
+def test_arm_fence_uses_libatomic_and_is_cached():
     assert memory_fence.load("aarch64")() is None
     assert memory_fence.load("aarch64") is memory_fence.load("aarch64"), "and looked for once"
 
 
-def test_this_machine_has_a_fence():
+def test_fence_loads_on_current_platform():
     assert memory_fence.load()() is None

@@ -1,4 +1,4 @@
-"""Members on two hosts: memory, sockets and control words when the other one stops, ends or returns."""
+"""Workers on two hosts: memory, sockets and control blocks when the peer stalls, exits or restarts."""
 
 import contextlib
 import threading
@@ -49,7 +49,7 @@ def sockets():
     return found
 
 
-def test_what_is_being_read_of_who_stands_still_keeps_its_place_until_it_has_come(hosts, monkeypatch):
+def test_pending_read_from_stalled_peer_keeps_its_buffer_reserved(hosts, monkeypatch):
     """The read cannot be cancelled: its data arrive when the sender continues."""
     monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread.SILENCE_S", 0.5)
     here, there = hosts(0), hosts(1)
@@ -84,7 +84,7 @@ def count_reads(member, monkeypatch):
     return sizes
 
 
-def test_a_large_message_is_read_in_pieces_between_which_its_sender_is_heard(hosts, monkeypatch):
+def test_large_message_is_read_in_chunks(hosts, monkeypatch):
     monkeypatch.setattr("gosgd.gossip.communication.transports.remote.connection._PIECE", 100)
     here, there = hosts(0), hosts(1)
     meet(here, there)
@@ -94,7 +94,7 @@ def test_a_large_message_is_read_in_pieces_between_which_its_sender_is_heard(hos
     assert sizes == [100, 100, 4 * D - 200]
 
 
-def test_what_a_member_says_of_itself_holds_though_the_store_tells_of_its_start_later(hosts):
+def test_stale_store_address_does_not_overwrite_newer_peer_address(hosts):
     here, there = hosts(0), hosts(1)
     meet(here, there)
     first, remote = there.address(), here._remote(there.me)
@@ -118,7 +118,7 @@ def refusing(member, monkeypatch):
     return decided
 
 
-def test_a_slot_that_other_hosts_cannot_read_costs_no_connection(hosts, monkeypatch, caplog):
+def test_buffer_registration_failure_warns_and_keeps_connection(hosts, monkeypatch, caplog):
     here, there = hosts(0), hosts(1)
     meet(here, there)
     decided = refusing(here, monkeypatch)
@@ -139,7 +139,7 @@ def test_a_slot_that_other_hosts_cannot_read_costs_no_connection(hosts, monkeypa
     ]
 
 
-def test_memory_that_other_hosts_cannot_read_is_refused_at_the_start(hosts, monkeypatch):
+def test_memory_registration_failure_at_startup_raises(hosts, monkeypatch):
     here = hosts(0)
     refusing(here, monkeypatch).set()
     with pytest.raises(ValueError, match="got memory that other hosts cannot read"):
@@ -147,7 +147,7 @@ def test_memory_that_other_hosts_cannot_read_is_refused_at_the_start(hosts, monk
     assert here.generations() == [0, 0]
 
 
-def test_what_a_worker_shows_is_read_where_what_its_predecessor_showed_was(hosts):
+def test_restarted_peer_reuses_receive_buffer_for_published_weights(hosts):
     """Otherwise each restart of a remote worker would take two more vectors."""
     here, there = hosts(0), hosts(1)
     meet(here, there)
@@ -172,7 +172,7 @@ def test_what_a_worker_shows_is_read_where_what_its_predecessor_showed_was(hosts
     assert reader.read(WorkerId(1, 0)) is None
 
 
-def test_who_leaves_waits_no_longer_than_until_it_was_heard(hosts, monkeypatch):
+def test_close_returns_once_peers_acknowledge_departure(hosts, monkeypatch):
     monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread._FINAL_S", 1e6)
     here, there = hosts(0), hosts(1)
     meet(here, there)
@@ -182,7 +182,7 @@ def test_who_leaves_waits_no_longer_than_until_it_was_heard(hosts, monkeypatch):
     assert not there._network.is_alive(), "it does not wait for who has left before"
 
 
-def test_who_has_started_but_cannot_be_reached_is_reported(hosts, monkeypatch, caplog):
+def test_started_but_unreachable_peer_is_logged(hosts, monkeypatch, caplog):
     """Its host may be behind a firewall; here its thread for messages does not run."""
     monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread._FIRST_ANSWER_S", 0.05)
     monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread.SILENCE_S", 0.1)
@@ -192,7 +192,7 @@ def test_who_has_started_but_cannot_be_reached_is_reported(hosts, monkeypatch, c
     until(lambda: "worker 0: worker 1 has started on another host, but does not answer" in caplog.text)
 
 
-def test_a_member_that_never_appeared_leaves_no_agent(hosts):
+def test_close_before_joining_releases_sockets(hosts):
     hosts(0).close()
     before = sockets()
     there = hosts(1)
@@ -201,7 +201,7 @@ def test_a_member_that_never_appeared_leaves_no_agent(hosts):
     until(lambda: sockets() <= before)
 
 
-def test_state_gone_is_visible_only_with_the_last_acknowledgement():
+def test_departure_becomes_visible_only_after_final_acknowledgement():
     """Otherwise the sender gives up a message that it can take back."""
     me, mailboxes = WorkerId(0, 0), MailboxLayout(2, 1)
     acknowledgement, last = control_block.acknowledgement(2, me.rank), control_block.pack(7, me.generation)
@@ -223,7 +223,7 @@ def test_state_gone_is_visible_only_with_the_last_acknowledgement():
     assert seen == {(True, last)}
 
 
-def test_a_lasting_error_is_logged_once_and_retried_every_second(hosts, caplog):
+def test_persistent_network_failure_is_logged_once_and_retried_every_second(hosts, caplog):
     progress, pauses = hosts(0)._network, []
 
     class Rounds(threading.Event):
@@ -271,7 +271,7 @@ def test_the_initial_weights_are_read_from_one_worker_of_another_host(monkeypatc
         joining.fetch_initial(lambda: pytest.fail("memory for the initial weights was allocated again"), arrived.set)
 
 
-def test_who_waited_for_the_weights_of_another_host_begins_with_its_own_when_nobody_comes(hosts):
+def test_worker_keeps_local_initial_weights_when_remote_fetch_times_out(hosts):
     there, weights = hosts(1), torch.full((D,), 2.0)
     there.appear()
     agree_on_weights(there, HostJoining(there), weights, False, time.monotonic() + 0.3, lambda: False)
@@ -289,7 +289,7 @@ def one_of_two():
     assert not directory.path.exists()
 
 
-def test_an_exception_in_a_job_on_several_hosts_goes_through(one_of_two, monkeypatch):
+def test_user_exception_propagates_and_stops_discovery_thread(one_of_two, monkeypatch):
     monkeypatch.setenv("UCX_TLS", "tcp")
     model = nn.Linear(3, 1)
     with (
@@ -301,7 +301,7 @@ def test_an_exception_in_a_job_on_several_hosts_goes_through(one_of_two, monkeyp
     assert not [thread for thread in threading.enumerate() if thread.name == "gosgd-registrar"]
 
 
-def test_a_host_that_returns_without_its_memory_changes_no_position_in_the_job(monkeypatch):
+def test_host_rejoining_from_checkpoint_does_not_change_global_step(monkeypatch):
     """Its worker has read a checkpoint, whose steps the other host has counted already."""
     monkeypatch.setenv("UCX_TLS", "tcp")
     store, ended = HashStore(), threading.Event()
@@ -345,11 +345,11 @@ def test_a_host_that_returns_without_its_memory_changes_no_position_in_the_job(m
         assert (last.job_step, again.job_step) == (40, 40)
 
 
-def test_without_exchange_nobody_could_compute_the_consensus_of_several_hosts(one_of_two):
+def test_method_none_is_rejected_on_multiple_hosts(one_of_two):
     with pytest.raises(ValueError, match=r"exchange method none cannot run on several hosts, .*use one host"):
         gosgd.build("none", nn.Linear(3, 1), job=one_of_two)
 
 
-def test_the_network_thread_makes_fewer_rounds_for_a_slow_link_than_for_a_fast_one():
+def test_network_thread_polls_less_often_on_slow_link():
     unknown, fast, slow = (network_thread.pause_between_rounds(0.0, rate) for rate in (None, 1e9, 1e6))
     assert unknown == fast < slow == network_thread.pause_between_rounds(quiet_s=60.0, throughput=1e9)

@@ -1,4 +1,4 @@
-"""Slots in simulated GPU memory between hosts, and the encoding of member addresses."""
+"""Message buffers in simulated GPU memory across hosts, and the encoding of worker addresses."""
 
 import sys
 
@@ -34,7 +34,7 @@ def in_host_memory(member):
     return sorted(path.name for path in member.directory.path.glob("*.slot-*"))
 
 
-def test_a_vector_goes_from_gpu_to_gpu(hosts):
+def test_gpu_to_gpu_message_bypasses_host_memory(hosts):
     here, there = hosts(0, ipc=ipc), hosts(1, ipc=ipc)
     meet(here, there)
     vector, word = carry(here, there, 3.0)
@@ -44,14 +44,14 @@ def test_a_vector_goes_from_gpu_to_gpu(hosts):
 
 
 @pytest.mark.parametrize("wire_dtype", [torch.bfloat16, torch.float16])
-def test_rounded_weights_go_from_gpu_to_gpu(hosts, wire_dtype):
+def test_gpu_to_gpu_message_supports_reduced_precision(hosts, wire_dtype):
     here, there = (hosts(rank, ipc=ipc, wire_dtype=wire_dtype) for rank in range(2))
     meet(here, there)
     vector, _ = carry(here, there, 1.5)
     assert (vector.dtype, vector.tolist()) == (wire_dtype, [1.5] * D)
 
 
-def test_a_slot_that_was_added_is_read_too(hosts):
+def test_message_is_delivered_after_buffer_pool_grows(hosts):
     here, there = hosts(0, ipc=ipc, slots=1), hosts(1, ipc=ipc)
     meet(here, there)
     here.grow()
@@ -60,7 +60,7 @@ def test_a_slot_that_was_added_is_read_too(hosts):
     assert carry(here, there, 5.0)[0].tolist() == [5.0] * D
 
 
-def test_one_worker_without_gpu_memory_moves_all_messages_to_host_memory(hosts):
+def test_worker_without_gpu_ipc_makes_all_fall_back_to_host_memory(hosts):
     here, there = hosts(0, ipc=ipc), hosts(1)
     meet(here, there)
     assert carry(here, there, 2.0)[0].tolist() == [2.0] * D
@@ -68,7 +68,7 @@ def test_one_worker_without_gpu_memory_moves_all_messages_to_host_memory(hosts):
     assert not here.in_gpu_memory and not there.in_gpu_memory
 
 
-def test_gpu_memory_that_cannot_be_registered_is_not_used(hosts, caplog, monkeypatch):
+def test_gpu_registration_failure_falls_back_to_host_memory(hosts, caplog, monkeypatch):
     def register(agent, *tensors):
         if not refused:
             refused.append(tensors)
@@ -87,7 +87,7 @@ def test_gpu_memory_that_cannot_be_registered_is_not_used(hosts, caplog, monkeyp
     assert not carry(there, here, 2.0)[1] & ON_GPU
 
 
-def test_a_full_gpu_moves_all_messages_to_host_memory(hosts):
+def test_gpu_oom_falls_back_to_host_memory(hosts):
     class Full(FileIpc):
         def make(self, elements, dtype):
             if elements == D:
@@ -100,7 +100,7 @@ def test_a_full_gpu_moves_all_messages_to_host_memory(hosts):
     assert not here.in_gpu_memory and not there.in_gpu_memory
 
 
-def test_too_little_host_memory_is_said_and_the_rank_is_free_again(hosts, monkeypatch):
+def test_insufficient_shared_memory_raises_and_releases_rank(hosts, monkeypatch):
     def full(path, elements, dtype, create=False):
         raise ValueError("shared memory: got 0 bytes")
 
@@ -122,7 +122,7 @@ def test_workers_find_each_other_through_the_store(hosts, shared):
     assert (vector.tolist(), bool(word & ON_GPU)) == ([6.0] * D, shared)
 
 
-def test_an_unreadable_address_hides_no_other_one(hosts, monkeypatch, caplog):
+def test_corrupt_address_in_store_does_not_stop_peer_discovery(hosts, monkeypatch, caplog):
     """Any client of the store can write to it."""
     monkeypatch.setattr("gosgd.gossip.communication.transports.remote.registrar._RECORD_S", 0.2)
     store = torch.distributed.HashStore()
@@ -135,13 +135,13 @@ def test_an_unreadable_address_hides_no_other_one(hosts, monkeypatch, caplog):
     assert there._registrar.is_alive(), "a later worker is still found"
 
 
-def test_a_nixl_for_another_cuda_is_told_of(monkeypatch):
+def test_nixl_import_failure_suggests_matching_cuda_build(monkeypatch):
     monkeypatch.setitem(sys.modules, "nixl._api", None)
     with pytest.raises(ValueError, match=r"nixl cannot be imported .*; install a build for torch's CUDA"):
         Agent("nobody")
 
 
-def test_addresses_and_updates_survive_their_encoding():
+def test_codec_round_trips_addresses_and_state_updates():
     codec = Codec(KEY)
     address = MemberAddress(WorkerId(2, 1), b"\0how", 9, {0: 10, 1 | ON_GPU: 11}, 12, 13, 3, 4)
     update = StateUpdate(WorkerId(2, 1), 1 << 63, 5, True, False, {0: 1, 7: (1 << 64) - 1})
@@ -150,7 +150,7 @@ def test_addresses_and_updates_survive_their_encoding():
 
 
 @pytest.mark.parametrize(("state", "up"), [("4: ACTIVE\n", True), ("1: DOWN\n", False)])
-def test_a_device_that_can_read_a_gpus_memory_is_one_whose_port_is_up(tmp_path, state, up):
+def test_rdma_is_detected_only_when_a_port_is_active(tmp_path, state, up):
     assert not rdma(tmp_path)
     port = tmp_path / "mlx5_0" / "ports" / "1"
     port.mkdir(parents=True)

@@ -36,7 +36,7 @@ def reader(directory):
 
 
 @pytest.mark.parametrize("dimension", [1000, 300_000])
-def test_a_reader_never_sees_half_of_a_publication(directory, reader, dimension):
+def test_reader_never_sees_partially_written_weights(directory, reader, dimension):
     publisher = reader(dimension)
     with reaped([in_new_process(FastWriter, str(directory.path), 0, dimension)]) as (writer,):
         writer.answer()
@@ -53,7 +53,7 @@ def test_a_reader_never_sees_half_of_a_publication(directory, reader, dimension)
     assert [step for step, *_ in seen] == sorted(step for step, *_ in seen)
 
 
-def test_what_was_published_outlives_its_owner(directory, reader):
+def test_published_weights_stay_readable_after_writer_exits(directory, reader):
     publisher = reader(10)
     with reaped([in_new_process(FastWriter, str(directory.path), 0, 10)]) as (writer,):
         writer.answer()
@@ -65,7 +65,7 @@ def test_what_was_published_outlives_its_owner(directory, reader):
     assert torch.equal(found.vector, torch.ones(10))
 
 
-def test_a_snapshot_is_no_view_of_the_weights(directory, reader):
+def test_published_snapshot_does_not_alias_live_weights(directory, reader):
     publisher = reader(4)
     weights = torch.ones(4)
     publisher.publish(weights, 5)
@@ -75,7 +75,7 @@ def test_a_snapshot_is_no_view_of_the_weights(directory, reader):
     assert torch.equal(found.vector, torch.ones(4))
 
 
-def test_weights_in_blocks_are_complete_while_the_next_ones_are_written(directory):
+def test_published_blocks_stay_intact_while_next_version_is_written(directory):
     member = SharedMemory(directory, 1, VectorSpec(10, blocks=3))
     publisher, weights = Publisher(member), torch.arange(10.0)
     for step in range(1, 6):
@@ -111,7 +111,7 @@ def test_a_reader_of_one_block_does_not_load_the_others(directory):
     member.close()
 
 
-def test_a_member_that_never_published_has_nothing_to_show(reader):
+def test_read_returns_none_if_worker_never_published(reader):
     assert reader(4).read(WorkerId(0, 0)) is None
 
 
@@ -119,14 +119,14 @@ def published(value: float, mass: int) -> Published:
     return Published(WorkerId(0, 0), torch.full((3,), float(value)), 1, mass)
 
 
-def test_the_consensus_is_weighted_by_mass_and_plain_without():
+def test_consensus_is_mass_weighted_mean_or_plain_mean_at_zero_mass():
     assert consensus_of([published(1, 3 << 60), published(5, 1 << 60)]).tolist() == [2, 2, 2]
     assert consensus_of([published(1, 0), published(5, 0)]).tolist() == [3, 3, 3]
     assert consensus_of([published(1, 5), published(9, 0)]).tolist() == [1, 1, 1]
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-def test_equal_weights_of_16_bits_are_their_own_consensus(dtype):
+def test_averaging_identical_16_bit_weights_is_exact(dtype):
     weights = torch.linspace(-3, 3, 1000).to(dtype)
     found = consensus_of([Published(WorkerId(rank, 0), weights, 1, 0) for rank in range(7)])
     assert found.dtype == dtype

@@ -1,4 +1,4 @@
-"""Restarted members leave no files, mappings or memory behind."""
+"""Restarted workers leak no files, mappings or memory."""
 
 import contextlib
 import os
@@ -45,7 +45,7 @@ def open_files(pid, directory):
     return sum(map(bool, map(of_the_job, Path(f"/proc/{pid}/fd").iterdir())))
 
 
-def test_the_dead_keep_no_file_open():
+def test_worker_restarts_leak_no_file_descriptors():
     job = Processes(2)
     try:
         here, _ = job.found()
@@ -62,7 +62,7 @@ def test_the_dead_keep_no_file_open():
         job.end()
 
 
-def test_who_has_left_keeps_no_file_open():
+def test_close_releases_file_descriptors():
     job = Processes(2)
     try:
         here, _ = job.found()
@@ -79,7 +79,7 @@ def test_who_has_left_keeps_no_file_open():
         job.end()
 
 
-def test_the_words_of_who_left_are_known_when_another_has_its_rank(directory):
+def test_control_block_stays_readable_after_rank_is_reused(directory):
     view, here = JobMembers(directory), enter(directory, 0)
     for age in range(3):
         there = enter(directory, 1)
@@ -99,7 +99,7 @@ def test_the_words_of_who_left_are_known_when_another_has_its_rank(directory):
     last.close()
 
 
-def test_of_what_earlier_members_on_a_rank_have_shown_the_newest_complete_weights_stay(directory):
+def test_restart_keeps_newest_complete_published_weights(directory):
     shown = []
     for complete in (True, True, False, False):
         member = enter(directory, 1)
@@ -110,7 +110,7 @@ def test_of_what_earlier_members_on_a_rank_have_shown_the_newest_complete_weight
     assert shown == [{0}, {0, 1}, {1, 2}, {1, 3}]
 
 
-def test_who_has_weights_replaces_what_its_predecessor_has_shown(directory):
+def test_active_worker_deletes_weights_published_before_its_restart(directory):
     """Otherwise each restart of a worker takes more shared memory than the job was planned with."""
     for _ in range(2):
         member = enter(directory, 1)
@@ -131,7 +131,7 @@ class Interrupted(WorkerId):
     __hash__ = WorkerId.__hash__
 
 
-def test_slots_of_the_dead_are_let_go_while_one_is_added(directory):
+def test_discarding_dead_worker_buffers_is_safe_during_pool_growth(directory):
     here = enter(directory, 0)
 
     def grow():
@@ -145,7 +145,7 @@ def test_slots_of_the_dead_are_let_go_while_one_is_added(directory):
     here.close()
 
 
-def test_a_member_is_shown_when_its_words_are_there_to_be_read(directory, monkeypatch):
+def test_memory_fence_runs_before_worker_becomes_visible(directory, monkeypatch):
     """This matters on processors that reorder stores."""
     order = []
     here = SharedMemory(directory, 0, VectorSpec(D, slots=1))
@@ -155,7 +155,7 @@ def test_a_member_is_shown_when_its_words_are_there_to_be_read(directory, monkey
     here.close()
 
 
-def test_that_no_more_files_can_be_opened_is_no_sign_of_a_death(directory, monkeypatch):
+def test_too_many_open_files_is_not_mistaken_for_peer_failure(directory, monkeypatch):
     def full(path, size, create=False):
         raise OSError(24, "Too many open files")
 
@@ -167,7 +167,7 @@ def test_that_no_more_files_can_be_opened_is_no_sign_of_a_death(directory, monke
     there.close()
 
 
-def test_that_no_more_files_can_be_opened_is_no_mistake_of_a_sender(directory, monkeypatch):
+def test_too_many_open_files_does_not_mark_sender_invalid(directory, monkeypatch):
     def full(path, size, create=False, load=True):
         raise OSError(24, "Too many open files")
 
@@ -212,7 +212,7 @@ class Cramped:
         check(workers, slots=4)
 
 
-def test_a_member_opens_more_files_than_processes_usually_may(directory):
+def test_worker_increases_soft_open_file_limit(directory):
     there, hard = enter(directory, 1), resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     process = in_new_process(Cramped, str(directory.path), 2, None)
     process.answer()
@@ -221,7 +221,7 @@ def test_a_member_opens_more_files_than_processes_usually_may(directory):
     there.close()
 
 
-def test_a_hard_limit_of_open_files_that_is_too_low_is_reported(directory):
+def test_reaching_hard_open_file_limit_raises_with_ulimit_hint(directory):
     there = enter(directory, 1)
     process = in_new_process(Cramped, str(directory.path), 2, 3)
     process.answer()
@@ -231,7 +231,7 @@ def test_a_hard_limit_of_open_files_that_is_too_low_is_reported(directory):
     there.close()
 
 
-def test_a_limit_that_is_too_low_for_the_workers_of_a_host_is_foreseen(directory):
+def test_open_file_limit_too_low_for_worker_count_is_rejected_early(directory):
     process = in_new_process(Cramped, str(directory.path), 2, None)
     process.answer()
     process.ask("foresee", 49, 4)

@@ -1,4 +1,4 @@
-"""Server of the central variable: accepted workers, requests, metrics and snapshots."""
+"""Parameter server: worker admission, requests, metrics and snapshots."""
 
 import logging
 import os
@@ -32,14 +32,14 @@ def created(folder, values: list[float], parameters: int = D, version: int = 0) 
     return CentralVariable.create(folder / "w.variable", start, ranks=3)
 
 
-def test_elastic_moves_are_made_from_the_same_old_values_and_counted(tmp_path):
+def test_elastic_update_uses_pre_update_values_and_increments_version(tmp_path):
     variable, buffer = created(tmp_path, [1.0, 2.0], version=4), torch.tensor([3.0, 2.0])
     assert variable.elastic(buffer, 0.25, rank=0, request=1) == 1
     assert (buffer.tolist(), variable.vector.tolist()) == ([2.0, 0.0], [1.5, 2.0])
     assert (variable.moves, variable.version) == (1, 5)
 
 
-def test_a_move_that_was_not_finished_was_not_made(tmp_path):
+def test_uncommitted_update_leaves_central_weights_unchanged(tmp_path):
     """A server that is killed at any time before the commit of a move leaves w~ unchanged."""
     variable = created(tmp_path, [1.0, 2.0, 3.0])
     variable.flush(torch.ones(3), 0.5, rank=1, request=7)
@@ -52,7 +52,7 @@ def test_a_move_that_was_not_finished_was_not_made(tmp_path):
     assert (variable.moves, variable.last(1), variable.last(0)) == (2, (7, 1), (3, 2))
 
 
-def test_metrics_contain_requests_and_how_long_workers_waited(job):
+def test_metrics_include_request_rates_and_worker_wait_times(job):
     running = ServerThread(job)
     client = client_of(job)
     client.join(torch.zeros(D), 0)
@@ -66,7 +66,7 @@ def test_metrics_contain_requests_and_how_long_workers_waited(job):
     assert (figures["version"], figures["workers"]) == (5, 0)
 
 
-def test_no_connection_is_accepted_without_the_key_and_noise_does_no_harm(job, caplog):
+def test_server_rejects_unauthenticated_clients_and_survives_garbage(job, caplog):
     running = ServerThread(job)
     where = str(job.path / protocol.SOCKET)
     client = client_of(job)
@@ -88,7 +88,7 @@ def test_no_connection_is_accepted_without_the_key_and_noise_does_no_harm(job, c
     running.join()
 
 
-def test_a_worker_with_another_model_is_refused_and_told_so(job):
+def test_worker_with_mismatched_model_is_rejected(job):
     running = ServerThread(job)
     first, second = client_of(job), client_of(job, 1, fingerprint=5)
     first.join(torch.zeros(D), 0)
@@ -100,7 +100,7 @@ def test_a_worker_with_another_model_is_refused_and_told_so(job):
 
 
 @pytest.mark.parametrize(("dimension", "fingerprint"), [(D, 5), (2 * D, 0)], ids=["edited", "larger"])
-def test_a_restarted_server_still_refuses_another_model_and_goes_on(job, dimension, fingerprint):
+def test_restarted_server_rejects_mismatched_model_and_keeps_serving(job, dimension, fingerprint):
     with reaped([in_new_process(ServerInProcess, str(job.path))]) as (server,):
         server.answer()
         first = client_of(job, patient=True)
@@ -142,7 +142,7 @@ def test_workers_can_connect_again_after_the_server_had_too_many_open_files(job)
         assert push(second, 1) == [2]
 
 
-def test_the_first_workers_wait_for_each_other_for_a_limited_time_and_say_so(caplog, monkeypatch):
+def test_startup_wait_times_out_and_logs_missing_workers(caplog, monkeypatch):
     monkeypatch.setattr("gosgd.gossip.communication.parameter_server.client._REPEAT_S", 0.1)
     job = ShmDirectory.create(2, 2)
     running = ServerThread(job, start_s=PATIENCE_S)
@@ -160,7 +160,7 @@ def test_the_first_workers_wait_for_each_other_for_a_limited_time_and_say_so(cap
     job.remove()
 
 
-def test_a_worker_that_is_interrupted_while_it_waits_ends(job):
+def test_join_returns_false_when_interrupted(job):
     assert client_of(job).join(torch.zeros(D), 0, lambda: True) is False
     job2 = ShmDirectory.create(2, 2)
     running = ServerThread(job2)
@@ -171,7 +171,7 @@ def test_a_worker_that_is_interrupted_while_it_waits_ends(job):
     job2.remove()
 
 
-def test_a_worker_that_comes_when_all_have_left_is_told_so(job):
+def test_join_raises_after_all_workers_have_left(job):
     running = ServerThread(job)
     client = client_of(job)
     client.join(torch.zeros(D), 0)
@@ -182,7 +182,7 @@ def test_a_worker_that_comes_when_all_have_left_is_told_so(job):
         client_of(job, 1).join(torch.zeros(D), 0)
 
 
-def test_the_server_computes_on_the_cores_that_the_workers_leave(job, monkeypatch):
+def test_server_thread_count_equals_cpus_not_used_by_workers(job, monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8))
     (job.path / protocol.FINISHED).touch()  # so that it ends at once
     before = torch.get_num_threads()
@@ -194,13 +194,13 @@ def test_the_server_computes_on_the_cores_that_the_workers_leave(job, monkeypatc
         unlock(job.path / "central.lock")
 
 
-def test_a_directory_whose_path_is_too_long_for_a_socket_is_refused(tmp_path):
+def test_too_long_socket_path_is_rejected(tmp_path):
     with pytest.raises(ValueError, match=r"sockets would have paths of \d+ bytes, expected at most 107"):
         protocol.check_socket_path(tmp_path / ("x" * 80))
     protocol.check_socket_path(tmp_path.parent.parent)
 
 
-def test_a_snapshot_stays_although_the_clock_was_set_back(tmp_path):
+def test_newest_snapshot_is_kept_when_clock_goes_backwards(tmp_path):
     variable = created(tmp_path, [0.0])
     for request in range(1, 7):
         variable.elastic(torch.ones(1), 0.5, rank=0, request=request)

@@ -1,4 +1,4 @@
-"""The server of the central variable and workers of other hosts: authentication, cut links, restarted workers."""
+"""Parameter server with remote workers: authentication, dropped connections and worker restarts."""
 
 import logging
 import math
@@ -101,7 +101,7 @@ def cluster(monkeypatch):
 
 
 @pytest.mark.parametrize("move", [push, pull])
-def test_a_link_that_is_cut_at_any_byte_loses_no_move_and_makes_none_twice(cluster, move, caplog):
+def test_updates_apply_exactly_once_despite_dropped_connections(cluster, move, caplog):
     count = 60
     while not all(told in caplog.text for told in ("request had been carried out", "request is sent again")):
         chance = random.Random(3)  # of the bytes; whether a request arrives before its link is cut is up to the threads
@@ -114,7 +114,7 @@ def test_a_link_that_is_cut_at_any_byte_loses_no_move_and_makes_none_twice(clust
 
 
 @pytest.mark.parametrize("move", [push, pull])
-def test_a_move_whose_server_died_before_it_could_answer_is_not_made_again(cluster, move, caplog):
+def test_update_is_not_reapplied_if_server_dies_before_replying(cluster, move, caplog):
     job = cluster(1, served=False)
     start = partial(ServerInProcess, str(job.directory.path), listener=job.listener, key=KEY)
     with (
@@ -133,14 +133,14 @@ def test_a_move_whose_server_died_before_it_could_answer_is_not_made_again(clust
     assert "request had been carried out" in caplog.text
 
 
-def test_a_server_whose_name_is_the_loopback_interface_only_here_listens_on_all(monkeypatch):
+def test_server_binds_all_interfaces_if_hostname_resolves_to_loopback(monkeypatch):
     """0::1 stands for a name that /etc/hosts maps to ::1."""
     monkeypatch.setenv("MASTER_ADDR", "0::1")
     with listen(Hosts(HashStore(), KEY, "remote", [[0], [1]], [0])) as listener:
         assert listener.getsockname()[0] in ("::", "0.0.0.0")
 
 
-def test_no_worker_is_admitted_without_the_secret_and_it_is_told_so(cluster, caplog):
+def test_worker_with_wrong_secret_is_rejected(cluster, caplog):
     job = cluster(2)
     stranger = job.worker(1, key=b"of another job")
     stranger._address._address = "127.0.0.1", job.link.port  # the record with it is signed, too
@@ -175,7 +175,7 @@ def test_a_worker_sends_nothing_to_a_server_without_the_secret(cluster):
     assert received == [b"#FAILURE#"]
 
 
-def test_noise_and_a_worker_that_stops_during_a_request_delay_no_other_worker(cluster):
+def test_garbage_and_stalled_requests_do_not_block_other_workers(cluster):
     job = cluster(2)
     workers = job.joined(1, 2)
     where = "127.0.0.1", job.listener.getsockname()[1]
@@ -193,7 +193,7 @@ def test_noise_and_a_worker_that_stops_during_a_request_delay_no_other_worker(cl
     stopped.close()
 
 
-def test_strangers_that_answer_byte_by_byte_keep_nobody_out_for_long(cluster, monkeypatch, caplog):
+def test_slow_handshake_times_out_so_workers_can_connect(cluster, monkeypatch, caplog):
     monkeypatch.setattr(protocol, "HANDSHAKE_S", 1.0)
     monkeypatch.setattr(server, "_HANDSHAKES", 1)
     job = cluster(1)
@@ -239,7 +239,7 @@ def test_the_servers_host_sees_the_steps_and_weights_of_remote_workers(cluster):
     here.close()
 
 
-def test_weights_are_published_while_another_worker_makes_a_move(cluster):
+def test_publishing_weights_does_not_wait_for_server_update_lock(cluster):
     job = cluster(1)
     (worker,) = job.joined(1)
     here = SharedMemory(job.directory, 0, VectorSpec(D))
@@ -273,7 +273,7 @@ def test_steps_of_a_remote_worker_are_counted_once_after_its_server_was_restarte
     here.close()
 
 
-def test_a_worker_that_was_away_for_long_is_lost_and_counts_again_when_it_comes_back(cluster, caplog, monkeypatch):
+def test_disconnected_worker_is_dropped_after_grace_period_and_can_rejoin(cluster, caplog, monkeypatch):
     monkeypatch.setattr(server, "GRACE_S", 0.1)
     job = cluster(2)
     first, second = job.joined(1, 2)
@@ -288,7 +288,7 @@ def test_a_worker_that_was_away_for_long_is_lost_and_counts_again_when_it_comes_
     assert not first.leave(only_last=True)
 
 
-def test_a_worker_that_still_sends_its_first_vector_at_the_time_limit_is_not_lost(cluster):
+def test_worker_still_joining_at_startup_deadline_is_not_dropped(cluster):
     job = cluster(2)
     job.server._deadline, job.server._restarts = 0.0, False
     slow, fast = job.worker(1), job.worker(2)
@@ -297,7 +297,7 @@ def test_a_worker_that_still_sends_its_first_vector_at_the_time_limit_is_not_los
     assert not fast.leave(only_last=True)
 
 
-def test_a_restarted_worker_takes_w_and_the_step_count_of_its_predecessor(cluster):
+def test_restarted_worker_recovers_central_weights_and_step_count(cluster):
     job = cluster(2)
     first, second = job.joined(1, 2)
     first._transport.words[control_block.STEP] = first._transport.words[control_block.DONE] = 40
@@ -311,7 +311,7 @@ def test_a_restarted_worker_takes_w_and_the_step_count_of_its_predecessor(cluste
     assert not second.leave(only_last=True)
 
 
-def test_a_worker_whose_server_cannot_be_reached_says_so_and_gives_up_in_time(cluster, caplog, monkeypatch):
+def test_worker_logs_and_times_out_when_server_is_unreachable(cluster, caplog, monkeypatch):
     monkeypatch.setattr(client_module, "_REPEAT_S", 0.1)
     job = cluster(1)
     (worker,) = job.joined(1)
@@ -323,7 +323,7 @@ def test_a_worker_whose_server_cannot_be_reached_says_so_and_gives_up_in_time(cl
     assert re.search(r"worker 1: has waited \d+ s for the server", caplog.text)
 
 
-def test_a_worker_whose_server_is_gone_with_the_store_learns_it_at_once(cluster, monkeypatch):
+def test_worker_fails_fast_when_server_and_store_are_unreachable(cluster, monkeypatch):
     job = cluster(1)
     (worker,) = job.joined(1)
     job.link.close()
@@ -335,7 +335,7 @@ def test_a_worker_whose_server_is_gone_with_the_store_learns_it_at_once(cluster,
         push(worker, 1)
 
 
-def test_a_remote_worker_that_is_interrupted_without_a_server_does_not_know_the_central_variable(cluster):
+def test_fetch_returns_none_when_interrupted_while_server_is_unreachable(cluster):
     job, stop = cluster(1), threading.Event()
     worker = job.worker(1)
     assert worker.join(torch.zeros(D), 0, stop.is_set)

@@ -1,4 +1,4 @@
-"""The job directory: private, removed when its job is dead, and locks that prove a death."""
+"""The shared-memory directory: permissions, cleanup after a dead job, and liveness locks."""
 
 import fcntl
 import os
@@ -26,20 +26,20 @@ def job():
     made.remove()
 
 
-def test_only_the_user_can_enter_and_nobody_can_guess(job):
+def test_directory_is_owner_only_with_unguessable_name(job):
     assert stat.S_IMODE(job.path.stat().st_mode) == 0o700
     assert len(job.path.name) >= 24
     again = ShmDirectory.open(job.path)
     assert (again.capacity, again.founders, again.path) == (3, 2, job.path)
 
 
-def test_a_removed_directory_leaves_nothing(job):
+def test_remove_deletes_directory_and_is_idempotent(job):
     job.remove()
     assert not list(root().glob("*gosgd-*"))
     job.remove()
 
 
-def test_a_program_that_removes_old_files_leaves_out_the_directory_of_a_running_job(job):
+def test_directory_is_locked_against_tmpfiles_cleanup_until_removed(job):
     """systemd-tmpfiles skips a directory that it cannot lock."""
     directory = os.open(job.path, os.O_RDONLY)
     with pytest.raises(BlockingIOError):
@@ -49,30 +49,30 @@ def test_a_program_that_removes_old_files_leaves_out_the_directory_of_a_running_
     os.close(directory)
 
 
-def test_a_directory_that_is_not_there_is_refused_by_name(tmp_path):
+def test_open_reports_path_of_missing_directory(tmp_path):
     with pytest.raises(ValueError, match=f"got job directory {tmp_path}/none, which is unreadable here"):
         ShmDirectory.open(tmp_path / "none")
 
 
-def test_a_missing_shared_memory_directory_is_refused_by_name(tmp_path, monkeypatch):
+def test_create_reports_path_of_missing_shm_root(tmp_path, monkeypatch):
     monkeypatch.setenv("GOSGD_SHM_DIR", str(tmp_path / "none"))
     with pytest.raises(ValueError, match=f"got shared-memory directory {tmp_path}/none, which does not exist"):
         ShmDirectory.create(1, 1)
 
 
-def test_too_little_room_is_an_error_that_names_the_bytes_and_leaves_nothing(job):
+def test_insufficient_space_reports_required_bytes_and_leaves_no_file(job):
     with pytest.raises(ValueError, match=r"expected 1,125,899,906,842,624 bytes; enlarge it .* or set GOSGD_SHM_DIR"):
         map_file(job.path / "huge", 1 << 50, create=True)
     assert not (job.path / "huge").exists()
 
 
-def test_a_worker_whose_slots_do_not_fit_lets_go_of_its_rank(job):
+def test_failed_buffer_allocation_releases_rank(job):
     with pytest.raises(ValueError, match=r"shared memory: got .* bytes free"):
         SharedMemory(job, 0, VectorSpec(1 << 48, slots=1))
     SharedMemory(job, 0, VectorSpec(8, slots=1)).close()
 
 
-def test_a_lock_is_held_until_it_is_given_up(tmp_path):
+def test_lock_is_exclusive_until_unlocked(tmp_path):
     lock(tmp_path / "lock")
     assert LockProbe(tmp_path / "lock").held()
     with pytest.raises(FileExistsError):
@@ -83,7 +83,7 @@ def test_a_lock_is_held_until_it_is_given_up(tmp_path):
     probe.close()
 
 
-def test_a_lock_is_held_before_anybody_can_look_at_it(tmp_path, monkeypatch):
+def test_lock_is_acquired_before_lock_file_becomes_visible(tmp_path, monkeypatch):
     really, seen = fcntl.lockf, []
 
     def take(*arguments):
@@ -97,7 +97,7 @@ def test_a_lock_is_held_before_anybody_can_look_at_it(tmp_path, monkeypatch):
     unlock(tmp_path / "0-0.lock")
 
 
-def test_a_lock_outlives_many_looks_at_it_and_falls_with_its_process_alone(tmp_path):
+def test_lock_survives_probes_and_is_released_when_its_owner_dies(tmp_path):
     """Forked children have the file open, too, but do not hold the lock."""
     path = tmp_path / "lock"
     with reaped([in_new_process(Holder, str(path))]) as (holder,):
@@ -119,7 +119,7 @@ def test_a_lock_outlives_many_looks_at_it_and_falls_with_its_process_alone(tmp_p
             until(lambda: process_state(child) in ("", "Z"))
 
 
-def test_directories_of_dead_jobs_are_removed_and_those_of_living_ones_stay(job):
+def test_remove_stale_deletes_only_directories_of_dead_jobs(job):
     with reaped([in_new_process(Holder, "")]) as (holder,):
         holder.answer()
         other = Path(holder.ask("make_a_job"))
@@ -131,7 +131,7 @@ def test_directories_of_dead_jobs_are_removed_and_those_of_living_ones_stay(job)
     assert job.path.is_dir()
 
 
-def test_a_worker_that_has_not_joined_yet_keeps_the_directory_after_the_death_of_its_creator():
+def test_joining_worker_keeps_directory_alive_after_creator_dies():
     with reaped([in_new_process(Holder, "") for _ in range(2)]) as (creator, late):
         answers([creator, late])
         path = creator.ask("find_a_job", "token")
@@ -142,7 +142,7 @@ def test_a_worker_that_has_not_joined_yet_keeps_the_directory_after_the_death_of
         assert remove_stale() == [Path(path)]
 
 
-def test_a_directory_that_is_being_made_is_left_alone_for_a_while(job):
+def test_remove_stale_gives_half_created_directory_a_grace_period(job):
     building = root() / ".gosgd-half"
     building.mkdir()
     assert remove_stale() == []
@@ -160,7 +160,7 @@ def test_another_users_directory_is_never_touched(job, monkeypatch):
     assert remove_stale() == [stranger]
 
 
-def test_a_worker_that_died_while_it_made_its_words_is_seen_as_one_that_never_wrote(job):
+def test_unallocated_control_block_of_dead_worker_reads_as_zeros(job):
     """The process was killed between the creation of the file and its allocation."""
     (job.path / "0-0.lock").touch()
     (job.path / "0-0.words").touch()
@@ -175,7 +175,7 @@ def test_a_worker_that_died_while_it_made_its_words_is_seen_as_one_that_never_wr
     assert JobMembers(job).dead(WorkerId(0, 1))
 
 
-def test_members_with_different_models_are_refused(job):
+def test_workers_with_different_models_are_rejected(job):
     here = SharedMemory(job, 0, VectorSpec(8, slots=1, fingerprint=1))
     there = SharedMemory(job, 1, VectorSpec(8, slots=1, fingerprint=2))
     with pytest.raises(ValueError, match="expected the same model on every worker"):
@@ -184,7 +184,7 @@ def test_members_with_different_models_are_refused(job):
     there.close()
 
 
-def test_ctrl_c_while_a_directory_is_made_leaves_nothing(monkeypatch):
+def test_keyboard_interrupt_during_create_leaves_no_directory(monkeypatch):
     def interrupted(path):
         raise KeyboardInterrupt
 
@@ -195,7 +195,7 @@ def test_ctrl_c_while_a_directory_is_made_leaves_nothing(monkeypatch):
     assert list(root().iterdir()) == before
 
 
-def test_the_lock_of_the_server_is_no_rank(job):
+def test_ranks_in_use_ignores_server_lock(job):
     holders = [in_new_process(Holder, str(job.path / name)) for name in ("central.lock", "1-0.lock")]
     with reaped(holders):
         for holder in holders:

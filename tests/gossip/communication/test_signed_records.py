@@ -23,18 +23,18 @@ json_values = st.recursive(
 
 
 @given(st.text(), json_values)
-def test_a_record_is_read_as_it_was_written(name, value):
+def test_sign_and_verify_round_trip(name, value):
     assert verify(KEY, name, sign(KEY, name, value)) == value
 
 
 @given(st.binary(max_size=200))
-def test_bytes_of_no_job_are_refused(record):
+def test_unsigned_bytes_are_rejected(record):
     with pytest.raises(ValueError, match="wrong signature"):
         verify(KEY, "directory", record)
 
 
 @given(st.text(max_size=20), st.integers(0), st.integers(1, 255))
-def test_a_record_with_any_byte_changed_is_refused(value, place, change):
+def test_record_with_any_modified_byte_is_rejected(value, place, change):
     record = bytearray(sign(KEY, "directory", value))
     record[place % len(record)] ^= change
     with pytest.raises(ValueError, match="wrong signature"):
@@ -46,17 +46,17 @@ def test_a_record_with_any_byte_changed_is_refused(value, place, change):
     [{SECRET: "another secret, also long"}, {"TORCHELASTIC_RUN_ID": "2"}, {"MASTER_PORT": "29501"}],
     ids=lambda other: next(iter(other)),
 )
-def test_a_record_of_another_job_is_refused(other):
+def test_record_signed_by_another_job_is_rejected(other):
     with pytest.raises(ValueError, match="wrong signature"):
         verify(KEY, "directory", sign(job_key({**JOB, **other}), "directory", "/there"))
 
 
-def test_a_record_is_good_for_its_own_name_only():
+def test_record_signed_under_another_name_is_rejected():
     with pytest.raises(ValueError, match="wrong signature"):
         verify(KEY, "0/directory", sign(KEY, "1/directory", "/there"))
 
 
-def test_a_forged_record_is_ignored_and_logged_until_the_true_one_is_there(caplog):
+def test_get_logs_forged_record_and_waits_for_valid_one(caplog):
     store = HashStore()
     mine = Records(store, KEY)
     store.set("directory", b'forged\n"/evil"')
@@ -78,7 +78,7 @@ def test_a_forged_record_is_ignored_and_logged_until_the_true_one_is_there(caplo
 @pytest.mark.parametrize(
     ("found", "complaint"), [(None, "none was written"), (b"forged", "have a wrong signature; expected all workers")]
 )
-def test_waiting_for_a_record_ends(found, complaint):
+def test_get_times_out_without_valid_record(found, complaint):
     store = HashStore()
     if found:
         store.set("directory", found)
@@ -95,7 +95,7 @@ def home(tmp_path, monkeypatch):
     os.umask(before)
 
 
-def test_without_one_given_a_secret_is_made_that_only_the_user_can_read(home):
+def test_default_secret_is_generated_with_owner_only_permissions(home):
     first = job_key({})
     assert job_key({}) == first
     assert stat.S_IMODE(secret_file().stat().st_mode) == 0o600
@@ -103,7 +103,7 @@ def test_without_one_given_a_secret_is_made_that_only_the_user_can_read(home):
     assert [path.name for path in secret_file().parent.iterdir()] == ["secret"]
 
 
-def test_many_that_come_first_at_once_have_the_same_secret(home):
+def test_concurrent_first_calls_generate_same_secret(home):
     keys = []
     threads = [threading.Thread(target=lambda: keys.append(job_key({}))) for _ in range(8)]
     for thread in threads:
@@ -114,7 +114,7 @@ def test_many_that_come_first_at_once_have_the_same_secret(home):
     assert len(set(keys)) == 1
 
 
-def test_a_secret_that_others_may_have_read_or_put_there_is_refused(home, monkeypatch):
+def test_insecure_or_unusable_secret_is_rejected(home, monkeypatch):
     job_key({})
     secret_file().chmod(0o640)
     with pytest.raises(ValueError, match=r"readable by others.*expected a file that you own with mode 0600"):

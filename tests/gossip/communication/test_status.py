@@ -1,4 +1,4 @@
-"""Transitions of a member's state, and what others read."""
+"""Worker state transitions, and the status that peers read."""
 
 import itertools
 
@@ -47,7 +47,7 @@ def test_only_legal_transitions_change_the_state(before, after):
         assert words == words_in(before)
 
 
-def test_a_joining_member_becomes_active_with_its_last_block_and_not_before():
+def test_joining_worker_becomes_active_only_after_receiving_all_blocks():
     status = OwnStatus(words_in(State.JOINING), blocks=3)
     for block in (2, 0, 2):
         status.receive_block(block)
@@ -59,14 +59,14 @@ def test_a_joining_member_becomes_active_with_its_last_block_and_not_before():
     assert status.state == State.ACTIVE
 
 
-def test_a_joining_member_can_begin_again_with_weights_of_its_own_choice():
+def test_begin_again_activates_joining_worker_without_peer_weights():
     status = OwnStatus(words_in(State.JOINING), blocks=2)
     status.begin_again()
     assert status.state == State.ACTIVE
     assert not status.lacks(0)
 
 
-def test_the_model_is_unknown_until_the_member_has_described_it():
+def test_model_description_is_none_until_worker_starts():
     words = words_in(State.ABSENT)
     assert WorkerStatus(words).model is None
     OwnStatus(words).become_starting(MODEL)

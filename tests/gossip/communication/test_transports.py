@@ -1,4 +1,4 @@
-"""Contract of the transports, one row per transport, with members as threads or processes."""
+"""Contract tests for every transport, with workers as threads or processes."""
 
 import random
 import signal
@@ -39,7 +39,7 @@ def deliver_all(members):
 
 
 @pytest.mark.slow
-def test_nothing_is_lost_below_capacity(cluster):
+def test_all_messages_are_delivered_when_receiver_keeps_up(cluster):
     here, there = cluster(2).found()
     for _ in range(50):
         assert here.ask("push", 1)
@@ -54,7 +54,7 @@ def test_nothing_is_lost_below_capacity(cluster):
         assert (counters["sent"], counters["received"], counters["skipped_unread"]) == (50, 50, 0)
 
 
-def test_one_unread_message_per_pair_and_a_skipped_push_keeps_its_mass(cluster):
+def test_push_is_skipped_and_keeps_mass_while_previous_message_is_unread(cluster):
     here, there = cluster(2).found()
     assert here.ask("push", 1)
     kept = here.ask("mass")
@@ -67,7 +67,7 @@ def test_one_unread_message_per_pair_and_a_skipped_push_keeps_its_mass(cluster):
     assert there.ask("push", 0), "each direction has its own limit"
 
 
-def test_a_push_without_shares_sends_nothing(cluster):
+def test_push_with_zero_mass_sends_nothing(cluster):
     here, there = cluster(2).found()
     assert not here.ask("push", 1, 0)
     assert there.ask("poll") == 0
@@ -84,7 +84,7 @@ def test_push_and_poll_do_not_wait_for_a_peer_that_does_not_read(cluster):
     assert there.ask("poll") == 1
 
 
-def test_a_silent_peer_leaves_the_choice_until_it_reads_again(cluster):
+def test_unresponsive_peer_is_not_selectable_until_it_polls_again(cluster):
     here, there, _ = cluster(3).found(patience=10)
     here.ask("push_many", 1, 10)
     assert here.ask("choosable") == [1, 2]
@@ -95,7 +95,7 @@ def test_a_silent_peer_leaves_the_choice_until_it_reads_again(cluster):
     assert here.ask("choosable") == [1, 2]
 
 
-def test_the_pool_grows_when_a_silent_peer_pins_its_only_slot(cluster):
+def test_buffer_pool_grows_when_unread_message_holds_only_buffer(cluster):
     here, _, other = cluster(3, slots=1).found()
     assert here.ask("push", 1)
     assert not here.ask("push", 2), "the only slot is pinned"
@@ -109,7 +109,7 @@ def test_the_pool_grows_when_a_silent_peer_pins_its_only_slot(cluster):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_the_ledger_is_an_equality_after_every_operation_and_every_death(cluster, seed):
+def test_mass_ledger_balances_after_every_operation_and_worker_failure(cluster, seed):
     job = cluster(3, capacity=3, slots=2)
     job.found()
     generator = random.Random(seed)
@@ -142,7 +142,7 @@ def test_the_ledger_is_an_equality_after_every_operation_and_every_death(cluster
 
 
 @pytest.mark.slow
-def test_the_ledger_is_an_equality_while_members_push_at_each_other(cluster, tmp_path):
+def test_mass_ledger_balances_during_concurrent_pushes(cluster, tmp_path):
     job = cluster(3, dimension=256)
     members = job.found()
     for seed, member in enumerate(members):
@@ -159,7 +159,7 @@ def test_the_ledger_is_an_equality_while_members_push_at_each_other(cluster, tmp
 
 
 @pytest.mark.slow
-def test_all_leave_at_once_and_one_holds_everything(cluster):
+def test_simultaneous_leave_gives_all_mass_to_one_worker(cluster):
     job = cluster(4)
     members = job.found()
     for seed, member in enumerate(members):
@@ -171,7 +171,7 @@ def test_all_leave_at_once_and_one_holds_everything(cluster):
     assert job.ledger().in_flight == 0
 
 
-def test_who_leaves_drains_its_inbox_and_hands_its_mass_to_who_stays(cluster):
+def test_leaving_worker_drains_inbox_and_hands_mass_to_remaining_peers(cluster):
     job = cluster(3)
     here, there, other = job.found()
     assert other.ask("push", 0)
@@ -188,7 +188,7 @@ def test_who_leaves_drains_its_inbox_and_hands_its_mass_to_who_stays(cluster):
     assert sum(ledger.held.values()) == TOTAL
 
 
-def test_unread_mail_returns_to_its_sender_when_the_receiver_dies(cluster):
+def test_unread_message_returns_to_sender_when_receiver_dies(cluster):
     job = cluster(2)
     here, _ = job.found()
     before = here.ask("mass")
@@ -203,7 +203,7 @@ def test_unread_mail_returns_to_its_sender_when_the_receiver_dies(cluster):
     assert (ledger.held, ledger.in_flight, ledger.lost) == ({WorkerId(0, 0): before}, 0, share_out(2)[1])
 
 
-def test_mail_of_a_dead_sender_is_read_and_then_its_slots_are_discarded(cluster):
+def test_dead_sender_buffers_are_freed_only_after_its_messages_are_read(cluster):
     job = cluster(3)
     here, there, other = job.found()
     assert here.ask("push", 1)
@@ -217,7 +217,7 @@ def test_mail_of_a_dead_sender_is_read_and_then_its_slots_are_discarded(cluster)
     assert job.ledger().balanced
 
 
-def test_a_member_that_left_keeps_no_slots(cluster):
+def test_buffers_of_departed_worker_are_freed(cluster):
     job = cluster(2)
     here, there = job.found()
     assert there.ask("leave_once") is None
@@ -228,7 +228,7 @@ def test_a_member_that_left_keeps_no_slots(cluster):
     assert here.ask("mass") == TOTAL
 
 
-def test_a_restarted_member_is_new_and_gets_weights_from_the_first_message(cluster):
+def test_restarted_worker_becomes_active_on_first_message(cluster):
     job = cluster(2)
     here, _ = job.found()
     job.kill(1)
@@ -245,7 +245,7 @@ def test_a_restarted_member_is_new_and_gets_weights_from_the_first_message(clust
     assert again.ask("mass") == share_out(2)[0] // 2
 
 
-def test_mail_to_a_predecessor_is_not_read_by_its_successor(cluster):
+def test_message_sent_before_receiver_restart_returns_to_sender(cluster):
     job = cluster(2)
     here, _ = job.found()
     assert here.ask("push", 1)
@@ -260,7 +260,7 @@ def test_mail_to_a_predecessor_is_not_read_by_its_successor(cluster):
 
 
 @pytest.mark.slow
-def test_mail_of_a_member_that_lived_and_died_unnoticed_is_read(cluster):
+def test_message_from_undiscovered_dead_worker_leaves_no_mass_in_flight(cluster):
     """A member can be stopped for longer than the lifetime of several members on another rank."""
     job = cluster(3)
     here, _, other = job.found()
@@ -282,7 +282,7 @@ def test_mail_of_a_member_that_lived_and_died_unnoticed_is_read(cluster):
     assert job.slots_of(WorkerId(1, 1)) == 0
 
 
-def test_a_rank_is_taken_once(cluster):
+def test_duplicate_or_out_of_range_rank_is_rejected(cluster):
     job = cluster(2)
     job.found()
     with pytest.raises(Exception, match="got rank 1, which a running"):
@@ -291,7 +291,7 @@ def test_a_rank_is_taken_once(cluster):
         job.join(7)
 
 
-def test_a_closed_member_counts_as_dead(cluster):
+def test_closed_worker_is_detected_as_dead(cluster):
     job = cluster(2)
     here, there = job.found()
     there.ask("close")
@@ -299,7 +299,7 @@ def test_a_closed_member_counts_as_dead(cluster):
 
 
 @pytest.mark.slow
-def test_parts_that_cannot_reach_each_other_go_on_apart_and_meet_again(cluster):
+def test_workers_continue_during_network_partition_and_reconnect(cluster):
     job = cluster(4)
     here, there, beyond, _ = job.found()
     assert here.ask("push", 2)
@@ -323,7 +323,7 @@ def test_parts_that_cannot_reach_each_other_go_on_apart_and_meet_again(cluster):
     assert sum(member.ask("torn_messages") for member in (here, there, beyond)) == 0
 
 
-def test_a_joining_member_begins_by_itself_only_when_nobody_with_weights_can_be_left(cluster):
+def test_joining_worker_starts_alone_only_if_all_peers_with_weights_are_dead(cluster):
     job = cluster(1, capacity=2)
     (here,) = job.found()
     job.part(0, 1)

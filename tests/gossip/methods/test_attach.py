@@ -51,7 +51,7 @@ def script(tmp_path, monkeypatch) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("at", [0, 60])
-def test_a_worker_with_an_exception_leaves_at_once_and_the_other_goes_on(script, at):
+def test_peer_finishes_training_after_one_worker_raises(script, at):
     with free_port() as port, ExitStack() as stack:
         where = environment() | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
         started = [Command(Path.cwd(), [str(script), "1", str(at)], where | {"RANK": rank}, python) for rank in "01"]
@@ -64,7 +64,7 @@ def test_a_worker_with_an_exception_leaves_at_once_and_the_other_goes_on(script,
 
 
 @pytest.mark.slow
-def test_under_torchrun_one_worker_ends_with_the_consensus_and_an_exception_ends_the_job(script):
+def test_torchrun_job_yields_one_final_model_or_fails_on_exception(script):
     options = ["--standalone", "--nproc-per-node=2", str(script)]
     with (
         Command(Path.cwd(), [*options, "9", "0"], environment(), torchrun) as good,
@@ -98,7 +98,7 @@ def step(model: nn.Module, optimizer: torch.optim.Optimizer, scaler: torch.amp.G
 
 
 @pytest.mark.parametrize("method", ["gosgd", "async_diloco", "persyn", "downpour"])
-def test_one_worker_exchanges_after_every_step_inside_the_block_only(alone, method):
+def test_optimizer_hook_is_active_only_inside_context_manager(alone, method):
     model = make_model("mlp")
     optimizer = torch.optim.Adam(model.parameters())
     options = {"tau": 2} if method == "persyn" else {}
@@ -112,7 +112,7 @@ def test_one_worker_exchanges_after_every_step_inside_the_block_only(alone, meth
     assert not list(root().glob("*gosgd-*"))
 
 
-def test_a_script_without_a_block_closes_the_exchange_itself(alone):
+def test_attach_works_with_explicit_close_instead_of_context_manager(alone):
     model = make_model("mlp")
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     exchange = gosgd.attach(model, optimizer)
@@ -121,7 +121,7 @@ def test_a_script_without_a_block_closes_the_exchange_itself(alone):
     assert not list(root().glob("*gosgd-*"))
 
 
-def test_steps_with_scaled_gradients_count_too(alone):
+def test_grad_scaler_steps_are_counted(alone):
     model = make_model("mlp")
     optimizer, scaler = torch.optim.SGD(model.parameters(), 0.01), torch.amp.GradScaler("cpu", init_scale=4.0)
     with gosgd.attach(model, optimizer) as exchange:
@@ -130,7 +130,7 @@ def test_steps_with_scaled_gradients_count_too(alone):
     assert exchange.steps == 3
 
 
-def test_of_several_optimizers_the_last_one_is_followed(alone):
+def test_multiple_optimizers_trigger_one_exchange_step_per_iteration(alone):
     models = [make_model("mlp"), make_model("batch_norm")]
     optimizers = [torch.optim.SGD(model.parameters(), 0.01) for model in models]
     with gosgd.attach(models, optimizers) as exchange:
@@ -142,7 +142,7 @@ def test_of_several_optimizers_the_last_one_is_followed(alone):
 
 @pytest.mark.parametrize("method", ["gosgd", "async_diloco", "persyn", "downpour", "easgd"])
 @pytest.mark.parametrize("steps", [0, 2])
-def test_an_exception_goes_through_and_leaves_nothing(alone, method, steps):
+def test_exception_propagates_and_removes_hook_and_shared_memory(alone, method, steps):
     model = make_model("mlp")
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     options = {"persyn": {"tau": 2}, "easgd": {"mode": "async"}}.get(method, {})
@@ -158,7 +158,7 @@ def test_an_exception_goes_through_and_leaves_nothing(alone, method, steps):
     assert not list(root().glob("*gosgd-*"))
 
 
-def test_something_else_than_an_optimizer_is_refused(alone):
+def test_non_optimizer_argument_is_rejected(alone):
     with (
         pytest.raises(ValueError, match="got float as optimizer, expected a torch"),
         gosgd.attach(nn.Linear(1, 1), 0.1),
@@ -166,7 +166,7 @@ def test_something_else_than_an_optimizer_is_refused(alone):
         pass
 
 
-def test_an_optimizer_of_other_parameters_and_a_wrapped_model_are_refused():
+def test_unrelated_optimizer_and_data_parallel_model_are_rejected():
     model, other = nn.Linear(4, 2), nn.Linear(4, 2)
     with pytest.raises(ValueError, match="optimizer does not update this model's parameters"):
         gosgd.attach(model, torch.optim.SGD(other.parameters(), 0.1))
@@ -177,7 +177,7 @@ def test_an_optimizer_of_other_parameters_and_a_wrapped_model_are_refused():
 
 
 @pytest.mark.slow
-def test_a_model_that_is_compiled_after_it_was_attached_is_exchanged(alone):
+def test_torch_compile_after_attach_is_supported(alone):
     model = make_model("mlp")
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     with gosgd.attach(model, optimizer) as exchange:
@@ -207,7 +207,7 @@ print("group left", not torch.distributed.is_initialized())
 """
 
 
-def test_the_first_of_two_exchanges_to_end_leaves_the_process_group_to_the_other(script):
+def test_closing_one_of_two_exchanges_keeps_process_group_alive(script):
     script.write_text(TWO_EXCHANGES)
     options = ["--standalone", "--nproc-per-node=2", str(script)]
     with Command(Path.cwd(), options, environment(), torchrun) as job:
@@ -217,7 +217,7 @@ def test_the_first_of_two_exchanges_to_end_leaves_the_process_group_to_the_other
     assert sorted(printed) == ["0.5", "0.5", "group left True", "group left True"]
 
 
-def test_an_optimizer_that_accelerate_has_prepared_is_followed(alone):
+def test_accelerate_wrapped_optimizer_steps_are_counted(alone):
     accelerate = pytest.importorskip("accelerate")
     model = make_model("mlp")
     prepared = accelerate.Accelerator(cpu=True).prepare_optimizer(torch.optim.SGD(model.parameters(), 0.01))
@@ -227,7 +227,7 @@ def test_an_optimizer_that_accelerate_has_prepared_is_followed(alone):
     assert exchange.steps == 3
 
 
-def test_what_is_not_exchanged_is_reported(alone, caplog):
+def test_warns_about_trained_parameters_that_are_not_exchanged(alone, caplog):
     model, head = make_model("mlp"), nn.Linear(3, 3)
     model[0].requires_grad_(False)
     optimizer = torch.optim.SGD([*model.parameters(), *head.parameters()], 0.01)
@@ -253,14 +253,14 @@ with gosgd.attach(model, torch.optim.SGD(model.parameters(), 0.1)):
 """
 
 
-def test_workers_whose_optimizer_makes_no_step_are_told_that_nothing_was_exchanged(script):
+def test_warns_if_optimizer_never_steps(script):
     script.write_text(SILENT)
     with Command(Path.cwd(), ["--standalone", "--nproc-per-node=2", str(script)], environment(), torchrun) as job:
         _, error = job.communicate()
     assert error.count("has taken no step, so it has exchanged nothing") == 2, error
 
 
-def test_a_run_that_was_complete_before_its_resume_has_nothing_left_to_exchange(caplog):
+def test_resuming_completed_run_does_not_warn_about_zero_steps(caplog):
     directory = ShmDirectory.create(2, 2)
     directory.give_up(1)
     exchange = gosgd.build("gosgd", make_model("mlp"), job=Job(0, 2, 0, directory, supervised=False))

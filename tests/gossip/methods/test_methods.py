@@ -36,7 +36,7 @@ def spread(weights: np.ndarray) -> float:
 
 @pytest.mark.parametrize("workers", [2, 3])
 @EVERY
-def test_a_consensus_is_a_fixed_point(team, method, workers):
+def test_exchange_leaves_identical_weights_unchanged(team, method, workers):
     job = team(method, workers)
     job.ask("start")
     before = job.vectors()
@@ -49,7 +49,7 @@ def test_a_consensus_is_a_fixed_point(team, method, workers):
 
 
 @pytest.mark.parametrize("method", ["fully_sync", "persyn", "gosgd", "async_diloco", *CENTRAL])
-def test_workers_that_were_built_apart_start_together(team, method):
+def test_start_synchronizes_different_initial_weights(team, method):
     job = team(method, 2, spread=1.0)
     job.ask("start")
     vectors = job.vectors()
@@ -58,7 +58,7 @@ def test_workers_that_were_built_apart_start_together(team, method):
     assert not np.allclose(vectors[0][: first.size], first), "the initial weights are those of a worker"
 
 
-def test_workers_without_exchange_stay_apart(team):
+def test_method_none_does_not_synchronize_weights(team):
     job = team("none", 2, spread=1.0)
     job.ask("start")
     before = job.vectors()
@@ -85,7 +85,7 @@ def test_consensus_is_reached_without_local_steps(team, method):
 
 
 @pytest.mark.parametrize("method", [method for method in OPTIONS if method not in CENTRAL])
-def test_one_worker_ends_with_the_mean(team, method):
+def test_close_leaves_averaged_model_on_exactly_one_worker(team, method):
     job = team(method, 3)
     job.ask("start")
     common = job.vectors()[0]
@@ -116,7 +116,7 @@ def test_floating_buffers_are_averaged_and_counters_are_not(team, method):
 
 
 @EVERY
-def test_everybody_can_look_at_everybodys_weights(team, method):
+def test_every_worker_can_read_published_weights_of_all_peers(team, method):
     job = team(method, 2)
     job.ask("start")
     job.ask("steps", 5, 0.01)
@@ -160,7 +160,7 @@ def local_sgd(workers: int, steps: int, lr: float, average_after) -> list[nn.Mod
     ],
     ids=["none", "fully_sync", "persyn"],
 )
-def test_training_is_local_sgd_with_averages_where_the_method_has_them(team, method, average_after):
+def test_training_matches_local_sgd_reference(team, method, average_after):
     job = team(method, 2)
     job.ask("start")
     job.ask("steps", 8, 0.1)
@@ -194,7 +194,7 @@ def test_a_restarted_gossip_worker_gets_weights_and_step_count_from_its_peers(te
     assert before <= last.ask("mass") < TOTAL, "messages in flight were returned; the mass of the victim is lost"
 
 
-def test_mass_fed_to_a_worker_that_dies_before_it_joins_comes_back(team):
+def test_mass_sent_to_worker_that_dies_while_joining_is_returned(team):
     job = team("gosgd", 2)
     job.ask("start")
     job.workers.pop().kill()
@@ -210,7 +210,7 @@ def test_mass_fed_to_a_worker_that_dies_before_it_joins_comes_back(team):
     assert job.audit().balanced
 
 
-def test_a_job_whose_workers_all_died_goes_on_from_the_newest_published_weights(team):
+def test_job_resumes_from_newest_published_weights_after_all_workers_die(team):
     job = team("gosgd", 2)
     job.ask("start")
     job.workers[0].ask("steps", 3, 0.1)
@@ -236,7 +236,7 @@ def test_a_job_whose_workers_all_died_goes_on_from_the_newest_published_weights(
     assert job.last(job.ask("close")).ask("mass") == MINT
 
 
-def test_the_newest_published_weights_are_not_those_of_the_fastest_worker(team):
+def test_recovery_picks_most_recently_published_weights_not_highest_step(team):
     job = team("gosgd", 2)
     job.ask("start")
     slow, fast = job.workers
@@ -253,7 +253,7 @@ def test_the_newest_published_weights_are_not_those_of_the_fastest_worker(team):
     assert np.array_equal(job.vectors()[0], newest)
 
 
-def test_a_stopped_joining_worker_does_not_keep_the_others_from_continuing_the_job(team):
+def test_suspended_joining_worker_does_not_block_job_recovery(team):
     """Worker 2 has the only weights and dies; worker 0, which should continue, is stopped."""
     job = team("gosgd", 3, worker=Impatient)
     job.ask("start")
@@ -282,7 +282,7 @@ def test_a_stopped_joining_worker_does_not_keep_the_others_from_continuing_the_j
 
 
 @pytest.mark.parametrize("late", [0, 1])
-def test_gossip_starts_without_a_founder_that_does_not_come_and_takes_it_in_when_it_does(late):
+def test_gosgd_starts_without_late_worker_and_admits_it_later(late):
     job = Team("gosgd", 2, {"rho": 0.5, "start_timeout_s": 0.3}, absent=[late])
     try:
         (early,) = job.workers
@@ -299,7 +299,7 @@ def test_gossip_starts_without_a_founder_that_does_not_come_and_takes_it_in_when
         job.end()
 
 
-def test_gossip_counts_what_it_did(team):
+def test_gosgd_stats_report_traffic_mass_and_staleness(team):
     job = team("gosgd", 2)
     job.ask("start")
     for _ in range(20):  # keeps the workers within three steps of each other
@@ -315,7 +315,7 @@ def test_gossip_counts_what_it_did(team):
     job.last(job.ask("close"))
 
 
-def test_full_synchronisation_without_its_wrapper_is_refused(team):
+def test_fully_sync_rejects_unwrapped_model(team):
     job = team("fully_sync", 2, wrap=False)
     job.ask("start")
     with pytest.raises(RemoteError, match=r"unless the model is wrapped; call `model = exchange\.wrap"):
@@ -333,7 +333,7 @@ class Skipping(nn.Module):
         return self.used(x)
 
 
-def test_full_synchronisation_can_train_a_model_that_skips_a_layer():
+def test_fully_sync_supports_find_unused_parameters():
     job = Team("fully_sync", 2, {"find_unused_parameters": True}, model=Skipping)
     try:
         job.ask("start")
@@ -344,7 +344,7 @@ def test_full_synchronisation_can_train_a_model_that_skips_a_layer():
         job.end()
 
 
-def test_the_only_worker_may_die_several_times_before_it_publishes_again(team):
+def test_single_worker_recovers_published_weights_after_repeated_crashes(team):
     job = team("gosgd", 1)
     job.ask("start")
     job.ask("steps", 3, 0.1)
@@ -360,7 +360,7 @@ def test_the_only_worker_may_die_several_times_before_it_publishes_again(team):
     job.last(job.ask("close"))
 
 
-def test_an_evaluation_of_workers_without_exchange_waits_for_those_that_still_start(team):
+def test_all_published_is_false_until_late_worker_publishes(team):
     job = team("none", 2, absent=[1])
     first = job.workers[0]
     first.ask("start")

@@ -1,4 +1,4 @@
-"""A worker with a different model is refused at the start and does not disturb a running job."""
+"""A worker with a different model is rejected at startup and does not disturb a running job."""
 
 from functools import partial
 
@@ -25,7 +25,7 @@ def team():
 
 
 @pytest.mark.parametrize("method", ["none", "persyn", "gosgd", "async_diloco"])
-def test_a_job_with_two_models_does_not_start(team, method):
+def test_start_fails_when_workers_have_different_models(team, method):
     job = team(method, 2, **({"tau": 2} if method == "persyn" else {}))
     job.workers.append(job.run(1))
     job.workers[1].answer()
@@ -41,7 +41,7 @@ def test_a_job_with_two_models_does_not_start(team, method):
     assert refused >= (1 if method == "none" else 2), "without exchange no worker waits for late ones"
 
 
-def test_who_comes_with_another_model_harms_nobody_and_its_successor_is_taken_in(team):
+def test_mismatched_worker_is_rejected_and_its_replacement_can_join(team):
     job = team("gosgd", 3, rho=0.5, start_timeout_s=0.3)
     first, second = job.workers
     first.ask("start")

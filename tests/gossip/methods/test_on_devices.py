@@ -1,4 +1,4 @@
-"""Runs on a GPU, with late events and mapped slots, equal the product of their matrices."""
+"""GPU runs, with asynchronous events and IPC buffers, match the product of their recorded mixing matrices."""
 
 import numpy as np
 import pytest
@@ -22,7 +22,7 @@ METHODS = {
 
 
 @pytest.mark.parametrize("worker", [GpuWorker, OverlappingWorker])
-def test_gossip_ends_where_its_matrices_say_and_keeps_all_mass(team, tmp_path, stand_in_log, worker):
+def test_gosgd_on_gpu_matches_trace_replay_and_conserves_mass(team, tmp_path, stand_in_log, worker):
     """A torn snapshot or a merge that is counted twice would change the final weights."""
     job = team("gosgd", 3, {"rho": 0.7}, kind="batch_norm", spread=1.0, trace=tmp_path, worker=worker)
     job.ask("start")
@@ -40,7 +40,7 @@ def test_gossip_ends_where_its_matrices_say_and_keeps_all_mass(team, tmp_path, s
     assert not stand_in_log.events("race")
 
 
-def test_a_worker_that_is_killed_comes_back_and_nobody_stumbles_over_its_slots(team, tmp_path):
+def test_killed_gpu_worker_rejoins_and_run_matches_trace_replay(team, tmp_path):
     job = team("gosgd", 3, {"rho": 0.7}, spread=1.0, trace=tmp_path, worker=GpuWorker)
     job.ask("start")
     job.ask("steps", 20, 0.1)
@@ -59,7 +59,7 @@ def test_a_worker_that_is_killed_comes_back_and_nobody_stumbles_over_its_slots(t
 
 
 @pytest.mark.parametrize("wire_dtype", ["bfloat16", "int8"])
-def test_rounded_messages_are_understood_in_mapped_slots(team, wire_dtype):
+def test_quantized_messages_in_gpu_buffers_reach_consensus(team, wire_dtype):
     job = team("gosgd", 2, {"rho": 1.0, "wire_dtype": wire_dtype}, worker=GpuWorker)
     job.ask("start")
     job.ask("perturb")
@@ -71,7 +71,7 @@ def test_rounded_messages_are_understood_in_mapped_slots(team, wire_dtype):
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_every_method_on_a_gpu_ends_where_its_matrices_say(team, tmp_path, name):
+def test_every_method_on_gpu_matches_cpu_trace_replay(team, tmp_path, name):
     """The replay runs on the CPU, so this also compares both devices."""
     job = team(name, 3, METHODS[name], kind="batch_norm", spread=1.0, trace=tmp_path, worker=GpuWorker)
     job.ask("start")
@@ -80,7 +80,7 @@ def test_every_method_on_a_gpu_ends_where_its_matrices_say(team, tmp_path, name)
     assert max(one.relative for one in replayed(tmp_path).deviations) <= 1e-5
 
 
-def test_messages_of_workers_that_read_each_other_lie_in_gpu_memory(team):
+def test_messages_use_gpu_memory_when_ipc_is_available(team):
     job = team("gosgd", 2, {"rho": 1.0}, worker=GpuWorker)
     job.ask("start")
     assert job.ask("in_device_memory") == [True, True]

@@ -118,7 +118,7 @@ def started(team):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_weights_equal_a_float64_loop_and_variances_stay_positive(started, case):
+def test_weights_match_float64_reference_and_variances_stay_positive(started, case):
     workers = started(case)
     history = np.stack(workers.ask("descend", 30), axis=1)
     weights, mean = reference(case, 30)
@@ -128,7 +128,7 @@ def test_weights_equal_a_float64_loop_and_variances_stay_positive(started, case)
 
 
 @pytest.mark.parametrize("case", ["persyn", "function"])
-def test_a_worker_neither_waits_for_a_transfer_nor_has_to_drive_it(started, case):
+def test_transfer_completes_in_background_without_blocking_step(started, case):
     first, *others = started(case).workers
     tau = CASES[case][1]["tau"]
     first.ask("descend", tau + 1)  # while the others have taken no step
@@ -145,7 +145,7 @@ def resume(team, case, steps, files):
 
 
 @pytest.mark.parametrize("case", ["persyn", "function"])
-def test_checkpoints_and_collectives_with_a_transfer_in_flight_change_no_bit(team, started, tmp_path, case):
+def test_resume_with_transfer_in_flight_is_bitwise_identical(team, started, tmp_path, case):
     whole = np.stack(started(case).ask("descend", 12))
     interrupted = started(case)
     interrupted.ask("descend", 4, True)
@@ -188,7 +188,7 @@ def test_different_matrices_are_an_error_on_every_worker(team):
 
 @pytest.mark.gpu(devices=3)
 @pytest.mark.parametrize(("case", "gpus"), [("persyn", 3), ("function", 3), ("function", 1)])
-def test_gpus_give_the_same_weights_without_a_race_between_streams(started, stand_in_log, case, gpus):
+def test_gpu_weights_match_reference_without_stream_races(started, stand_in_log, case, gpus):
     workers = started(case, device="cuda", gpus=gpus)
     history = np.concatenate([np.stack(workers.ask("descend", 6, disturbed), axis=1) for disturbed in (False, True)])
     weights, mean = reference(case, 12)
@@ -210,7 +210,7 @@ def test_nccl_transfers_add_no_host_synchronization(started, stand_in_log, case)
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_simulation_and_theory_of_the_consensus_error_follow_the_same_loop(case):
+def test_simulated_and_analytic_consensus_error_match_reference_loop(case):
     """Each update is a unit vector of its own, so the error of this one run is the expected error."""
     method, options, _ = CASES[case]
     config, steps = gosgd.METHODS.config(method).of(**options), 150
@@ -241,7 +241,7 @@ def test_unsupported_combinations_are_rejected_with_the_reason(method, options, 
         gosgd.METHODS.config(method).of(**options).check(M)
 
 
-def test_a_schedule_function_still_receives_its_own_overlap_steps():
+def test_overlap_steps_is_forwarded_to_schedule_function_that_declares_it():
     def schedule(step, workers, overlap_steps="none"):
         return {"none": COMPLETE, "many": CYCLE}[overlap_steps]
 

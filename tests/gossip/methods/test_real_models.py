@@ -44,7 +44,7 @@ class LanguageModelWorker(Worker):
     [("gosgd", {"rho": 0.5}), ("gosgd", {"rho": 0.5, "wire_dtype": "bfloat16"}), ("persyn", {"tau": 2})],
     ids=["gosgd", "gosgd bfloat16", "persyn"],
 )
-def test_a_causal_transformer_with_masks_of_infinities_learns_on_two_workers(team, method, options):
+def test_transformer_with_inf_causal_mask_trains_on_two_workers(team, method, options):
     job = team(method, 2, options, worker=LanguageModelWorker, model=CausalTransformer)
     job.ask("start")
     positions = job.workers[0].ask("positions")
@@ -89,7 +89,7 @@ class Overflowing(Worker):
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_a_statistic_that_overflows_on_one_worker_spreads_to_none(team, name):
+def test_overflowed_batch_norm_statistic_does_not_spread_to_peers(team, name):
     job = team(name.partition(" ")[0], 2, METHODS[name], worker=Overflowing, kind="batch_norm")
     job.ask("start")
     for value in (math.inf, math.nan):

@@ -12,7 +12,7 @@ from gosgd.gossip.communication.membership.shm_directory import root
 
 
 @pytest.mark.slow
-def test_the_ranks_of_a_worker_keep_equal_weights_and_exchange_one_copy():
+def test_ddp_ranks_of_a_worker_stay_in_sync_and_exchange_one_weight_copy():
     options = ["--standalone", "--nproc-per-node=4", str(Path(__file__).parent / "replicated_loop.py")]
     with Command(Path.cwd(), options, environment() | {"OMP_NUM_THREADS": "1"}, torchrun) as job:
         out, error = job.communicate()

@@ -34,7 +34,7 @@ def train(row):
         ),
     ],
 )
-def test_the_bytes_are_those_that_the_matrices_predict(row):
+def test_sent_bytes_match_cost_model(row):
     nbytes, stats = train(row)
     schedule = gosgd.METHODS.config(name_of(row)).of(**OPTIONS.get(row, {})).exchanges(WORKERS)
     expected = STEPS * messages(schedule, WORKERS) * nbytes
@@ -42,7 +42,7 @@ def test_the_bytes_are_those_that_the_matrices_predict(row):
 
 
 @pytest.mark.parametrize("row", ["gosgd", pytest.param("async_diloco", marks=pytest.mark.nightly)])
-def test_all_bytes_that_have_arrived_were_counted_by_their_senders(row):
+def test_sent_bytes_cover_all_received_bytes(row):
     nbytes, stats = train(row)
     assert 0 < sum(one["merged_bytes"] for one in stats) <= sum(one["sent_bytes"] for one in stats)
     if row == "gosgd":

@@ -1,4 +1,4 @@
-"""Contract of the methods with a central variable w~: algebra in float64, final state, failures."""
+"""Methods with central weights (EASGD, Downpour): float64 references, final state and failures."""
 
 import json
 import time
@@ -48,7 +48,7 @@ def together(job: Team, drift: np.ndarray) -> np.ndarray:
 @pytest.mark.parametrize(
     ("workers", "tau", "order"), [(2, 1, "after_step"), (2, 1, "before_gradient"), (3, 2, "before_gradient")]
 )
-def test_synchronous_easgd_is_its_matrix(team, workers, tau, order):
+def test_sync_easgd_matches_mixing_matrix_reference(team, workers, tau, order):
     job = team("easgd", workers, options={"tau": tau, "alpha": 0.3, "order": order}, kind="batch_norm", spread=1.0)
     job.ask("start")
     state = np.concatenate([job.vectors()[:1], job.vectors()])
@@ -68,7 +68,7 @@ def test_synchronous_easgd_is_its_matrix(team, workers, tau, order):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("order", "hosts"), [("after_step", False), ("before_gradient", False), ("after_step", True)])
-def test_asynchronous_easgd_is_its_matrices_in_the_order_in_which_workers_move(team, order, hosts):
+def test_async_easgd_matches_matrices_applied_in_request_order(team, order, hosts):
     options = {"tau": 2, "alpha": 0.4, "order": order, "mode": "async"}
     job = team("easgd", 3, options=options, hosts=hosts, kind="batch_norm", spread=1.0)
     job.ask("start")
@@ -95,7 +95,7 @@ def test_asynchronous_easgd_is_its_matrices_in_the_order_in_which_workers_move(t
 
 
 @pytest.mark.parametrize("hosts", HOSTS)
-def test_downpour_is_its_matrices_in_the_order_in_which_workers_move(team, hosts):
+def test_downpour_matches_matrices_applied_in_request_order(team, hosts):
     job = team("downpour", 2, options={"n_fetch": 2, "n_push": 3}, hosts=hosts, spread=1.0)
     job.ask("start")
     first = job.vectors()
@@ -121,7 +121,7 @@ def test_downpour_is_its_matrices_in_the_order_in_which_workers_move(team, hosts
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", HOSTS)
-def test_moves_of_workers_at_the_same_time_lose_nothing(team, hosts):
+def test_concurrent_easgd_updates_conserve_weight_sum(team, hosts):
     """Elastic moves preserve the sum of w~ and all workers, and are atomic."""
     job = team("easgd", 3, options={"tau": 1, "alpha": 0.2, "mode": "async"}, hosts=hosts)
     job.ask("start")
@@ -137,7 +137,7 @@ def test_moves_of_workers_at_the_same_time_lose_nothing(team, hosts):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", HOSTS)
-def test_every_accumulated_update_arrives_once(team, hosts):
+def test_downpour_applies_every_accumulated_update_exactly_once(team, hosts):
     job = team("downpour", 3, options={"n_fetch": 1, "n_push": 1}, hosts=hosts)
     job.ask("start")
     start = job.workers[0].ask("central")
@@ -156,7 +156,7 @@ def test_every_accumulated_update_arrives_once(team, hosts):
     ],
     ids=["easgd", "easgd_async", "downpour"],
 )
-def test_statistics_are_averaged_and_never_added(team, method, options, mean, variance):
+def test_batch_norm_statistics_are_averaged_not_summed(team, method, options, mean, variance):
     """Buffers start at mean 0 and variance 1; worker 0 moves first with 2 in both, then worker 1 with 4."""
     job = team(method, 2, options=options, kind="batch_norm")
     job.ask("start")
@@ -173,7 +173,7 @@ def test_statistics_are_averaged_and_never_added(team, method, options, mean, va
     np.testing.assert_allclose(found["1.running_var"], [variance] * 8, rtol=1e-6)
 
 
-def test_a_killed_worker_comes_back_to_the_central_variable_and_nobody_waits_for_it(team):
+def test_killed_worker_restarts_from_central_weights_without_blocking_peers(team):
     job = team("easgd", 3, options={"tau": 2, "mode": "async"})
     job.ask("start")
     job.ask("steps", 20, 0.1)
@@ -191,7 +191,7 @@ def test_a_killed_worker_comes_back_to_the_central_variable_and_nobody_waits_for
     until(lambda: job.server.ask("ended"))
 
 
-def test_a_job_waits_at_its_end_for_a_killed_worker_that_is_started_again(team):
+def test_server_waits_for_restarted_worker_before_exiting(team):
     job = team("downpour", 2)
     job.ask("start")
     job.workers[1].kill()
@@ -206,7 +206,7 @@ def test_a_job_waits_at_its_end_for_a_killed_worker_that_is_started_again(team):
 
 
 @pytest.mark.parametrize("method", ["easgd", "downpour"])
-def test_workers_say_that_the_server_is_gone(team, method):
+def test_workers_raise_when_parameter_server_dies(team, method):
     options = {"mode": "async", "tau": 1} if method == "easgd" else {}
     job = team(method, 2, options=options | {"server_loss": "stop"})
     job.ask("start")
@@ -216,7 +216,7 @@ def test_workers_say_that_the_server_is_gone(team, method):
             worker.ask("still_steps", 300.0)
 
 
-def test_a_program_without_a_launcher_starts_its_server_itself():
+def test_server_is_started_automatically_without_launcher():
     with free_port() as port, reaped([]) as workers:
         for rank in (0, 1):
             place = {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": "2", "MASTER_ADDR": "localhost"}
@@ -235,7 +235,7 @@ def test_a_program_without_a_launcher_starts_its_server_itself():
     np.testing.assert_allclose(vector, start + 10, rtol=1e-5)
 
 
-def test_the_newest_central_variable_that_a_resumed_worker_brings_is_taken(team):
+def test_resume_uses_newest_checkpointed_central_weights(team):
     job = team("easgd", 2, options={"tau": 1, "mode": "async"})
     for worker, version in zip(job.workers, (3, 7), strict=True):
         worker.ask("resume", float(version), version)
@@ -259,7 +259,7 @@ RECORDED = {
 
 
 @pytest.mark.parametrize("row", RECORDED)
-def test_three_live_workers_end_where_their_matrices_say(team, tmp_path, row):
+def test_final_weights_match_trace_replay(team, tmp_path, row):
     method, hosts, options = RECORDED[row]
     job = team(method, 3, options=options, hosts=hosts, kind="batch_norm", spread=1.0, trace=tmp_path)
     job.ask("start")
@@ -275,7 +275,7 @@ def test_three_live_workers_end_where_their_matrices_say(team, tmp_path, row):
 @pytest.mark.parametrize(
     ("method", "options"), [("easgd", {"tau": 2, "mode": "async"}), ("downpour", {"n_fetch": 2, "n_push": 3})]
 )
-def test_a_resumed_run_replays_from_the_central_variable_it_resumed_with(team, tmp_path, method, options):
+def test_resumed_run_matches_trace_replay(team, tmp_path, method, options):
     job = team(method, 2, options=options, trace=tmp_path)
     job.ask("resume", 0.5, 3)
     job.ask("perturb")
@@ -290,7 +290,7 @@ def test_a_resumed_run_replays_from_the_central_variable_it_resumed_with(team, t
 @pytest.mark.slow
 @pytest.mark.parametrize("row", ["easgd_async", "downpour", "easgd_hosts", "downpour_hosts"])
 @pytest.mark.in_ci("easgd_async", "downpour_hosts")
-def test_a_run_whose_server_and_workers_are_killed_ends_where_its_matrices_say(team, tmp_path, row):
+def test_run_with_server_and_worker_kills_matches_trace_replay(team, tmp_path, row):
     """The server is killed twice, the second time with a worker that restarts before the server."""
     method, hosts, options = RECORDED[row]
     job = team(method, 3, options=options, hosts=hosts, trace=tmp_path)
@@ -319,7 +319,7 @@ def test_a_run_whose_server_and_workers_are_killed_ends_where_its_matrices_say(t
     np.testing.assert_allclose(replay.state[CENTER], last, rtol=1e-5, atol=1e-5)
 
 
-def test_a_move_that_nobody_wrote_down_is_named(team, tmp_path):
+def test_replay_reports_update_missing_from_trace(team, tmp_path):
     """A worker that is killed between its move and the record of it leaves a gap in the numbers."""
     job = team("easgd", 2, options={"tau": 1, "mode": "async"}, trace=tmp_path)
     job.ask("start")

@@ -24,7 +24,7 @@ def alone(monkeypatch):
 
 
 @EVERY
-def test_one_worker_works(alone, method):
+def test_single_worker_exchange_leaves_weights_unchanged(alone, method):
     model = make_model("batch_norm")
     before = copy.deepcopy(model.state_dict())
     exchange = gosgd.build(name_of(method), model, **OPTIONS[method])
@@ -49,7 +49,7 @@ def same(one, other) -> None:
 
 
 @EVERY
-def test_state_round_trips(alone, method, tmp_path):
+def test_state_dict_round_trips(alone, method, tmp_path):
     exchange = gosgd.build(name_of(method), make_model("mlp"), seed=1, **OPTIONS[method])
     for _ in range(7):
         exchange.step()
@@ -65,7 +65,7 @@ def test_state_round_trips(alone, method, tmp_path):
     other.close()
 
 
-def test_updates_that_downpour_has_not_pushed_are_in_its_state_and_not_in_the_central_weights(alone):
+def test_downpour_state_dict_preserves_unpushed_updates(alone):
     exchange, other = (gosgd.build("downpour", make_model("mlp"), n_push=3, n_fetch=9) for _ in range(2))
     exchange.start()
     begin = exchange.central()
@@ -84,7 +84,7 @@ def test_updates_that_downpour_has_not_pushed_are_in_its_state_and_not_in_the_ce
         one.close()
 
 
-def test_a_state_without_the_central_variable_has_the_position_of_the_job(alone):
+def test_state_dict_without_central_weights_restores_global_step(alone):
     """A worker on another host than the server saves it if the server cannot be reached."""
     exchange = gosgd.build("downpour", make_model("mlp"))
     exchange.load_state_dict({"job_step": 30})
@@ -93,7 +93,7 @@ def test_a_state_without_the_central_variable_has_the_position_of_the_job(alone)
     exchange.close()
 
 
-def test_a_resumed_worker_does_not_keep_the_central_variable_of_its_checkpoint(alone):
+def test_checkpointed_central_weights_are_freed_after_start(alone):
     exchange = gosgd.build("downpour", make_model("mlp"))
     center = torch.zeros_like(exchange.flat.vector)
     kept = weakref.ref(center)
@@ -105,7 +105,7 @@ def test_a_resumed_worker_does_not_keep_the_central_variable_of_its_checkpoint(a
 
 
 @EVERY
-def test_weights_that_were_moved_away_are_noticed_at_the_next_step(alone, method):
+def test_step_raises_after_model_dtype_is_changed(alone, method):
     model = make_model("mlp")
     exchange = gosgd.build(name_of(method), model, **OPTIONS[method])
     exchange.step()
@@ -134,13 +134,13 @@ def test_weights_that_were_moved_away_are_noticed_at_the_next_step(alone, method
         ("nowhere:Method", {}, "cannot import 'nowhere'"),
     ],
 )
-def test_an_invalid_argument_is_named_and_leaves_no_job_directory(alone, method, options, complaint):
+def test_invalid_option_is_rejected_without_leaking_shared_memory(alone, method, options, complaint):
     with pytest.raises(ValueError, match=complaint):
         gosgd.build(method, make_model("mlp"), **options)
     assert not list(root().glob("*gosgd-*"))
 
 
-def test_a_model_that_cannot_be_exchanged_leaves_nothing(alone):
+def test_failed_build_does_not_leak_shared_memory(alone):
     with pytest.raises(ValueError, match="Flatten has no floating-point parameters"):
         gosgd.build("gosgd", nn.Flatten())
     assert not list(root().glob("*gosgd-*"))
@@ -155,7 +155,7 @@ def test_a_model_that_cannot_be_exchanged_leaves_nothing(alone):
 
 
 @pytest.mark.parametrize("method", ["none", "gosgd"])
-def test_a_step_after_the_end_is_refused(alone, method):
+def test_step_after_close_raises(alone, method):
     exchange = gosgd.build(method, make_model("mlp"))
     exchange.step()
     assert exchange.close()
@@ -172,7 +172,7 @@ def test_a_step_after_the_end_is_refused(alone, method):
         ("downpour", {"generator": 1}, r"Downpour: 'center' is missing from the keys \['generator'\]"),
     ],
 )
-def test_the_state_of_another_method_is_refused(alone, method, state, told):
+def test_state_dict_of_another_method_is_rejected(alone, method, state, told):
     exchange = gosgd.build(method, make_model("mlp"))
     with pytest.raises(ValueError, match=told):
         exchange.load_state_dict(state)
@@ -180,7 +180,7 @@ def test_the_state_of_another_method_is_refused(alone, method, state, told):
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
-def test_a_server_ends_although_a_data_loader_holds_its_connection(alone):
+def test_server_exits_although_forked_dataloader_worker_holds_its_socket(alone):
     exchange = gosgd.build("downpour", make_model("mlp"))
     exchange.start()
     loader = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,))

@@ -47,7 +47,7 @@ def test_the_rule_merges_parameters_while_buffers_and_the_final_average_bypass_i
 
 
 @pytest.mark.slow
-def test_the_default_merge_gives_plain_gosgd_and_the_state_survives_a_resume():
+def test_default_merge_matches_plain_gosgd_and_rule_state_survives_resume():
     train("plain", IRREGULAR)
     train("rule", IRREGULAR, RECORDING)
     assert outcome("rule")[0] == outcome("plain")[0]
@@ -61,7 +61,7 @@ def test_the_default_merge_gives_plain_gosgd_and_the_state_survives_a_resume():
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_a_replicated_worker_equals_one_process():
+def test_rule_with_ddp_replicas_matches_single_process_worker():
     train("plain", "exchange.rule=support.merge_rules:Clipped")
     train("replicated", "exchange.rule=support.merge_rules:Clipped", "train.replicate=2")
     torch.testing.assert_close(outcome("replicated")[0], outcome("plain")[0], rtol=0, atol=1e-6)
@@ -70,7 +70,7 @@ def test_a_replicated_worker_equals_one_process():
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["nan", "SIGKILL"])
 @pytest.mark.in_ci("nan")
-def test_a_worker_that_takes_the_weights_of_a_peer_starts_with_a_new_state(fault, monkeypatch, capfd):
+def test_rule_state_is_reset_when_worker_recovers_from_peer_weights(fault, monkeypatch, capfd):
     monkeypatch.setenv("FAULT", fault)
     assert train("run", RECORDING, "train.steps=30" if fault == "nan" else "train.steps=3000")["loss"] < 3
     assert "worker 1 initializes the rule's state at step" in "".join(capfd.readouterr())
@@ -87,7 +87,7 @@ class Median(gosgd.UpdateRule):
         return torch.stack(list(gathered.values())).median(0).values
 
 
-def test_gather_gives_the_median_over_a_worker_and_its_in_neighbours(team):
+def test_mix_gather_supports_median_over_in_neighbours(team):
     matrix = sum(np.roll(np.eye(4), hop, 1) for hop in range(3)) / 3
     workers = team("matrix", 4, {"schedule": matrix, "rule": Median})
     workers.ask("start")
@@ -107,12 +107,12 @@ def test_gather_gives_the_median_over_a_worker_and_its_in_neighbours(team):
         ("matrix", {"rule": Clipped, "schedule": "ring"}, "`merge`, which the method matrix never calls"),
     ],
 )
-def test_what_would_have_no_effect_is_rejected(method, options, message):
+def test_options_without_effect_are_rejected(method, options, message):
     with pytest.raises(ValueError, match=message):
         gosgd.METHODS.config(method).of(**options).check(4)
 
 
-def test_mix_is_an_error_in_a_gradient_of_gosgd():
+def test_calling_mix_in_gradient_hook_raises_with_gosgd():
     class Mixing(gosgd.UpdateRule):
         def gradient(self, gradient, weights, state, mix):
             return mix(gradient)
@@ -123,7 +123,7 @@ def test_mix_is_an_error_in_a_gradient_of_gosgd():
         optimizer.step()
 
 
-def test_consensus_gives_each_option_to_the_methods_that_it_is_for():
+def test_consensus_command_applies_options_only_to_supporting_methods():
     def compared(*options):
         words = ["consensus", "--methods=gosgd,ring,persyn", "--rhos=0.1", *(f"--option={one}" for one in options)]
         return {case.method: case.code for case in cases(parser().parse_args(words))}

@@ -1,4 +1,4 @@
-"""What a rule sees in one worker, and the errors for wrong rules."""
+"""The inputs of an update rule in a single worker, and the errors for invalid rules."""
 
 import copy
 
@@ -36,7 +36,7 @@ class Doubles(gosgd.UpdateRule):
 
 @pytest.mark.parametrize("fused", [False, True])
 @pytest.mark.parametrize("clips", [False, True])
-def test_a_rule_sees_accumulated_unscaled_clipped_gradients_and_zeros_after_an_overflow(fused, clips):
+def test_rule_gets_unscaled_clipped_gradients_and_zeros_on_amp_overflow(fused, clips):
     model = nn.Conv2d(2, 3, 2).to(memory_format=torch.channels_last)
     plain = copy.deepcopy(model)
     optimizer = torch.optim.SGD(model.parameters(), 0.1, weight_decay=0.2, fused=fused)
@@ -65,7 +65,7 @@ def test_a_rule_sees_accumulated_unscaled_clipped_gradients_and_zeros_after_an_o
     assert scaler.get_scale() == 2**15 and optimizer._step_supports_amp_scaling == fused
 
 
-def test_a_rule_changes_the_gradient_of_a_closure_and_parameters_of_several_dtypes():
+def test_rule_supports_optimizer_closure_and_mixed_dtypes():
     class Shifts(Doubles):
         def exchange(self, weights, state, mix):
             return weights + 10 * self.tau
@@ -98,7 +98,7 @@ def rule_with(**members):
         (rule_with(init=lambda self, weights: {"a": np.zeros(1)}), "cannot be checkpointed: got numpy.ndarray in a"),
     ],
 )
-def test_a_wrong_rule_is_rejected(rule, complaint):
+def test_invalid_rule_is_rejected(rule, complaint):
     model = nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     with pytest.raises(ValueError, match=complaint), attach(model, optimizer, rule):
@@ -115,12 +115,12 @@ def test_a_wrong_rule_is_rejected(rule, complaint):
         ({"schedule": "ring", "trace": "events"}, "cannot run a rule"),
     ],
 )
-def test_options_with_which_a_rule_has_no_meaning_are_rejected(options, complaint):
+def test_options_incompatible_with_rule_are_rejected(options, complaint):
     with pytest.raises(ValueError, match=complaint):
         MatrixConfig(rule="gosgd:ChocoSign", **options).check(4)
 
 
-def test_a_gradient_hook_is_never_left_out_silently():
+def test_raises_if_gradient_hook_would_be_skipped():
     model = nn.Linear(2, 2)
     with pytest.raises(ValueError, match="a second optimizer"):
         attach(model, [torch.optim.SGD([one], 0.1) for one in model.parameters()], Doubles)
@@ -129,7 +129,7 @@ def test_a_gradient_hook_is_never_left_out_silently():
         exchange.step()
 
 
-def test_state_in_an_attribute_gets_a_warning(capsys):
+def test_warns_that_mutated_rule_attribute_is_not_checkpointed(capsys):
     class Forgetful(gosgd.UpdateRule):
         def exchange(self, weights, state, mix):
             self.last = weights
@@ -165,7 +165,7 @@ def released_schedule(step, workers, rule="default", local="default"):
         ("rule: 'gosgd:FedProx'", ("default", "default")),
     ],
 )
-def test_a_function_with_the_parameters_rule_and_local_still_receives_them(tmp_path, keys, received):
+def test_options_named_rule_or_local_reach_schedule_function_declaring_them(tmp_path, keys, received):
     given = load(
         "digits", [f"exchange={{method: matrix, schedule: '{__name__}:released_schedule', {keys}}}"], RunConfig
     )
@@ -176,7 +176,7 @@ def test_a_function_with_the_parameters_rule_and_local_still_receives_them(tmp_p
     assert not options.local_patterns() and (options.update_rule() is not None) == ("FedProx" in keys)
 
 
-def test_a_custom_method_keeps_its_own_options_rule_and_local():
+def test_custom_method_can_redefine_options_named_rule_and_local():
     class Options(MatrixConfig):
         rule: str = "mine"
         local: int = 3

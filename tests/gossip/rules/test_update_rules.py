@@ -157,7 +157,7 @@ def check_across_a_resume(team, folder, case, **arguments):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-def test_a_rule_equals_numpy_across_a_resume_and_counts_its_bytes(team, tmp_path, case):
+def test_rule_matches_numpy_reference_across_resume_and_counts_sent_bytes(team, tmp_path, case):
     check_across_a_resume(team, tmp_path, case)
 
 
@@ -174,19 +174,19 @@ def test_rules_on_gpus_equal_numpy(team, tmp_path, stand_in_log, case):
 @pytest.mark.parametrize(
     ("rule", "tau", "is_exact"), [("UpdateRule", 1, False), ("GradientTracking", 1, True), ("Scaffold", 3, True)]
 )
-def test_corrected_rules_reach_the_optimum_on_a_ring_and_plain_mixing_does_not(team, rule, tau, is_exact):
+def test_drift_corrected_rules_reach_optimum_unlike_plain_mixing(team, rule, tau, is_exact):
     job = team("matrix", M, {"schedule": "ring", "tau": tau, "rule": f"gosgd:{rule}"}, worker=Quadratic)
     distance = np.abs(job.ask("descend", 120) - OPTIMUM).max()
     assert distance < 1e-6 if is_exact else distance > 0.1
 
 
-def test_buffers_are_mixed_as_usual(team):
+def test_model_buffers_are_averaged_without_the_rule(team):
     job = team("matrix", 2, CASES["sign"][0], worker=Quadratic)
     assert job.ask("mixed_buffer") == [0.5, 0.5]
 
 
 @pytest.mark.slow
-def test_state_of_other_workers_or_another_topology_is_not_restored(team, tmp_path):
+def test_rule_state_is_reset_when_worker_count_or_topology_changes(team, tmp_path):
     options = CASES["sign"][0]
     first = team("matrix", 3, options, worker=Quadratic)
     first.ask("descend", 2)
@@ -213,7 +213,7 @@ class Disagrees(gosgd.UpdateRule):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("how", "notices"), [("gradient", 1), ("shape", 1), ("fewer", 2)])
-def test_workers_whose_calls_disagree_get_an_error(team, how, notices):
+def test_mismatched_mix_calls_across_workers_raise(team, how, notices):
     job = team("matrix", 3, {"schedule": "complete", "rule": Disagrees(how)}, worker=Quadratic)
     for worker in job.workers:
         worker.begin("descend", 2)
@@ -222,7 +222,7 @@ def test_workers_whose_calls_disagree_get_an_error(team, how, notices):
 
 
 @pytest.mark.slow
-def test_a_worker_that_mixes_after_the_end_of_another_gets_an_error(team):
+def test_mix_raises_after_peer_has_finished_training(team):
     job = team("matrix", 2, CASES["sign"][0], worker=Quadratic)
     job.ask("descend", 1)
     job.workers[1].begin("close")
@@ -231,7 +231,7 @@ def test_a_worker_that_mixes_after_the_end_of_another_gets_an_error(team):
 
 
 @pytest.mark.slow
-def test_push_sum_from_a_function_is_rejected_at_its_step(team):
+def test_rule_rejects_push_sum_matrix_from_schedule_function(team):
     job = team("matrix", 3, {"schedule": schedules.push, "rule": gosgd.UpdateRule}, worker=Quadratic)
     with pytest.raises(RemoteError, match="do not support push-sum"):
         job.ask("descend", 1)

@@ -47,7 +47,7 @@ def in_turn(workers, rounds, lr=0.0):
 @pytest.mark.parametrize(
     ("method", "options"), [("gosgd", {"rho": 0, "blocks": 2}), ("async_diloco", {"period": 1000}), ("none", {})]
 )
-def test_one_worker_gets_the_mean_of_all_without_calls_of_the_others(team, method, options):
+def test_context_loads_mean_weights_without_collective_call(team, method, options):
     job = team(method, 3, options, worker=Evaluator, kind="batch_norm")
     job.ask("start")
     job.ask("perturb")
@@ -74,7 +74,7 @@ def test_the_mean_is_weighted_by_mass_and_a_waiting_message_is_not_merged(team):
     assert np.array_equal(job.vectors(), before)
 
 
-def test_old_weights_are_left_out_with_a_warning_unless_the_script_has_waited_for_them(team):
+def test_stale_peer_weights_are_excluded_with_warning_unless_awaited(team):
     job = team("gosgd", 2, {"rho": 0}, worker=Evaluator)
     job.ask("start")
     job.ask("steps", 2, 0.1)
@@ -89,7 +89,7 @@ def test_old_weights_are_left_out_with_a_warning_unless_the_script_has_waited_fo
     assert job.workers[0].ask("inside")[1] == [0, 1]
 
 
-def test_the_first_use_makes_workers_with_large_weights_publish(team):
+def test_first_use_enables_weight_publishing_for_large_models(team):
     job = team("gosgd", 2, {"rho": 0}, worker=Large)
     job.ask("start")
     in_turn(job.workers, 2)
@@ -101,7 +101,7 @@ def test_the_first_use_makes_workers_with_large_weights_publish(team):
 
 
 @pytest.mark.parametrize(("method", "options"), [("easgd", {"tau": 2}), ("downpour", {"n_push": 2, "n_fetch": 4})])
-def test_the_consensus_of_a_method_with_a_central_variable_is_that_variable(team, method, options):
+def test_server_based_methods_use_central_weights_as_consensus(team, method, options):
     job = team(method, 1, options, worker=Evaluator)
     job.ask("start")
     (worker,) = job.workers
@@ -110,7 +110,7 @@ def test_the_consensus_of_a_method_with_a_central_variable_is_that_variable(team
     assert not np.array_equal(worker.ask("vector"), worker.ask("central"))
 
 
-def test_a_step_inside_the_block_is_refused_and_the_weights_return():
+def test_step_inside_context_raises_and_local_weights_are_restored():
     model = make_model("mlp")
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     with gosgd.attach(model, optimizer) as exchange:

@@ -33,7 +33,7 @@ def environment(monkeypatch):
     return be
 
 
-def test_a_process_that_nobody_launched_is_the_only_worker(environment):
+def test_job_defaults_to_single_worker_without_launcher(environment):
     environment()
     before = time.time()
     job = Job.from_environment()
@@ -45,7 +45,7 @@ def test_a_process_that_nobody_launched_is_the_only_worker(environment):
     job.directory.remove()
 
 
-def test_a_launchers_directory_is_used_and_belongs_to_it(environment):
+def test_job_uses_shm_directory_provided_by_launcher(environment):
     directory = ShmDirectory.create(3, 3)
     environment(RANK="2", WORLD_SIZE="3", GOSGD_JOB=str(directory.path))
     job = Job.from_environment()
@@ -64,13 +64,13 @@ def test_a_launchers_directory_is_used_and_belongs_to_it(environment):
         ({JOB: "/nowhere/job"}, "got job directory /nowhere/job, which is unreadable here"),
     ],
 )
-def test_an_environment_that_cannot_be_is_named(environment, variables, complaint):
+def test_invalid_environment_variables_are_reported(environment, variables, complaint):
     environment(**variables)
     with pytest.raises(ValueError, match=complaint):
         Job.from_environment()
 
 
-def test_a_worker_that_is_started_again_finds_its_own_exchange_among_those_of_a_program():
+def test_restarted_worker_rejoins_matching_exchange_among_several():
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
     def meet(attempt: str) -> tuple[ShmDirectory, Hosts]:
@@ -85,7 +85,7 @@ def test_a_worker_that_is_started_again_finds_its_own_exchange_among_those_of_a_
         directory.remove()
 
 
-def test_a_name_that_only_here_is_the_loopback_interface_selects_the_one_to_other_hosts():
+def test_hostname_resolving_to_loopback_selects_external_interface():
     """Debian maps the name of a host to 127.0.1.1 in /etc/hosts; gloo would listen there."""
     routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()[1:]]
     outwards = [name for name, target, *_ in routes if target == "00000000"]
@@ -121,7 +121,7 @@ def owns(process) -> bool:
     return any(map(leads_there, Path(f"/proc/{process.pid}/fd").iterdir()))
 
 
-def test_who_made_the_directory_and_leaves_early_does_not_keep_it(environment):
+def test_creator_releases_shm_directory_when_leaving_early(environment):
     environment()
     with launched(2) as environments, reaped([]) as workers:
         for rank, variables in enumerate(environments):
@@ -140,7 +140,7 @@ def test_who_made_the_directory_and_leaves_early_does_not_keep_it(environment):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["gosgd", "persyn"])
-def test_workers_that_come_late_meet_without_a_launcher(environment, method):
+def test_staggered_workers_rendezvous_without_launcher(environment, method):
     """As under srun or mpirun: rank 0 serves the store, and must keep it until the last worker has connected."""
     environment()
     options = {"rho": 0.5} if method == "gosgd" else {"tau": 2}
@@ -160,7 +160,7 @@ def impatient(log: str, *arguments: object) -> Worker:
     return Worker(*arguments)
 
 
-def test_a_worker_that_waits_for_others_at_the_start_says_so(environment, tmp_path):
+def test_worker_logs_while_waiting_for_rendezvous(environment, tmp_path):
     environment()
     log = tmp_path / "log"
     with launched(2) as (first, second), reaped([]) as workers:
@@ -179,7 +179,7 @@ def start_impatiently() -> None:
     Job.from_environment()
 
 
-def test_a_worker_gives_up_if_the_store_of_torchrun_does_not_answer(environment):
+def test_rendezvous_times_out_if_torchrun_store_is_unresponsive(environment):
     environment()
     with socket.create_server(("127.0.0.1", 0)) as silent, reaped([]) as workers:
         port = str(silent.getsockname()[1])
@@ -189,7 +189,7 @@ def test_a_worker_gives_up_if_the_store_of_torchrun_does_not_answer(environment)
             workers[0].answer()
 
 
-def test_processes_that_a_script_has_started_itself_are_not_taken_for_single_workers(environment, monkeypatch):
+def test_process_group_without_rank_environment_variables_is_rejected(environment, monkeypatch):
     environment()
     monkeypatch.setattr("torch.distributed.is_initialized", lambda: True)
     monkeypatch.setattr("torch.distributed.get_world_size", lambda: 4)

@@ -1,4 +1,4 @@
-"""A worker whose weights diverge spoils no other: it takes the job's weights, or the job ends with an error."""
+"""A diverged worker does not corrupt its peers: it reloads healthy weights, or the job ends with an error."""
 
 import logging
 import logging.handlers
@@ -72,7 +72,7 @@ def served(worker, peer, *call):
 
 
 @pytest.mark.parametrize("options", [{"rho": 0}, {"rho": 1, "blocks": 8, "slots": 2, "wire_dtype": "int8"}])
-def test_a_worker_with_a_bad_gradient_continues_with_the_weights_of_a_peer(team, options):
+def test_diverged_worker_recovers_from_peer_weights(team, options):
     job = started(team, "gosgd", 2, options)
     good, bad = job.workers
     assert served(bad, good, "train", True) is None
@@ -89,7 +89,7 @@ def test_a_worker_with_a_bad_gradient_continues_with_the_weights_of_a_peer(team,
 
 
 @pytest.mark.parametrize(("value", "says"), [(math.inf, "is not finite"), (1e12, "has exploded to 1e+12")])
-def test_a_single_bad_weight_is_neither_sent_nor_published(team, value, says):
+def test_weights_with_one_diverged_value_are_neither_sent_nor_published(team, value, says):
     job = started(team, "gosgd", 2, {"rho": 1, "peers": "uniform"})
     good, bad = job.workers
     for worker in (good, bad, good):
@@ -106,7 +106,7 @@ def test_a_single_bad_weight_is_neither_sent_nor_published(team, value, says):
     assert all(abs(weights).max() < 10 for _, _, weights in good.ask("published"))
 
 
-def test_a_worker_returns_to_its_script_while_its_peer_does_not_answer(team):
+def test_recovery_does_not_block_on_unresponsive_peer(team):
     """The peer may wait for it in a collective operation of the script."""
     job = started(team, "gosgd", 2, {"rho": 0, "blocks": 4, "slots": 2})
     good, bad = job.workers
@@ -141,7 +141,7 @@ def test_all_workers_end_with_an_error_if_all_have_diverged(team, method):
     ("method", "options"),
     [("easgd", {"mode": "async", "tau": 2, "order": "before_gradient"}), ("downpour", {"n_push": 5, "n_fetch": 4})],
 )
-def test_the_central_variable_stays_finite_and_replaces_the_weights(team, method, options):
+def test_diverged_worker_recovers_from_uncorrupted_central_weights(team, method, options):
     (worker,) = started(team, method, 1, options).workers
     worker.ask("spoil", math.nan)
     worker.ask("drift", np.zeros((1, len(worker.ask("vector"))), np.float32))
@@ -151,7 +151,7 @@ def test_the_central_variable_stays_finite_and_replaces_the_weights(team, method
     assert worker.ask("stats")["recoveries"] == 1
 
 
-def test_a_single_worker_keeps_large_weights_and_does_not_close_with_infinite_ones():
+def test_single_worker_allows_large_weights_but_close_raises_on_inf():
     model = make_model("mlp")
     exchange = gosgd.build("gosgd", model)
     exchange.step()
@@ -173,7 +173,7 @@ def test_weights_whose_norm_overflows_are_never_accepted():
 
 
 @pytest.mark.parametrize("fused", [False, True])
-def test_a_step_that_loss_scaling_skips_is_no_divergence(fused, caplog):
+def test_step_skipped_by_grad_scaler_does_not_trigger_recovery(fused, caplog):
     model = make_model("mlp")
     optimizer = torch.optim.Adam(model.parameters(), fused=fused)
     scaler = torch.amp.GradScaler("cpu")

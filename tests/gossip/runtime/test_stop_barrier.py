@@ -52,7 +52,7 @@ def test_all_workers_stop_after_the_same_step(barriers, seed):
     assert ended[0] >= 11
 
 
-def test_a_worker_in_the_middle_of_a_step_is_joined_there(barriers):
+def test_stop_takes_effect_after_furthest_step_already_started(barriers):
     assert barriers[1].begin(5)
     barriers[0].request()
     assert [barriers[0].begin(step) for step in (4, 5, 6)] == [True, True, False]
@@ -60,7 +60,7 @@ def test_a_worker_in_the_middle_of_a_step_is_joined_there(barriers):
     assert not barriers[1].begin(6)
 
 
-def test_a_worker_that_waits_in_vain_for_the_others_says_so(tmp_path):
+def test_barrier_times_out_when_peers_do_not_respond(tmp_path):
     alone = StopBarrier(FileStore(str(tmp_path / "store")), 0, 2, 0.1)
     alone.request()
     with pytest.raises(TimeoutError, match=r"the other workers did not publish their current step within 0\.1 s"):

@@ -1,4 +1,4 @@
-"""A method has one description of its kind, also if it was written with the flags and classes of earlier releases."""
+"""Method traits stay compatible with the flags and classes of earlier releases."""
 
 import pytest
 from torch import nn
@@ -26,7 +26,7 @@ FLAGS = ("collective", "rejoins", "has_server", "gossips", "has_mass", "shards",
         ("async_diloco", {}, "rejoins gossips shards averages_published"),
     ],
 )
-def test_the_flags_of_a_method_have_their_released_values(name, options, flags):
+def test_legacy_flags_of_builtin_methods_keep_their_values(name, options, flags):
     method = gosgd.gossip.METHODS.get(name)
     method = method.variant(method.Options.of(**options))
     assert [flag for flag in FLAGS if getattr(method, flag)] == flags.split()
@@ -42,7 +42,7 @@ def test_the_flags_of_a_method_have_their_released_values(name, options, flags):
         ({"collective": True, "shards": True}, LockstepTraits),
     ],
 )
-def test_a_method_that_sets_flags_has_the_kind_that_they_describe(flags, kind):
+def test_traits_are_derived_from_legacy_flags_of_custom_method(flags, kind):
     method = type("Own", (gosgd.NoExchange,), flags)
     found = method.supervision("own", method.Options())
     assert (type(found), found.method) == (kind, "own")
@@ -50,7 +50,7 @@ def test_a_method_that_sets_flags_has_the_kind_that_they_describe(flags, kind):
     assert type(gosgd.NoExchange.kind) is MethodTraits
 
 
-def test_a_method_can_still_bring_a_coordination_and_a_supervision():
+def test_legacy_coordination_and_supervision_overrides_still_work():
     class NeverResumes(Coordination):
         def reads_checkpoint(self, resume, restarted):
             return self._exchange.me.rank > 0

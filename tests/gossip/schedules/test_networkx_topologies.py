@@ -27,6 +27,6 @@ def test_a_graph_gets_metropolis_or_push_sum_weights(schedule, expected):
     ("graph", "complaint"),
     [(nx.path_graph(3), "3 nodes, expected 2"), (nx.Graph([(0, 1, {"weight": 0.1})]), "edge weights")],
 )
-def test_a_graph_that_would_be_misread_is_rejected(graph, complaint):
+def test_unsupported_graph_is_rejected(graph, complaint):
     with pytest.raises(ValueError, match=complaint):
         MatrixConfig(schedule=graph).check(2)

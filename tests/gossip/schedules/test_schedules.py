@@ -1,4 +1,4 @@
-"""Graphs, files and functions as schedules: known rates, periods, expected errors, and messages about mistakes."""
+"""Mixing schedules from graphs, files and functions: mixing rates, periods, consensus error and validation."""
 
 import itertools
 import math
@@ -33,7 +33,7 @@ def exchanges(schedule, workers, **options):
         ("complete", [2, 7], lambda m: 1),
     ],
 )
-def test_graphs_have_their_known_gaps(name, counts, gap):
+def test_topologies_have_known_spectral_gaps(name, counts, gap):
     for workers in counts:
         assert 1 - rate_of(exchanges(name, workers)).factor == pytest.approx(gap(workers), abs=1e-12)
 
@@ -45,7 +45,7 @@ def test_one_peer_exponential_is_exact_only_for_powers_of_two():
     assert rate_of(exchanges("one_peer_exponential", 6)).factor == pytest.approx(second ** (1 / 3))
 
 
-def test_the_base_graph_reaches_the_mean_of_any_number_of_workers_with_one_peer_at_a_time():
+def test_base_graph_averages_exactly_with_one_peer_per_round():
     for workers in range(1, 70):
         product, matrices = np.eye(workers), graphs.base_graph(workers)
         for matrix in matrices:
@@ -55,7 +55,7 @@ def test_the_base_graph_reaches_the_mean_of_any_number_of_workers_with_one_peer_
         assert len(matrices) <= 2 * math.log2(workers) + 2
 
 
-def test_random_matchings_have_the_rate_of_their_expectation_and_follow_the_seed():
+def test_random_matching_has_expected_mixing_rate_and_depends_on_seed():
     found = exchanges("random_matching", 16)
     assert not found.is_periodic
     assert rate_of(found).factor ** 2 == pytest.approx(1 / 2 - 1 / 30, abs=0.01)
@@ -63,13 +63,13 @@ def test_random_matchings_have_the_rate_of_their_expectation_and_follow_the_seed
     assert not np.array_equal(config.with_seed(1).matrix(0, 16), config.matrix(0, 16))
 
 
-def test_the_rate_of_push_sum_is_the_second_eigenvalue_over_the_period():
+def test_push_sum_mixing_rate_matches_second_eigenvalue():
     second = sorted(abs(np.linalg.eigvals(schedules.push(1, 6) @ schedules.push(0, 6))))[-2]
     assert rate_of(exchanges(schedules.push, 6)).factor == pytest.approx(second**0.5)
 
 
 @pytest.mark.parametrize(("period", "tau"), [(64, 1), (200, 1), (7, 30_000)])
-def test_rare_exchanges_have_their_period_traffic_and_error(period, tau):
+def test_infrequent_averaging_has_expected_period_traffic_and_error(period, tau):
     config = MatrixConfig(schedule=schedules.average_every, period=period, tau=tau)
     schedule = config.exchanges(8)
     assert (schedule[0].exchanges.is_periodic, schedule[0].exchanges.steps) == (True, period * tau)
@@ -77,7 +77,7 @@ def test_rare_exchanges_have_their_period_traffic_and_error(period, tau):
     assert stationary(config, 8).value == pytest.approx(7 * (period * tau - 1) / 2)
 
 
-def test_exchanges_that_end_have_no_period_and_a_list_is_searched_to_its_end():
+def test_period_search_handles_finite_schedules():
     ending = exchanges(lambda step, workers: graphs.ring(workers) if step < 50 else None, 4)
     assert (ending.is_periodic, ending.searched) == (False, 100_000)
     assert exchanges(lambda step, workers: ([graphs.ring(workers)] * 120)[step], 4).searched == 120
@@ -85,14 +85,14 @@ def test_exchanges_that_end_have_no_period_and_a_list_is_searched_to_its_end():
 
 @pytest.mark.parametrize("clock", ["round", "tick"])
 @pytest.mark.parametrize("rate", [0.3, 0.4, 1.0])
-def test_the_complete_graph_is_persyn_at_any_rate(rate, clock):
+def test_complete_graph_has_same_consensus_error_as_persyn(rate, clock):
     graph, persyn = MatrixConfig(schedule="complete", **MatrixConfig.at_rate(rate)), PerSynConfig(rho=rate)
     np.testing.assert_allclose(expected(graph, 5, 1, 99, clock), expected(persyn, 5, 1, 99, clock), atol=1e-12)
     assert stationary(graph, 5).value == pytest.approx(stationary(persyn, 5).value)
 
 
 @pytest.mark.parametrize("schedule", [*graphs.GRAPHS, schedules.push, schedules.ring_and_center])
-def test_simulation_expectation_and_long_run_error_agree(schedule):
+def test_simulated_expected_and_stationary_consensus_errors_agree(schedule):
     config = MatrixConfig(schedule=schedule, tau=2)
     simulated = simulate(config, ConsensusSimConfig(8, 2000, 30, repeats=4)).mean / 2000
     exact = expected(config, 8, 1, 1200)
@@ -103,7 +103,7 @@ def test_simulation_expectation_and_long_run_error_agree(schedule):
 
 
 @pytest.mark.parametrize("name", graphs.GRAPHS)
-def test_every_graph_exists_for_one_worker(name):
+def test_every_topology_is_identity_for_single_worker(name):
     assert np.array_equal(MatrixConfig(schedule=name).matrix(0, 1), np.eye(2))
 
 
@@ -124,19 +124,19 @@ UNSEEDED = itertools.cycle([graphs.ring(4), graphs.star(4)])
         (schedules.wrong_later, "step 4: got a sum of 0.5"),
     ],
 )
-def test_a_doubtful_schedule_gets_a_warning_with_the_cause(schedule, cause):
+def test_problematic_schedule_warns_with_cause(schedule, cause):
     (warning,) = MatrixConfig(schedule=schedule).warnings(4)
     assert cause in warning
 
 
-def test_a_rare_exchange_connects_a_graph():
+def test_infrequent_global_average_avoids_disconnected_graph_warning():
     def hierarchical(step, workers):
         return schedules.halves(step, workers) if (step + 1) % 500 else schedules.averaging(step, workers)
 
     assert MatrixConfig(schedule=hierarchical).warnings(4) == []
 
 
-def test_push_sum_ends_when_a_worker_has_lost_its_mass():
+def test_push_sum_raises_when_worker_weight_vanishes():
     with pytest.raises(UserError, match=r"push-sum weight of worker w1 has fallen"):
         simulate(MatrixConfig(schedule=CHAIN), ConsensusSimConfig(4, 2, 100))
 
@@ -158,7 +158,7 @@ def test_push_sum_ends_when_a_worker_has_lost_its_mass():
         ({"schedule": [np.eye(7), 2 * np.eye(7)]}, "matrix 2: got a sum of 2"),
     ],
 )
-def test_a_wrong_schedule_is_refused(options, complaint):
+def test_invalid_schedule_is_rejected(options, complaint):
     with pytest.raises(UserError, match=complaint):
         MatrixConfig.of(**options).warnings(7)
 
@@ -175,7 +175,7 @@ def test_a_wrong_schedule_is_refused(options, complaint):
         b'Gr\xf6\xdfe\n\n"",a,b\na, 0, 1\nb,"0,25","0,75"\n',
     ],
 )
-def test_a_csv_file_is_read_as_programs_and_people_write_it(tmp_path, content):
+def test_matrix_csv_accepts_common_format_variants(tmp_path, content):
     (tmp_path / "k.csv").write_bytes(content)
     assert read_matrices(tmp_path / "k.csv").tolist() == [[[0, 1], [0.25, 0.75]]]
 
@@ -194,13 +194,13 @@ def test_a_csv_file_is_read_as_programs_and_people_write_it(tmp_path, content):
         ("k.npy", "1,0\n0,1", "expected a file from numpy.save"),
     ],
 )
-def test_a_wrong_file_is_refused_with_its_line(tmp_path, name, content, complaint):
+def test_invalid_matrix_file_is_rejected_with_line_number(tmp_path, name, content, complaint):
     (tmp_path / name).write_text(content)
     with pytest.raises(UserError, match=complaint):
         read_matrices(tmp_path / name)
 
 
-def test_the_matrices_of_a_file_take_turns(tmp_path):
+def test_schedule_cycles_through_matrices_in_file(tmp_path):
     matrices = graphs.base_graph(3)
     np.save(tmp_path / "k.npy", matrices)
     np.savetxt(tmp_path / "k.csv", np.vstack(matrices), delimiter=",")

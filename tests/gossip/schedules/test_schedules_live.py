@@ -95,14 +95,14 @@ def check_training(job, after, mean, trace):
 @pytest.mark.parametrize(
     "case", [one if one in IN_CI else pytest.param(one, marks=pytest.mark.nightly) for one in CASES]
 )
-def test_weights_consensus_and_replay_are_those_of_numpy(team, tmp_path, case):
+def test_weights_consensus_and_replay_match_numpy_reference(team, tmp_path, case):
     options, matrices = CASES[case]
     check_training(team("matrix", M, options, worker=Descending, trace=tmp_path), *expected(matrices), tmp_path)
 
 
 @pytest.mark.gpu(devices=3)
 @pytest.mark.parametrize(("case", "workers"), [("push_sum", 3), ("base_graph", 3), ("push_sum", 4)])
-def test_workers_on_own_and_on_shared_gpus_have_the_same_weights(team, tmp_path, stand_in_log, case, workers):
+def test_dedicated_and_shared_gpus_match_numpy_reference(team, tmp_path, stand_in_log, case, workers):
     matrices = in_turns(case, workers) if case == "base_graph" else lambda step: schedules.push(step, workers)
     job = team("matrix", workers, CASES[case][0], worker=Descending, trace=tmp_path, device="cuda")
     check_training(job, *expected(matrices, workers), tmp_path)
@@ -111,7 +111,7 @@ def test_workers_on_own_and_on_shared_gpus_have_the_same_weights(team, tmp_path,
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("case", "with_state"), [("push_sum", True), ("push_sum", False), ("tau", True)])
-def test_a_resumed_job_continues_the_schedule_and_its_masses(team, case, with_state):
+def test_resume_restores_schedule_position_and_push_sum_weights(team, case, with_state):
     options, matrices = CASES[case]
     first, second = (team("matrix", M, options, worker=Descending) for _ in range(2))
     first.ask("start")
@@ -121,7 +121,7 @@ def test_a_resumed_job_continues_the_schedule_and_its_masses(team, case, with_st
 
 
 @pytest.mark.parametrize("differs", ["time", "edges", "entries"])
-def test_workers_with_different_matrices_name_the_step_instead_of_waiting(team, differs):
+def test_mismatched_matrices_raise_with_step_number_instead_of_hanging(team, differs):
     job = team("matrix", 2, {"schedule": schedules.by_rank, "differs": differs}, worker=Descending)
     job.ask("start")
     job.workers[1].begin("descend", 4)
@@ -129,7 +129,7 @@ def test_workers_with_different_matrices_name_the_step_instead_of_waiting(team, 
         job.workers[0].ask("descend", 4)
 
 
-def test_workers_with_different_files_do_not_start(team, tmp_path):
+def test_start_fails_when_matrix_files_differ_across_workers(team, tmp_path):
     file = tmp_path / "k.csv"
     file.write_text("0.5,0.5\n0.5,0.5")
     job = team("matrix", 2, {"schedule": file}, absent=[1], worker=Descending)

@@ -28,7 +28,7 @@ def check(workers, *overrides):
     return main([*command("run", "data.batch_size=1", *overrides), f"--workers={workers}", "--dry-run"])
 
 
-def test_only_a_chosen_max_workers_limits_a_new_job(capsys):
+def test_worker_count_is_limited_only_by_explicit_max_workers(capsys):
     assert check(65) == 0
     assert check(66, "run.max_workers=65") == 2
     assert "expected at most run.max_workers = 65" in capsys.readouterr().err
@@ -40,7 +40,7 @@ def large_points():
     return dataset
 
 
-def test_a_job_that_does_not_fit_is_rejected_with_the_workers_that_would(capsys, monkeypatch):
+def test_job_exceeding_memory_is_rejected_with_suggested_worker_count(capsys, monkeypatch):
     def advice(*overrides):
         assert check(256, *overrides) == 2
         return int(re.search(r"set --workers (\d+)", capsys.readouterr().err)[1])
@@ -62,7 +62,7 @@ def test_the_default_hang_threshold_grows_only_on_an_overloaded_host(monkeypatch
 
 
 @pytest.mark.parametrize("step_time", [0.1, [0.1, 0.3] * 32, "support.simulated_jobs:taking_turns"])
-def test_the_step_times_of_all_workers_equal_those_of_each(step_time):
+def test_vectorized_step_times_match_per_worker_step_times(step_time):
     times = StepTimes(SimulateConfig(step_time=step_time, jitter=0.7), 64, seed=1)
     for step in range(250, 260):
         assert times.of_all(step).tolist() == [times.of(rank, step) for rank in range(64)]
@@ -112,7 +112,7 @@ SYNCHRONOUS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("method", SYNCHRONOUS)
 @pytest.mark.in_ci("ring", "fully_sync")
-def test_the_communication_of_a_large_simulation_does_not_change_the_result(method, tmp_path):
+def test_large_scale_communication_path_gives_identical_result(method, tmp_path):
     settings = f"exchange={SYNCHRONOUS[method]}", "run.workers=5"
     train("small", *settings)
     with commands.Command(tmp_path, command("large", *settings), commands.environment(), as_large_simulation) as large:

@@ -33,26 +33,26 @@ def arrivals(network, *messages):
     ],
 )
 @pytest.mark.parametrize("latency", [0.0, 0.25])
-def test_connections_share_both_links(messages, expected, latency):
+def test_concurrent_messages_share_uplink_and_downlink_bandwidth(messages, expected, latency):
     assert arrivals(Network(4, 100, latency), *messages) == pytest.approx([time + latency for time in expected])
 
 
-def test_ranks_share_the_link_of_their_node_and_have_their_own_inside_it():
+def test_ranks_share_inter_node_bandwidth_but_not_intra_node():
     network = Network(3, [100, 100, 10], 0.25, ranks_per_node=2, intra_node_bytes_per_s=1000)
     messages = (0, 2, 100, 0), (1, 3, 100, 0), (1, 0, 100, 0), (2, 4, 100, 0)
     assert arrivals(network, *messages) == pytest.approx([2.25, 2.25, 0.1, 10.25])
 
 
-def test_step_times_may_have_a_unit():
+def test_step_time_parses_unit_suffixes():
     assert SimulateConfig(step_time="100ms").step_time == 0.1
     assert SimulateConfig(step_time=["2 s", 1]).step_time == [2, 1]
 
 
-def test_without_a_limit_a_message_takes_only_the_latency():
+def test_transfer_time_equals_latency_at_infinite_bandwidth():
     assert arrivals(Network(2, math.inf, 0.5), (0, 1, 10**9, 1), (0, 1, 10**9, 1)) == [1.5, 1.5]
 
 
-def test_the_all_reduce_takes_as_long_as_its_messages_around_a_ring():
+def test_all_reduce_time_matches_simulated_ring_all_reduce():
     network = Network(5, 100, 0.1)
     for _ in range(2 * 4):
         arrivals(network, *[(rank, (rank + 1) % 5, 1000 // 5, network.now) for rank in range(5)])
@@ -81,5 +81,5 @@ def test_jitter_is_log_normal_with_mean_one_and_follows_the_seed():
 
 
 @pytest.mark.parametrize("bandwidth", ["1Gbit/s", "1 Gbps", "1000Mbit/s", "125MB/s", "1e9bit/s"])
-def test_bits_and_bytes_are_told_apart(bandwidth):
+def test_bandwidth_parses_bit_and_byte_units(bandwidth):
     assert SimulateConfig(step_time=1.0, bandwidth=bandwidth).bytes_per_s == 125e6

@@ -107,7 +107,7 @@ def test_a_message_is_merged_only_after_it_has_arrived():
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.in_ci("gosgd_blocks", "downpour")
-def test_delays_of_the_processes_do_not_change_the_result(method, monkeypatch):
+def test_wall_clock_delays_do_not_change_result(method, monkeypatch):
     train("plain", METHODS[method], IRREGULAR)
     monkeypatch.setenv("DELAYS", "1")
     train("delayed", METHODS[method], IRREGULAR)
@@ -115,7 +115,7 @@ def test_delays_of_the_processes_do_not_change_the_result(method, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_worker_that_is_slow_to_pass_its_last_turn_is_not_skipped(monkeypatch):
+def test_worker_with_slow_clock_shutdown_is_not_marked_unresponsive(monkeypatch):
     close = AsynchronousClock.close
 
     def close_late(clock):
@@ -141,7 +141,7 @@ def test_a_recovery_from_diverged_weights_is_reproducible(monkeypatch):
 @pytest.mark.parametrize("method", ["gosgd", "downpour", "none", "balanced_sync"])
 @pytest.mark.parametrize("fault", ["SIGKILL", "SIGTERM"])
 @pytest.mark.in_ci("SIGKILL-gosgd", "SIGKILL-downpour")
-def test_the_summary_reports_a_worker_that_was_lost(method, fault, monkeypatch, capsys):
+def test_summary_reports_failed_worker(method, fault, monkeypatch, capsys):
     monkeypatch.setenv("FAULT", fault)
     result = train("run", METHODS[method], IRREGULAR)
     assert any(reason.startswith("worker 1 ") for reason in reasons(result))
@@ -151,7 +151,7 @@ def test_the_summary_reports_a_worker_that_was_lost(method, fault, monkeypatch, 
 
 
 @pytest.mark.slow
-def test_a_restart_of_all_workers_continues_with_the_clocks_of_the_checkpoint(monkeypatch):
+def test_full_restart_restores_simulated_clocks_from_checkpoint(monkeypatch):
     settings = [METHODS["persyn"], IRREGULAR, "run.checkpoint_every=4"]
     plain = train("plain", *settings)
     monkeypatch.setenv("FAULT", "SIGKILL")
@@ -163,7 +163,7 @@ def test_a_restart_of_all_workers_continues_with_the_clocks_of_the_checkpoint(mo
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["gosgd", "downpour"])
 @pytest.mark.in_ci("downpour")
-def test_a_resumed_job_continues_its_time_and_says_that_it_may_differ(method, capsys):
+def test_resume_continues_simulated_time_and_is_noted_in_summary(method, capsys):
     train("run", METHODS[method])
     result = train("run", METHODS[method], "train.steps=30", "--resume", "auto")
     assert 30 <= result["simulated_seconds"] <= 32
@@ -195,7 +195,7 @@ def train_with_pause(program, may_continue):
 
 
 @pytest.mark.slow
-def test_a_short_pause_changes_nothing():
+def test_short_worker_pause_does_not_change_result():
     def others_have_noticed():
         return any(Path(os.environ["GOSGD_SHM_DIR"]).glob("*/turns/waiting/*"))
 
@@ -205,7 +205,7 @@ def test_a_short_pause_changes_nothing():
 
 
 @pytest.mark.slow
-def test_the_others_take_all_steps_during_a_long_pause():
+def test_peers_finish_job_while_one_worker_is_suspended():
     result = train_with_pause(impatient, Path("paused/workers/0/timeline.json").exists)
     assert reasons(result) == ["worker 1 was unresponsive"]
     assert result["mass_total"] == 1
@@ -240,7 +240,7 @@ def test_the_python_interface_takes_a_function_for_the_step_time():
         ("simulate.latency=5 parsecs", "5ms"),
     ],
 )
-def test_what_cannot_be_simulated_is_rejected_with_the_fix(override, expected, capsys):
+def test_unsupported_configuration_is_rejected_with_hint(override, expected, capsys):
     assert main([*command("run", override), "--dry-run"]) == 2
     assert expected in capsys.readouterr().err
     assert main(["validate", "job.yaml", override]) == 2

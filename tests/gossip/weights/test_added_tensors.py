@@ -134,7 +134,7 @@ def in_turn(workers, rounds):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["unfrozen", "added", "changed", "outside", "kept"])
-def test_the_last_worker_ends_with_the_mean_of_an_added_tensor(team, kind):
+def test_final_model_averages_tensor_added_during_training(team, kind):
     """Without regular messages, the worker that has announced the tensor gives the other half of the mass."""
     job = team("gosgd", 2, {"rho": 0}, worker=Script, kind=kind)
     job.ask("start")
@@ -149,7 +149,7 @@ def test_the_last_worker_ends_with_the_mean_of_an_added_tensor(team, kind):
     assert job.ask("warnings") == [[], []]
 
 
-def test_a_restarted_worker_gets_a_layer_that_its_script_has_not_unfrozen(team):
+def test_restarted_worker_receives_layer_unfrozen_before_restart(team):
     job = team("gosgd", 2, {"rho": 0.5}, worker=Script, kind="unfrozen")
     job.ask("start")
     job.ask("begin")
@@ -169,14 +169,14 @@ def test_a_restarted_worker_gets_a_layer_that_its_script_has_not_unfrozen(team):
     assert np.all(restarted.ask("value") == 0.25)
 
 
-def test_another_method_warns_at_the_first_step(team):
+def test_persyn_warns_about_unexchanged_weight_copy_in_optimizer(team):
     job = team("persyn", 2, {"tau": 2}, worker=Script, kind="kept")
     job.ask("train")
     (warning,) = job.workers[0].ask("warnings")
     assert "'slow of 2.weight in optimizer 0' is a copy of the weights that the optimizer keeps" in warning
 
 
-def test_attach_accepts_an_optimizer_of_master_copies():
+def test_attach_accepts_optimizer_over_float32_master_weights():
     model = make_model("mlp").bfloat16()
     optimizer = torch.optim.SGD([parameter.detach().float().requires_grad_() for parameter in model.parameters()], 0.1)
     with gosgd.attach(model, optimizer) as exchange:

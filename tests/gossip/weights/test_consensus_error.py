@@ -38,7 +38,7 @@ def test_the_error_of_many_workers_needs_no_copy_of_all_their_weights():
 @pytest.mark.slow
 @pytest.mark.parametrize("dimension", [100, 4096, 20_001, 100_000], ids=["all", "all blocks", "with a tail", "sampled"])
 @pytest.mark.parametrize("workers", [2, 8])
-def test_the_estimate_is_right_over_random_vectors(dimension, workers):
+def test_online_estimate_matches_true_error_on_random_weights(dimension, workers):
     """E ||w_r - w_s||^2 = 2 epsilon / (M - 1); layers of unlike scale, so that a sample of blocks has to be fair."""
     torch.manual_seed(dimension + workers)
     generator = random.Random(workers)
@@ -78,7 +78,7 @@ def test_the_estimate_is_zero_at_a_consensus():
     assert estimate.error(8) == 0
 
 
-def test_the_estimate_follows_a_change():
+def test_online_estimate_tracks_changing_error():
     estimate, zeros = OnlineEstimate(), torch.zeros(100)
     for _ in range(60):
         estimate.observe(zeros, zeros + 1)
@@ -87,7 +87,7 @@ def test_the_estimate_follows_a_change():
     assert estimate.error(2) == pytest.approx(0.5, rel=0.4)
 
 
-def test_the_sample_depends_on_the_seed_alone():
+def test_online_estimate_is_deterministic_given_seed():
     torch.manual_seed(0)
     mine, theirs = torch.randn(2, 100_000)
 

@@ -1,4 +1,4 @@
-"""The exchanged vector: a model whose tensors are views of it trains exactly as one whose tensors are its own."""
+"""A model whose tensors are views of the flat vector trains exactly like an unflattened copy."""
 
 import copy
 import math
@@ -23,7 +23,7 @@ def tensors(model: nn.Module) -> dict[str, torch.Tensor]:
     return dict([*model.named_parameters(), *model.named_buffers()])
 
 
-def test_modules_travel_together_with_all_parameters_in_front():
+def test_multiple_modules_share_one_vector_with_parameters_first():
     first, second = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4)), nn.BatchNorm1d(5)
     flat = FlatParameters([first, second])
     with torch.no_grad():
@@ -48,7 +48,7 @@ def test_every_floating_tensor_is_a_view_and_keeps_its_values():
     assert not flat.vector.requires_grad
 
 
-def test_a_change_of_the_vector_reaches_the_model_and_the_reverse():
+def test_flat_vector_and_model_share_storage():
     model = convolutional()
     flat = FlatParameters(model)
     flat.vector.fill_(0.5)
@@ -58,7 +58,7 @@ def test_a_change_of_the_vector_reaches_the_model_and_the_reverse():
     assert (flat.vector == 3).sum() == model[0].weight.numel()
 
 
-def test_batch_statistics_travel_and_counters_do_not():
+def test_running_stats_are_flattened_but_num_batches_tracked_is_not():
     model = convolutional()
     flat = FlatParameters(model)
     model(torch.randn(4, 3, 8, 8))
@@ -69,7 +69,7 @@ def test_batch_statistics_travel_and_counters_do_not():
 
 @settings(max_examples=30)
 @given(st.lists(st.integers(1, 40), min_size=2, max_size=5), st.booleans())
-def test_views_do_not_overlap_and_gaps_are_zero(widths, bias):
+def test_views_do_not_overlap_and_padding_is_zero(widths, bias):
     model = nn.Sequential(*(nn.Linear(a, b, bias=bias) for a, b in pairwise(widths)))
     flat = FlatParameters(model)
     with torch.no_grad():
@@ -103,7 +103,7 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, channels_last: boo
     ],
     ids=["sgd", "adamw"],
 )
-def test_training_is_that_of_an_unflattened_twin(optimizer, channels_last):
+def test_training_matches_unflattened_model(optimizer, channels_last):
     torch.manual_seed(0)
     model = convolutional()
     if channels_last:
@@ -125,7 +125,7 @@ def test_channels_last_strides_are_kept():
     assert torch.equal(model.weight, before)
 
 
-def test_a_tensor_with_gaps_becomes_dense():
+def test_non_contiguous_parameter_becomes_contiguous():
     model = nn.Linear(4, 4, bias=False)
     model.weight = nn.Parameter(torch.arange(32.0).view(4, 8)[:, ::2])
     before = model.weight.detach().clone()
@@ -134,7 +134,7 @@ def test_a_tensor_with_gaps_becomes_dense():
     assert torch.equal(model.weight, before)
 
 
-def test_tied_parameters_stay_one():
+def test_tied_parameters_stay_tied():
     model = nn.Sequential(nn.Linear(6, 6), nn.Linear(6, 6))
     model[1].weight = model[0].weight
     flat = FlatParameters(model)
@@ -149,12 +149,12 @@ def test_tied_parameters_stay_one():
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float16, torch.bfloat16])
-def test_any_one_floating_type_will_do(dtype):
+def test_flat_vector_uses_model_dtype(dtype):
     flat = FlatParameters(nn.Linear(3, 3).to(dtype))
     assert flat.vector.dtype == dtype
 
 
-def test_mixed_types_share_a_vector_of_the_widest_and_keep_their_own():
+def test_mixed_dtypes_use_widest_vector_and_keep_parameter_dtypes():
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2).double())
     flat = FlatParameters(model)
     flat.load(torch.ones_like(flat.vector))
@@ -162,13 +162,13 @@ def test_mixed_types_share_a_vector_of_the_widest_and_keep_their_own():
     assert all(bool((parameter == 1).all()) for parameter in model.parameters())
 
 
-def test_mixed_devices_are_refused():
+def test_mixed_devices_are_rejected():
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2, device="meta"))
     with pytest.raises(ValueError, match=r"more than one device: cpu .*, meta"):
         FlatParameters(model)
 
 
-def test_complex_parameters_are_refused_and_complex_buffers_stay_out_with_a_word_unless_they_are_constants(caplog):
+def test_complex_parameters_raise_and_persistent_complex_buffers_warn(caplog):
     model = nn.Linear(2, 2)
     model.register_buffer("turns", torch.ones(4, dtype=torch.complex64), persistent=False)
     assert FlatParameters(model).dimension == 32
@@ -182,12 +182,12 @@ def test_complex_parameters_are_refused_and_complex_buffers_stay_out_with_a_word
         FlatParameters(model)
 
 
-def test_a_model_without_weights_is_refused():
+def test_model_without_parameters_is_rejected():
     with pytest.raises(ValueError, match="ReLU has no floating-point parameters"):
         FlatParameters(nn.ReLU())
 
 
-def test_the_fingerprint_is_of_names_shapes_and_type():
+def test_fingerprint_depends_on_names_shapes_and_dtype():
     prints = [
         FlatParameters(nn.Linear(3, 4)).fingerprint,
         FlatParameters(nn.Linear(4, 3)).fingerprint,
@@ -209,7 +209,7 @@ BREAKS = {
 
 
 @pytest.mark.parametrize("how", BREAKS)
-def test_broken_aliasing_is_noticed(how):
+def test_check_raises_when_tensor_no_longer_aliases_flat_vector(how):
     model = convolutional()
     flat = FlatParameters(model)
     BREAKS[how](model)
@@ -231,14 +231,14 @@ def test_broken_aliasing_is_noticed(how):
     ],
     ids=["load_state_dict", "to the same device", "requires_grad", "eval", "zero_grad", "training"],
 )
-def test_operations_that_keep_the_tensors_pass_the_check(harmless):
+def test_check_passes_after_operations_that_preserve_aliasing(harmless):
     model = convolutional()
     flat = FlatParameters(model)
     harmless(model)
     flat.check()
 
 
-def test_parameters_come_first_and_buffers_behind_them():
+def test_parameters_precede_buffers_in_flat_vector():
     model = convolutional()
     flat = FlatParameters(model)
     flat.vector[: flat.parameter_size] = 3.0
@@ -258,7 +258,7 @@ def move_a_parameter(model: nn.Module) -> None:
 
 
 @pytest.mark.parametrize(("move", "name"), [(assign_a_buffer, "1.running_mean"), (move_a_parameter, "4.weight")])
-def test_a_tensor_that_was_given_other_memory_comes_back_with_its_values(move, name):
+def test_check_relinks_reallocated_tensor_and_keeps_its_values(move, name):
     model = convolutional()
     flat = FlatParameters(model)
     move(model)
@@ -293,7 +293,7 @@ def test_buffers_that_training_changes_are_exchanged_and_others_are_not(caplog):
     assert not caplog.messages
 
 
-def test_a_buffer_of_another_type_stays_out_with_a_warning(caplog):
+def test_buffer_with_different_dtype_is_excluded_with_warning(caplog):
     model = Buffered()
     model.register_buffer("moments", torch.zeros(3, dtype=torch.float64))
     assert FlatParameters(model).dimension == FlatParameters(Buffered()).dimension
@@ -302,7 +302,7 @@ def test_a_buffer_of_another_type_stays_out_with_a_warning(caplog):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex128])
-def test_frozen_parameters_stay_out_and_must_be_equal(dtype, caplog):
+def test_frozen_parameters_are_excluded_but_fingerprinted(dtype, caplog):
     def adapted(value: float) -> nn.Module:
         frozen = nn.Linear(40, 40, dtype=dtype).requires_grad_(False)
         nn.init.constant_(frozen.weight, value)
@@ -320,7 +320,7 @@ def test_frozen_parameters_stay_out_and_must_be_equal(dtype, caplog):
         flat.check_complete()
 
 
-def test_a_layer_that_is_replaced_later_is_not_trained_alone():
+def test_layer_replaced_after_flattening_is_rejected():
     model = convolutional()
     flat = FlatParameters(model)
     model[4] = nn.Linear(model[4].in_features, 7)
@@ -328,7 +328,7 @@ def test_a_layer_that_is_replaced_later_is_not_trained_alone():
         flat.check_complete()
 
 
-def test_a_buffer_keeps_its_last_finite_values():
+def test_non_finite_buffer_entries_revert_to_last_finite_values():
     model = convolutional()
     flat = FlatParameters(model)
     model[1].running_var.fill_(3.0)
@@ -339,7 +339,7 @@ def test_a_buffer_keeps_its_last_finite_values():
     assert model[1].running_var.tolist() == [3.0, 3.0, 3.0, 3.0, 5.0]
 
 
-def test_the_first_parameter_that_is_not_finite_is_named():
+def test_nonfinite_returns_name_of_first_nan_or_inf_parameter():
     model = convolutional()
     flat = FlatParameters(model)
     assert flat.nonfinite() is None
@@ -349,7 +349,7 @@ def test_the_first_parameter_that_is_not_finite_is_named():
     assert flat.nonfinite() == "4.bias"
 
 
-def test_a_lazy_layer_is_refused_until_the_model_has_run_once():
+def test_lazy_module_is_rejected_before_first_forward():
     model = nn.Sequential(nn.LazyLinear(4), nn.Linear(4, 2))
     with pytest.raises(ValueError, match=r"'0\.weight' of a lazy layer .*; call the model once before"):
         FlatParameters(model)
@@ -357,7 +357,7 @@ def test_a_lazy_layer_is_refused_until_the_model_has_run_once():
     FlatParameters(model)
 
 
-def test_the_model_computes_with_other_weights_for_a_while():
+def test_replaced_context_swaps_weights_and_restores_them_on_exception():
     model = convolutional().eval()
     flat = FlatParameters(model)
     other, before = torch.zeros_like(flat.vector), flat.vector.clone()

@@ -29,7 +29,7 @@ def one_weight(optimizer_class=torch.optim.SGD):
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_the_updates_are_those_of_the_higher_learning_rate(name):
+def test_scaled_step_matches_optimizer_with_higher_learning_rate(name):
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 1))
     reference = copy.deepcopy(model)
     optimizer = OPTIMIZERS[name](model, 0.125)
@@ -44,7 +44,7 @@ def test_the_updates_are_those_of_the_higher_learning_rate(name):
 
 
 @pytest.mark.parametrize("keyword", [False, True])
-def test_a_closure_reads_and_sets_the_learning_rate_of_the_script(keyword):
+def test_closure_reads_and_writes_unscaled_learning_rate(keyword):
     weight, optimizer = one_weight()
     scaled(optimizer)
 
@@ -56,7 +56,7 @@ def test_a_closure_reads_and_sets_the_learning_rate_of_the_script(keyword):
     assert (weight.item(), optimizer.param_groups[0]["lr"]) == (6.0, 3.0)
 
 
-def test_a_subclass_that_calls_its_base_is_scaled_once():
+def test_optimizer_calling_super_step_is_scaled_once():
     class Subclass(torch.optim.SGD):
         def step(self, closure=None):
             return super().step(closure)
@@ -68,7 +68,7 @@ def test_a_subclass_that_calls_its_base_is_scaled_once():
     assert (weight.item(), optimizer.param_groups[0]["lr"]) == (2.0, 1.0)
 
 
-def test_an_optimizer_that_decays_its_own_learning_rate_keeps_doing_so():
+def test_learning_rate_decay_inside_optimizer_step_is_preserved():
     class Decaying(torch.optim.Optimizer):
         def __init__(self, parameters, lr):
             super().__init__(parameters, {"lr": lr})
@@ -82,7 +82,7 @@ def test_an_optimizer_that_decays_its_own_learning_rate_keeps_doing_so():
     assert optimizer.param_groups[0]["lr"] == 0.5
 
 
-def test_the_factor_does_not_stay_after_a_step_that_failed():
+def test_learning_rate_is_restored_after_step_raises():
     weight, optimizer = one_weight()
     scaling = scaled(optimizer)
     failing = optimizer.register_step_pre_hook(lambda *_: 1 / 0)
@@ -95,7 +95,7 @@ def test_the_factor_does_not_stay_after_a_step_that_failed():
     assert weight.item() == 1.0
 
 
-def test_a_wrapper_that_passes_its_learning_rate_on_is_found_and_scaled_once():
+def test_wrapper_optimizer_is_detected_and_scaled_once():
     class Wrapper(torch.optim.Optimizer):
         def __init__(self, parameters, lr):
             super().__init__(parameters, {"lr": lr})
@@ -113,7 +113,7 @@ def test_a_wrapper_that_passes_its_learning_rate_on_is_found_and_scaled_once():
     assert weight.item() == 2.0
 
 
-def test_an_optimizer_that_sets_its_own_learning_rate_is_left_alone_with_a_warning(caplog):
+def test_self_scheduling_optimizer_is_not_scaled_and_warns_once(caplog):
     class Scheduled(torch.optim.Optimizer):
         def __init__(self, parameters, lr):
             super().__init__(parameters, {"lr": lr})

@@ -56,7 +56,7 @@ def train(job):
         *(pytest.param(row, marks=pytest.mark.nightly) for row in ("none", "easgd", "easgd_async", "async_diloco")),
     ],
 )
-def test_local_parameters_and_buffers_keep_the_values_of_their_worker(team, row):
+def test_local_parameters_and_buffers_are_not_exchanged(team, row):
     job = team(name_of(row), 2, OPTIONS.get(row, {}) | {"local": ["head.*"]}, worker=Personal)
     train(job)
     last = job.last(job.ask("close"))
@@ -66,7 +66,7 @@ def test_local_parameters_and_buffers_keep_the_values_of_their_worker(team, row)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("adopt", [True, False])
-def test_gosgd_names_and_counts_adopted_tensors_unless_the_user_opts_out(team, adopt):
+def test_gosgd_logs_and_exchanges_auto_detected_tensors_unless_disabled(team, adopt):
     job = team("gosgd", 2, {"rho": 1.0, "adopt": adopt}, worker=Personal, only_body=True)
     train(job)
     lines = [line for shown in job.ask("shown") for line in shown]
@@ -76,7 +76,7 @@ def test_gosgd_names_and_counts_adopted_tensors_unless_the_user_opts_out(team, a
     assert ([values[1] for values in job.ask("values")] != [13, 25]) == adopt
 
 
-def test_tied_tensors_further_modules_and_copies_in_the_optimizer_stay_local():
+def test_local_patterns_cover_tied_weights_extra_modules_and_optimizer_state():
     model = nn.ModuleDict({"embedding": nn.Linear(2, 2), "head": nn.Linear(2, 2)})
     model.head.weight = model.embedding.weight
     modules = [model, nn.ModuleDict({"head": nn.Linear(2, 2)})]
@@ -100,6 +100,6 @@ def test_tied_tensors_further_modules_and_copies_in_the_optimizer_stay_local():
         ("balanced_sync", ["1.*"], "such as persyn"),
     ],
 )
-def test_local_is_rejected_where_it_would_have_no_effect(method, local, complaint):
+def test_local_option_is_rejected_where_it_has_no_effect(method, local, complaint):
     with pytest.raises(ValueError, match=complaint):
         gosgd.build(method, nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)), local=local)

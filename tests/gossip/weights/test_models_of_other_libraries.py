@@ -13,7 +13,7 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.model_state import split_state
 
 
-def test_a_wrapped_model_is_refused_also_inside_another_module():
+def test_data_parallel_and_nested_fsdp1_wrappers_are_rejected():
     with pytest.raises(
         ValueError, match=r"got a model wrapped in DataParallel, expected the model itself: pass model\.module"
     ):
@@ -26,7 +26,7 @@ def test_a_wrapped_model_is_refused_also_inside_another_module():
 
 
 @pytest.mark.parametrize("channels_last", [False, True])
-def test_libraries_that_save_models_do_not_regard_the_tensors_as_tied(tmp_path, channels_last):
+def test_serialization_does_not_treat_flattened_tensors_as_tied(tmp_path, channels_last):
     model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.BatchNorm2d(4), nn.Conv2d(4, 2, 3))
     if channels_last:
         model = model.to(memory_format=torch.channels_last)
@@ -68,12 +68,12 @@ def adapted(value: int) -> nn.Module:
     return model
 
 
-def test_frozen_weights_that_are_quantized_are_compared_too():
+def test_fingerprint_covers_frozen_quantized_weights():
     assert FlatParameters(adapted(1)).fingerprint == FlatParameters(adapted(1)).fingerprint
     assert FlatParameters(adapted(1)).fingerprint != FlatParameters(adapted(2)).fingerprint
 
 
-def test_frozen_weights_that_are_quantized_are_saved_beside_the_plain_tensors():
+def test_frozen_quantized_weights_are_saved_separately_from_plain_tensors():
     model = adapted(1)
     flat = FlatParameters(model)
     assert model[0].weight not in flat and model[1].weight in flat

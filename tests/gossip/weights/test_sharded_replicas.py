@@ -42,7 +42,7 @@ def test_sharded_replicas_exchange_with_every_method():
     assert not list(root().glob("gosgd-*"))
 
 
-def test_a_model_with_tensor_parallelism_is_refused():
+def test_tensor_parallel_model_is_rejected():
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     try:
         model = parallelize_module(nn.Linear(4, 2), init_device_mesh("cpu", (1,)), RowwiseParallel())

@@ -1,4 +1,4 @@
-"""Frozen weights may have any dtype and layout; trained ones that cannot be averaged are refused."""
+"""Frozen weights may have any dtype and layout; trainable weights that cannot be averaged are rejected."""
 
 import logging.handlers
 
@@ -47,7 +47,7 @@ class Training:
 
 @pytest.mark.parametrize("transposed", [False, True])
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-def test_a_frozen_base_of_any_dtype_is_compared_and_in_checkpoints_only_if_changed(dtype, transposed):
+def test_frozen_weight_is_fingerprinted_and_checkpointed_only_if_modified(dtype, transposed):
     base = filled(dtype, 1)
     model = with_base(base.T if transposed else base)
     flat = FlatParameters(model)
@@ -69,7 +69,7 @@ def test_a_frozen_base_of_any_dtype_is_compared_and_in_checkpoints_only_if_chang
     ],
     ids=["sparse", "conjugated"],
 )
-def test_a_frozen_base_that_is_no_plain_array_is_compared_and_left_out_of_checkpoints(make):
+def test_frozen_weight_with_special_layout_is_fingerprinted_not_checkpointed(make):
     model = with_base(make(1.0))
     flat = FlatParameters(model)
     assert flat.fingerprint != FlatParameters(with_base(make(2.0))).fingerprint
@@ -79,13 +79,13 @@ def test_a_frozen_base_that_is_no_plain_array_is_compared_and_left_out_of_checkp
     load_local_state(model, local_state(model, flat))
 
 
-def test_an_offloaded_base_without_values_is_not_compared():
+def test_frozen_meta_tensor_is_not_reported_as_modified():
     model = with_base(torch.empty(3, device="meta"))
     assert not any(added.reason for added in AddedTensors(FlatParameters(model), [model]).search(True))
 
 
 @pytest.mark.parametrize("others", [torch.float32, torch.float8_e4m3fn], ids=str)
-def test_a_trained_parameter_of_8_bits_is_refused(others):
+def test_trainable_float8_parameter_is_rejected(others):
     model = with_base(filled(torch.float8_e4m3fn, 1)).requires_grad_()
     model.weight.data, model.bias.data = model.weight.data.to(others), model.bias.data.to(others)
     with pytest.raises(UserError, match=r"got trained parameter '\w+' of torch.float8_e4m3fn, expected .* freeze it"):
@@ -93,7 +93,7 @@ def test_a_trained_parameter_of_8_bits_is_refused(others):
 
 
 @pytest.mark.parametrize("dtype", [torch.float8_e4m3fn, torch.float4_e2m1fn_x2], ids=str)
-def test_workers_train_beside_a_base_of_8_bits_and_warn_if_the_script_changes_it(team, dtype):
+def test_training_with_frozen_8_bit_weights_warns_only_if_they_change(team, dtype):
     job = team("gosgd", 2, {"rho": 1.0}, worker=Training, dtype=dtype)
     assert job.ask("step", 1) == [[], []]
     for (warning,) in job.ask("step", 2):
@@ -111,7 +111,7 @@ def test_workers_train_beside_a_base_of_8_bits_and_warn_if_the_script_changes_it
     ],
     ids=["uint8", "bfloat16", "float32", "float64"],
 )
-def test_the_fingerprint_of_a_large_base_is_that_of_earlier_releases(dtype, released):
+def test_fingerprint_of_large_frozen_weight_is_stable_across_releases(dtype, released):
     """Checkpoints store it. The numbers are those that release 0.2.0 computes."""
     values = (torch.arange(3 * 1_100_000) % 251 - 100).to(dtype).view(3, -1)
     found = [FlatParameters(with_base(base)).fingerprint for base in (values, values.T)]

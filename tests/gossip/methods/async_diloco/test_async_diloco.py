@@ -69,7 +69,7 @@ def few_looks(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("late_events", [False, True])
 @pytest.mark.in_ci("False")
-def test_the_model_moves_by_one_update_for_each_step_of_the_job_whatever_the_speeds(monkeypatch, late_events):
+def test_model_advances_one_update_per_global_step_with_unequal_speeds(monkeypatch, late_events):
     if late_events:  # as on a GPU
         monkeypatch.setattr(copying, "backend_for", late_backend)
 
@@ -101,7 +101,7 @@ def test_the_model_moves_by_one_update_for_each_step_of_the_job_whatever_the_spe
     ],
 )
 @pytest.mark.in_ci("*-options1-*", "*-options2-*", "*-options5-*", "*-options6-*")
-def test_the_automatic_period_and_bits_follow_the_link(copies_per_s, options, period, bits):
+def test_auto_period_and_bit_width_adapt_to_bandwidth(copies_per_s, options, period, bits):
     """Three packets of 1.03 bits per weight are 0.097 copies, and 0.135 with reports. They may take 0.9 periods."""
 
     def train(job):
@@ -117,7 +117,7 @@ def test_the_automatic_period_and_bits_follow_the_link(copies_per_s, options, pe
 
 
 @pytest.mark.slow
-def test_many_workers_send_no_more_reports_than_the_period_has_room_for():
+def test_traffic_of_many_workers_stays_near_planned_bytes():
     """On a full link the packets become ever later, and the base swings."""
     links = SimulatedLinks(12, COPY_BYTES)
 
@@ -135,7 +135,7 @@ def test_many_workers_send_no_more_reports_than_the_period_has_room_for():
 
 
 @pytest.mark.slow
-def test_the_packets_of_the_first_period_leave_no_lasting_queue_on_a_slow_link():
+def test_first_period_leaves_no_packet_backlog_on_slow_link():
     def train(job):
         exchange = started(job, 16 * SIZE)
         drift(exchange, 100, step_s=1.0)
@@ -150,7 +150,7 @@ def test_the_packets_of_the_first_period_leave_no_lasting_queue_on_a_slow_link()
 
 
 @pytest.mark.slow
-def test_a_worker_joins_over_a_full_link_although_the_others_keep_only_one_copy_of_packets(monkeypatch):
+def test_worker_can_join_over_saturated_link_with_minimal_packet_log(monkeypatch):
     monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
     size = 8 * SIZE
 
@@ -167,7 +167,7 @@ def test_a_worker_joins_over_a_full_link_although_the_others_keep_only_one_copy_
         assert 40 < simulated_job(3, train, capacity=4)[3] < 80, "one copy alone takes 40 s"
 
 
-def test_a_host_that_could_launch_many_steps_in_advance_keeps_the_period_and_its_gpu_busy():
+def test_async_kernel_launches_neither_skew_period_nor_idle_gpu():
     def train(job):
         gpu = SimulatedGpu()
         with gpu.in_use():
@@ -189,7 +189,7 @@ def test_a_host_that_could_launch_many_steps_in_advance_keeps_the_period_and_its
 
 
 @pytest.mark.slow
-def test_a_period_that_the_link_cannot_carry_is_lengthened_with_a_warning(caplog):
+def test_period_too_short_for_bandwidth_is_increased_with_warning(caplog):
     def train(job):
         exchange = started(job, period=1)
         drift(exchange, 60, step_s=1.0)
@@ -204,7 +204,7 @@ def test_a_period_that_the_link_cannot_carry_is_lengthened_with_a_warning(caplog
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pause_steps", [30, 200])
-def test_a_worker_that_pauses_gets_the_packets_or_after_a_long_time_the_base(monkeypatch, caplog, pause_steps):
+def test_paused_worker_catches_up_from_packets_or_refetches_global_weights(monkeypatch, caplog, pause_steps):
     monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
 
     def train(job):
@@ -244,7 +244,7 @@ def until_worker_1_asks_for_the_base(job):
 
 
 @pytest.mark.slow
-def test_a_worker_that_still_waits_for_the_base_after_its_last_step_ends_with_the_final_model(monkeypatch):
+def test_worker_still_fetching_global_weights_at_close_gets_final_model(monkeypatch):
     monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
 
     def train(job):
@@ -259,7 +259,7 @@ def test_a_worker_that_still_waits_for_the_base_after_its_last_step_ends_with_th
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wakes", [False, True])
-def test_a_worker_trains_on_with_its_own_base_while_the_only_one_that_could_replace_it_is_frozen(monkeypatch, wakes):
+def test_worker_keeps_training_when_its_only_bootstrap_peer_hangs(monkeypatch, wakes):
     monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
     monkeypatch.setattr(delivery, "_PATIENCE_S", 1.0)
 
@@ -286,7 +286,7 @@ def test_a_worker_trains_on_with_its_own_base_while_the_only_one_that_could_repl
 @pytest.mark.slow
 @pytest.mark.parametrize("both_yield", [False, True])
 @pytest.mark.in_ci("True")
-def test_workers_that_were_split_for_long_go_on_with_one_base(monkeypatch, both_yield):
+def test_workers_agree_on_one_model_after_long_network_partition(monkeypatch, both_yield):
     monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
     if both_yield:
         monkeypatch.setattr(delivery, "_LOWER_YIELDS", 0.0)
@@ -308,7 +308,7 @@ def test_workers_that_were_split_for_long_go_on_with_one_base(monkeypatch, both_
     assert round(float(results[0][1].mean()) / 50) in ((1, 2) if both_yield else (1,)), "the progress of one side"
 
 
-def test_a_worker_alone_trains_exactly_and_gives_its_base_to_one_that_joins():
+def test_single_worker_trains_losslessly_and_bootstraps_joining_worker():
     update = torch.randn(SIZE, generator=torch.Generator().manual_seed(0))
 
     def train(job):
@@ -329,7 +329,7 @@ def test_a_worker_alone_trains_exactly_and_gives_its_base_to_one_that_joins():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("late_events", [False, True])
-def test_diverged_weights_reach_no_packet_and_are_replaced_by_the_base(monkeypatch, late_events):
+def test_nan_weights_are_not_sent_and_are_reset_to_global_weights(monkeypatch, late_events):
     if late_events:
         monkeypatch.setattr(copying, "backend_for", late_backend)
 
@@ -347,7 +347,7 @@ def test_diverged_weights_reach_no_packet_and_are_replaced_by_the_base(monkeypat
     assert [stats["recoveries"] for *_, stats in results] == [0, 1]
 
 
-def test_workers_that_diverge_again_and_again_end_with_an_error():
+def test_repeated_divergence_raises_diverged_error():
     def train(job):
         exchange = started(job)
         with pytest.raises(gosgd.DivergedError, match="training has diverged"):
@@ -357,7 +357,7 @@ def test_workers_that_diverge_again_and_again_end_with_an_error():
     assert simulated_job(2, train)[0] == 4
 
 
-def test_a_parameter_of_a_narrower_dtype_follows_the_base():
+def test_bfloat16_parameter_in_float32_model_is_synchronized():
     def train(job):
         model = nn.Sequential(Weights(4096), Weights(4096).bfloat16())
         with gosgd.build("async_diloco", model, job=job, period=2) as exchange:
@@ -374,7 +374,7 @@ def test_a_parameter_of_a_narrower_dtype_follows_the_base():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stays", [(False, False, False), (False, True, True), (True, True, False)])
-def test_exactly_one_worker_holds_the_updates_of_all_whoever_leaves_early(stays):
+def test_final_model_includes_updates_of_workers_that_left_early(stays):
     def train(job):
         exchange = started(job)
         drift(exchange, 7)
@@ -384,7 +384,7 @@ def test_exactly_one_worker_holds_the_updates_of_all_whoever_leaves_early(stays)
     torch.testing.assert_close(vector, torch.full((SIZE,), 7.0))
 
 
-def test_a_worker_leaves_at_once_although_the_others_keep_sending(caplog):
+def test_early_close_returns_promptly_while_peers_keep_sending(caplog):
     def train(job):
         exchange = started(job, period=1)
         drift(exchange, 30 if job.rank else 3, step_s=0.1)
@@ -398,7 +398,7 @@ def test_a_worker_leaves_at_once_although_the_others_keep_sending(caplog):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hanging", [0, 2])
-def test_a_worker_that_hangs_until_the_others_have_left_does_not_hold_the_final_model(hanging):
+def test_hung_worker_does_not_hold_final_model_after_peers_leave(hanging):
     def train(job):
         exchange = started(job, period=2)
         drift(exchange, 3)
@@ -412,7 +412,7 @@ def test_a_worker_that_hangs_until_the_others_have_left_does_not_hold_the_final_
     assert vector.mean() == pytest.approx(23, abs=1)
 
 
-def test_founders_that_resume_begin_with_the_weights_of_the_first():
+def test_resumed_workers_start_from_rank_0_weights():
     def train(job):
         exchange = gosgd.build("async_diloco", Weights(), job=job)
         exchange.flat.vector.fill_(1.0 + job.rank)
@@ -438,9 +438,7 @@ def test_founders_that_resume_begin_with_the_weights_of_the_first():
         ({"orthogonalize": True}, {"job_step": 3}, True),
     ],
 )
-def test_new_jobs_are_orthogonal_unless_they_set_the_outer_step_and_resumed_ones_keep_their_rule(
-    options, stored, orthogonal
-):
+def test_orthogonalize_defaults_on_unless_outer_options_or_checkpoint_override(options, stored, orthogonal):
     """Under the plain rule a constant update moves a matrix as far as a bias."""
 
     def train(job):
@@ -468,13 +466,13 @@ def test_new_jobs_are_orthogonal_unless_they_set_the_outer_step_and_resumed_ones
         (gosgd.MuonAdamW, {"orthogonalize": True}, True),
     ],
 )
-def test_with_muon_the_default_is_the_plain_rule(optimizer, options, orthogonal):
+def test_orthogonalize_defaults_off_with_muon(optimizer, options, orthogonal):
     model = nn.Sequential(nn.Linear(4, 4, bias=False), nn.Linear(4, 4, bias=False))
     with gosgd.attach(model, optimizer(model), method="async_diloco", **options) as exchange:
         assert exchange.state_dict()["orthogonalize"] == orthogonal
 
 
-def test_a_trace_is_refused(tmp_path):
+def test_tracing_is_rejected(tmp_path):
     with pytest.raises(UserError, match="got trace=events with async_diloco, expected off"):
         gosgd.build("async_diloco", Weights(), trace="events")
     with gosgd.build("async_diloco", Weights()) as exchange, pytest.raises(UserError, match="cannot record a trace"):
@@ -483,7 +481,7 @@ def test_a_trace_is_refused(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
-def test_hosts_that_join_leave_and_are_lost_end_with_one_base_and_read_no_published_weights(monkeypatch):
+def test_elastic_hosts_agree_on_final_model_without_reading_published_weights(monkeypatch):
     monkeypatch.setenv("UCX_TLS", "tcp")
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     remote = "gosgd.gossip.communication.transports.remote"

@@ -86,7 +86,7 @@ def add_all(base, packets):
     ("rule", "planes"),
     [(PLAIN, 1), (OuterRule(1, 0.5, 0.5), 1), (OuterRule(0.7, 0.9), 2), (ORTHOGONAL, 1), (ORTHOGONAL, 2)],
 )
-def test_packets_follow_the_formula(monkeypatch, device, rule, planes):
+def test_update_packets_match_numpy_reference(monkeypatch, device, rule, planes):
     monkeypatch.setattr(sign_compression, "_CPU_PIECE", 2048)
     weights = random_vector(0).to(device)
     base = BaseWeights(weights, PARAMETERS, MATRICES)
@@ -113,7 +113,7 @@ def test_packets_follow_the_formula(monkeypatch, device, rule, planes):
         assert torch.equal(weights, base.vector)
 
 
-def test_a_cpu_that_skips_the_plain_groups_expands_to_the_same_bits_as_a_gpu_that_does_not():
+def test_cpu_and_gpu_decompression_paths_are_bitwise_identical():
     bases = [BaseWeights(torch.zeros(PARAMETERS), PARAMETERS) for _ in range(2)]
     bases[1]._compression.selects_groups = False
     weights = torch.zeros(PARAMETERS)
@@ -126,7 +126,7 @@ def test_a_cpu_that_skips_the_plain_groups_expands_to_the_same_bits_as_a_gpu_tha
 
 
 @pytest.mark.parametrize("large", [1, 2, 5, 40, 512])
-def test_a_packet_has_half_of_an_update_however_few_of_its_values_are_large(large):
+def test_compression_keeps_half_the_energy_of_sparse_update(large):
     weights = torch.zeros(PARAMETERS)
     base = BaseWeights(weights, PARAMETERS)
     update = random_vector(1) * torch.where(torch.arange(PARAMETERS) % 512 < large, 1e4, 1.0)
@@ -145,7 +145,7 @@ def test_error_feedback_delivers_a_constant_update_less_than_two_periods_late():
     assert (base.vector - 40 * update).norm() < 2 * update.norm()
 
 
-def test_the_hidden_matrices_include_kernels_and_lora_but_no_embedding_and_no_output_layer():
+def test_hidden_matrices_include_conv_and_lora_but_not_embedding_or_head():
     layers = {
         "embedding": nn.Embedding(8, 4),
         "kernel": nn.Conv2d(4, 8, 3, groups=2).to(memory_format=torch.channels_last),
@@ -161,7 +161,7 @@ def test_the_hidden_matrices_include_kernels_and_lora_but_no_embedding_and_no_ou
 
 
 @pytest.mark.parametrize("size", [0.0, 1e-15, 1e12])
-def test_the_orthogonal_rule_makes_the_same_progress_along_a_matrix_of_any_size(size):
+def test_orthogonalization_preserves_projection_on_update_at_any_scale(size):
     weights = torch.zeros(PARAMETERS)
     base = BaseWeights(weights, PARAMETERS, MATRICES)
     weights += size * random_vector(1)
@@ -170,7 +170,7 @@ def test_the_orthogonal_rule_makes_the_same_progress_along_a_matrix_of_any_size(
     assert float((sent * progress).sum() / progress.square().sum()) == pytest.approx(size, rel=0.05, abs=0)
 
 
-def test_the_orthogonal_rule_enlarges_weak_directions_and_at_most_doubles_the_length():
+def test_orthogonalization_boosts_small_singular_values_and_caps_norm_at_2x():
     weights = torch.zeros(PARAMETERS)
     base = BaseWeights(weights, PARAMETERS, MATRICES)
     MATRICES[0].of(weights).diagonal().fill_(0.03)[0] = 1.0
@@ -182,13 +182,13 @@ def test_the_orthogonal_rule_enlarges_weak_directions_and_at_most_doubles_the_le
     assert float(torch.stack([strong, *weak]).norm() / progress.norm()) == pytest.approx(2, rel=0.05)
 
 
-def test_pinned_state_wastes_little_although_torch_rounds_each_allocation_up_to_a_power_of_two():
+def test_pinned_memory_chunks_waste_under_2_percent_on_power_of_two_padding():
     lengths = host_vector.part_lengths(1_100_000_000 // 16)
     assert sum(lengths) == 1_100_000_000 // 16
     assert sum(1 << (length - 1).bit_length() for length in lengths) < 1.02 * sum(lengths)
 
 
-def test_the_base_does_not_depend_on_the_order_of_packets_and_progress_stays_in_the_weights():
+def test_applying_packets_is_order_independent_and_keeps_local_progress():
     def worker(seed):
         weights = random_vector(0)
         base = BaseWeights(weights, PARAMETERS)
@@ -207,7 +207,7 @@ def test_the_base_does_not_depend_on_the_order_of_packets_and_progress_stays_in_
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
-def test_what_the_weights_round_away_is_not_sent_back(dtype):
+def test_low_precision_rounding_error_is_not_sent_as_an_update(dtype):
     sender = torch.ones(64)
     sent = BaseWeights(sender, 64)
     sender += 2**-12
@@ -220,7 +220,7 @@ def test_what_the_weights_round_away_is_not_sent_back(dtype):
     assert torch.equal(weights, torch.full_like(weights, 1 + 2**-6))
 
 
-def test_a_variance_that_all_workers_lower_at_once_stays_positive():
+def test_running_variance_stays_positive_when_all_workers_lower_it():
     workers = [torch.ones(32) for _ in range(4)]
     bases = [BaseWeights(weights, 16) for weights in workers]
     for weights in workers:
@@ -232,7 +232,7 @@ def test_a_variance_that_all_workers_lower_at_once_stays_positive():
     assert all(weights[16:].min() > 0.009 for weights in workers)
 
 
-def test_a_copy_of_the_base_replaces_base_and_weights():
+def test_load_block_overwrites_base_and_local_weights():
     source = BaseWeights(random_vector(1, PARAMETERS + 48), PARAMETERS)
     weights = torch.full((PARAMETERS + 48,), torch.nan)
     target = BaseWeights(weights, PARAMETERS)
@@ -244,7 +244,7 @@ def test_a_copy_of_the_base_replaces_base_and_weights():
 
 
 @pytest.mark.parametrize("rule", [OuterRule(0.8, 0.5), ORTHOGONAL])
-def test_no_operation_reads_a_value_on_the_host(rule):
+def test_outer_step_needs_no_host_device_sync(rule):
     names = set()
 
     class Recording(TorchDispatchMode):
@@ -278,7 +278,7 @@ def test_blocks_cover_the_vector(parameters, buffers, count):
         [(8, 8), (160, 100)] * 5 + [(8, 8)],
     ],
 )
-def test_a_block_has_whole_matrices_and_a_very_large_one_is_divided_by_rows(shapes):
+def test_blocks_align_with_matrices_and_split_large_matrix_by_rows(shapes):
     starts = [*itertools.accumulate((-(-rows * columns // 8) * 8 for rows, columns in shapes), initial=64)]
     matrices = [*split_large([Matrix(start, *shape) for start, shape in zip(starts, shapes, strict=False)], starts[-1])]
     blocks = [block.parameters for block in split_into_blocks(starts[-1], 0, matrices)]
@@ -288,19 +288,19 @@ def test_a_block_has_whole_matrices_and_a_very_large_one_is_divided_by_rows(shap
     assert len(blocks) >= 3
 
 
-def test_a_parameter_takes_little_more_than_one_bit():
+def test_compression_uses_about_one_bit_per_parameter():
     assert 8 * round_bytes(split_into_blocks(10**6, 0), 1, torch.float32) / 10**6 == pytest.approx(1.03, abs=0.005)
 
 
 @pytest.mark.parametrize("period", [1, 3, 10, 40])
-def test_every_block_is_due_once_in_a_period_and_the_steps_share_them_evenly(period):
+def test_schedule_sends_each_block_once_per_period_spread_evenly(period):
     schedule = BlockSchedule([100] * 8, rank=1, workers=4)
     due = [schedule.after_step(period) for _ in range(30 * period)]
     assert all(29 <= sum(blocks.count(block) for blocks in due) <= 30 for block in range(8))
     assert max(map(len, due)) == -(-8 // period)
 
 
-def test_the_link_has_more_time_after_a_larger_block():
+def test_schedule_spaces_sends_in_proportion_to_block_size():
     schedule = BlockSchedule([1, 6, 3], rank=0, workers=2)
     due = {step: blocks for step in range(1, 21) if (blocks := schedule.after_step(10))}
     assert due == {1: [1], 7: [2], 10: [0], 11: [1], 17: [2], 20: [0]}

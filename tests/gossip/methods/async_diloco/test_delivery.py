@@ -1,4 +1,4 @@
-"""The protocol of `async_diloco` under every interleaving of three members, with a crash at every point.
+"""The `async_diloco` protocol under every interleaving of three workers, with a crash at every point.
 
 test_channels.py explores the loads and stores within a channel. Here a channel is a list to which the sender appends.
 From every state at which the programs end, the survivors go on exchanging, and must arrive at the same base.
@@ -155,21 +155,21 @@ def meet(player):
     player.delivery.channels.discover()
 
 
-def test_a_packet_that_has_reached_one_survivor_reaches_all_once():
+def test_packet_received_by_one_survivor_reaches_all_exactly_once():
     programs = {A: [send, exchange, send, exchange], B: [exchange, remove_dead, exchange], C: [remove_dead, exchange]}
     outcomes = DeliveryExplorer(programs, 3, mortal=frozenset({A})).run().outcomes
     assert outcomes == {(packets, 0, 0) for packets in (0, 1, 2)}
 
 
 @pytest.mark.slow
-def test_all_send_and_any_one_dies():
+def test_survivors_agree_when_any_one_sender_crashes():
     program = [send, exchange]
     outcomes = DeliveryExplorer({A: program, B: program, C: [*program, remove_dead, exchange]}, 3).run().outcomes
     assert outcomes == {(2, 0, 0), (3, 0, 0)}
 
 
 @pytest.mark.slow
-def test_a_member_joins_while_packets_are_sent_and_its_sponsor_may_die():
+def test_joining_worker_loses_no_packet_if_bootstrap_peer_crashes():
     programs = {
         A: [meet, exchange, exchange],
         B: [send, exchange, meet, exchange],
@@ -179,20 +179,20 @@ def test_a_member_joins_while_packets_are_sent_and_its_sponsor_may_die():
     assert {(packets, lost) for packets, lost, _ in outcomes} == {(1, 0)}
 
 
-def test_a_member_that_is_behind_the_oldest_packet_takes_the_base_and_adds_its_own_packet_again():
+def test_lagging_worker_refetches_weights_and_reapplies_its_own_packet():
     programs = {A: [send, send, exchange, exchange, exchange], B: [send, exchange, exchange, exchange]}
     outcomes = DeliveryExplorer(programs, 2, log_bytes=ONE_PACKET, crashes=0).run().outcomes
     assert outcomes == {(3, 0, 1)}
 
 
-def test_a_member_that_gives_up_its_sponsor_at_any_time_loses_no_packet(caplog):
+def test_abandoning_bootstrap_peer_loses_no_packet(caplog):
     programs = {A: [send, send, exchange, exchange, exchange], B: [exchange, give_up_sponsor, send, exchange]}
     outcomes = DeliveryExplorer(programs, 2, log_bytes=ONE_PACKET, crashes=0).run().outcomes
     assert {(packets, lost) for packets, lost, _ in outcomes} == {(2, 0), (3, 0)}, "without a base it makes no packet"
     assert "keeping the local copy" in caplog.text
 
 
-def test_the_explorer_finds_a_packet_that_is_dropped_before_all_have_it(monkeypatch):
+def test_model_checker_detects_premature_packet_log_trimming(monkeypatch):
     trim = PacketLog.trim
     monkeypatch.setattr(PacketLog, "trim", lambda log, everywhere: trim(log, lambda origin: everywhere(origin) + 1))
     programs = {A: [send, exchange], B: [exchange], C: [exchange]}

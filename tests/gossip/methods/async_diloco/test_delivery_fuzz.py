@@ -1,4 +1,4 @@
-"""Long random histories of the protocol of `async_diloco` on real shared memory, with all members in one process."""
+"""Fuzz tests of the `async_diloco` protocol on real shared memory, with all workers in one process."""
 
 import contextlib
 import random
@@ -88,7 +88,7 @@ def run(members, generator, events, splits):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_no_packet_of_a_survivor_is_lost_or_added_twice_while_the_logs_have_room(seed):
+def test_survivor_packets_apply_exactly_once_with_large_packet_log(seed):
     with contextlib.ExitStack() as stack:
         members = Members(stack, log_bytes=1 << 20)
         run(members, random.Random(seed), 600, splits=True)
@@ -101,7 +101,7 @@ def test_no_packet_of_a_survivor_is_lost_or_added_twice_while_the_logs_have_room
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_all_arrive_at_one_base_when_the_logs_are_too_short_for_the_gaps(seed):
+def test_workers_agree_on_weights_when_packet_log_overflows(seed):
     with contextlib.ExitStack() as stack:
         members = Members(stack, log_bytes=100)
         run(members, random.Random(seed), 600, splits=True)
@@ -109,7 +109,7 @@ def test_all_arrive_at_one_base_when_the_logs_are_too_short_for_the_gaps(seed):
 
 
 @pytest.mark.parametrize(("alone", "packets_alone", "stays"), [(0, 10, False), (3, 10, False), (3, 90, True)])
-def test_after_a_long_split_the_base_with_more_packets_remains(alone, packets_alone, stays):
+def test_side_with_more_updates_wins_after_long_partition(alone, packets_alone, stays):
     with contextlib.ExitStack() as stack:
         members = Members(stack, log_bytes=100)
         for member in 2 * members.living:
@@ -124,7 +124,7 @@ def test_after_a_long_split_the_base_with_more_packets_remains(alone, packets_al
         assert len(base[0]) == 1 + (packets_alone if stays else 30)
 
 
-def test_a_member_whose_sponsor_dies_asks_one_that_reads_and_not_a_frozen_one():
+def test_dead_bootstrap_peer_is_replaced_by_a_responsive_peer():
     with contextlib.ExitStack() as stack:
         members = Members(stack, log_bytes=100)
         for member in 2 * members.living:
@@ -146,7 +146,7 @@ def test_a_member_whose_sponsor_dies_asks_one_that_reads_and_not_a_frozen_one():
         assert behind.blocks == healthy.blocks
 
 
-def test_members_that_began_with_different_weights_end_with_those_of_the_lowest():
+def test_different_initial_weights_resolve_to_those_of_lowest_rank():
     with contextlib.ExitStack() as stack:
         members = Members(stack, log_bytes=1000)
         members.living[2].begin(7)

@@ -56,20 +56,20 @@ def test_the_model_reaches_the_minimum_of_a_random_quadratic_problem(caplog, see
 
 
 @pytest.mark.slow
-def test_it_does_so_with_the_higher_momentum_of_many_workers():
+def test_converges_with_higher_default_momentum_for_many_workers():
     assert AsyncDiLoCoConfig().rule(period=30, workers=10)[:2] == (0.9, 0.5)
     assert AsyncDiLoCoConfig().rule(period=30, workers=4).momentum < 0.4
     assert final_error(2, workers=10, steps=360, period=30, bits=1) < 0.02
 
 
 @pytest.mark.slow
-def test_it_does_so_on_a_slow_link_although_one_block_has_all_weights():
+def test_converges_on_slow_link_with_single_block():
     with SimulatedLinks(4, bytes_per_s=200).in_use():
         assert final_error(6, workers=4, steps=700) < 0.02
 
 
 @pytest.mark.slow
-def test_a_regression_whose_bias_must_move_much_further_than_its_weights_converges():
+def test_converges_on_linear_regression_with_large_bias():
     generator = torch.Generator().manual_seed(0)
     inputs = torch.randn(4000, 512, generator=generator)
     targets = inputs @ (0.05 * torch.randn(512, 1, generator=generator)) + 50
@@ -89,6 +89,6 @@ def test_a_regression_whose_bias_must_move_much_further_than_its_weights_converg
     assert simulated_job(2, train)[0] < 1e-3
 
 
-def test_an_outer_step_that_swings_is_reported_once_by_each_worker(caplog):
+def test_unstable_outer_optimizer_warns_once_per_worker(caplog):
     assert final_error(0, 2, 150, period=5, outer_lr=1.3, outer_momentum=0.9) > 1
     assert caplog.text.count("grow exponentially") == 2

@@ -82,11 +82,11 @@ def team():
     made.end()
 
 
-def test_the_split_follows_the_time_of_the_gpus_although_the_hosts_run_ahead(team):
+def test_batch_split_follows_gpu_time_despite_async_launches(team):
     assert [part for part, _ in team.ask("train", 6, [0.01, 0.02])] == [40, 20]
     assert [part for part, _ in team.ask("train", 3, [0.05, 0.01])] == [10, 50]
 
 
-def test_the_host_waits_once_in_a_step_and_not_between_passes(team):
+def test_host_syncs_once_per_step_not_between_micro_batches(team):
     assert team.ask("train", 6, [0.01, 0.02]) == [(40, ["pass"] * 3 + ["wait"]), (20, ["pass"] * 2 + ["wait"])]
     assert team.ask("train", 1, [0.01, 0.02], True)[1] == (20, ["pass", "read"] * 2 + ["wait"])

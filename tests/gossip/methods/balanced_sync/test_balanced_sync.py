@@ -1,4 +1,4 @@
-"""`balanced_sync` on real processes: the weights are those of one process with the whole batch, whatever happens."""
+"""`balanced_sync` on real processes matches single-process training on the full batch, even when workers fail."""
 
 import signal
 from functools import partial
@@ -53,7 +53,7 @@ def computed(workers, step):
     [("equal", None, [8, 8, 8]), ([5, 2, 1], 4, [15, 6, 3]), ([0, 1, 1], 5, [0, 12, 12]), ("auto", None, None)],
 )
 @pytest.mark.in_ci("split2-*", "auto-*")
-def test_any_split_gives_the_weights_of_one_process(team, split, largest_pass, parts):
+def test_any_batch_split_matches_single_process_training(team, split, largest_pass, parts):
     job = team(3, PATIENT | {"split": split})
     assert_like(job.ask("train", 12, largest_pass), one_process(12))
     assert parts in (None, [stats["part"] for stats in job.ask("stats")])
@@ -62,12 +62,12 @@ def test_any_split_gives_the_weights_of_one_process(team, split, largest_pass, p
     assert job.ask("close") == [True, False, False]
 
 
-def test_the_oracle_notices_one_lost_sample():
+def test_reference_comparison_detects_one_dropped_sample():
     lost = one_process(12, lambda step: slice(1 if step == 5 else 0, None))
     assert np.abs(lost - one_process(12)).max() > 1e-5
 
 
-def test_one_worker_trains_alone(team):
+def test_single_worker_matches_single_process_training(team):
     job = team(1)
     assert_like(job.ask("train", 5, 7), one_process(5))
     assert job.ask("close") == [True]
@@ -77,7 +77,7 @@ def test_one_worker_trains_alone(team):
 @pytest.mark.parametrize("victim", [0, 2])
 @pytest.mark.parametrize("moment", ["computes", "has the sum", "commits", "has stepped"])
 @pytest.mark.in_ci("computes-0", "has the sum-2", "commits-0")
-def test_the_survivors_compute_the_samples_of_a_dead_worker_and_no_others_again(team, moment, victim):
+def test_survivors_recompute_only_samples_of_failed_worker(team, moment, victim):
     job = team(3, PATIENT | {"split": "equal"})
     job.workers[victim].ask("plan", 4, moment, "SIGKILL")
     begin(job.workers, "train", 9)
@@ -90,7 +90,7 @@ def test_the_survivors_compute_the_samples_of_a_dead_worker_and_no_others_again(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("losers", [[0], [1, 2], [0, 1, 2]])
-def test_a_sum_that_only_some_workers_commit_is_applied_once_by_all(team, losers):
+def test_partially_committed_all_reduce_is_applied_once_on_every_worker(team, losers):
     job = team(3, PATIENT | {"split": "equal"})
     for rank in losers:
         job.workers[rank].ask("plan", 3, "commits", "lose")
@@ -110,7 +110,7 @@ def test_a_worker_whose_last_commit_fails_completes_the_job(team):
     assert [job.workers[1].ask("close"), job.workers[0].answer()].count(True) == 1
 
 
-def test_a_restarted_worker_and_a_further_one_get_weights_optimizer_and_scheduler(team):
+def test_restarted_and_new_workers_receive_model_optimizer_and_scheduler_state(team):
     job = team(2, capacity=3)
     first, second = job.workers
     first.ask("plan", 3, "computes", "SIGKILL")
@@ -132,7 +132,7 @@ def test_a_restarted_worker_and_a_further_one_get_weights_optimizer_and_schedule
 
 
 @pytest.mark.slow
-def test_a_worker_commits_its_sum_with_the_reports_that_a_new_worker_has_received(team):
+def test_pending_step_commits_using_reports_held_by_restarted_worker(team):
     job = team(3, PATIENT | {"split": "equal"})
     first, *others = job.workers
     first.ask("plan", 3, "has stepped", "SIGKILL")
@@ -148,7 +148,7 @@ def test_a_worker_commits_its_sum_with_the_reports_that_a_new_worker_has_receive
 
 
 @pytest.mark.slow
-def test_a_joiner_with_another_model_is_refused_and_ends_nobody_else(team):
+def test_joining_worker_with_different_model_is_rejected_and_job_continues(team):
     job = team(2, capacity=3)
     job.ask("train", 2)
     job.make = partial(make_worker, "balanced_sync", {}, {"worker": BalancedWorker, "vocabulary": 21})
@@ -162,7 +162,7 @@ def test_a_joiner_with_another_model_is_refused_and_ends_nobody_else(team):
 
 
 @pytest.mark.slow
-def test_a_worker_with_an_unshared_scheduler_is_refused_and_spoils_nothing(team):
+def test_joining_worker_with_unshared_scheduler_is_rejected_and_job_continues(team):
     job = team(1, capacity=2, shares_scheduler=False)
     (first,) = job.workers
     first.ask("train", 4)
@@ -178,7 +178,7 @@ def test_a_worker_with_an_unshared_scheduler_is_refused_and_spoils_nothing(team)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("frozen", "moment"), [(0, "computes"), (1, "has the sum")])
-def test_a_frozen_worker_is_left_behind_and_joins_again(team, frozen, moment):
+def test_suspended_worker_is_evicted_and_rejoins(team, frozen, moment):
     job = team(2)
     sleeper, other = job.workers[frozen], job.workers[1 - frozen]
     sleeper.ask("plan", 3, moment, "SIGSTOP")
@@ -193,7 +193,7 @@ def test_a_frozen_worker_is_left_behind_and_joins_again(team, frozen, moment):
     assert_like(answers([sleeper, other]), one_process(12))
 
 
-def test_a_frozen_worker_that_wakes_up_after_the_end_trains_no_model_of_its_own(team):
+def test_suspended_worker_resuming_after_job_end_raises(team):
     job = team(2)
     other, sleeper = job.workers
     sleeper.ask("plan", 3, "computes", "SIGSTOP")
@@ -207,7 +207,7 @@ def test_a_frozen_worker_that_wakes_up_after_the_end_trains_no_model_of_its_own(
         sleeper.answer()
 
 
-def test_a_worker_that_misses_the_last_note_of_another_does_not_report_a_second_model(team):
+def test_only_one_worker_holds_final_model_when_close_notice_is_lost(team):
     job = team(2)
     first, second = job.workers
     job.ask("train", 2)
@@ -223,7 +223,7 @@ def test_a_worker_that_misses_the_last_note_of_another_does_not_report_a_second_
 
 
 @pytest.mark.slow
-def test_a_worker_that_runs_but_does_not_end_its_step_is_left_behind(team):
+def test_worker_hanging_in_step_is_evicted_after_timeout(team):
     job = team(2)
     other, hanging = job.workers
     hanging.ask("plan", 3, "computes", "hang")
@@ -238,7 +238,7 @@ def test_a_worker_that_runs_but_does_not_end_its_step_is_left_behind(team):
 
 
 @pytest.mark.slow
-def test_the_others_go_on_when_a_worker_leaves(team):
+def test_training_continues_after_a_worker_leaves(team):
     job = team(3)
     job.ask("train", 3)
     leaver, *others = job.workers
@@ -250,7 +250,7 @@ def test_the_others_go_on_when_a_worker_leaves(team):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("failure", [out_of_gpu_memory, out_of_host_memory])
-def test_a_worker_that_runs_out_of_memory_repeats_its_part_in_smaller_passes(team, failure):
+def test_oom_retries_with_smaller_micro_batches(team, failure):
     job = team(2, PATIENT | {"split": [3, 1]})
     job.workers[0].ask("set", "largest_fitting", 5)
     job.workers[0].ask("set", "run_out_of_memory", failure)
@@ -261,13 +261,13 @@ def test_a_worker_that_runs_out_of_memory_repeats_its_part_in_smaller_passes(tea
     assert computed(job.workers[1:], 0) == list(range(18, 24))
 
 
-def test_a_gradient_that_changes_after_it_was_sent_is_sent_again(team):
+def test_gradient_modified_after_all_reduce_is_reduced_again(team):
     job = team(2, reentrant=True)
     assert_like(job.ask("train", 3), one_process(3, reentrant=True))
 
 
 @pytest.mark.slow
-def test_weights_that_have_drifted_apart_become_equal_again(team):
+def test_drifted_replicas_are_periodically_resynchronized(team):
     job = team(2)
     job.ask("train", 2)
     job.workers[1].ask("disturb_weights")
@@ -277,7 +277,7 @@ def test_weights_that_have_drifted_apart_become_equal_again(team):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("no_sync", [True, False])
-def test_a_loop_with_its_own_batches_gets_the_mean_gradient_of_the_living(team, no_sync):
+def test_custom_batch_loop_averages_gradients_over_surviving_workers(team, no_sync):
     job = team(3)
     job.workers[2].ask("plan", 4, "computes", "SIGKILL")
     begin(job.workers, "train_on_own_batches", 8, no_sync)

@@ -1,4 +1,4 @@
-"""The memory of a sum of gradients is used again only if nobody else can read or write it."""
+"""A gradient bucket is reused only if nothing else can read or write it."""
 
 import weakref
 
@@ -39,7 +39,7 @@ def deliver(buckets):
     return buckets.parameters[0].grad
 
 
-def test_the_memory_of_a_delivered_sum_is_used_again(buckets):
+def test_bucket_memory_is_reused_after_all_reduce_completes(buckets):
     first = weakref.ref(send(buckets, 1.0))
     deliver(buckets)
     assert send(buckets, 2.0) is first()
@@ -47,7 +47,7 @@ def test_the_memory_of_a_delivered_sum_is_used_again(buckets):
 
 
 @pytest.mark.parametrize("keep", [lambda one: one, torch.Tensor.detach, torch.Tensor.numpy, lambda one: one[2:]])
-def test_a_gradient_that_the_user_keeps_does_not_change(buckets, keep):
+def test_gradient_retained_by_user_is_not_overwritten(buckets, keep):
     send(buckets, 1.0)
     kept = keep(deliver(buckets))
     send(buckets, 2.0)
@@ -62,7 +62,7 @@ def test_a_gradient_that_was_shared_with_other_processes_is_not_overwritten(buck
     assert first[:8].tolist() == [1.0] * 8
 
 
-def test_a_group_that_was_given_up_cannot_spoil_a_later_sum(buckets):
+def test_aborted_all_reduce_cannot_corrupt_next_one(buckets):
     send(buckets, 1.0)
     deliver(buckets)
     given_up = send(buckets, 2.0)

@@ -50,13 +50,13 @@ def explore(scenario, process=Process):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 @pytest.mark.in_ci("two, *", "two and a joiner", "three, from*", "three, two*", "three, a crash*")
-def test_every_living_member_applies_every_step_once(name):
+def test_every_surviving_worker_applies_each_step_exactly_once(name):
     assert len(explore(SCENARIOS[name]).actions) > 1
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("scenario", "lasting"), LASTING)
-def test_the_majority_trains_while_a_fault_lasts_and_all_do_after_it(scenario, lasting):
+def test_majority_trains_during_fault_and_all_workers_after_recovery(scenario, lasting):
     report = explore(scenario)
     assert report.lasting == lasting and report.actions == {*Action}
 
@@ -69,7 +69,7 @@ class WithoutSecondAllReduce(Process):
         self._compute(self.position + 2)
 
 
-def test_only_with_the_reports_does_no_member_of_a_group_need_the_state_of_another():
+def test_second_all_reduce_avoids_state_transfer_after_crash():
     scenario = Scenario(3, ("crash",))
     assert explore(scenario).actions == {Action.CONTINUE, Action.COMMIT}
     assert Action.RECEIVE in explore(scenario, WithoutSecondAllReduce).actions
@@ -92,7 +92,7 @@ class ForgetsItsPasses(Process):
     ("process", "message"),
     [(CommitsAfterFailure, "different states|not in the weights once"), (ForgetsItsPasses, "not in a sum once")],
 )
-def test_the_exploration_finds_a_wrong_step(process, message):
+def test_model_checker_detects_faulty_step_logic(process, message):
     with pytest.raises(AssertionError, match=message):
         explore(Scenario(2, ("error",)), process)
 
@@ -103,7 +103,7 @@ class FollowsAnyCommit(Process):
             self._step(outcome)
 
 
-def test_the_exploration_finds_that_a_published_commit_must_be_that_of_the_pending_sum():
+def test_model_checker_detects_following_commit_of_another_all_reduce():
     with pytest.raises(AssertionError, match="reports of another one"):
         explore(Scenario(2, ("error",), steps=2, publishes=True), FollowsAnyCommit)
 
@@ -115,19 +115,19 @@ class TakesNoReports(Process):
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_the_exploration_finds_that_the_reports_of_the_last_sum_are_part_of_the_state():
+def test_model_checker_detects_state_transfer_without_step_reports():
     with pytest.raises(AssertionError, match="reports of another one"):
         explore(WHILE_ONE_JOINS, TakesNoReports)
 
 
 @pytest.mark.parametrize(("rule", "message"), [(True, "two groups train"), (False, "deadlock")])
-def test_the_exploration_finds_a_wrong_rule_for_the_majority(monkeypatch, rule, message):
+def test_model_checker_detects_wrong_quorum_rule(monkeypatch, rule, message):
     monkeypatch.setattr(quorum, "may_succeed", lambda *arguments: rule)
     with pytest.raises(AssertionError, match=message):
         explore(Scenario(2, ("partition",)))
 
 
-def test_a_member_that_wakes_up_and_is_cut_off_before_it_hears_of_the_new_group_trains_too():
+def test_freeze_followed_by_partition_can_cause_split_brain():
     """The limit that the manual names: the others have not counted it, and it cannot know."""
     with pytest.raises(AssertionError, match="two groups train"):
         explore(Scenario(2, ("freeze", "partition")))

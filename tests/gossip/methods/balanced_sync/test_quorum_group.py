@@ -1,4 +1,4 @@
-"""A process group that is given up blocks neither the training nor the end of its process."""
+"""An aborted process group blocks neither training nor process exit."""
 
 import subprocess
 import sys
@@ -39,7 +39,7 @@ print("closed")
 
 
 @pytest.mark.slow
-def test_an_operation_that_gloo_does_not_end_keeps_nobody_waiting():
+def test_stuck_gloo_collective_does_not_block_close_or_exit():
     done = subprocess.run([sys.executable, "-c", STUCK], capture_output=True, text=True, timeout=PATIENCE_S)
     assert (done.returncode, done.stdout) == (0, "closed\n"), done.stderr
 
@@ -52,7 +52,7 @@ def new_options():
     return SimpleNamespace(is_high_priority_stream=False, config=config)
 
 
-def test_a_group_takes_the_tuning_of_nccl_from_a_script_and_can_still_be_aborted():
+def test_user_nccl_options_are_copied_but_forced_non_blocking():
     given = new_options()
     given.is_high_priority_stream, given.config.max_ctas, given.config.blocking = True, 8, 1
     taken = nccl_options(new_options(), given)

@@ -1,4 +1,4 @@
-"""The division of a batch, on workers whose times are computed from seeded noise."""
+"""Splitting the global batch among workers whose step times are simulated with seeded noise."""
 
 import copy
 import json
@@ -63,7 +63,7 @@ LARGE_CHANGES = [
 @pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), LARGE_CHANGES)
 @pytest.mark.parametrize(("noise", "steps", "excess"), [(0, 2, 1.03), (0.05, 2, 1.1), (0.1, 3, 1.25)])
-def test_the_split_follows_a_large_change(before, after, noise, steps, excess):
+def test_batch_split_adapts_to_large_speed_change(before, after, noise, steps, excess):
     for seed in SEEDS:
         job = Job(before, noise=noise, seed=seed)
         job.steps(40)
@@ -74,7 +74,7 @@ def test_the_split_follows_a_large_change(before, after, noise, steps, excess):
 
 
 @pytest.mark.parametrize("period", [3, 20])
-def test_the_split_follows_speeds_that_rotate(period):
+def test_batch_split_tracks_rotating_straggler(period):
     job = Job([1, 1, 2, 5], noise=0.02)
     job.steps(20)
     for _ in range(8):
@@ -84,7 +84,7 @@ def test_the_split_follows_speeds_that_rotate(period):
 
 @pytest.mark.parametrize("costs", [[1, 1, 1, 1], [1, 1, 2, 5]])
 @pytest.mark.parametrize("factor", [0.1, 2, 100])
-def test_single_outliers_change_nothing(costs, factor):
+def test_timing_outliers_do_not_change_batch_split(costs, factor):
     job = Job(costs, noise=0.02)
     made = job.steps(40)[-1:]
     for rank in [0, 3, 3, 1] * 3:
@@ -97,20 +97,20 @@ def test_single_outliers_change_nothing(costs, factor):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("noise", [0.05, 0.1, 0.2, 0.3])
-def test_equal_workers_keep_equal_parts(noise):
+def test_equally_fast_workers_keep_even_batch_split(noise):
     made = Job([1] * 4, noise=noise).steps(3000)
     learning = 0 if noise == 0.05 else 20  # steps in which the noise is not known yet
     assert {*made[learning:]} == {(64,) * 4}
 
 
 @pytest.mark.parametrize(("noise", "excess"), [(0.05, 1.06), (0.1, 1.1), (0.3, 1.25)])
-def test_unequal_workers_keep_their_parts_despite_noise(noise, excess):
+def test_uneven_batch_split_is_stable_under_timing_noise(noise, excess):
     job = Job([1, 1, 2, 5], noise=noise)
     made = job.steps(1000)
     assert changes(made) <= 5 and job.excess(made[-1]) < excess
 
 
-def test_a_speed_that_drifts_is_followed_among_few_sizes():
+def test_speed_drift_is_tracked_with_few_distinct_batch_sizes():
     job, made = Job([1] * 4, samples=4096, noise=0.02), []
     for step in range(1000):
         job.costs[3] = 1.5 - 0.5 * math.cos(step / 80)
@@ -123,7 +123,7 @@ def test_a_speed_that_drifts_is_followed_among_few_sizes():
 @pytest.mark.parametrize("overhead", [4, 16, 64, 256])
 @pytest.mark.parametrize("largest_pass", [None, 64])
 @pytest.mark.parametrize("costs", [[1, 1, 1, 1.3], [1, 1, 1, 2], [1, 1, 2, 5]])
-def test_a_fixed_cost_of_each_pass_does_not_make_the_split_swing(costs, largest_pass, overhead):
+def test_micro_batch_overhead_does_not_make_split_oscillate(costs, largest_pass, overhead):
     job = Job(costs, noise=0.03, overhead=overhead, largest_pass=largest_pass)
     job.steps(400)  # a high fixed cost is approached in small changes
     made = job.steps(200)
@@ -133,14 +133,14 @@ def test_a_fixed_cost_of_each_pass_does_not_make_the_split_swing(costs, largest_
     assert mean <= 1.02 * max(job.seconds([64] * 4)) and job.excess(max(made, key=made.count)) < 1.15
 
 
-def test_a_split_that_has_proved_better_still_follows_a_large_change():
+def test_settled_batch_split_still_adapts_to_large_slowdown():
     job = Job([1, 1, 1, 1.3], noise=0.02, overhead=64, largest_pass=64)
     assert job.steps(60)[-1] == (64,) * 4 and job.split.state.kept_steps
     job.costs[0] = 5
     assert job.steps(3)[-1][0] < 32
 
 
-def test_a_split_is_undone_if_the_transfers_cost_more_than_it_gains():
+def test_rebalancing_is_reverted_if_step_time_gets_worse():
     """The seconds of each worker show nothing of the waits for each other's results."""
     split, made = Split("auto"), []
     for _ in range(100):
@@ -150,7 +150,7 @@ def test_a_split_is_undone_if_the_transfers_cost_more_than_it_gains():
     assert sum(parts != [32, 32] for parts in made) == 2 and made[-1] == [32, 32]
 
 
-def test_a_useless_worker_gets_nothing_and_returns_when_it_has_recovered():
+def test_very_slow_worker_is_idled_until_it_recovers():
     job = Job([1, 1, 1, 100], samples=48, noise=0.02)
     job.steps(10)
     made = job.steps(1000)
@@ -161,7 +161,7 @@ def test_a_useless_worker_gets_nothing_and_returns_when_it_has_recovered():
     assert job.steps(350)[-1] == (12,) * 4 and not job.split.idle(48, job.ranks, 1)
 
 
-def test_a_worker_that_has_received_the_state_computes_the_same_split():
+def test_restored_state_gives_same_batch_split():
     job = Job([1, 1, 1, 1.3], noise=0.05, overhead=64, largest_pass=64)
     for _ in range(60):
         other = copy.deepcopy(job)
@@ -180,7 +180,7 @@ def test_a_worker_that_has_received_the_state_computes_the_same_split():
         ([0, 0, 1], [0, 1], [16, 16]),
     ],
 )
-def test_a_fixed_ratio_ignores_the_speeds(option, ranks, parts):
+def test_fixed_split_ratio_ignores_worker_speeds(option, ranks, parts):
     split = Split(option)
     for _ in range(5):
         split.observe(ranks, parts, [1.0 + 9 * rank for rank in ranks], 1)
@@ -191,14 +191,14 @@ COSTS = st.lists(st.floats(1e-3, 1e3), min_size=1, max_size=6)
 
 
 @given(COSTS, st.integers(1, 3000), st.integers(1, 9))
-def test_parts_add_up_to_the_batch_and_none_is_too_small(costs, samples, smallest):
+def test_local_batch_sizes_sum_to_global_batch_and_respect_minimum(costs, samples, smallest):
     for parts in Job(costs, samples, noise=0.2, smallest=smallest).steps(6):
         assert sum(parts) == samples
         assert all(part == 0 or part >= min(smallest, samples) for part in parts)
 
 
 @given(COSTS, st.integers(1, 100))
-def test_no_split_ends_earlier_than_that_of_divide(costs, samples):
+def test_divide_minimizes_time_of_slowest_worker(costs, samples):
     assert Job(costs, samples).excess(divide(samples, tuple(costs))) == pytest.approx(1)
 
 
@@ -213,7 +213,7 @@ def test_gaps_are_exactly_the_samples_that_are_not_covered(pieces, generator):
 
 
 @given(st.integers(0, 50), st.integers(1, 300), st.none() | st.integers(1, 70), st.integers(1, 9))
-def test_passes_cover_a_part_in_few_nearly_equal_pieces(start, size, largest, smallest):
+def test_local_batch_is_cut_into_few_near_equal_micro_batches(start, size, largest, smallest):
     part = range(start, start + size)
     made = passes(part, largest, smallest)
     sizes = [*map(len, made)]
@@ -224,7 +224,7 @@ def test_passes_cover_a_part_in_few_nearly_equal_pieces(start, size, largest, sm
 
 
 @pytest.mark.parametrize(("before", "after"), [(5, 1), (1, 5), (1000, 1)])
-def test_a_worker_that_returns_with_another_speed_is_measured_anew(before, after):
+def test_speed_of_rejoining_worker_is_measured_again(before, after):
     job = Job([1, 1, before], samples=48)
     job.steps(20)
     job.ranks, job.costs = [0, 1], [1, 1]

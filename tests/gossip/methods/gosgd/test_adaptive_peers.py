@@ -12,7 +12,7 @@ POSITIVE = st.floats(0, 1e6)
 
 
 @given(st.integers(1, 2**61), st.integers(0, 2**61), POSITIVE, POSITIVE)
-def test_the_gain_is_what_the_receivers_share_of_the_error_falls_by(shares, mass, theirs, mine):
+def test_message_gain_equals_reduction_in_receiver_drift(shares, mass, theirs, mine):
     sender, receiver = AdaptiveRule(0.1, random.Random(0)), AdaptiveRule(0.1, random.Random(0))
     sender.drift, receiver.drift = mine, theirs
     (gain,) = sender.gains(shares, [PeerState(mass, theirs)])
@@ -20,18 +20,18 @@ def test_the_gain_is_what_the_receivers_share_of_the_error_falls_by(shares, mass
     assert theirs - receiver.drift == pytest.approx(gain, rel=1e-9, abs=1e-6 * (theirs + mine))
 
 
-def test_who_wandered_farthest_is_the_best_receiver_at_equal_mass():
+def test_peer_with_largest_drift_is_preferred_at_equal_mass():
     gains = AdaptiveRule(0.1, random.Random(0)).gains(1, [PeerState(2, 3.0), PeerState(2, 9.0), PeerState(2, 0.0)])
     assert max(range(3), key=gains.__getitem__) == 1
 
 
-def test_who_holds_little_mass_is_the_best_receiver_at_equal_distance():
+def test_peer_with_least_mass_is_preferred_at_equal_drift():
     gains = AdaptiveRule(0.1, random.Random(0)).gains(5, [PeerState(50, 3.0), PeerState(5, 3.0), PeerState(500, 3.0)])
     assert max(range(3), key=gains.__getitem__) == 1
 
 
 @pytest.mark.parametrize("rho", [0.01, 0.1, 0.4, 1.0])
-def test_messages_cost_rho_a_step_on_average(rho):
+def test_mean_messages_per_step_equals_rho(rho):
     """The rule waits for a larger gain, but not for long."""
     generator = random.Random(1)
     adaptive, steps, sent = AdaptiveRule(rho, generator), round(2000 / rho), 0
@@ -43,7 +43,7 @@ def test_messages_cost_rho_a_step_on_average(rho):
     assert sent / steps == pytest.approx(rho, rel=0.05)
 
 
-def test_messages_that_could_not_be_sent_are_not_made_up_for_in_a_burst():
+def test_missed_sends_do_not_cause_a_later_burst():
     adaptive = AdaptiveRule(0.5, random.Random(0))
     for _ in range(1000):
         adaptive.step()

@@ -1,4 +1,4 @@
-"""`rho: auto` with real queues and given times: the rule, the agreement, the link, and the limit on memory."""
+"""`rho: auto` with real queues and injected timings: optimal rate, agreement, bandwidth and memory limits."""
 
 import math
 import random
@@ -72,7 +72,7 @@ def train(workers, step_times, message_s, steps=24):
 
 
 @pytest.mark.parametrize("cost", [0.001, 0.02, 0.5, 10.0])
-def test_the_rate_minimises_steps_times_duration_of_a_step(cost):
+def test_best_rho_minimizes_modeled_training_time(cost):
     rates = [10 ** (exponent / 100) for exponent in range(-300, 300)]
     best = min(rates, key=lambda rho: (1 + 0.1 / rho) * (1 + rho * cost))
     assert best_rho([1.0], [cost]) == pytest.approx(best, rel=0.02)
@@ -88,14 +88,14 @@ def test_workers_of_different_speed_choose_the_same_rate():
     )
 
 
-def test_cheap_messages_go_to_every_peer():
+def test_rate_is_capped_at_peer_count_when_messages_are_cheap():
     workers = job([0] * 4)
     train(workers, [1.0] * 4, message_s=0.001)
     assert workers[0].automatic.rho == 3
     assert workers[0].automatic.rate.limit is Limit.PEERS
 
 
-def test_the_rate_follows_a_lasting_change_and_ignores_a_pause():
+def test_rate_adapts_to_sustained_slowdown_but_ignores_one_pause():
     workers = job([0] * 4)
     train(workers, [0.01] * 4, message_s=0.004)
     assert workers[0].automatic.rho == pytest.approx(0.5)
@@ -124,7 +124,7 @@ def test_a_slow_link_limits_the_messages_to_other_hosts_only():
     assert sent == {1: 800, 2: pytest.approx(100, abs=1), 3: pytest.approx(100, abs=1)}
 
 
-def test_both_workers_of_a_pair_use_the_same_interval_and_a_slow_host_slows_only_its_own_pairs():
+def test_send_intervals_are_symmetric_and_longer_only_for_slow_host():
     workers = job([0, 1, 2])
     for worker, transfer_s in zip(workers, (0.3, 0.3, 30.0), strict=True):
         worker.transport.transfer_s = transfer_s
@@ -140,7 +140,7 @@ def test_both_workers_of_a_pair_use_the_same_interval_and_a_slow_host_slows_only
 
 
 @pytest.mark.slow
-def test_hosts_with_one_worker_each_use_most_of_a_link_on_which_a_message_takes_many_steps():
+def test_single_worker_hosts_use_most_bandwidth_of_slow_link():
     size = 8 * 4096
     bytes_per_s = 0.04 * 4 * size
     links = SimulatedLinks(4, bytes_per_s)
@@ -159,7 +159,7 @@ def test_hosts_with_one_worker_each_use_most_of_a_link_on_which_a_message_takes_
         assert min(simulated_job(4, train)) > 0.7
 
 
-def test_the_rate_is_not_shown_before_the_link_has_been_measured():
+def test_rate_is_not_settled_until_bandwidth_is_measured():
     workers = job([0, 1])
     train(workers, [1.0] * 2, message_s=0.001)
     assert not workers[0].automatic.settled
@@ -169,7 +169,7 @@ def test_the_rate_is_not_shown_before_the_link_has_been_measured():
     assert "(0.25 to other hosts), limited by the link between the hosts" in workers[0].automatic.rate.describe()
 
 
-def test_with_a_limit_on_slots_only_those_of_a_stopped_peer_are_replaced():
+def test_buffer_limit_is_exceeded_only_for_unresponsive_peer():
     sender, *_ = job([0] * 3, slots=1, slot_limit=1, patience=10)
     assert sender.queue.push(sender.peer(1), 1000, step=1)
     assert not sender.queue.push(sender.peer(2), 1000, step=11)
@@ -180,7 +180,7 @@ def test_with_a_limit_on_slots_only_those_of_a_stopped_peer_are_replaced():
 
 
 @pytest.mark.parametrize("dimension", [100_000_000, 7_000_000_000])
-def test_messages_of_a_large_model_take_one_copy_of_the_weights_on_one_host_and_on_several(dimension):
+def test_message_buffers_of_large_model_total_one_copy_of_weights(dimension):
     options = GoSGDConfig(rho="auto")
     assert options.copies(dimension) == 1
     slots, buffers = options.slots_between_hosts(dimension), options.receive_buffers(dimension, workers=64)

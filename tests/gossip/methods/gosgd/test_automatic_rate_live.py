@@ -41,7 +41,7 @@ def test_one_worker_reports_the_rate_and_no_mass_is_lost(team, peers):
     assert np.isfinite(job.last(job.ask("close")).ask("vector")).all()
 
 
-def test_the_rate_can_be_fixed_and_released_during_the_training(team):
+def test_rho_can_switch_between_fixed_and_auto_during_training(team):
     job = team("gosgd", 2, {"rho": "auto"}, worker=Listening)
     job.ask("start")
     job.ask("change_rate", 0.0)

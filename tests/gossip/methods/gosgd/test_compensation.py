@@ -1,4 +1,4 @@
-"""The factor on the learning rate when workers stop, die or join, with slow messages, and in loops of all kinds."""
+"""Learning-rate compensation when workers stall, fail or join, with slow messages, and in custom training loops."""
 
 import time
 from statistics import fmean
@@ -45,7 +45,7 @@ def speed_of_first_worker(disturb, capacity=None):
         return simulated_job(4, train, capacity)[0]
 
 
-def test_the_mass_of_a_dead_worker_does_not_raise_the_learning_rate_of_the_others():
+def test_dead_workers_do_not_inflate_effective_learning_rate():
     def die(exchange):
         if exchange.job.rank >= 2:
             exchange.abandon()
@@ -55,7 +55,7 @@ def test_the_mass_of_a_dead_worker_does_not_raise_the_learning_rate_of_the_other
 
 
 @pytest.mark.slow
-def test_the_mass_of_a_stopped_worker_does_not_raise_the_learning_rate_of_the_others():
+def test_stalled_worker_does_not_inflate_effective_learning_rate():
     def stop(exchange):
         if exchange.job.rank == 3:
             time.sleep(25)
@@ -68,7 +68,7 @@ def test_workers_that_join_without_mass_do_not_change_the_learning_rate():
     assert speed_of_first_worker(lambda exchange: False, capacity=7) == pytest.approx(1, abs=0.03)
 
 
-def test_a_single_worker_makes_exactly_the_steps_of_its_optimizer():
+def test_single_worker_learning_rate_is_not_scaled():
     model, optimizer = weight_and_optimizer()
     with gosgd.attach(model, optimizer, rho=1.0):
         for _ in range(20):
@@ -94,12 +94,12 @@ def own_loop(update, **options):
 
 
 @pytest.mark.slow
-def test_the_optimizer_of_a_loop_that_does_not_name_it_is_found():
+def test_optimizer_is_auto_detected_in_custom_loop():
     assert own_loop(lambda model, optimizer: optimizer.step()) == pytest.approx(1, abs=0.045)
 
 
 @pytest.mark.slow
-def test_an_optimizer_of_another_model_is_left_alone():
+def test_optimizer_of_unrelated_model_is_not_scaled():
     other, other_optimizer = weight_and_optimizer()
 
     def update(model, optimizer):
@@ -117,7 +117,7 @@ def test_a_loop_without_an_optimizer_is_warned_once(caplog, compensate, warnings
     assert caplog.text.count("call exchange.overlap(optimizer)") == warnings
 
 
-def test_schedulers_and_checkpoints_see_the_learning_rate_of_the_script():
+def test_scheduler_and_state_dict_see_unscaled_learning_rate():
     def train(job):
         model, optimizer = weight_and_optimizer()
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
@@ -136,7 +136,7 @@ def test_schedulers_and_checkpoints_see_the_learning_rate_of_the_script():
 @pytest.mark.slow
 @pytest.mark.parametrize(("timing", "rho", "blocks"), [("cpu", 1, 1), ("never-waits", "auto", 8)])
 @pytest.mark.in_ci("never-waits-*")
-def test_the_consensus_moves_as_far_over_a_slow_link(timing, rho, blocks):
+def test_effective_learning_rate_is_preserved_on_slow_link(timing, rho, blocks):
     """Without compensation it moves about half as far. The margin is wide, because the clock is the real one."""
     pytest.importorskip("nixl", reason="nixl is not installed")
     if reason := network_namespaces.why_none():
@@ -145,7 +145,7 @@ def test_the_consensus_moves_as_far_over_a_slow_link(timing, rho, blocks):
     assert over_a_link(case, copies_per_step=0.1).move == pytest.approx(1, abs=0.15)
 
 
-def test_a_step_that_calls_the_step_of_its_base_class_counts_once():
+def test_optimizer_step_calling_super_step_counts_once():
     class Subclass(torch.optim.SGD):
         def step(self, closure=None):
             return super().step(closure)

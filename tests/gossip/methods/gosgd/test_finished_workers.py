@@ -11,7 +11,7 @@ from gosgd.gossip.communication.queue.mass import TOTAL, share_out
 
 
 @pytest.mark.slow
-def test_a_finished_worker_answers_those_that_still_train(team):
+def test_finished_worker_keeps_gossiping_with_training_peers(team):
     job = team("gosgd", 3, {"rho": 0.5})
     job.ask("start")
     job.ask("steps", 5, 0.1)
@@ -36,7 +36,7 @@ def test_a_finished_worker_answers_those_that_still_train(team):
 
 
 @pytest.mark.slow
-def test_a_worker_in_a_long_pause_passes_mass_on_and_follows_the_others(team):
+def test_paused_worker_forwards_mass_and_tracks_peer_weights(team):
     job = team("gosgd", 4, {"rho": 0.5})
     job.ask("start")
     paused, *others = job.workers
@@ -57,7 +57,7 @@ def test_a_worker_in_a_long_pause_passes_mass_on_and_follows_the_others(team):
     job.last(job.ask("close"))
 
 
-def test_the_final_model_is_an_average_although_one_worker_trained_on_alone(team):
+def test_final_model_stays_close_to_only_worker_that_kept_training(team):
     job = team("gosgd", 2, {"rho": 0.5})
     job.ask("start")
     job.workers[0].begin("close")
@@ -71,7 +71,7 @@ def test_the_final_model_is_an_average_although_one_worker_trained_on_alone(team
     assert np.linalg.norm(final - alone) < 0.5 * np.linalg.norm(alone), "the model is close to the trained weights"
 
 
-def test_who_has_to_go_hands_over_its_mass_at_once(team):
+def test_close_without_stay_hands_over_mass_immediately(team):
     job = team("gosgd", 2, {"rho": 0.5})
     job.ask("start")
     job.ask("steps", 5, 0.1)
@@ -82,7 +82,7 @@ def test_who_has_to_go_hands_over_its_mass_at_once(team):
     assert job.workers[1].ask("close") is True
 
 
-def test_who_has_to_go_before_the_start_waits_for_nobody_and_is_missed_by_nobody(team):
+def test_close_before_start_blocks_no_worker(team):
     job = team("gosgd", 3, {"rho": 0.5, "start_timeout_s": 1e6})
     assert job.workers.pop(0).ask("close", 60.0, False) is False
     job.ask("start")
@@ -93,7 +93,7 @@ def test_who_has_to_go_before_the_start_waits_for_nobody_and_is_missed_by_nobody
 
 
 @pytest.mark.parametrize("method", ["none", "gosgd", "async_diloco"])
-def test_a_worker_that_was_taken_out_before_it_came_is_missed_by_nobody(team, method):
+def test_startup_does_not_wait_for_removed_worker(team, method):
     job = team(method, 2, {}, absent=[1], worker=Impatient)
     job.directory.give_up(1)
     if method == "gosgd":  # the successor of the only worker does not wait either
@@ -105,7 +105,7 @@ def test_a_worker_that_was_taken_out_before_it_came_is_missed_by_nobody(team, me
     assert job.workers[0].ask("close") is True
 
 
-def test_nobody_stays_for_a_worker_that_does_not_get_on(team):
+def test_close_times_out_waiting_for_stalled_peer(team):
     job = team("gosgd", 2, {"rho": 0.5})
     job.ask("start")
     began = time.monotonic()
@@ -114,7 +114,7 @@ def test_nobody_stays_for_a_worker_that_does_not_get_on(team):
     assert job.workers[1].ask("close") is True
 
 
-def test_a_pause_passes_on_only_what_is_above_the_average_also_in_blocks(team):
+def test_paused_worker_forwards_only_above_average_mass_with_blocks(team):
     job = team("gosgd", 4, {"rho": 0.0, "blocks": 4})
     job.ask("start")
     job.ask("answer_messages")
@@ -127,7 +127,7 @@ def test_a_pause_passes_on_only_what_is_above_the_average_also_in_blocks(team):
     assert heir.ask("stats")["sent"] == 1
 
 
-def test_a_pause_passes_mass_on_although_a_dead_worker_has_lost_half_of_it(team):
+def test_paused_worker_forwards_mass_after_peer_failure_halved_total(team):
     job = team("gosgd", 2, {"rho": 0.0, "peers": "uniform"})
     job.ask("start")
     job.workers.pop().kill()
@@ -144,7 +144,7 @@ def test_a_pause_passes_mass_on_although_a_dead_worker_has_lost_half_of_it(team)
     assert paused.ask("stats")["sent"] == before + 1
 
 
-def test_a_message_between_others_is_no_reason_to_send_one_in_a_pause(team):
+def test_message_between_peers_does_not_make_paused_worker_send(team):
     job = team("gosgd", 4, {"rho": 0.0, "peers": "ring"})
     job.ask("start")
     sender, _, *paused = job.workers

@@ -6,7 +6,7 @@ import re
 from gosgd.gossip.methods import gosgd
 
 
-def test_each_line_of_the_algorithm_names_a_function_or_a_class():
+def test_docstring_outline_references_existing_functions_and_classes():
     places = re.findall(r"  ([\w.]+:[\w.]+)$", gosgd.__doc__, re.MULTILINE)
     assert len(places) > 10
     for place in places:

@@ -29,20 +29,20 @@ def run(timing, rho, blocks=1, bus="pcie", simulated_bytes=100e6):
 @pytest.mark.parametrize("rho", [0.1, 1, "auto"])
 @pytest.mark.parametrize("timing", TIMINGS)
 @pytest.mark.in_ci("*-auto-1", "never-waits-0.1-8")
-def test_the_consensus_moves_as_far_as_with_ddp(timing, rho, blocks):
+def test_effective_learning_rate_matches_ddp(timing, rho, blocks):
     assert run(timing, rho, blocks).move == pytest.approx(1, abs=0.045)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("timing", "low", "high"), [(CPU, 1.4, 1.7), ("never-waits", 0.7, 0.9)])
-def test_without_compensation_the_move_depends_on_the_timing(timing, low, high):
+def test_uncompensated_effective_learning_rate_depends_on_timing(timing, low, high):
     assert low < on_simulated_devices(Case(timing, {"rho": 3, "compensate": False}, steps=60)).move < high
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("timing", [CPU, "never-waits"])
 @pytest.mark.parametrize("peers", ["exponential", "uniform"])
-def test_the_consensus_moves_as_far_with_unequal_workers(timing, peers):
+def test_effective_learning_rate_matches_ddp_with_unequal_speeds(timing, peers):
     case = Case(timing, {"rho": 1, "peers": peers}, steps=150, step_s=(0.1, 0.1, 0.2, 0.5))
     assert on_simulated_devices(case).move == pytest.approx(1, abs=0.045)
 
@@ -57,19 +57,19 @@ def test_the_exchange_does_not_leave_the_gpu_idle(timing, bus):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("timing", GPU_TIMINGS)
-def test_a_host_that_runs_ahead_skips_few_pushes(timing):
+def test_few_pushes_are_skipped_when_cpu_runs_ahead_of_gpu(timing):
     assert run(timing, 1).messages > 0.75
 
 
 @pytest.mark.parametrize(("rho", "slots"), [(0.1, 4), (1, 16), ("auto", 16)])
 @pytest.mark.slow
-def test_no_slot_is_added_for_messages_that_wait_for_a_gpu(rho, slots):
+def test_buffer_pool_does_not_grow_for_pending_gpu_copies(rho, slots):
     assert [worker.slots for worker in run("never-waits", rho, 8).workers] == [slots] * 4
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("bus", "message_s"), [("nvlink", 0.0025), ("pcie", 0.0205), ("host", 0.0405)])
-def test_the_automatic_rate_measures_real_merges_and_leaves_them_out_of_the_step(bus, message_s):
+def test_auto_rho_measures_message_time_separately_from_step_time(bus, message_s):
     for worker in run("never-waits", "auto", 8, bus, LARGE).workers:
         assert worker.message_s == pytest.approx(message_s, rel=0.1)
         assert worker.step_s == pytest.approx(0.1, rel=0.05)
@@ -80,13 +80,13 @@ def test_a_slow_bus_lowers_the_automatic_rate():
     assert result.workers[0].stats["rho"] == pytest.approx(math.sqrt(0.1 * 0.1 / 0.0205), rel=0.2)
 
 
-def test_the_reported_rate_is_the_one_that_gpus_achieve():
+def test_reported_rho_matches_achieved_message_rate():
     result = run("never-waits", "auto", 1, "nvlink")
     assert [worker.stats["rho"] for worker in result.workers] == pytest.approx([result.messages] * 4, rel=0.15)
     assert "limited by the delay of a message between GPUs" in result.workers[0].lines[0]
 
 
-def test_a_gpu_reports_diverged_weights_two_steps_after_it_was_asked_to_measure_them():
+def test_divergence_on_gpu_is_detected_within_two_steps():
     def train(job):
         model = torch.nn.Linear(4, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -113,7 +113,7 @@ def test_a_gpu_reports_diverged_weights_two_steps_after_it_was_asked_to_measure_
 
 @pytest.mark.nightly
 @pytest.mark.slow
-def test_a_network_learns_as_well_on_a_busy_gpu_as_on_a_cpu():
+def test_final_loss_on_busy_gpu_matches_cpu():
     """The labels come from a fixed network. Without compensation, the loss on the GPU is far higher."""
     generator = torch.Generator().manual_seed(0)
     inputs = torch.randn(4096, 16, generator=generator)

@@ -29,19 +29,19 @@ def job(team):
     return job
 
 
-def test_it_does_not_become_active_and_mints_no_mass(job):
+def test_interrupted_worker_stays_joining_with_zero_mass(job):
     assert job.workers[1].ask("state") == State.JOINING
     assert job.workers[1].ask("mass") == 0
     assert job.audit().minted == 0
 
 
-def test_it_publishes_nothing(job):
+def test_interrupted_worker_publishes_no_weights(job):
     job.ask("publish")
     assert [rank for rank, _, _ in job.workers[0].ask("published")] == [0]
 
 
 @pytest.mark.parametrize("stay", [False, True])
-def test_it_leaves_without_changing_the_consensus(job, stay):
+def test_interrupted_worker_leaves_without_changing_consensus_model(job, stay):
     trained = job.workers[0].ask("vector")
     assert job.workers[1].ask("close", 1.0, stay) is False
     assert job.workers[0].ask("close") is True
@@ -49,12 +49,12 @@ def test_it_leaves_without_changing_the_consensus(job, stay):
     assert job.audit().balanced
 
 
-def test_its_untrained_model_is_not_the_consensus_if_the_others_have_died(job):
+def test_untrained_weights_do_not_become_final_model_when_peers_die(job):
     job.workers[0].kill()
     assert job.workers[1].ask("close", 1.0, False) is False
 
 
-def test_it_does_not_end_a_job_that_began_with_one_worker(team):
+def test_interrupted_join_does_not_end_single_worker_job(team):
     job = team("gosgd", 1, {}, capacity=2, worker=Interruptible)
     job.ask("start")
     joiner = job.run(1)

@@ -1,4 +1,4 @@
-"""A founder that starts late adds its share of the mass to the running job."""
+"""An initial worker that starts late adds its mass to the running job."""
 
 import numpy as np
 import pytest
@@ -24,7 +24,7 @@ def come(job, rank):
     job.workers[-1].begin("start")
 
 
-def test_it_goes_on_from_what_was_published_when_nobody_with_weights_is_left(half):
+def test_late_worker_resumes_from_published_weights_if_all_peers_died(half):
     published = half.workers[0].ask("vector")
     half.workers.pop().kill()
     come(half, 1)
@@ -35,7 +35,7 @@ def test_it_goes_on_from_what_was_published_when_nobody_with_weights_is_left(hal
     assert late.ask("mass") == share_out(2)[1]
 
 
-def test_its_mass_outweighs_what_the_successor_of_the_others_began_with(half):
+def test_late_worker_adds_its_initial_mass_to_reissued_mass(half):
     half.workers.pop().kill()
     come(half, 0)
     half.workers[0].answer()

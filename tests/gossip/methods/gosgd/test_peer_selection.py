@@ -11,14 +11,14 @@ from gosgd.gossip.methods.gosgd.peer_selection import CHOOSERS, check_peers, cho
 
 
 @pytest.mark.parametrize("name", sorted(CHOOSERS))
-def test_nobody_is_chosen_among_nobody(name):
+def test_choose_returns_none_without_peers(name):
     assert CHOOSERS[name]([], 0, 0, random.Random(0)) is None
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(CHOOSERS))
 @given(st.sets(st.integers(1, 40), min_size=1), st.integers(0, 1000), st.integers(0, 99))
-def test_one_of_the_offered_ranks_is_chosen(name, ranks, sent, seed):
+def test_chosen_peer_is_among_candidate_ranks(name, ranks, sent, seed):
     assert CHOOSERS[name](sorted(ranks), 0, sent, random.Random(seed)) in ranks
 
 
@@ -34,7 +34,7 @@ def test_ring_chooses_the_next_living_rank(rank, to):
     assert ring(sorted({4, 1, 0} - {rank}), rank, 7, random.Random(0)) == to
 
 
-def test_ring_walks_through_everybody():
+def test_ring_visits_every_rank():
     rank, seen = 0, []
     for _ in range(5):
         rank = ring(sorted(set(range(5)) - {rank}), rank, 0, random.Random(0))
@@ -42,13 +42,13 @@ def test_ring_walks_through_everybody():
     assert seen == [1, 2, 3, 4, 0]
 
 
-def test_exponential_doubles_its_distance_in_turn():
+def test_exponential_cycles_through_power_of_two_distances():
     offered = sorted(set(range(8)) - {6})
     assert [exponential(offered, 6, sent, random.Random(0)) for sent in range(6)] == [7, 0, 2, 7, 0, 2]
 
 
 @pytest.mark.parametrize("workers", [2, 3, 5, 8, 13])
-def test_exponential_reaches_everybody_in_one_turn_of_distances(workers):
+def test_exponential_reaches_all_ranks_in_log2_rounds(workers):
     """After one message of every worker at each distance, information of worker 0 has reached all."""
     rounds = (workers - 1).bit_length()
     informed = {0}
@@ -68,12 +68,12 @@ def stubborn(ranks, rank, sent, generator):
     return 99
 
 
-def test_a_function_of_the_users_own_chooses():
+def test_custom_selector_is_accepted_as_callable_or_import_path():
     assert chooser(lowest)([2, 5], 1, 0, random.Random(0)) == 2
     assert chooser(f"{__name__}:lowest")([2, 5], 1, 0, random.Random(0)) == 2
 
 
-def test_a_choice_that_was_not_offered_is_refused():
+def test_custom_selector_returning_non_candidate_rank_raises():
     with pytest.raises(ValueError, match=r"got 99, expected None or one of the given ranks \[2, 5\]"):
         chooser(stubborn)([2, 5], 1, 0, random.Random(0))
 
@@ -87,6 +87,6 @@ def test_a_choice_that_was_not_offered_is_refused():
         (lambda ranks: None, "too many positional arguments"),
     ],
 )
-def test_what_is_no_chooser_is_refused(peers, complaint):
+def test_invalid_peers_option_is_rejected(peers, complaint):
     with pytest.raises(ValueError, match=complaint):
         chooser(check_peers(peers))

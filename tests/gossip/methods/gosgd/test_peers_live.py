@@ -10,7 +10,7 @@ from gosgd.gossip.communication.queue.mass import TOTAL
 
 
 @pytest.mark.slow
-def test_adaptive_gossip_keeps_its_rate_and_everybody_hears_of_it(team):
+def test_adaptive_gossip_keeps_message_rate_and_reaches_all_workers(team):
     job = team("gosgd", 4, {"rho": 0.2, "peers": "adaptive"})
     job.ask("start")
     for _ in range(60):  # keeps the workers within five steps of each other
@@ -38,7 +38,7 @@ def test_a_worker_sees_that_a_peer_has_an_unread_message(team):
     job.ask("close")
 
 
-def test_staleness_is_the_delay_of_a_message_and_not_the_lead_of_a_faster_worker(team):
+def test_staleness_ignores_step_count_gap_between_workers(team):
     job = team("gosgd", 2, {"rho": 0.0, "peers": "uniform"})
     job.ask("start")
     slow, fast = job.workers
@@ -50,7 +50,7 @@ def test_staleness_is_the_delay_of_a_message_and_not_the_lead_of_a_faster_worker
     job.ask("close")
 
 
-def test_an_own_chooser_decides(team):
+def test_custom_peer_selector_determines_receivers(team):
     job = team("gosgd", 3, {"rho": 1.0, "peers": "support.peer_choosers:last"})
     job.ask("start")
     for _ in range(20):
@@ -80,7 +80,7 @@ def test_the_rate_may_be_changed_while_training(team, peers):
     job.ask("close")
 
 
-def test_above_1_a_worker_sends_one_copy_to_several_others_after_each_step(team):
+def test_rho_above_1_sends_one_buffer_to_multiple_peers_per_step(team):
     job = team("gosgd", 4, {"rho": 3.0, "slots": 1})
     job.ask("start")
     sender, *others = job.workers
@@ -114,7 +114,7 @@ class Updating(Worker):
 
 
 @pytest.mark.parametrize("moved", [False, True])
-def test_an_update_applies_to_messages_that_arrive_before_it(team, moved):
+def test_pending_messages_are_merged_before_optimizer_update(team, moved):
     job = team("gosgd", 2, {"rho": 1.0}, worker=Updating)
     job.ask("start")
     sender, receiver = job.workers

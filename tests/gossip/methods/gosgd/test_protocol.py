@@ -1,4 +1,4 @@
-"""The queue protocol under every interleaving of two and three members, with a crash at every point."""
+"""The queue protocol under every interleaving of two and three workers, with a crash at every point."""
 
 import pytest
 from explorer_operations import appear, meet, poll, push, push_one_copy, remove_dead
@@ -65,25 +65,25 @@ def explore(programs, founders, check_end=held_is_what_the_words_say, **options)
     return Explorer(Scenario(programs, founders, **options), check_end).run()
 
 
-def test_mass_is_conserved_when_two_members_push_to_each_other():
+def test_mass_is_conserved_when_two_workers_push_to_each_other():
     mine = [meet, push(1), poll, push(1), poll]
     theirs = [meet, push(0), poll, push(0), poll]
     assert explore({A: mine, B: theirs}, 2, crashes=1).states > 1000
 
 
-def test_unread_mail_returns_when_the_receiver_dies_and_mail_of_a_dead_sender_is_read():
+def test_in_flight_message_is_recovered_when_sender_or_receiver_dies():
     mine = [meet, push(1), remove_dead, push(1), remove_dead]
     theirs = [meet, poll, push(0), remove_dead, poll]
     assert explore({A: mine, B: theirs}, 2, crashes=2).ends > 10
 
 
-def test_one_slot_is_never_reused_before_it_was_read():
+def test_message_buffer_is_not_reused_before_it_is_read():
     mine = [meet, push(1), push(1), poll, push(1)]
     assert explore({A: mine, B: [meet, poll, poll, poll]}, 2, slots=1).ends > 10
 
 
 @pytest.mark.slow
-def test_mass_is_accounted_for_when_one_of_three_members_in_a_ring_dies():
+def test_mass_is_accounted_for_when_worker_in_ring_dies():
     programs = {A: [meet, push(1), poll, remove_dead], B: [meet, push(2), poll], C: [meet, push(0), poll]}
     assert explore(programs, 3, crashes=1).states > 10_000
 
@@ -95,7 +95,7 @@ def test_mass_is_accounted_for_when_the_receiver_of_two_senders_dies():
 
 
 @pytest.mark.slow
-def test_the_pool_grows_at_any_moment_while_one_slot_is_pinned_and_comes_back():
+def test_buffer_pool_grows_safely_while_unread_message_holds_a_buffer():
     """B reads late or dies while A's only slot is in use; A continues with a new slot, or skips the message."""
     mine = [meet, push(1), push(2), push(2), remove_dead, push(2)]
     programs = {A: mine, B: [meet, poll], C: [meet, poll, poll]}
@@ -103,31 +103,31 @@ def test_the_pool_grows_at_any_moment_while_one_slot_is_pinned_and_comes_back():
 
 
 @pytest.mark.slow
-def test_two_receivers_of_one_copy_read_it_or_die_at_any_moment():
+def test_buffer_shared_by_two_receivers_is_safe_under_crashes():
     programs = {A: [meet, push_one_copy, push_one_copy, remove_dead], B: [meet, poll], C: [meet, poll]}
     assert explore(programs, 3, crashes=1).states > 1000
 
 
 @pytest.mark.slow
-def test_two_receivers_read_both_blocks_from_one_copy_of_each():
+def test_two_receivers_share_one_buffer_per_block():
     programs = {A: [meet, push_one_copy], B: [meet, poll], C: [meet, poll]}
     assert explore(programs, 3, crashes=0, blocks=2, slots=3).states > 1000
 
 
-def test_mass_is_accounted_for_when_members_are_unreachable_for_a_while():
+def test_mass_is_accounted_for_during_temporary_partition():
     programs = {A: [meet, push(1), remove_dead, poll, push(1)], B: [meet, poll, push(0), remove_dead]}
     assert explore(programs, 2, crashes=1, cut=True).ends > 10
 
 
 @pytest.mark.slow
-def test_a_restarted_member_does_not_touch_its_predecessors_mail_and_is_fed():
+def test_restarted_worker_ignores_stale_messages_and_receives_weights():
     mine = [meet, push(1), meet, push(1), poll, meet, push(1)]
     programs = {A: mine, B: [meet, push(0), poll], B1: join(3)}
     report = explore(programs, 2, crashes=1, mortal=frozenset({B}), born_later=frozenset({B1}))
     assert ("fed",) in report.outcomes
 
 
-def test_a_restarted_member_dies_again_while_it_is_fed():
+def test_mass_is_accounted_for_when_restarted_worker_dies_in_bootstrap():
     mine = [meet, push(1), meet, push(1), remove_dead]
     programs = {A: mine, B: [meet], B1: join(2)}
     options = {"crashes": 2, "mortal": frozenset({B, B1}), "born_later": frozenset({B1})}
@@ -135,7 +135,7 @@ def test_a_restarted_member_dies_again_while_it_is_fed():
 
 
 @pytest.mark.slow
-def test_mail_returns_from_whole_lives_that_went_by_unnoticed():
+def test_message_is_reclaimed_after_multiple_unnoticed_peer_restarts():
     """A is stopped while B and its successor run and die, with or without reading A's message or sending one."""
     mine = [meet, push(1), meet, push(1), meet, push(1)]
     programs = {A: mine, B: [meet, poll], B1: [*join(1)[:-1], push(0)], WorkerId(1, 2): join(1)}
@@ -145,21 +145,21 @@ def test_mail_returns_from_whole_lives_that_went_by_unnoticed():
 
 
 @pytest.mark.slow
-def test_mass_is_accounted_for_when_a_joiner_or_one_of_its_two_senders_dies():
+def test_mass_is_accounted_for_when_joining_worker_or_bootstrap_peer_dies():
     feeder = [meet, feed, remove_dead]
     report = explore({A: feeder, B: feeder, C: join(2)}, 2, crashes=1, born_later=frozenset({C}))
     assert {("fed",), ("hungry",), ()} <= report.outcomes
 
 
 @pytest.mark.slow
-def test_a_joiner_that_is_killed_while_two_feed_it_and_the_next_one_is_fed():
+def test_worker_killed_during_bootstrap_receives_weights_after_restart():
     feeder = [meet, feed, meet, feed]
     programs = {A: feeder, B: [meet, feed, remove_dead], C: join(1), C1: join(1)}
     report = explore(programs, 2, crashes=1, mortal=frozenset({C}), born_later=frozenset({C, C1}))
     assert ("fed",) in report.outcomes
 
 
-def test_a_joiner_passes_on_what_it_was_fed_and_anybody_dies():
+def test_mass_forwarded_by_new_worker_is_accounted_for_under_crashes():
     programs = {A: [meet, feed, poll, remove_dead], B1: [*join(1)[:-1], push(0), remove_dead], B: []}
     options = {"dead": frozenset({B}), "born_later": frozenset({B1})}
     assert explore(programs, 2, crashes=2, mortal=frozenset({A, B1}), **options).ends > 10
@@ -187,13 +187,13 @@ def finish(player: Player):
 
 
 @pytest.mark.parametrize("late", [False, True])
-def test_a_message_that_is_not_approved_leaves_no_trace_in_its_lane(late):
+def test_message_failing_divergence_check_leaves_mailbox_unchanged(late):
     mine = [meet, spoil, push(1), poll, finish, heal, push(1), finish]
     theirs = [meet, push(0), poll, finish]
     assert explore({A: mine, B: theirs}, 2, crashes=1, late=late).ends > 10
 
 
-def test_a_member_that_joins_again_keeps_its_mass_and_is_fed_although_it_has_read_earlier_messages():
+def test_rejoining_worker_keeps_its_mass_and_receives_weights_again():
     def state(player: Player):
         return "active" if player.queue.status.state == State.ACTIVE else "joining"
 
@@ -209,7 +209,7 @@ def test_a_member_that_joins_again_keeps_its_mass_and_is_fed_although_it_has_rea
 
 
 @pytest.mark.slow
-def test_when_everybody_leaves_exactly_one_member_ends_with_everything():
+def test_last_worker_holds_all_mass_after_all_workers_leave():
     def end(ends, ledger):
         results = tuple(one.outcome for one in ends.values())
         if "gave up" not in results:
@@ -222,7 +222,7 @@ def test_when_everybody_leaves_exactly_one_member_ends_with_everything():
 
 
 @pytest.mark.slow
-def test_both_blocks_of_the_weights_end_with_the_same_member():
+def test_all_weight_blocks_end_on_same_worker_at_shutdown():
     """With one slot, a member needs two attempts to hand them over; meanwhile the other begins to leave."""
 
     def end(ends, ledger):
@@ -233,7 +233,7 @@ def test_both_blocks_of_the_weights_end_with_the_same_member():
     assert ("gone", "last") in report.outcomes
 
 
-def test_a_joiner_is_active_once_it_has_both_blocks():
+def test_joining_worker_is_active_only_after_receiving_all_blocks():
     def state(player: Player):
         active = player.transport.words[control_block.STATE] == State.ACTIVE
         assert active == all(player.queue.masses)
@@ -246,32 +246,32 @@ def test_a_joiner_is_active_once_it_has_both_blocks():
 
 
 @pytest.mark.slow
-def test_two_leave_at_once_and_one_of_them_dies():
+def test_concurrent_leave_completes_when_one_worker_crashes():
     report = explore({A: [meet, push(1), *leave(4)], B: leave(4)}, 2, crashes=1)
     assert {("last",), ("gone",), ("gone", "last")} <= report.outcomes
 
 
-def test_the_heir_dies_while_another_leaves():
+def test_leave_completes_when_handover_receiver_crashes():
     programs = {A: [meet, poll], B: [meet, *leave(3)], C: [meet, poll]}
     report = explore(programs, 3, crashes=1, mortal=frozenset({A}))
     assert ("gone",) in report.outcomes
 
 
 @pytest.mark.slow
-def test_two_leave_a_third_and_one_of_them_dies_on_the_way():
+def test_concurrent_handover_to_third_worker_tolerates_sender_crash():
     programs = {A: leave(2), B: leave(2), C: [meet, poll]}
     report = explore(programs, 3, crashes=1, mortal=frozenset({B}))
     assert ("gone", "gone") in report.outcomes
 
 
-def test_the_mass_of_a_leaver_goes_to_a_joiner_that_dies():
+def test_handover_to_joining_worker_tolerates_its_crash():
     programs = {A: [meet, *leave(3)], B: [], B1: join(1)}
     options = {"dead": frozenset({B}), "mortal": frozenset({B1}), "born_later": frozenset({B1})}
     report = explore(programs, 2, crashes=1, **options)
     assert {("fed", "gone"), ("last",), ("gone",)} <= report.outcomes
 
 
-def test_a_worker_that_holds_almost_nothing_mints_and_the_ledger_says_so():
+def test_ledger_records_mass_reissued_by_depleted_worker():
     """A sends its whole mass, mints and bootstraps B's successor; any of them may die meanwhile."""
 
     def end(ends, ledger):
@@ -285,7 +285,7 @@ def test_a_worker_that_holds_almost_nothing_mints_and_the_ledger_says_so():
 
 
 @pytest.mark.parametrize("crashes", [0, 1])
-def test_a_job_without_weights_begins_again(crashes):
+def test_joining_workers_restart_job_after_all_weights_are_lost(crashes):
     """A held the whole mass and died; its successor and B join. At least one begins unless it dies; both may."""
 
     def end(ends, ledger):
@@ -359,7 +359,7 @@ class FreesTooSoon(MessageQueue):
         (FreesTooSoon, "freed"),
     ],
 )
-def test_the_explorer_finds_planted_faults(monkeypatch, broken, complaint):
+def test_model_checker_detects_injected_protocol_bugs(monkeypatch, broken, complaint):
     monkeypatch.setattr("support.model_transport.MessageQueue", broken)
     programs = {
         A: [meet, push(1), poll, push(1), remove_dead, push(1)],
@@ -370,7 +370,7 @@ def test_the_explorer_finds_planted_faults(monkeypatch, broken, complaint):
         explore(programs, 3, slots=1, mortal=frozenset({A}))
 
 
-def test_nothing_is_sent_without_shares():
+def test_push_with_zero_mass_sends_nothing():
     """Halving leaves the odd share with the sender, so a member with one share sends no message."""
 
     def mine(player: Player):

@@ -29,33 +29,33 @@ def explore(programs, founders, **options):
     return Explorer(Scenario(ended, founders, late=True, **options), held_is_what_the_words_say).run()
 
 
-def test_a_copy_that_is_not_over_is_neither_announced_nor_overwritten():
+def test_unfinished_copy_is_neither_announced_nor_overwritten():
     programs = {A: [meet, push(1), poll, push(1), poll, push(1)], B: [meet, poll, poll]}
     assert explore(programs, 2, slots=1).states > 500
 
 
-def test_one_copy_is_announced_to_both_receivers_when_it_is_over():
+def test_shared_buffer_is_announced_to_both_receivers_after_copy_finishes():
     programs = {A: [meet, push_one_copy, push_one_copy], B: [meet, poll], C: [meet, poll]}
     assert explore(programs, 3, crashes=1, mortal=frozenset({C})).states > 500
 
 
-def test_mass_is_conserved_when_two_members_push_to_each_other():
+def test_mass_is_conserved_when_two_workers_push_to_each_other():
     mine = [meet, push(1), poll, push(1)]
     theirs = [meet, push(0), poll, poll]
     assert explore({A: mine, B: theirs}, 2, crashes=1).states > 1000
 
 
-def test_mass_that_is_merged_and_not_acknowledged_is_not_passed_on_before_it_is():
+def test_merged_mass_is_not_forwarded_before_acknowledgement():
     programs = {A: [meet, push(1)], B: [meet, poll, push(2), poll], C: [meet, poll]}
     assert explore(programs, 3, crashes=1, mortal=frozenset({B})).states > 500
 
 
-def test_a_receiver_dies_between_merge_and_acknowledgement_and_the_mail_returns():
+def test_message_returns_to_sender_if_receiver_dies_before_acknowledging():
     programs = {A: [meet, push(1), finish, remove_dead, remove_dead], B: [meet, poll, poll]}
     assert explore(programs, 2, crashes=1, mortal=frozenset({B})).ends > 5
 
 
-def test_a_receiver_dies_while_mail_to_it_is_copied_and_its_successor_is_fed():
+def test_receiver_dying_during_copy_gets_weights_after_restart():
     mine = [meet, push(1), meet, push(1), poll]
     joiner = [appear, meet, poll, poll, finish, lambda player: "fed" if player.fed else "hungry"]
     programs = {A: mine, B: [meet, poll], B1: joiner}
@@ -63,7 +63,7 @@ def test_a_receiver_dies_while_mail_to_it_is_copied_and_its_successor_is_fed():
     assert ("fed",) in report.outcomes
 
 
-def test_a_sender_dies_between_copy_and_announcement():
+def test_mass_is_accounted_for_when_sender_dies_before_announcing_message():
     programs = {A: [meet, push(1), poll, push(1), poll], B: [meet, poll, remove_dead]}
     assert explore(programs, 2, crashes=1, mortal=frozenset({A})).ends > 5
 
@@ -85,7 +85,7 @@ class SaysTheNewestFirst(CompletionQueue):
 
 
 @pytest.mark.parametrize(("broken", "complaint"), [(SaysAtOnce, "torn"), (SaysTheNewestFirst, "balance")])
-def test_the_explorer_detects_announcements_and_acknowledgements_before_the_copy_ends(monkeypatch, broken, complaint):
+def test_model_checker_detects_signaling_before_copy_finishes(monkeypatch, broken, complaint):
     monkeypatch.setattr("gosgd.gossip.methods.gosgd.protocol.CompletionQueue", broken)
     programs = {A: [meet, push(1), poll], B: [meet, poll, push(2, whole=True), poll], C: [meet, poll, push(1)]}
     with pytest.raises(AssertionError, match=complaint):

@@ -68,7 +68,7 @@ def train(members, policies, merges=1, slow=1, rounds=500):
 @pytest.mark.slow
 @pytest.mark.parametrize("slow", [1, 5])
 @pytest.mark.parametrize("workers, rho, merges", [(2, 0.1, 1), (5, 0.1, 1), (2, 0.1, 2), (5, 0.1, 2), (5, 0.4, 2)])
-def test_proportional_pushes_keep_their_rate_and_leave_no_mass_with_a_slow_worker(workers, rho, merges, slow):
+def test_proportional_policy_keeps_rate_and_avoids_mass_buildup_on_straggler(workers, rho, merges, slow):
     members = queues(workers)
     budget, choose = ByteBudget(None, MESSAGE), chooser("exponential")
     policies = [ProportionalPushes(one, rho, random.Random(rank), budget, choose) for rank, one in enumerate(members)]
@@ -81,7 +81,7 @@ def test_proportional_pushes_keep_their_rate_and_leave_no_mass_with_a_slow_worke
 @pytest.mark.parametrize("merges", [1, 2])
 @pytest.mark.parametrize("rho, least", [(1.0, 0.97), (2.5, 2.4), (4.0, 3.8), (7.0, 6.2)])
 @pytest.mark.parametrize("kind, peers", [(ProportionalPushes, "exponential"), (RandomPushes, "uniform")])
-def test_several_messages_are_sent_per_step(kind, peers, rho, least, merges):
+def test_rho_above_1_sends_multiple_messages_per_step(kind, peers, rho, least, merges):
     """At rho = 7 some are skipped, because a worker has not read the last one."""
     members = queues(8)
     budget, choose = ByteBudget(None, MESSAGE), chooser(peers)
@@ -90,7 +90,7 @@ def test_several_messages_are_sent_per_step(kind, peers, rho, least, merges):
     assert least < rate < 1.02 * rho
 
 
-def test_all_messages_that_are_left_out_are_counted():
+def test_skipped_messages_are_counted():
     sender, *others = queues(8)
     budget = ByteBudget(2.0 * MESSAGE, MESSAGE)
     policy = RandomPushes(sender, 7.0, random.Random(0), budget, chooser("uniform"))
@@ -102,7 +102,7 @@ def test_all_messages_that_are_left_out_are_counted():
     assert (sender.counters.sent, sender.counters.skipped_unread) == (7, 2)
 
 
-def test_weights_in_blocks_are_pushed_at_the_same_steps_as_whole_weights():
+def test_splitting_weights_into_blocks_does_not_change_push_steps():
     """So the consensus error is the same: the mass of the later blocks would delay the next push."""
 
     def pushes(blocks):
@@ -122,7 +122,7 @@ def test_weights_in_blocks_are_pushed_at_the_same_steps_as_whole_weights():
     assert [*pushes(8)] == [*pushes(1)]
 
 
-def test_a_peer_that_reads_nothing_does_not_keep_messages_from_the_others():
+def test_unresponsive_peer_does_not_block_pushes_to_other_peers():
     sender, stopped, *others = queues(5)
     policy = RandomPushes(sender, 1.0, random.Random(0), ByteBudget(None, MESSAGE), chooser("exponential"))
     for step in range(1, 41):
@@ -133,7 +133,7 @@ def test_a_peer_that_reads_nothing_does_not_keep_messages_from_the_others():
     assert [queue.counters.received for queue in others] == [13, 0, 13], "at distances 2 and 4"
 
 
-def test_a_budget_of_bytes_skips_messages_and_their_mass_stays(monkeypatch):
+def test_bandwidth_limit_skips_messages_without_losing_mass(monkeypatch):
     steps = 0
     monkeypatch.setattr("gosgd.gossip.communication.clock.time", SimpleNamespace(monotonic=lambda: steps / 1024))
     sender, receiver = queues(2)
@@ -152,7 +152,7 @@ def test_a_budget_of_bytes_skips_messages_and_their_mass_stays(monkeypatch):
     assert sender.mass + receiver.mass == TOTAL
 
 
-def test_a_budget_of_half_a_message_a_second_lets_one_through_every_two_seconds(monkeypatch):
+def test_byte_budget_supports_less_than_one_message_per_second(monkeypatch):
     seconds = iter([0.0, 0.0, 1.0, 2.0])
     monkeypatch.setattr("gosgd.gossip.communication.clock.time", SimpleNamespace(monotonic=lambda: next(seconds)))
     budget = ByteBudget(0.5 * MESSAGE, MESSAGE)
@@ -161,7 +161,7 @@ def test_a_budget_of_half_a_message_a_second_lets_one_through_every_two_seconds(
     assert [budget.messages() for _ in range(2)] == [False, True]
 
 
-def test_hierarchical_peers_are_mostly_of_the_own_host():
+def test_hierarchical_selection_prefers_peers_on_same_host():
     choose = chooser("hierarchical", 0.1, lambda rank: rank < 4)
     generator = random.Random(0)
     chosen = [choose([1, 2, 3, 4, 5, 6, 7], 0, sent, generator) for sent in range(10_000)]
@@ -181,7 +181,7 @@ class GrowingMeanwhile(InProcess):
         return count
 
 
-def test_a_slot_that_is_added_while_slots_are_counted_is_used():
+def test_push_uses_buffer_added_concurrently_to_pool():
     meeting = Meeting(5)
     members = [GrowingMeanwhile(meeting, 0, 1, slots=1), *(InProcess(meeting, rank, 1) for rank in range(1, 5))]
     for member in members:

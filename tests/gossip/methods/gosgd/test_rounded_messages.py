@@ -1,4 +1,4 @@
-"""Rounded messages between real workers, which all live in this process."""
+"""Quantized messages between real workers in a single process."""
 
 from concurrent.futures import ThreadPoolExecutor
 
@@ -77,7 +77,7 @@ def push(sender, *receivers):
 
 @pytest.mark.parametrize("blocks", [1, 3, 8])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.float16, torch.bfloat16])
-def test_int8_rounds_parameters_by_less_than_a_step_and_buffers_not_at_all(workers, dtype, blocks):
+def test_int8_error_is_bounded_for_parameters_and_zero_for_buffers(workers, dtype, blocks):
     sender, receiver = workers(*[INT8 | {"blocks": blocks, "slots": 8}] * 2, model=lambda: make_model(dtype))
     expected = receiver.flat.vector.lerp(sender.flat.vector, 1 / 3)
     random_state = torch.get_rng_state()
@@ -91,7 +91,7 @@ def test_int8_rounds_parameters_by_less_than_a_step_and_buffers_not_at_all(worke
 
 
 @pytest.mark.parametrize("blocks", [1, 7])
-def test_a_model_that_is_smaller_than_a_group_travels_exactly(workers, blocks):
+def test_model_smaller_than_quantization_group_is_sent_losslessly(workers, blocks):
     options = INT8 | {"blocks": blocks, "slots": 8}
     sender, receiver = workers(options, options, model=lambda: nn.Linear(2, 1, bias=False))
     expected = receiver.flat.vector.lerp(sender.flat.vector, 1 / 3)
@@ -100,7 +100,7 @@ def test_a_model_that_is_smaller_than_a_group_travels_exactly(workers, blocks):
     assert torch.equal(receiver.flat.vector, expected)
 
 
-def test_receivers_of_any_wire_dtype_share_the_slots_of_an_int8_message(workers):
+def test_int8_send_buffers_are_shared_by_receivers_of_any_wire_dtype(workers):
     sender, first, second = workers(INT8 | {"blocks": 3}, INT8 | {"blocks": 3}, {"blocks": 3})
     second.flat.vector.copy_(first.flat.vector)
     expected = first.flat.vector.lerp(sender.flat.vector, 1 / 4)
@@ -111,7 +111,7 @@ def test_receivers_of_any_wire_dtype_share_the_slots_of_an_int8_message(workers)
     assert torch.allclose(first.flat.vector, expected, atol=0.01)
 
 
-def test_an_int8_message_to_a_worker_that_has_ended_is_taken_back(workers):
+def test_int8_message_to_dead_worker_returns_to_sender(workers):
     sender, receiver = workers(*[INT8 | {"blocks": 3}] * 2)
     sent, mass = sender.flat.vector.clone(), sender.mass
     push(sender, receiver)
@@ -137,7 +137,7 @@ def test_a_joining_worker_gets_exact_weights_although_others_get_int8(workers):
         joining.abandon()
 
 
-def test_the_bytes_and_the_consensus_estimate_are_those_of_the_int8_message(workers):
+def test_stats_report_bytes_and_consensus_estimate_of_int8_message(workers):
     sender, receiver = workers(*[INT8 | {"blocks": 3}] * 2)
     flat = sender.flat
     distance = (flat.vector - receiver.flat.vector)[: flat.parameter_size].square().sum().item()
@@ -156,7 +156,7 @@ def test_the_bytes_and_the_consensus_estimate_are_those_of_the_int8_message(work
 @pytest.mark.parametrize(
     ("model", "padding"), [(make_model, 0), (lambda: nn.Linear(2, 1, bias=False), 4)], ids=["buffers", "empty block"]
 )
-def test_only_the_bytes_of_an_int8_message_cross_the_network(workers, monkeypatch, model, padding):
+def test_network_transfer_size_equals_int8_message_size(workers, monkeypatch, model, padding):
     monkeypatch.setenv("UCX_TLS", "tcp")
     sender, receiver = workers(*[INT8 | {"blocks": 7, "slots": 7}] * 2, model=model, own_hosts=True)
     until(lambda: sender.queue.discover() or sender.queue.available(0))

@@ -26,7 +26,7 @@ class SmallBuffer(Worker):
         super().__init__(*arguments)
 
 
-def test_dense_matrices_give_their_products_and_count_their_bytes(team):
+def test_dense_mixing_matches_matrix_product_and_reports_sent_bytes(team):
     workers = 6
     weighted_mean = np.tile(random_matrix(workers)[0], (workers, 1))
     all_reduce = [2 * (workers - 1) / workers] * workers
@@ -74,7 +74,7 @@ class OneOf32(TorchDispatchMode):
         return self.calls["c10d"]
 
 
-def test_32_workers_mix_25_million_weights_in_few_calls():
+def test_dense_mixing_of_large_model_needs_few_communication_calls():
     rank = in_new_process(OneOf32)
     try:
         rank.answer()

@@ -1,4 +1,4 @@
-"""The `matrix` method applies user-defined matrices and refuses those that do not preserve a consensus."""
+"""The `matrix` method applies custom mixing matrices and rejects those that do not preserve a consensus."""
 
 import numpy as np
 import pytest
@@ -12,7 +12,7 @@ from gosgd.gossip.communication.membership.shm_directory import root
 from gosgd.gossip.methods.matrix.exchange import checked
 
 
-def test_live_weights_are_the_products_of_the_schedule(team):
+def test_worker_weights_match_product_of_mixing_matrices(team):
     job = team("matrix", 3, {"schedule": "support.schedules:ring_and_center"})
     job.ask("start")
     center = job.vectors()[0]
@@ -29,7 +29,7 @@ def test_live_weights_are_the_products_of_the_schedule(team):
     np.testing.assert_allclose(job.vectors()[0], stacked[0], rtol=1e-5, atol=1e-6)
 
 
-def test_a_schedule_without_central_variable_ends_with_the_mean(team):
+def test_final_model_is_worker_mean_without_central_weights(team):
     job = team("matrix", 2, {"schedule": "support.schedules:averaging"})
     job.ask("start")
     job.ask("perturb")
@@ -40,7 +40,7 @@ def test_a_schedule_without_central_variable_ends_with_the_mean(team):
     np.testing.assert_allclose(last.ask("vector"), before.mean(0), rtol=1e-5, atol=1e-6)
 
 
-def test_it_counts_what_it_sent(team):
+def test_stats_count_exchanges_and_sent_messages(team):
     job = team("matrix", 3, {"schedule": "support.schedules:ring_and_center"})
     job.ask("start")
     job.ask("steps", 6, 0.0)
@@ -51,7 +51,7 @@ def test_it_counts_what_it_sent(team):
     job.ask("close")
 
 
-def test_the_central_variable_survives_a_checkpoint(monkeypatch):
+def test_resume_restores_central_weights(monkeypatch):
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB"):
         monkeypatch.delenv(name, raising=False)
     schedule = "support.schedules:ring_and_center"
@@ -76,7 +76,7 @@ def test_the_central_variable_survives_a_checkpoint(monkeypatch):
     assert torch.equal(resumed.flat.vector, whole.flat.vector)
 
 
-def test_the_central_variable_starts_with_the_weights_where_no_checkpoint_of_worker_0_is_left(monkeypatch):
+def test_central_weights_default_to_local_weights_without_rank_0_checkpoint(monkeypatch):
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB"):
         monkeypatch.delenv(name, raising=False)
     exchange = gosgd.build("matrix", make_model("mlp"), schedule="support.schedules:ring_and_center")
@@ -98,7 +98,7 @@ def test_the_central_variable_starts_with_the_weights_where_no_checkpoint_of_wor
         ("support.schedules:np", "is a module, expected a function of step and workers"),
     ],
 )
-def test_a_schedule_that_keeps_no_consensus_is_refused_by_the_first_step(monkeypatch, schedule, complaint):
+def test_invalid_mixing_schedule_is_rejected_by_first_step(monkeypatch, schedule, complaint):
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB"):
         monkeypatch.delenv(name, raising=False)
     before = list(root().glob("*gosgd-*"))
@@ -110,17 +110,17 @@ def test_a_schedule_that_keeps_no_consensus_is_refused_by_the_first_step(monkeyp
     assert list(root().glob("*gosgd-*")) == before
 
 
-def test_rows_that_are_rounded_keep_a_consensus_for_any_number_of_steps():
+def test_rounded_matrix_rows_are_renormalized_to_sum_to_one():
     rounded = checked(np.full((3, 3), 0.3333333), 3, "mine")
     assert abs(rounded.sum(1) - 1).max() < 1e-15
 
 
-def test_a_negative_entry_is_refused():
+def test_negative_matrix_entry_is_rejected():
     with pytest.raises(ValueError, match="got -1 in row 1, column 3, expected 0 or more"):
         checked(schedules.negative(0, 3), 3, "mine")
 
 
-def test_a_matrix_that_goes_wrong_later_is_named_with_its_step(team):
+def test_invalid_matrix_mid_training_is_reported_with_its_step(team):
     job = team("matrix", 2, {"schedule": "support.schedules:wrong_later"})
     job.ask("start")
     with pytest.raises(RemoteError, match=r"step 4: got a sum of 0\.5 in row 1"):
