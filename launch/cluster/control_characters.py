@@ -1,4 +1,4 @@
-"""Refuses text that would break a line of a generated script, manifest or command."""
+"""Rejects control characters in values that go into a generated script, manifest or command."""
 
 from __future__ import annotations
 
@@ -11,17 +11,12 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
 
 
 def refuse_control_characters(what: str, text: object) -> None:
-    """Check a value before it is written. Quotes do not suffice: a line break also ends a comment or a directive.
+    """Raise a `UserError` that mentions the option name if `text` contains a control character.
 
-    Args:
-        what: name of the key or option, for the message.
-        text: the value, such as a path.
-
-    Raises:
-        UserError: the value contains a control character.
+    Quoting is not enough, because a line break also ends a comment or an sbatch directive.
     """
-    if found := _CONTROL.search(str(text)):
+    if match := _CONTROL.search(str(text)):
         raise UserError(
-            f"{what}: got {clip(repr(str(text)), 200)} with the control character U+{ord(found[0]):04X}, expected one"
+            f"{what}: got {clip(repr(str(text)), 200)} with the control character U+{ord(match[0]):04X}, expected one"
             " line of printable text, because it becomes part of a script or command"
         )

@@ -1,4 +1,4 @@
-"""`gosgd launch --elastic`: the first node begins the job with `--listen`, and all others use `--join`."""
+"""`gosgd launch --elastic`: the first node starts the job with `--listen`, and the other nodes use `--join`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gosgd.utils.errors import UserError
 
 @dataclass(frozen=True)
 class ElasticCommands:
-    """The arguments of `gosgd` on each node, as text for a shell. The arguments of the methods are such text, too.
+    """Builds each node's `gosgd` arguments as a shell string. Method arguments are inserted without quoting.
 
     Attributes:
         file: path of the configuration on the first node.
@@ -23,38 +23,34 @@ class ElasticCommands:
     """
 
     TRIES: ClassVar[int] = 240
-    """Number of times that a node asks for the job, 5 s apart, before it gives up."""
+    """Maximum number of attempts by a node to reach the job, at 5 s intervals."""
 
     job: NodeJob
     file: str
     directory: str
 
     def listen(self, address: str) -> str:
-        """Return the arguments that begin the job, continue it, or join it again."""
+        """Return the first node's arguments, which start, resume or rejoin the job."""
         name, *rest = self.job.command(self.file, self.directory)
         return f"{name} --listen {address} --workers {self.job.workers_per_node} {shlex.join(rest)}"
 
     def join(self, address: str, directory: str) -> str:
-        """Return the arguments that add a node with a run directory of its own."""
-        words, prefix = self.job.joining_command()
-        return f"{shlex.join(words)} --join {address} --workers {self.job.workers_per_node} {prefix}{directory}"
+        """Return the arguments for a joining node, which uses a separate run directory."""
+        arguments, prefix = self.job.joining_command()
+        return f"{shlex.join(arguments)} --join {address} --workers {self.job.workers_per_node} {prefix}{directory}"
 
 
 def check_elastic(job: NodeJob) -> None:
-    """Check that nodes can join and leave a job.
-
-    Raises:
-        UserError: they cannot.
-    """
+    """Raise a `UserError` if the exchange method does not allow nodes to join and leave."""
     if not job.method_traits.survives_any_loss:
         raise UserError(
             f"--elastic: got the method {job.method_traits.method}, which needs a fixed set of nodes; expected"
-            f" {METHODS.listed(lambda kind: kind.survives_any_loss)}"
+            f" {METHODS.listed(lambda traits: traits.survives_any_loss)}"
         )
 
 
 def explain_length(job: NodeJob) -> None:
-    """Tell the length or the batch of an elastic job if it differs from that of a job with fixed nodes."""
+    """Print how `--elastic` changes the total step count or global batch size compared with a fixed set of nodes."""
     if not isinstance(job, YamlJob) or job.nodes == 1:
         return
     if job.method_traits.divides_batches:

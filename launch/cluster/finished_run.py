@@ -1,4 +1,4 @@
-"""Tells whether a run directory already holds the result of a job.
+"""Checks whether a run directory already contains a finished run.
 
 A pod runs this module before it looks for the other pods, which are gone once training has finished:
 
@@ -22,13 +22,13 @@ JobConfig = RunConfig | ScriptRun
 
 
 def is_finished(run: JobConfig, directory: RunDirectory) -> bool:
-    """Return whether the last job in an existing run directory was completed, and had the duration of `run`."""
+    """Return whether the directory's last job completed with the same training duration (or script) as `run`."""
     if isinstance(run, ScriptRun):
-        repeats = stored_run(directory).script == run.script
+        is_same_job = stored_run(directory).script == run.script
     else:
-        train, before = run.train, load(directory.resolved, [], RunConfig).config.train
-        repeats = (train.steps, train.epochs, train.monitor) == (before.steps, before.epochs, before.monitor)
-    return repeats and directory.summary_of_last_job().get("interrupted") is False
+        train, stored = run.train, load(directory.resolved, [], RunConfig).config.train
+        is_same_job = (train.steps, train.epochs, train.monitor) == (stored.steps, stored.epochs, stored.monitor)
+    return is_same_job and directory.summary_of_last_job().get("interrupted") is False
 
 
 def main(folder: str, configuration: str) -> int:

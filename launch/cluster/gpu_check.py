@@ -1,6 +1,7 @@
-"""Exits with code 2 unless the node has a usable GPU. Generated jobs run it where `run.device: cuda` is not set.
+"""Exits with code 2 unless the node has a usable GPU.
 
-A user's script chooses its own device, and in a sweep another `run.device` would make another run.
+Generated cluster jobs run this check when they cannot set `run.device: cuda`: a user script selects its device itself,
+and in a sweep, changing `run.device` would change the run's identity.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ from gosgd.utils.errors import UserError
 
 
 def main() -> int:
-    """Return the exit code."""
     try:
         require_gpu("a job that has requested GPUs", "generate the job without GPUs")
     except UserError as error:

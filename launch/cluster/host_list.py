@@ -1,4 +1,4 @@
-"""`gosgd train --hosts a,b,c`: prints the torchrun command of each host, or runs the one of this host."""
+"""`gosgd train --hosts a,b,c`: prints the torchrun command for each host, or runs this host's command."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ _HOST = re.compile(r"(?:\[([0-9a-fA-F:]+)\]|([\w.-]+))(?::(\d+))?")
 
 
 def run(hosts: str, config: str, overrides: Sequence[str], workers: int | None, resume: str, here: bool) -> int:
-    """Print the torchrun command of each host, or replace this process by the command of this host.
+    """Print the torchrun command for each host, or exec this host's command.
 
     Args:
-        hosts: names separated by commas; one may have a port, that of torchrun's store on the first host.
+        hosts: comma-separated host names, optionally with the port of torchrun's store on the first host.
         config: a YAML file or the name of a recipe.
-        overrides: `key=value` each.
+        overrides: `key=value` strings.
         workers: number of workers on each host.
         resume: see `gosgd train`.
         here: whether to run the command of this host.
@@ -42,23 +42,22 @@ def run(hosts: str, config: str, overrides: Sequence[str], workers: int | None, 
     train = ["-m", "gosgd", "train", config, *overrides]
     train += [] if resume == NOT_RESUMED else ["--resume", resume]
     address = f"[{names[0]}]" if ":" in names[0] and job.method_traits.rendezvous == "c10d" else names[0]
-    lines = [[*job.arguments(job.run.name, address, port, rank, name), *train] for rank, name in enumerate(names)]
+    commands = [[*job.arguments(job.run.name, address, port, rank, name), *train] for rank, name in enumerate(names)]
     if here:
         rank = this_host(names)
         if rank == 0:
             check_port(port)
-        _run_torchrun(lines[rank], job.run)
+        _run_torchrun(commands[rank], job.run)
     for argument in train:
         refuse_control_characters("argument", argument)
     refuse_control_characters("secret file", secret_file())
     print(f"# {job.describe()}. On each host, in the same folder, with the same {SECRET} (or {secret_file()}):")
-    for name, line in zip(names, lines, strict=True):
+    for name, line in zip(names, commands, strict=True):
         print(f"\n# {name}\n{shlex.join(['torchrun', *line])}")
     return DONE
 
 
 def _run_torchrun(arguments: list[str], run: RunConfig) -> NoReturn:
-    """Replace this process by torchrun."""
     os.environ.setdefault("OMP_NUM_THREADS", str(run.train.threads))
     os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(run.run.grace_s)))  # from torch 2.12 on
     os.environ.update(python_path())
@@ -66,11 +65,7 @@ def _run_torchrun(arguments: list[str], run: RunConfig) -> NoReturn:
 
 
 def parse(hosts: str) -> tuple[list[str], int]:
-    """Parse `a,b,c:29500` into the names and the port.
-
-    Raises:
-        UserError: the list is invalid.
-    """
+    """Parse `a,b,c:29500` into host names and a port."""
     names, ports = [], set()
     for entry in hosts.split(","):
         match = _HOST.fullmatch(entry.strip())
@@ -78,8 +73,8 @@ def parse(hosts: str) -> tuple[list[str], int]:
             raise UserError(f"--hosts: got {entry!r}, expected host, host:port or [address]:port, with commas between")
         names.append(match[1] or match[2])
         ports |= {int(match[3])} if match[3] else set()
-    if twice := sorted({name for name in names if names.count(name) > 1}):
-        raise UserError(f"--hosts: got {twice[0]} twice, expected each host once")
+    if duplicates := sorted({name for name in names if names.count(name) > 1}):
+        raise UserError(f"--hosts: got {duplicates[0]} twice, expected each host once")
     if len(ports) > 1:
         raise UserError(
             f"--hosts: got ports {', '.join(map(str, sorted(ports)))}, expected a single port; give it only for the"
@@ -92,32 +87,24 @@ def parse(hosts: str) -> tuple[list[str], int]:
 
 
 def this_host(names: Sequence[str]) -> int:
-    """Index of this host: the entry with its name, otherwise the entry with one of its addresses.
-
-    Raises:
-        UserError: no entry or several entries match.
-    """
-    ours = {socket.gethostname(), socket.gethostname().partition(".")[0]}
-    found = [rank for rank, name in enumerate(names) if name in ours] or [
+    """Return this host's index in `names`, matching by host name first and then by IP address."""
+    local_names = {socket.gethostname(), socket.gethostname().partition(".")[0]}
+    matches = [rank for rank, name in enumerate(names) if name in local_names] or [
         rank for rank, name in enumerate(names) if _is_local(name)
     ]
-    if len(found) != 1:
-        got = "none of" if not found else f"{' and '.join(names[rank] for rank in found)} of"
+    if len(matches) != 1:
+        got = "none of" if not matches else f"{' and '.join(names[rank] for rank in matches)} of"
         raise UserError(
             f"--run: this host ({socket.gethostname()}) matches {got} --hosts {','.join(names)}, expected exactly one;"
             " remove --run to print the command, then run it yourself"
         )
-    return found[0]
+    return matches[0]
 
 
 def check_port(port: int) -> None:
-    """Check that torchrun can listen on a port.
-
-    Raises:
-        UserError: the port is in use, or reserved.
-    """
+    """Raise a `UserError` if torchrun cannot listen on the port because it is in use or reserved."""
     with socket.socket(socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # allow the port of a job that has just ended
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # allow a port that is still in TIME_WAIT
         try:
             probe.bind(("", port))
         except OSError as error:
@@ -128,12 +115,12 @@ def check_port(port: int) -> None:
 
 
 def _is_local(name: str) -> bool:
-    """Whether a name resolves to an address of this host, to which a socket can be bound."""
+    """Return whether `name` resolves to an address of this host, by trying to bind a socket to it."""
     try:
-        found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+        addresses = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):  # unknown or invalid name
         return False
-    for family, kind, protocol, _, address in found:
+    for family, kind, protocol, _, address in addresses:
         with socket.socket(family, kind, protocol) as probe:
             try:
                 probe.bind(address)

@@ -1,4 +1,4 @@
-"""Turns the command line of `gosgd launch` into the job of a YAML file or of a script."""
+"""Builds a `NodeJob` for a YAML file or a script from the arguments of `gosgd launch`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _IMAGES_PER_LOADER_S = 100
 
 
 def job_of_command(given: Namespace) -> NodeJob:
-    """Return the checked job.
+    """Build and validate the job described by the command-line arguments.
 
     Raises:
         UserError: the job is invalid, or the command line mixes the settings of a YAML file and of a script.
@@ -37,7 +37,7 @@ def job_of_command(given: Namespace) -> NodeJob:
 
 
 def _with_cpus(job: NodeJob, cpus: int | None, option: str) -> NodeJob:
-    """Give a job the user's number of CPUs, or by default enough to decode image files for its GPUs."""
+    """Set the job's CPUs per node. The default is enough to decode image files for all of the node's GPUs."""
     data = job.run.data if isinstance(job, YamlJob) and job.gpus else None
     if cpus or not isinstance(data, ImageFolderConfig) or data.in_memory or data.loader_workers is not None:
         return replace(job, cpus=cpus or job.cpus)
@@ -45,8 +45,8 @@ def _with_cpus(job: NodeJob, cpus: int | None, option: str) -> NodeJob:
     loaders = default_loader_workers(cpus // job.processes_per_node)
     print_message(
         f"the job requests {cpus} CPUs per node, for {loaders} DataLoader workers per GPU that decode roughly"
-        f" {loaders * _IMAGES_PER_LOADER_S:,} ImageNet images/s; raise data.loader_workers if a GPU trains faster, or"
-        f" set {option} if the nodes have fewer CPUs"
+        f" {loaders * _IMAGES_PER_LOADER_S:,} ImageNet images/s; raise data.loader_workers if a GPU trains"
+        f" faster, or set {option} if the nodes have fewer CPUs"
     )
     return replace(job, cpus=cpus)
 

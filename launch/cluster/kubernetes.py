@@ -35,7 +35,7 @@ _NCCL_MIB = 1024
 """The shared memory that NCCL's guide recommends for a container."""
 _FAILURES_PER_POD = 2
 _ADMISSION = ("imagePullSecrets", "tolerations", "securityContext")
-"""Site settings that the address pod of an elastic job may also need in order to start."""
+"""Cluster-specific pod settings that are copied to an elastic job's rendezvous pod, which may need them to start."""
 _STEP_MIB, _SPARE_MIB = 64, 64
 _UNITS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12} | {
     f"{unit}i": 1 << 10 * power for power, unit in enumerate("KMGT", start=1)
@@ -50,7 +50,7 @@ _NODES = {
     "trainjob": ("$PET_MASTER_ADDR", "$PET_MASTER_PORT", "$PET_NODE_RANK"),
     "pytorchjob": ("$MASTER_ADDR", "$MASTER_PORT", "$RANK"),
 }
-"""Address and port of the first node, and rank of a node; the controllers set these variables."""
+"""(master address, master port, node rank) for each workload kind. Kubernetes controllers set the variables."""
 
 
 def run(given: argparse.Namespace) -> int:
@@ -62,17 +62,17 @@ def run(given: argparse.Namespace) -> int:
     job = job_of_command(given)
     kind = given.kind or _default_kind(job)
     _check(given, job, kind)
-    shared = node_memory(job) if given.shared_memory is None else _given_shared_memory(job, given.shared_memory)
-    if given.memory is not None and size("--memory", given.memory) <= shared:
+    shm_bytes = node_memory(job) if given.shared_memory is None else _given_shared_memory(job, given.shared_memory)
+    if given.memory is not None and size("--memory", given.memory) <= shm_bytes:
         raise UserError(
-            f"--memory: got {given.memory}, expected more than the {math.ceil(shared / MIB)}Mi of shared memory that"
+            f"--memory: got {given.memory}, expected more than the {math.ceil(shm_bytes / MIB)}Mi of shared memory that"
             " it includes"
         )
     path = job.folder_here() / MANIFEST
     refuse_control_characters(job.setting("dir"), path.parent)
-    text = manifest(job, kind, given, math.ceil(shared / MIB), path)
+    text = manifest(job, kind, given, math.ceil(shm_bytes / MIB), path)
     job.prepare_directory()  # last, so that an invalid patch leaves nothing behind
-    write_atomically(path, lambda draft: draft.write_text(text))
+    write_atomically(path, lambda temp_path: temp_path.write_text(text))
     if getattr(given, "elastic", False):
         explain_length(job)
     if kind == "statefulset" and job.gpus:
@@ -99,7 +99,7 @@ def _default_kind(job: NodeJob) -> str:
 
 
 def _first_commands(job: NodeJob, given: argparse.Namespace, path: Path) -> list[str]:
-    """Return the lines for a shell that build the image, create the secret and start the job."""
+    """Return the shell commands that build the image, create the secret and start the job."""
     image = shlex.quote(given.image)
     namespace = f" --namespace {given.namespace}" if given.namespace else ""
     return [
@@ -114,9 +114,9 @@ def _first_commands(job: NodeJob, given: argparse.Namespace, path: Path) -> list
 
 
 def _requested_memory(job: NodeJob, given: argparse.Namespace, shared_mib: int) -> str:
-    """Return the estimate for a pod. It includes the shared memory that follows from the model, but no other."""
-    further_mib = 0 if given.shared_memory is None else shared_mib
-    return f"{job.memory('--memory') // MIB + further_mib}Mi"
+    """Return a pod's memory request. An explicit `--shared-memory` size is added on top of the estimate."""
+    extra_mib = 0 if given.shared_memory is None else shared_mib
+    return f"{job.memory('--memory') // MIB + extra_mib}Mi"
 
 
 def _secret(job: NodeJob, given: argparse.Namespace) -> str:
@@ -124,11 +124,11 @@ def _secret(job: NodeJob, given: argparse.Namespace) -> str:
 
 
 def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int, path: Path) -> str:
-    """The YAML file for kubectl, with instructions as comments.
+    """Render the Kubernetes manifest, with usage instructions as comments.
 
     Args:
         kind: job, statefulset, trainjob or pytorchjob.
-        given: options of the command.
+        given: parsed command-line arguments.
         shared_mib: size of /dev/shm in MiB.
     """
     name = name_of(job.name)
@@ -172,12 +172,14 @@ def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int
         configuration=job.configuration(job.folder),
     )
     comments, documents = text.split("---\n", 1)
-    found = yaml.safe_load_all(documents)
-    return comments + yaml.dump_all(found, Dumper=_ManifestDumper, sort_keys=False, explicit_start=True, width=1 << 16)
+    resources = yaml.safe_load_all(documents)
+    return comments + yaml.dump_all(
+        resources, Dumper=_ManifestDumper, sort_keys=False, explicit_start=True, width=1 << 16
+    )
 
 
 class _ManifestDumper(yaml.SafeDumper):
-    """Writes strings with several lines as blocks."""
+    """YAML dumper that writes multi-line strings in block style."""
 
     def text(self, value: str) -> yaml.ScalarNode:
         return self.represent_scalar("tag:yaml.org,2002:str", value, style="|" if "\n" in value else None)
@@ -193,11 +195,7 @@ def name_of(run: str) -> str:
 
 
 def size(option: str, given: str) -> int:
-    """Convert a quantity such as 64Gi to bytes.
-
-    Raises:
-        UserError: the quantity is invalid.
-    """
+    """Convert a Kubernetes quantity such as 64Gi to bytes."""
     match = _SIZE.fullmatch(given)
     if match is None or not (count := float(match[1]) * _UNITS[match[2]]):
         raise UserError(f"{option}: got {given!r}, expected a size such as 512Mi or 64Gi")
@@ -205,10 +203,10 @@ def size(option: str, given: str) -> int:
 
 
 def node_memory(job: NodeJob) -> int:
-    """Size of /dev/shm in a pod: 1.5 times its messages and batches, whose sizes vary, and a reserve for NCCL.
+    """Estimate a pod's /dev/shm size in bytes: 1.5 times its messages and batches (sizes vary), plus an NCCL reserve.
 
     Raises:
-        UserError: the data or the model cannot be built on this machine, or the job is that of a script.
+        UserError: the data or the model cannot be built on this machine, or the job runs a user script.
     """
     if not isinstance(job, YamlJob):
         raise UserError(
@@ -224,7 +222,7 @@ def node_memory(job: NodeJob) -> int:
             " shared memory estimate, which builds the job locally"
         ) from error
     slots = job.exchange.message_slots(len(vector))
-    # The pod of the server has a buffer for each worker of the job. All pods have the same size.
+    # The parameter server's pod needs a buffer for every worker in the job, and all pods get the same size.
     workers = job.method_traits.members_on_first_host(job.workers_per_node, job.workers_per_node * job.nodes)
     blocks = job.exchange.blocks_of(len(vector))
     servers = job.method_traits.servers
@@ -241,19 +239,19 @@ def _library_needs(job: YamlJob) -> dict[str, int]:
 
 
 def _given_shared_memory(job: NodeJob, given: str) -> int:
-    """Return the bytes of `--shared-memory`.
+    """Parse `--shared-memory` into bytes.
 
     Raises:
-        UserError: they do not cover NCCL and the `DataLoader`s, as far as this machine can tell.
+        UserError: the size is below the estimated requirement of NCCL and the `DataLoader`s.
     """
-    shared = size("--shared-memory", given)
+    shm_bytes = size("--shared-memory", given)
     needs = {"NCCL": NCCL_PER_RANK * job.processes_per_node} if job.gpus and job.method_traits.steps_together else {}
     if isinstance(job, YamlJob):
         with contextlib.suppress(Exception):  # the user's code may need files or GPUs that only the pods have
             needs = _library_needs(job)
-    if shared < sum(needs.values()):
+    if shm_bytes < sum(needs.values()):
         raise UserError(f"--shared-memory: got {given}, expected more than {describe_needs(needs)}")
-    return shared
+    return shm_bytes
 
 
 def _check(given: argparse.Namespace, job: NodeJob, kind: str) -> None:

@@ -1,6 +1,6 @@
-"""What the generated files need to know about a job, whether it has a YAML file or a script.
+"""Describes a multi-node job (a YAML file or a script) for the SLURM and Kubernetes templates.
 
-torchrun has two kinds of rendezvous. With the static one each node has a fixed rank, so that a node can restart alone.
+torchrun has two rendezvous backends. With `static`, each node has a fixed rank and can restart independently.
 With c10d all workers restart together, as collective methods require, and get new ranks.
 """
 
@@ -25,25 +25,25 @@ from gosgd.utils.atomic_files import private_folder
 from gosgd.utils.errors import UserError
 
 JOIN_S = 600
-"""Seconds for which torchrun waits for the other nodes."""
+"""Timeout in seconds for all nodes to join the torchrun rendezvous."""
 _MEMORY_WITH_GPU, _MEMORY_ON_CPU = 16 * GIB, 4 * GIB
-"""Of a process whose model and data are unknown."""
+"""Default memory request per process when the model and data sizes are unknown."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class NodeJob(ABC):
-    """A job for several equal nodes.
+    """A job that runs on identical nodes.
 
     Attributes:
         run: the configuration with the total number of workers.
         method_traits: how the processes of the exchange method are started and restarted.
         processes_per_node: training processes on each node.
-        gpus: whether each of these has a GPU.
+        gpus: whether each training process has a GPU.
         cpus: number of CPUs that a node needs.
     """
 
     _INSTEAD: ClassVar[str] = "a new directory"
-    """What the user can give in place of a finished run."""
+    """The remedy suggested in the error message when the run is already finished."""
 
     run: JobConfig
     method_traits: MethodTraits
@@ -56,24 +56,23 @@ class NodeJob(ABC):
 
     @property
     def name(self) -> str:
-        """The name of the run."""
         return self.run.name
 
     @property
     def folder(self) -> str:
-        """The run directory, as a node sees it whose files are not those of this machine."""
+        """The run directory path on a node that does not share this machine's file system."""
         return self.run.run.dir or f"runs/{self.name}"
 
     @abstractmethod
     def setting(self, name: str) -> str:
-        """Return the key or the option with which the user sets `dir` or one of the `limits`."""
+        """Return the config key or command-line option that sets `name`, which is `dir` or a field of `limits`."""
 
     @abstractmethod
     def folder_here(self) -> Path:
         """Return the path of the run directory on this machine."""
 
     def memory(self, option: str) -> int:
-        """Return the bytes of memory to ask for on each node. With `option` the user can choose another size."""
+        """Return the memory request per node in bytes. `option` is the command-line flag that overrides it."""
         size = self.processes_per_node * (_MEMORY_WITH_GPU if self.gpus else _MEMORY_ON_CPU)
         print_message(
             f"the job requests {size // GIB} GiB per node, a guess because the size of its model and data is unknown;"
@@ -82,14 +81,14 @@ class NodeJob(ABC):
         return size
 
     def check_local_files(self, has_setup: bool) -> None:  # noqa: B027 (a YAML job was checked when it was loaded)
-        """Check the files that the nodes share with this machine. `has_setup`: whether `--setup` may provide more."""
+        """Check the job's files on the shared file system. With `has_setup`, `--setup` may provide missing files."""
 
     def prepare_directory(self) -> RunDirectory:
         """Create the run directory, to which the launch files are written.
 
         Raises:
             UserError: the path contains a control character, or the directory cannot be created or written to, belongs
-                to another user, or contains a finished run that this job would not make longer.
+                to another user, or contains a finished run that this job would not extend.
         """
         setting = self.setting("dir")
         directory = RunDirectory(self.folder_here())
@@ -108,7 +107,7 @@ class NodeJob(ABC):
         return directory
 
     def configuration(self, directory: str) -> str:
-        """Return the configuration as YAML with all defaults, for a run directory as the workers see it."""
+        """Return the resolved configuration as YAML, with `run.dir` set to `directory`."""
         return dump(with_directory(self.run, directory))
 
     @abstractmethod
@@ -122,11 +121,11 @@ class NodeJob(ABC):
 
     @abstractmethod
     def joining_command(self) -> tuple[list[str], str]:
-        """Return the arguments of `gosgd` to which `--join` is added, and the prefix of the node's run directory."""
+        """Return a joining node's `gosgd` arguments (without `--join`) and the prefix of its run directory argument."""
 
     @property
     def network(self) -> str:
-        """What carries the weights between the nodes; see `MethodTraits.network`."""
+        """The inter-node transport; see `MethodTraits.network`."""
         return self.method_traits.network if self.nodes > 1 else "none"
 
     @property
@@ -136,11 +135,11 @@ class NodeJob(ABC):
 
     @property
     def survives_node_loss(self) -> bool:
-        """Whether the other nodes train on if one fails."""
+        """Whether training continues after a node fails."""
         return self.nodes > 1 and self.method_traits.survives_any_loss
 
     def describe(self) -> str:
-        """First line of generated files."""
+        """Return a one-line job summary for the header of generated files."""
         nodes = "1 node" if self.nodes == 1 else f"{self.nodes} nodes"
         workers = "1 worker" if self.workers_per_node == 1 else f"{self.workers_per_node} workers"
         return f"{self.name}: {self._describe_method()} on {nodes} with {workers} each"
@@ -149,15 +148,15 @@ class NodeJob(ABC):
         return self.method_traits.method
 
     def arguments(self, name: str, address: str, port: str | int, rank: str | int, here: str = "") -> list[str]:
-        """Arguments of torchrun on one node.
+        """Return the torchrun arguments for one node.
 
         Args:
             name: rendezvous id, the same on all nodes; jobs with the same address and port need different names.
             address: address of the first node.
             port: port of torchrun's store on the first node.
             rank: rank of the node, or a shell expansion that gives it.
-            here: name or address under which the others reach the node. Without it torchrun relies on the host's name,
-                which often resolves to the loopback interface.
+            here: address at which other nodes can reach this node. By default torchrun uses the host name, which often
+                resolves to the loopback interface.
         """
         arguments = [
             f"--nnodes={self.nodes}",
@@ -170,7 +169,7 @@ class NodeJob(ABC):
             endpoint += [f"--local-addr={here}"] if here else []
             # Without is_host, torchrun compares the address with the host's names in DNS, and may find no host at all.
             is_host = int(rank == 0) if isinstance(rank, int) else f"$(({rank}==0))"
-            # join_timeout applies only after the connection to the first node, whose limit is read_timeout.
+            # read_timeout limits connecting to the first node; join_timeout only applies once connected.
             options = f"join_timeout={JOIN_S},read_timeout={JOIN_S},is_host={is_host}"
             return [*arguments, f"--rdzv-conf={options}", *endpoint]
         endpoint = [f"--node-rank={rank}", f"--master-addr={address}", f"--master-port={port}"]
@@ -178,10 +177,5 @@ class NodeJob(ABC):
 
 
 def check_count(count: int, what: str) -> None:
-    """Check a number of nodes, or of workers on a node.
-
-    Raises:
-        UserError: it is below 1.
-    """
     if count < 1:
         raise UserError(f"got {count} {what}, expected 1 or more")

@@ -1,4 +1,4 @@
-"""`--pod-patch`: merges site settings into the pod templates of a manifest."""
+"""`--pod-patch`: merges cluster-specific settings into the pod templates of a manifest."""
 
 from __future__ import annotations
 
@@ -14,11 +14,7 @@ _EXAMPLE = "{spec: {nodeSelector: {pool: gpu}}}"
 
 
 def read_patch(given: str) -> dict[str, Any]:
-    """Read a part of a pod template from a file, or from the argument itself.
-
-    Raises:
-        UserError: it is not a YAML mapping with `metadata` or `spec`.
-    """
+    """Parse a pod template patch (a mapping with `metadata` or `spec`) from a YAML file or inline YAML."""
     is_file = os.path.exists(given)  # noqa: PTH110 (pathlib raises an error for a long text)
     try:
         patch = yaml.safe_load(Path(given).read_bytes() if is_file else given)
@@ -36,7 +32,7 @@ def read_patch(given: str) -> dict[str, Any]:
 
 
 def patched(template: dict[str, Any], patch: dict[str, Any]) -> dict[str, Any]:
-    """Return a pod template with a patch.
+    """Return the pod template with the patch applied.
 
     Raises:
         UserError: the patch has a value of the wrong type, or names a container that does not exist.
@@ -52,7 +48,7 @@ def patched(template: dict[str, Any], patch: dict[str, Any]) -> dict[str, Any]:
 
 
 def _merge(base: Any, patch: Any, path: str) -> Any:
-    """Merge mappings by key, in which null removes a key, and lists with `_merge_list`. Replace other values."""
+    """Merge `patch` into `base` recursively. A null value deletes its key, and scalars are replaced."""
     if not isinstance(base, dict | list):
         return patch
     if not isinstance(patch, type(base)):
@@ -70,7 +66,7 @@ def _merge(base: Any, patch: Any, path: str) -> Any:
 
 
 def _merge_list(entries: list[Any], patch: list[Any], path: str) -> list[Any]:
-    """Merge entries of the same name, and append the others. A list of plain values, such as a command, is replaced."""
+    """Merge list entries by name and append new entries. A list of scalars, such as a command, is replaced."""
     if not all(isinstance(entry, dict) for entry in entries):
         return patch
     key = "mountPath" if path.endswith(".volumeMounts") else "name"  # a volume can be mounted twice

@@ -43,19 +43,19 @@ def run(given: argparse.Namespace) -> int:
 
     Raises:
         UserError: the configuration or an option is invalid, or sbatch is not installed.
-        RunFailedError: sbatch refused the script.
+        RunFailedError: sbatch rejected the script.
     """
     job = job_of_command(given)
     _check(given, job)
     directory = job.prepare_directory()
     path = directory.path.absolute()
-    configuration, waiting = job.configuration(str(path)), path / CONFIGURATION
-    if not directory.resolved.is_file() and waiting.is_file() and waiting.read_text() != configuration:
+    configuration, config_path = job.configuration(str(path)), path / CONFIGURATION
+    if not directory.resolved.is_file() and config_path.is_file() and config_path.read_text() != configuration:
         raise UserError(
             f"{job.setting('dir')}: got {directory.path}, whose {CONFIGURATION} belongs to another job that has not"
             f" started; use another directory for this job, or remove {CONFIGURATION} if the other job will not run"
         )
-    elastic = ElasticCommands(job, str(waiting), str(path)) if getattr(given, "elastic", False) else None
+    elastic = ElasticCommands(job, str(config_path), str(path)) if getattr(given, "elastic", False) else None
     values = dict(
         allocation(given, job.name, directory.logs.absolute(), "slurm-%j.log"),
         elastic=elastic,
@@ -64,7 +64,7 @@ def run(given: argparse.Namespace) -> int:
         memory=given.mem or memory_option(job.memory("--mem")),
         gpus=job.processes_per_node if job.gpus else 0,
         run=str(path),
-        command=shlex.join(job.command(str(waiting), str(path))),
+        command=shlex.join(job.command(str(config_path), str(path))),
     )
     scripts = {SCRIPT: fill_template(Path(__file__).with_name("slurm_job.sh"), **values)}
     if elastic is not None:
@@ -74,7 +74,7 @@ def run(given: argparse.Namespace) -> int:
     if not directory.secret.exists():
         files[directory.secret.name] = secrets.token_hex(32) + "\n"
     for name, text in files.items():
-        write_atomically(path / name, lambda draft, text=text: draft.write_text(text))  # type: ignore[misc]
+        write_atomically(path / name, lambda temp_path, text=text: temp_path.write_text(text))  # type: ignore[misc]
     for name in scripts:
         (path / name).chmod(0o700)
         print(directory.path / name)
@@ -88,7 +88,7 @@ def allocation(given: argparse.Namespace, name: str, logs: Path, log_pattern: st
     return {
         "given": given,
         "job_name": re.sub(r"[^\w.-]", "_", name),
-        "output": f"{str(logs).replace('%', '%%')}/{log_pattern}",  # sbatch replaces %j and its like
+        "output": f"{str(logs).replace('%', '%%')}/{log_pattern}",  # escape %, which sbatch would expand
         "site_options": [_directive(option) for option in getattr(given, "sbatch", [])],
         "folder": str(Path.cwd()),
         "files": {line: str(Path(line).absolute()) for line in given.setup if Path(line).is_file()},
@@ -100,7 +100,7 @@ def _directive(option: str) -> str:
     """Convert a value of `--sbatch`, such as `qos=high`, to an option of sbatch.
 
     Raises:
-        UserError: it is no long option, or the script depends on another value.
+        UserError: the value is not a long option, or gosgd sets that option itself.
     """
     refuse_control_characters("--sbatch", option)
     name, equals, value = option.removeprefix("--").partition("=")
@@ -119,11 +119,7 @@ def memory_option(size: int) -> str:
 
 
 def submit(script: Path) -> None:
-    """Submit a script, and print the answer.
-
-    Raises:
-        RunFailedError: sbatch refused the script.
-    """
+    """Submit a script with sbatch and print its output. Raise `RunFailedError` if sbatch rejects the script."""
     command = ["sbatch", str(script.absolute())]
     submitted = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
     if submitted.returncode:
@@ -153,7 +149,7 @@ def check_options(given: argparse.Namespace, grace_s: float, grace_setting: str)
     """Check the options that a job and a job array share.
 
     Raises:
-        UserError: one is invalid, or sbatch is not installed.
+        UserError: an option is invalid, or sbatch is not installed.
     """
     refuse_control_characters("working directory", Path.cwd())
     refuse_control_characters("path of Python", sys.executable)

@@ -17,16 +17,16 @@ from gosgd.utils.atomic_files import write_atomically
 def write_array(
     given: Namespace, folder: Path, logs: Path, command: Sequence[str], runs: Mapping[str, Resources]
 ) -> Path:
-    """Write the script, and return its path. SLURM gives all tasks the same resources, so the largest need counts.
+    """Write the job array script and return its path. SLURM sizes all tasks alike, so request the maximum over runs.
 
     Args:
-        command: arguments of Python, to which each task adds the name of its run.
-        runs: what each run needs, by its name.
+        command: Python arguments, to which each task appends its run name.
+        runs: resource requirements by run name.
     """
     script = folder / SCRIPT
-    cpus = given.cpus_per_task or max(needs.cpus for needs in runs.values())
-    memory = given.mem or memory_option(max(needs.memory for needs in runs.values()))
-    gpus = max(needs.gpus for needs in runs.values())
+    cpus = given.cpus_per_task or max(resources.cpus for resources in runs.values())
+    memory = given.mem or memory_option(max(resources.memory for resources in runs.values()))
+    gpus = max(resources.gpus for resources in runs.values())
     text = fill_template(
         Path(__file__).with_name("slurm_array.sh"),
         **allocation(given, folder.resolve().name, logs.absolute(), "slurm-%A_%a.log"),
@@ -38,7 +38,7 @@ def write_array(
         script=str(script.absolute()),
         command=shlex.join(command),
     )
-    write_atomically(script, lambda draft: draft.write_text(text))
+    write_atomically(script, lambda temp_path: temp_path.write_text(text))
     script.chmod(0o700)
     print_message(
         f"tasks: {len(runs)}; CPUs per task: {cpus}; memory: {memory}; GPUs: {gpus or 'none (see --gpus-per-run)'}"

@@ -1,4 +1,4 @@
-"""Checks the job of a YAML file for several nodes."""
+"""Builds and validates a multi-node job from a YAML configuration."""
 
 from __future__ import annotations
 
@@ -26,11 +26,7 @@ PORT = 29500
 
 @dataclass(frozen=True, kw_only=True)
 class YamlJob(NodeJob):
-    """A job for several nodes, checked without its data and model.
-
-    Attributes:
-        loaded: the configuration with its text.
-    """
+    """A multi-node YAML job, validated without building its data or model."""
 
     _INSTEAD = "a new directory, or more train.steps"
 
@@ -39,16 +35,11 @@ class YamlJob(NodeJob):
     exchange: MethodConfig
 
     def setting(self, name: str) -> str:
-        """Return the key of the configuration."""
         return f"run.{name}"
 
     @cached_property
     def components(self) -> Components:
-        """The data and the model, built on this machine.
-
-        Raises:
-            UserError: they cannot be built.
-        """
+        """The data and the model, built on this machine. Raises `UserError` if they cannot be built."""
         return build_components(self.loaded, self.gpus)
 
     def memory(self, option: str) -> int:
@@ -67,11 +58,11 @@ class YamlJob(NodeJob):
         return run_folder(self.loaded, "auto")
 
     def command(self, file: str, directory: str) -> list[str]:
-        """Return the arguments for `gosgd train`. The file names the run directory."""
+        """Return the `gosgd train` arguments. The config file already specifies the run directory."""
         return ["train", file, "--resume", "auto"]
 
     def joining_command(self) -> tuple[list[str], str]:
-        """Return `train`, which gets the configuration from the job."""
+        """Pass no config file, because a joining node receives the configuration from the running job."""
         return ["train"], "run.dir="
 
 
@@ -87,11 +78,10 @@ def check_job(
 
     Args:
         config: a YAML file or the name of a recipe.
-        overrides: `key=value` each.
+        overrides: `key=value` strings.
         workers_per_node: for nodes without GPUs; `run.workers` if neither this nor `gpus` is given.
-        gpus: GPUs per node, with one worker for every `train.shard` or `train.replicate` of them. It implies
-            `run.device: cuda`.
-        resume: see `gosgd train`; the jobs of SLURM and Kubernetes always have `auto`.
+        gpus: GPUs per node; each worker uses `train.shard` or `train.replicate` GPUs. Implies `run.device: cuda`.
+        resume: see `gosgd train`. SLURM and Kubernetes jobs always use `auto`.
 
     Raises:
         UserError: the configuration is invalid, or does not allow this number of workers.
@@ -107,8 +97,8 @@ def check_job(
             )
         else:
             overrides = [*overrides, "run.device=cuda"]
-        workers_per_node, rest = divmod(gpus, run.train.processes)
-        if rest:
+        workers_per_node, remainder = divmod(gpus, run.train.processes)
+        if remainder:
             setting = f"train.{run.train.processes_key} = {run.train.processes}"
             raise UserError(f"--gpus-per-node: got {gpus} GPUs on a node, expected a multiple of {setting}")
     elif workers_per_node is None:
