@@ -1,1 +1,1 @@
-"""Explains hangs and crashes: each process reports where it is, and the supervisor compares the reports."""
+"""Hang and crash diagnosis: each process reports its stack and state, and the supervisor compares the reports."""

@@ -1,4 +1,4 @@
-"""Why a worker has died: the line of a segmentation fault, a lack of memory, or an error that it has had before."""
+"""Diagnoses worker crashes: locates segmentation faults, and detects OOM kills and repeated errors."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _FATAL = re.compile(r"Fatal Python error: (.+)")
 
 
 class Crashes:
-    """Explains the failures of the workers of one supervisor, also across new starts of the whole job."""
+    """Diagnoses the worker failures of one supervisor. The error history persists across full job restarts."""
 
     def __init__(self, stacks: StackFiles) -> None:
         self._stacks = stacks
@@ -27,14 +27,18 @@ class Crashes:
         self._errors: dict[int, list[str]] = {}
 
     def explain(self, job: ShmDirectory, worker: int, code: int, step: int, output: Sequence[str]) -> str:
-        """Return words that continue `worker N was killed by ...`, or none. Call it once for a failure.
+        """Return the crash cause as a suffix for `worker N was killed by ...`, or "". Call once per failure.
 
         Args:
-            step: of the job.
-            output: the end of its standard error, to which `faulthandler` writes if the script has enabled it too.
+            step: the global step.
+            output: the tail of the worker's stderr, where `faulthandler` writes if the user script also enabled it.
         """
         files = DiagnosisFiles(job)
-        dumps = {one.state.rank: _take(files.dump(one.state.rank)) for one in files.reports() if one.worker == worker}
+        dumps = {
+            report.state.rank: _take(files.dump(report.state.rank))
+            for report in files.reports()
+            if report.worker == worker
+        }
         for rank, text in dumps.items():
             if text:
                 self._stacks.add(rank, "failure", text)
@@ -49,16 +53,16 @@ class Crashes:
         return len(errors) == 2 and errors[0] == errors[1] != ""
 
     def _describe_lack_of_memory(self, code: int, output: Sequence[str]) -> str:
-        has_lost_loader = any("DataLoader worker (pid" in line for line in output[-3:])
-        if not (code == -signal.SIGKILL or has_lost_loader) or out_of_memory_kills() <= self._kills:
+        loader_died = any("DataLoader worker (pid" in line for line in output[-3:])
+        if not (code == -signal.SIGKILL or loader_died) or out_of_memory_kills() <= self._kills:
             return ""
         self._kills += 1
-        who = "a loader process" if code > 0 else "it"
-        return f" (out of memory: the kernel has killed {who}; the job may use {available_memory() / 2**30:.1f} GiB)"
+        victim = "a loader process" if code > 0 else "it"
+        return f" (out of memory: the kernel has killed {victim}; the job may use {available_memory() / 2**30:.1f} GiB)"
 
 
 def _take(path: Path) -> str:
-    """Return the text of a dump, and empty it: the worker's next process may die before it opens the file."""
+    """Read and truncate a dump file. Otherwise a restarted worker that dies early would leave a stale dump."""
     with contextlib.suppress(OSError), path.open("r+", errors="replace") as file:
         text = file.read()
         file.truncate(0)
@@ -71,10 +75,10 @@ def _describe_fault(dump: str) -> str:
         return ""
     stacks = dumped_stacks(dump[fatal.end() :])
     current = next((stack for title, stack in stacks.items() if title.startswith("Current")), ())
-    # A thread of autograd or of a library has no line of the user, but the main thread has led to its work.
-    is_users = any(origin_of(one.file) is CodeOrigin.USER for one in current)
-    stack = current if is_users or not stacks else [*stacks.values()][-1]
-    own = in_loader_process(stack)
-    if (place := place_in(own, Path.cwd())) is None:
+    # Autograd and library threads have no user frames, so fall back to the main thread, which triggered their work.
+    has_user_frame = any(origin_of(frame.file) is CodeOrigin.USER for frame in current)
+    stack = current if has_user_frame or not stacks else [*stacks.values()][-1]
+    loader_stack = in_loader_process(stack)
+    if (location := place_in(loader_stack, Path.cwd())) is None:
         return ""
-    return f" ({fatal[1].lower()}{' in a loader process' if own != stack else ''} at {place})"
+    return f" ({fatal[1].lower()}{' in a loader process' if loader_stack != stack else ''} at {location})"

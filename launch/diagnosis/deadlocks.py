@@ -1,7 +1,7 @@
-"""Proves from the states of a script's ranks that none of them can go on, and names the likely mistake.
+"""Detects deadlocks among the ranks of a user script and suggests the likely cause.
 
-A rank that waits in an operation tells its number, and every rank tells the numbers of the operations that it has
-begun. So a wait for a slow link or for a long evaluation never looks like a deadlock, however long it takes.
+Each rank reports the sequence numbers of the collectives it has started and of the collective it is blocked in.
+Detection compares these numbers, so a slow link or a long evaluation is never mistaken for a deadlock.
 """
 
 from __future__ import annotations
@@ -17,43 +17,52 @@ _SAME_CALLS = "all ranks must call the same collective operations in the same or
 
 
 def is_deadlock(states: Sequence[RankState]) -> bool:
-    """Return whether every rank has ended, or waits in an operation that only another such rank could complete."""
-    size = max((state.ranks for state in states), default=0)
-    founders = {state.rank: state for state in states if state.rank < size}
-    if len(founders) < size or any(state.catches_up for state in founders.values()):
+    """Return whether every running rank is blocked on a rank that has exited or is itself blocked."""
+    world_size = max((state.ranks for state in states), default=0)
+    initial_ranks = {state.rank: state for state in states if state.rank < world_size}
+    if len(initial_ranks) < world_size or any(state.catches_up for state in initial_ranks.values()):
         return False
-    running = [state for state in founders.values() if state.activity is not Activity.ENDED]
-    return bool(running) and all(_waits_in_vain(state, founders) for state in running)
+    running = [state for state in initial_ranks.values() if state.activity is not Activity.ENDED]
+    return bool(running) and all(_waits_in_vain(state, initial_ranks) for state in running)
 
 
-def _waits_in_vain(state: RankState, founders: dict[int, RankState]) -> bool:
+def _waits_in_vain(state: RankState, initial_ranks: dict[int, RankState]) -> bool:
     if state.activity is not Activity.WAITS or state.wait is None:
         return False
-    others = [founders[rank] for rank in state.wait.needs if rank != state.rank and rank in founders]
-    if any(_calls_another_operation(state, other) for other in others):
+    peers = [initial_ranks[rank] for rank in state.wait.needs if rank != state.rank and rank in initial_ranks]
+    if any(_calls_another_operation(state, other) for other in peers):
         return True
-    return state.wait.is_blocking and not all(state.wait.is_among(other.begun) for other in others)
+    return state.wait.is_blocking and not all(state.wait.is_among(other.begun) for other in peers)
 
 
 def _calls_another_operation(state: RankState, other: RankState) -> bool:
-    """Return whether two ranks have different operations at the same place in the order of their group."""
+    """Return whether two ranks called different collectives at the same sequence number of a process group."""
     if state.wait is None or other.wait is None or state.wait.operation in MESSAGES:
         return False
     return state.wait.numbers == other.wait.numbers and state.wait.operation != other.wait.operation
 
 
 def likely_mistake(states: Sequence[RankState]) -> str:
-    """Describe what usually leads to a deadlock like this one."""
+    """Describe the most likely bug behind a deadlock with these rank states."""
     operations = {state.rank: state.wait.operation for state in states if state.wait and state.wait.numbers}
-    summing = [rank for rank, operation in operations.items() if operation == GRADIENTS]
-    calling = [state for state in states if state.rank in operations and state.rank not in summing]
+    all_reduce_ranks = [rank for rank, operation in operations.items() if operation == GRADIENTS]
+    other_waiters = [state for state in states if state.rank in operations and state.rank not in all_reduce_ranks]
     if ended := [state.rank for state in states if state.activity is Activity.ENDED]:
-        return f"the script has ended early on {describe_ranks(ended)}; {_SAME_STEPS if summing else _SAME_CALLS}"
+        return (
+            f"the script has ended early on {describe_ranks(ended)}; {_SAME_STEPS if all_reduce_ranks else _SAME_CALLS}"
+        )
     if all(operation in MESSAGES for operation in operations.values()):
         return "each rank waits for the other one first; let one send first and the other receive, or use isend"
-    if not (summing and calling):
+    if not (all_reduce_ranks and other_waiters):
         return f"an operation is called on some ranks only; {_SAME_CALLS}"
-    who, names = describe_ranks([state.rank for state in calling]), {operations[state.rank] for state in calling}
-    if min(state.epochs for state in calling) > max(state.epochs for state in states if state.rank in summing):
-        return f"the epoch has had fewer steps on {who}; {_SAME_STEPS}"
-    return f"{' or '.join(sorted(names))} is called on {who} only, or the loop has had fewer steps there; {_SAME_CALLS}"
+    ranks, names = (
+        describe_ranks([state.rank for state in other_waiters]),
+        {operations[state.rank] for state in other_waiters},
+    )
+    if min(state.epochs for state in other_waiters) > max(
+        state.epochs for state in states if state.rank in all_reduce_ranks
+    ):
+        return f"the epoch has had fewer steps on {ranks}; {_SAME_STEPS}"
+    return (
+        f"{' or '.join(sorted(names))} is called on {ranks} only, or the loop has had fewer steps there; {_SAME_CALLS}"
+    )

@@ -1,4 +1,4 @@
-"""Damage that a process of a script has noticed. The supervisor shows the earliest finding of each kind."""
+"""Signs of corrupted weights detected by a script's ranks. The supervisor shows the earliest finding of each kind."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 
 class Finding(NamedTuple):
-    """A warning about damaged weights, with the step and the rank at which it was noticed.
+    """A warning about corrupted weights, with the step and rank at which the problem was detected.
 
     Attributes:
         text: a warning, in which `{ranks}` stands for all ranks with a finding of this kind at this step.

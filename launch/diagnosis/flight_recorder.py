@@ -1,4 +1,4 @@
-"""The operation for which a process waits in torch's own process groups, from torch's flight recorder."""
+"""Uses PyTorch's flight recorder to find the collective that a process is waiting for."""
 
 from __future__ import annotations
 
@@ -10,19 +10,17 @@ from torch._C import _distributed_c10d as c10d
 from gosgd.launch.diagnosis.waits import Counts, Wait
 
 _DUMPS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
-"""For gloo and for NCCL. Older versions of torch lack the first, and builds for CPUs the second."""
+"""Flight recorder dump functions for Gloo (missing in older PyTorch versions) and NCCL (missing in CPU builds)."""
 
 
 class FlightRecorder:
-    """Reads the recorder of this process."""
-
     def __init__(self) -> None:
         self._dumps = [getattr(c10d, name) for name in _DUMPS if hasattr(c10d, name)]
         self._counters: list[Any] = []
         self._entries: list[dict[str, Any]] = []
 
     def unfinished(self, is_in_call: bool) -> tuple[Wait | None, Counts]:
-        """Return the oldest unfinished operation of the group that was used last, and what all groups have begun.
+        """Return the oldest pending collective of the last-used process group, and each group's latest sequence number.
 
         Args:
             is_in_call: whether the main thread is inside a blocking function of torch.distributed.
@@ -31,25 +29,27 @@ class FlightRecorder:
         if not entries or entries[-1]["retired"]:
             return None, {}
         group = entries[-1]["process_group"]
-        oldest = next(one for one in entries if one["process_group"] == group and not one["retired"])
+        oldest = next(entry for entry in entries if entry["process_group"] == group and not entry["retired"])
         backend, _, operation = oldest["profiling_name"].partition(":")
         name, description = group
         if backend != "gloo" or not description.startswith("["):  # see `plain_group`; NCCL never blocks the caller
             return Wait(operation), {}
-        begun: Counts = {one["process_group"][0]: (one["collective_seq_id"],) for one in entries}
+        sequence_numbers: Counts = {entry["process_group"][0]: (entry["collective_seq_id"],) for entry in entries}
         is_blocking = is_in_call and oldest is entries[-1]
-        return Wait(operation, json.loads(description), {name: (oldest["collective_seq_id"],)}, is_blocking), begun
+        return Wait(
+            operation, json.loads(description), {name: (oldest["collective_seq_id"],)}, is_blocking
+        ), sequence_numbers
 
     def _read(self) -> list[dict[str, Any]]:
-        """Return the collective operations, oldest first. There are thousands, so they are read only after a change."""
+        """Return the recorded collectives, oldest first. The dump is large, so cache it until the counters change."""
         counters = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dumps]
-        groups = [group for of_backend in counters for group in of_backend.values()]
+        groups = [group for backend_status in counters for group in backend_status.values()]
         if all(group["last_enqueued_collective"] == group["last_completed_collective"] for group in groups):
             return []
         if counters != self._counters:
-            entries = [one for dump in self._dumps for one in json.loads(dump(True, False)).get("entries", [])]
+            entries = [entry for dump in self._dumps for entry in json.loads(dump(True, False)).get("entries", [])]
             self._counters = counters
             self._entries = sorted(
-                (one for one in entries if not one["is_p2p"]), key=lambda one: one["time_created_ns"]
+                (entry for entry in entries if not entry["is_p2p"]), key=lambda entry: entry["time_created_ns"]
             )
         return self._entries

@@ -1,4 +1,4 @@
-"""The part of a supervisor that collects the states of all ranks, and reports pauses, deadlocks and damage."""
+"""The supervisor's hang detector: collects all rank states and reports stalls, deadlocks and corrupted weights."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from gosgd.launch.diagnosis.text import describe_findings, describe_places, desc
 from gosgd.utils.safeguard import Safeguard
 
 _LONGEST_PERIOD_S = 3.0
-"""Readers ignore a diagnosis that is much older."""
+"""Upper bound on the polling interval, because readers ignore a diagnosis file that is much older than this."""
 _OTHER_HOSTS_S = 5.0
-"""Time in which the other hosts learn of a deadlock, before this one leaves them."""
+"""Time allowed for a deadlock report or a warning to reach the other hosts."""
 
 
 class HangWatch:
-    """Watches one job. It only reports a pause, which may be part of the user's code, unless that is a deadlock.
+    """Monitors a job for hangs. A stall may be intentional, so only a confirmed deadlock ends the job.
 
     Attributes:
-        deadlock: the lines about a proven deadlock, or none.
+        deadlock: the lines of the deadlock report; empty unless a deadlock is confirmed.
     """
 
     def __init__(self, job: ShmDirectory, stacks: StackFiles, patience: Patience) -> None:
@@ -49,7 +49,7 @@ class HangWatch:
         self.deadlock: list[str] = []
 
     def poll(self, workers: Mapping[int, int | None], elsewhere: Sequence[HostDiagnosis]) -> list[str]:
-        """Look at the job if that is due, and return lines for the user.
+        """Check the job once per polling interval, and return the messages to print.
 
         Args:
             workers: see `LocalRanks.states`.
@@ -65,11 +65,13 @@ class HangWatch:
             [f"hang detection has failed ({self._errors.pop()}); the job continues without it"] if self._errors else []
         )
 
-    def _look(self, workers: Mapping[int, int | None], elsewhere: Sequence[HostDiagnosis], now: float) -> list[str]:
-        neighbours = [one for first, one in self._files.diagnoses().items() if first != min(workers)]
-        self._here, self._elsewhere = self._local.states(workers), [*elsewhere, *neighbours]
+    def _look(
+        self, workers: Mapping[int, int | None], remote_diagnoses: Sequence[HostDiagnosis], now: float
+    ) -> list[str]:
+        local_diagnoses = [diagnosis for first, diagnosis in self._files.diagnoses().items() if first != min(workers)]
+        self._here, self._elsewhere = self._local.states(workers), [*remote_diagnoses, *local_diagnoses]
         # A supervisor on this host may also be known through the store.
-        by_rank = {state.rank: state for one in self._elsewhere for state in one.states}
+        by_rank = {state.rank: state for diagnosis in self._elsewhere for state in diagnosis.states}
         states = [state for _, state in sorted((by_rank | {state.rank: state for state in self._here}).items())]
         lines = []
         if not self.deadlock:
@@ -78,24 +80,24 @@ class HangWatch:
         self._files.write_diagnosis(min(workers), HostDiagnosis(states=self._here, deadlock=self.deadlock))
         return lines
 
-    # ---- pauses
+    # ---- stalls
 
     def _explain_pause(self, states: Sequence[RankState]) -> list[str]:
-        if self._suspected:  # the lines about the deadlock follow within seconds
+        if self._suspected:  # a deadlock report will follow within seconds
             return []
         steps = self._view.total_steps() / max(1, len(self._here))
-        news = self._pauses.look(states, steps, {state.pid for state in self._here})
+        event = self._pauses.look(states, steps, {state.pid for state in self._here})
         title = f"no step for {self._pauses.seconds:.0f} s"
-        if news is News.COMPILATION:
+        if event is News.COMPILATION:
             ranks = describe_ranks(state.rank for state in states if state.activity is Activity.COMPILES)
             return [f"compiling with torch.compile on {ranks}; this can take minutes"]
-        if news is News.HANG:
+        if event is News.HANG:
             return [f"{title}; the job may hang:", *self._places_and_stacks(states, title)]
-        if news is News.LONG_WORK:
+        if event is News.LONG_WORK:
             self._local.write_stacks(self._here, self._stacks, title)
             running = [state for state in states if state.activity is not Activity.ENDED]
             return [f"{title}: {'; '.join(describe_places(running, most=2))}"]
-        return [f"the job continues after {self._pauses.seconds:.0f} s"] if news is News.END_OF_HANG else []
+        return [f"the job continues after {self._pauses.seconds:.0f} s"] if event is News.END_OF_HANG else []
 
     def _places_and_stacks(self, states: Sequence[RankState], title: str) -> list[str]:
         self._local.write_stacks(self._here, self._stacks, title)
@@ -105,49 +107,49 @@ class HangWatch:
     # ---- deadlocks
 
     def _find_deadlock(self, states: Sequence[RankState], now: float) -> list[str]:
-        if found := next((host.deadlock for host in self._elsewhere if host.deadlock), None):
+        if report := next((host.deadlock for host in self._elsewhere if host.deadlock), None):
             self._local.write_stacks(self._here, self._stacks, "deadlock")
         elif self._is_proven(states):
-            places = self._places_and_stacks(states, "deadlock")
-            found = [
+            location_lines = self._places_and_stacks(states, "deadlock")
+            report = [
                 "deadlock: no rank can continue",
-                *places[:-1],
+                *location_lines[:-1],
                 f"  likely cause: {likely_mistake(states)}",
-                places[-1],
+                location_lines[-1],
             ]
         else:
             return []
-        self.deadlock, self._deadlock_at = found, now
-        return found
+        self.deadlock, self._deadlock_at = report, now
+        return report
 
     def _is_proven(self, states: Sequence[RankState]) -> bool:
-        """Return whether each rank has confirmed the same deadlock for a while, by its own clock."""
+        """Return whether every waiting rank has reported the same deadlock for long enough, by its local clock."""
         if not is_deadlock(states):
             self._suspected = []
             return False
-        if [(one.pid, one.wait) for one in states] != [(one.pid, one.wait) for one in self._suspected]:
+        if [(state.pid, state.wait) for state in states] != [(state.pid, state.wait) for state in self._suspected]:
             self._suspected = list(states)
         pairs = zip(self._suspected, states, strict=True)
         return all(now.time - first.time >= self._patience.proof_s for first, now in pairs if now.wait is not None)
 
     @property
     def may_end(self) -> bool:
-        """Whether the ranks have saved after a deadlock, and the other hosts know of it."""
-        all_know = all(host.deadlock for host in self._elsewhere)
-        # Even then they need a moment to read this host's answer, which is removed when it leaves.
+        """Whether a deadlocked job can exit: the local ranks have saved and the other hosts have been notified."""
+        all_acknowledged = all(host.deadlock for host in self._elsewhere)
+        # Informed hosts still need a moment to read this host's diagnosis, which is deleted when this host exits.
         waited_s = time.monotonic() - self._deadlock_at
-        is_known = not self._elsewhere or waited_s > (_OTHER_HOSTS_S / 3 if all_know else _OTHER_HOSTS_S)
-        return is_known and all(state.has_saved for state in self._here if state.activity is Activity.WAITS)
+        hosts_notified = not self._elsewhere or waited_s > (_OTHER_HOSTS_S / 3 if all_acknowledged else _OTHER_HOSTS_S)
+        return hosts_notified and all(state.has_saved for state in self._here if state.activity is Activity.WAITS)
 
     @property
     def saved(self) -> str:
-        """The file in which a rank of this host has saved the model after a deadlock, if one has."""
+        """Path of the model that a local rank saved after a deadlock, or an empty string."""
         return next((state.saved for state in self._here if state.saved), "")
 
-    # ---- silent damage
+    # ---- silent weight corruption
 
     def _new_warnings(self, states: Sequence[RankState], now: float) -> list[str]:
-        """Return each warning once, after the ranks that may know an earlier step have had time to tell it."""
+        """Return each warning once, after a delay in which other ranks can report an earlier occurrence."""
         self._findings.update(finding for state in states for finding in state.findings)
         delay_s = _OTHER_HOSTS_S if self._elsewhere else 2 * self._patience.period_s
         lines = []

@@ -1,4 +1,4 @@
-"""The states of the ranks of this host: their own reports, and what can be seen of a process from outside."""
+"""Collects the states of this host's ranks from their reports, from /proc, and from `faulthandler` dumps."""
 
 from __future__ import annotations
 
@@ -21,18 +21,17 @@ from gosgd.launch.diagnosis.stacks import (
 )
 
 _DUMP_S = 0.5
-"""Time in which `faulthandler` answers, unless the process is stuck in the kernel."""
+"""Timeout for a `faulthandler` stack dump, which is enough unless the process is stuck in the kernel."""
 _POLL_S = 0.02
 
 
 class StackFiles:
-    """The folder `stacks` of the run directory, which has a file for each rank."""
+    """The run directory's `stacks` folder, with one stack trace file per rank."""
 
     def __init__(self, run_directory: Path) -> None:
         self.folder = run_directory / "stacks"
 
     def add(self, rank: int, title: str, text: str) -> None:
-        """Append stacks to the file of a rank."""
         with contextlib.suppress(OSError):  # the job continues on a full disk
             self.folder.mkdir(exist_ok=True)
             with (self.folder / f"rank-{rank}.txt").open("a") as file:
@@ -40,7 +39,7 @@ class StackFiles:
 
 
 class LocalRanks:
-    """Follows the processes that one supervisor has started."""
+    """Tracks the states of the processes started by one supervisor."""
 
     def __init__(self, files: DiagnosisFiles, patience: Patience) -> None:
         self._files = files
@@ -50,10 +49,10 @@ class LocalRanks:
         self._stacks: dict[int, str] = {}
 
     def states(self, workers: Mapping[int, int | None]) -> list[RankState]:
-        """Return the states of the ranks that run, or whose script has ended.
+        """Return the states of the ranks that are running or have finished their script.
 
         Args:
-            workers: the process id of each worker of this supervisor; None if it does not run.
+            workers: the PID of each of this supervisor's workers, or None for a worker that is not running.
         """
         states = {}
         reports = self._files.reports()
@@ -66,16 +65,16 @@ class LocalRanks:
             elif state.activity is Activity.ENDED and report.worker in workers and workers[report.worker] is None:
                 state.pid = 0
                 states[state.rank] = state
-        size = reports[0].group_size if reports else 1
+        group_size = reports[0].group_size if reports else 1
         for worker, pid in workers.items():
-            for rank in range(worker * size, (worker + 1) * size):
-                if pid is not None and rank not in states:  # it still imports torch
+            for rank in range(worker * group_size, (worker + 1) * group_size):
+                if pid is not None and rank not in states:  # no report yet: the process is still importing torch
                     activity = Activity.STOPPED if _status(pid).is_stopped else Activity.STARTS
                     states[rank] = RankState(rank=rank, pid=pid, activity=activity)
         return list(states.values())
 
     def _complete(self, report: ProcessReport, is_stopped: bool) -> None:
-        """Add what the process cannot tell by itself."""
+        """Detect states that a process cannot report itself: suspended, holding the GIL, or stuck in a DataLoader."""
         state = report.state
         self._stacks[state.rank] = report.stacks
         if is_stopped:
@@ -91,55 +90,57 @@ class LocalRanks:
         else:
             self._dumped.pop(state.rank, None)
 
-    def _dump_once(self, report: ProcessReport, occasion: object) -> SourceLocation | None:
-        """Return the line of a process that holds the lock, or of its loader process. Each gets one signal."""
+    def _dump_once(self, report: ProcessReport, cache_key: object) -> SourceLocation | None:
+        """Return where a GIL-holding process or its DataLoader worker is stuck. Dump only once per `cache_key`."""
         rank = report.state.rank
-        if rank not in self._dumped or self._dumped[rank][0] != occasion:
+        if rank not in self._dumped or self._dumped[rank][0] != cache_key:
             dump = self._dump_worker if report.state.activity is Activity.HOLDS_LOCK else self._dump_loaders
-            self._dumped[rank] = occasion, *dump(report)
-        _, place, self._stacks[rank] = self._dumped[rank]
-        return place
+            self._dumped[rank] = cache_key, *dump(report)
+        _, location, self._stacks[rank] = self._dumped[rank]
+        return location
 
     def _dump_worker(self, report: ProcessReport) -> tuple[SourceLocation | None, str]:
-        # Linux gives the signal to the thread that is named. In the main thread it could end a system call early.
+        # Send the signal to the reporter thread, because in the main thread it could interrupt a system call.
         stacks = self._dump(report.state.rank, report.thread)
         text = "".join(f"{title}\n{format_stack(stack, self._folder)}" for title, stack in stacks.items())
         return place_in([*stacks.values()][-1], self._folder) if stacks else None, text
 
     def _dump_loaders(self, report: ProcessReport) -> tuple[SourceLocation | None, str]:
-        """Look for the first loader process that is in the user's code. The others have done their work."""
-        place, text = None, report.stacks
+        """Find the first DataLoader worker that is running user code. Workers outside user code are assumed idle."""
+        location, text = None, report.stacks
         for pid in children_of(report.state.pid):
             for stack in self._dump(report.state.rank, pid).values() if _status(pid).handles_dumps else ():
                 text += f"Process {pid}:\n{format_stack(stack, self._folder)}"
-                if (own := in_loader_process(stack)) != stack and (place := place_in(own, self._folder)):
-                    return place, text
-        return place, text
+                if (loader_stack := in_loader_process(stack)) != stack and (
+                    location := place_in(loader_stack, self._folder)
+                ):
+                    return location, text
+        return location, text
 
     def _dump(self, rank: int, target: int) -> dict[str, Stack]:
-        """Let `faulthandler` write stacks, and read them when the file has stopped growing."""
+        """Trigger a `faulthandler` stack dump, and parse it once the file stops growing."""
         text = ""
-        with contextlib.suppress(OSError), self._files.dump(rank).open(errors="replace") as file:  # it has just ended
+        with contextlib.suppress(OSError), self._files.dump(rank).open(errors="replace") as file:  # it may have exited
             file.seek(0, os.SEEK_END)
             os.kill(target, DUMP_SIGNAL)
             deadline = time.monotonic() + _DUMP_S
             while time.monotonic() < deadline:
                 time.sleep(_POLL_S)
-                news = file.read()
-                if text and not news:
+                chunk = file.read()
+                if text and not chunk:
                     break
-                text += news
+                text += chunk
         return dumped_stacks(text)
 
-    def write_stacks(self, states: list[RankState], to: StackFiles, title: str) -> None:
-        """Write the whole stacks that belong to the last states."""
+    def write_stacks(self, states: list[RankState], stack_files: StackFiles, title: str) -> None:
+        """Save the most recent full stack traces of these ranks."""
         for state in states:
             if text := self._stacks.get(state.rank):
-                to.add(state.rank, f"process {state.pid}, {title}", text)
+                stack_files.add(state.rank, f"process {state.pid}, {title}", text)
 
 
 class _ProcessStatus:
-    """Some entries of /proc/PID/status, which are false for a process that has ended."""
+    """Selected fields of /proc/PID/status. The flags are False for a process that has exited."""
 
     def __init__(self, entries: Mapping[str, str]) -> None:
         self.parent = int(entries.get("PPid", -1))
@@ -156,8 +157,9 @@ def _status(pid: int) -> _ProcessStatus:
 
 
 def children_of(pid: int) -> list[int]:
-    """Return the ids of the processes that a process has started."""
     try:
-        return [int(one) for path in Path(f"/proc/{pid}/task").glob("*/children") for one in path.read_text().split()]
-    except OSError:  # it has just ended
+        return [
+            int(child) for path in Path(f"/proc/{pid}/task").glob("*/children") for child in path.read_text().split()
+        ]
+    except OSError:  # the process has just exited
         return []

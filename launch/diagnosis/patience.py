@@ -1,4 +1,4 @@
-"""The time after which a job without a step is explained, and the shorter times that follow from it."""
+"""The hang detection timeout and the intervals derived from it."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from typing import NamedTuple
 from gosgd.utils.errors import UserError
 
 HANG_S = "GOSGD_HANG_S"
-"""Environment variable with the seconds of `Patience`."""
+"""Environment variable that sets the hang detection timeout in seconds."""
 OVERLOAD = "GOSGD_OVERLOAD"
-"""Environment variable in which a supervisor passes `Patience.overload` on to its workers."""
+"""Environment variable through which the supervisor passes the CPU oversubscription factor to its workers."""
 _DEFAULT_S = 15.0
 _PERIOD_S = 0.5
 
 
 class Patience(NamedTuple):
-    """The seconds for which a job may make no step before the supervisor says where its ranks are.
+    """How long a job may go without a training step before the supervisor reports where its ranks are.
 
     Attributes:
-        overload: factor on the default times; see `gosgd.utils.usable_processors.overload`.
+        overload: CPU oversubscription factor that scales the defaults; see `gosgd.utils.usable_processors.overload`.
     """
 
     seconds: float
@@ -28,11 +28,7 @@ class Patience(NamedTuple):
 
     @classmethod
     def from_environment(cls, overload: float | None = None) -> Patience:
-        """Return the user's choice, or the default.
-
-        Raises:
-            UserError: the variable is not a time.
-        """
+        """Read the timeout from `GOSGD_HANG_S`, or use the default. Raise `UserError` for an invalid value."""
         overload = overload or float(os.environ.get(OVERLOAD, 1))
         text = os.environ.get(HANG_S) or str(_DEFAULT_S * overload)
         try:
@@ -47,15 +43,15 @@ class Patience(NamedTuple):
 
     @property
     def period_s(self) -> float:
-        """The time between two looks at a process."""
+        """The interval between stack samples of a process."""
         return min(self.seconds / 15, _PERIOD_S * self.overload)
 
     @property
     def still_s(self) -> float:
-        """The time after which a thread that stays at one line stands still."""
+        """How long a thread must stay on one source line to count as stalled."""
         return self.seconds * 2 / 3
 
     @property
     def proof_s(self) -> float:
-        """The time for which a deadlock has to last. Ranks leave some waits by themselves, as after a death."""
+        """How long a deadlock must persist to be confirmed. Some waits resolve themselves, as after a rank fails."""
         return 3.0

@@ -1,4 +1,4 @@
-"""What is known about each rank, and the files in which its process and the supervisor keep that."""
+"""Per-rank diagnostic state, and the files through which workers and supervisors share it."""
 
 from __future__ import annotations
 
@@ -17,45 +17,45 @@ from gosgd.launch.diagnosis.waits import Counts, Wait
 from gosgd.utils.atomic_files import write_text_in_job
 
 DUMP_SIGNAL = signal.SIGURG
-"""Lets `faulthandler` write the stacks of a process. It does no harm to a process that has no handler for it."""
+"""Signal that triggers a `faulthandler` stack dump. A process without a handler ignores SIGURG."""
 _OUTDATED_S = 5.0
 
 
 class Activity(str, Enum):
-    """What the main thread of a rank does."""
+    """What a rank's main thread is currently doing."""
 
     STARTS = "starts"
     WORKS = "works"
-    """It moves through its code, or evaluates, saves or imports."""
+    """The thread is making progress, or is evaluating, saving a checkpoint or importing modules."""
     COMPILES = "compiles"
     STANDS = "stands"
     WAITS = "waits"
-    """For other ranks."""
+    """The thread is waiting for other ranks."""
     WAITS_FOR_LOADER = "waits_for_loader"
     WAITS_FOR_GPU = "waits_for_gpu"
     HOLDS_LOCK = "holds_lock"
-    """Native code holds the interpreter's lock."""
+    """Native code is holding the GIL."""
     STOPPED = "stopped"
     SILENT = "silent"
-    """Its host does not answer."""
+    """The rank's host is not responding."""
     ENDED = "ended"
 
 
 class RankState(BaseModel):
-    """One process at one moment.
+    """A snapshot of one rank's state.
 
     Attributes:
-        ranks: number of ranks with which a script has begun; 0 in a YAML job, which cannot deadlock by a mistake.
-        host: its name and address, in a job on several hosts.
-        time: of the monotonic clock of its host.
-        progress: in a script, its updates and its position, which change with each step that it makes or repeats.
-        loader: the line at which one of its loader processes is.
-        is_still: whether it has been in the same wait or at the same line for long.
-        begun: see `Waits`.
-        catches_up: whether it has been restarted or resumed, and does not train yet.
-        epochs: see `Strategy`.
-        has_saved: whether it has done what it can to save the model after a deadlock.
-        saved: the file with that model.
+        ranks: a script's initial world size; 0 in a YAML job, where user errors cannot cause a deadlock.
+        host: host name and address, in a multi-host job.
+        time: timestamp from the host's monotonic clock.
+        progress: a script's optimizer step count and training position, which change with every new or replayed step.
+        loader: the source line that one of the rank's DataLoader workers is executing.
+        is_still: whether the rank has stalled in one wait or on one source line.
+        begun: sequence numbers of the latest operations that the rank has started.
+        catches_up: whether the rank is still catching up after a restart or resume.
+        epochs: the script's epoch count; see `Strategy`.
+        has_saved: whether the rank has finished trying to save the model after a deadlock.
+        saved: path of the saved model.
     """
 
     rank: int
@@ -78,13 +78,13 @@ class RankState(BaseModel):
 
 
 class ProcessReport(BaseModel):
-    """What a process tells its supervisor.
+    """The periodic report that a process writes for its supervisor.
 
     Attributes:
-        worker: the worker that it belongs to, which may have several ranks.
-        group_size: the number of these ranks.
-        thread: the system's id of the thread that writes the reports.
-        stacks: of all threads, if it makes no progress.
+        worker: index of the worker that the process belongs to.
+        group_size: number of ranks per worker.
+        thread: native thread ID of the reporter thread.
+        stacks: stack traces of all threads, included only while the process makes no progress.
     """
 
     state: RankState
@@ -95,65 +95,64 @@ class ProcessReport(BaseModel):
 
 
 class HostDiagnosis(BaseModel):
-    """What a supervisor tells those of other hosts, and `gosgd status`.
+    """The rank states that a supervisor publishes for other hosts and for `gosgd status`.
 
     Attributes:
-        deadlock: the lines about a deadlock for which it ends the job.
+        deadlock: the lines of the deadlock report, if the supervisor is ending the job because of a deadlock.
     """
 
     states: list[RankState] = []
     deadlock: list[str] = []
 
     def fallen_silent(self) -> HostDiagnosis:
-        """Return what remains true of this diagnosis when its host no longer answers."""
+        """Return a copy with all ranks marked unresponsive, for a host that has stopped responding."""
         unknown = {"activity": Activity.SILENT, "place": None, "loader": None, "wait": None}
         return HostDiagnosis(states=[state.model_copy(update=unknown) for state in self.states])
 
 
 class DiagnosisFiles:
-    """The files of one host, in its job directory. A write is skipped if the job has ended or the memory is full."""
+    """Diagnosis files in a host's shared-memory directory. Writes are skipped if the directory is full or deleted."""
 
     def __init__(self, job: ShmDirectory) -> None:
         self._folder = job.of_all_shards().path
 
     def write_report(self, report: ProcessReport) -> None:
-        """Replace the report of a rank."""
         self._write(f"report-{report.state.rank}.json", report.model_dump_json())
 
     def reports(self) -> list[ProcessReport]:
         """Return the last report of each rank."""
         texts = [_read(path) for path in self._folder.glob("report-*.json")]
         return sorted(
-            (ProcessReport.model_validate_json(text) for text in texts if text), key=lambda one: one.state.rank
+            (ProcessReport.model_validate_json(text) for text in texts if text), key=lambda report: report.state.rank
         )
 
     def dump(self, rank: int) -> Path:
-        """Return the file to which `faulthandler` appends in the processes of a rank, and the rank its traceback."""
+        """Return the path of the file that collects a rank's `faulthandler` dumps and exception traceback."""
         return self._folder / f"dump-{rank}.txt"
 
     def write_error(self, worker: int, error: str) -> None:
-        """Record the exception with which a worker ends, in words that include its step."""
+        """Record a description of the exception that terminated a worker, including the step."""
         self._write(f"exception-{worker}.txt", error)
 
     def take_error(self, worker: int) -> str:
-        """Return and remove the text of `write_error`, which is empty if there is none."""
+        """Return and delete the error recorded by `write_error`, or an empty string if there is none."""
         path = self._folder / f"exception-{worker}.txt"
         error = _read(path)
         path.unlink(missing_ok=True)
         return error
 
     def write_diagnosis(self, first_worker: int, diagnosis: HostDiagnosis) -> None:
-        """Replace the diagnosis of a supervisor. A host may have several, as after `--join`."""
+        """Overwrite a supervisor's diagnosis file. A host can have several supervisors, for example after `--join`."""
         self._write(f"diagnosis-{first_worker}.json", diagnosis.model_dump_json())
 
     def diagnoses(self) -> dict[int, HostDiagnosis]:
-        """Return the diagnosis of each supervisor that still writes one, by its first worker."""
-        found = {}
+        """Return the diagnosis of each live supervisor, keyed by the rank of its first worker."""
+        diagnoses = {}
         for path in self._folder.glob("diagnosis-*.json"):
             with contextlib.suppress(FileNotFoundError):
                 if time.time() - path.stat().st_mtime < _OUTDATED_S:
-                    found[int(path.stem.partition("-")[2])] = HostDiagnosis.model_validate_json(path.read_text())
-        return found
+                    diagnoses[int(path.stem.partition("-")[2])] = HostDiagnosis.model_validate_json(path.read_text())
+        return diagnoses
 
     def _write(self, name: str, text: str) -> None:
         with contextlib.suppress(OSError):

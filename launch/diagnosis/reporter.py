@@ -1,7 +1,7 @@
-"""The thread with which each process of a job tells its supervisor where it is.
+"""A background thread in each worker process that reports the main thread's state to the supervisor.
 
-It looks at the main thread once or twice a second, not in each step. If native code holds the interpreter's lock, its
-reports end, and the supervisor asks `faulthandler` instead. That also writes the stack after a segmentation fault.
+It samples the stack once or twice per second, not on every step. If native code holds the GIL, the reports stop and the
+supervisor requests a dump from `faulthandler`, which also records the stack after a segmentation fault.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from gosgd.launch.diagnosis.waits import Wait
 from gosgd.utils.stop_signals import STOP_SIGNALS
 
 _STILL = 0.9
-"""The fraction of the samples in which a thread that stands still is at its line. It may be polling there."""
+"""A thread counts as stalled if this fraction of its stack samples is identical. Below 1 to catch polling loops."""
 _LONG_FUNCTIONS = re.compile(r"(^|_)(eval|evaluate|evaluation|validate|validation|save|compile|find_and_load)(_|$)")
 _CHECKPOINTS = "/torch/distributed/checkpoint/"
 _COMPILER = ("/torch/_dynamo/convert_frame.py", "/torch/_inductor/compile_fx.py")
@@ -53,7 +53,7 @@ _COLLECTIVES = "/torch/distributed/distributed_c10d.py"
 
 
 class Reporter:
-    """Reports on a process of a YAML job. Scripts have a subclass, which knows more about their waits."""
+    """Reports the state of a YAML job's process. User scripts use a subclass that tracks collectives in more detail."""
 
     def __init__(self, job: Job) -> None:
         index, count = (0, 1) if job.shard is None else (job.shard.index, job.shard.count)
@@ -69,41 +69,41 @@ class Reporter:
         self._recorder = FlightRecorder()
         self._lock = threading.Lock()
         self._thread = threading.Thread(target=self._run, name="gosgd-reporter", daemon=True)
-        # Not the standard error, which a script that repeats its steps has led elsewhere.
+        # Dump to a file, because a restarted script's stderr is redirected while it replays its steps.
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND
         self._dump = os.open(self._files.dump(self._own.rank), flags, 0o600)
 
     def start(self) -> None:
-        """Report until the process ends."""
+        """Enable `faulthandler` and start the reporter thread, which runs until the process exits."""
         faulthandler.enable(self._dump)
         faulthandler.register(DUMP_SIGNAL, self._dump)
         os.register_at_fork(after_in_child=self._enter_child)
-        # The thread inherits the mask. It must not take a signal that the main thread has blocked for a while.
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        # The new thread inherits this mask, so it cannot receive signals that the main thread temporarily blocks.
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         self._thread.start()
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
         self._write(self._own.model_copy(update={"time": time.monotonic()}), stacks="")
 
     def _enter_child(self) -> None:
-        """Prepare a fork, which has no reporter. Its own thread can be dumped safely, even while it runs."""
+        """Set up stack dumps in a forked child, which has no reporter. Only the current thread is safe to dump."""
         faulthandler.register(DUMP_SIGNAL, self._dump, all_threads=False)
         stack = stack_of(sys._getframe())
-        is_from_loader = any(one.file.endswith(_LOADER) and one.function == "__init__" for one in stack)
-        if is_from_loader and in_loader_process(stack) == stack:  # and not a fork of a loader process
+        is_from_loader = any(frame.file.endswith(_LOADER) and frame.function == "__init__" for frame in stack)
+        if is_from_loader and in_loader_process(stack) == stack:  # exclude children of a DataLoader worker
             faulthandler.disable()
             sys.setprofile(self._enable_after_torch)
 
     def _enable_after_torch(self, frame: FrameType, event: str, function: Any) -> None:
-        """A loader process begins by installing torch's handler of segmentation faults, which shows no stack."""
+        """Re-enable `faulthandler` after a DataLoader worker installs torch's SIGSEGV handler, which has no stack."""
         if event == "c_return" and function.__name__ == "_set_worker_signal_handlers":
             sys.setprofile(None)
             faulthandler.enable(self._dump)
 
     def note_error(self, error: BaseException, step: object) -> None:
-        """Tell the supervisor of the exception that ends this process, so that it notices if that returns."""
-        lines = [(one.filename, one.lineno) for one in traceback.extract_tb(error.__traceback__)]
-        of_user = [one for one in lines if origin_of(one[0]) is CodeOrigin.USER]
-        self._files.write_error(self._worker, f"{type(error).__name__} at {of_user} in step {step}")
+        """Record this process's fatal exception, so that the supervisor can detect a repeat after a restart."""
+        lines = [(frame.filename, frame.lineno) for frame in traceback.extract_tb(error.__traceback__)]
+        user_frames = [frame for frame in lines if origin_of(frame[0]) is CodeOrigin.USER]
+        self._files.write_error(self._worker, f"{type(error).__name__} at {user_frames} in step {step}")
 
     def _run(self) -> None:
         while True:
@@ -112,7 +112,7 @@ class Reporter:
             self.report()
 
     def report(self) -> None:
-        """Look at the main thread, and write the report."""
+        """Sample the main thread's stack and write a report."""
         with self._lock:
             state = self._own.model_copy()
             state.time = time.monotonic()
@@ -135,14 +135,14 @@ class Reporter:
         self._files.write_report(report)
 
     def _watched_thread(self) -> int:
-        """Return the main thread, or at its end one that keeps the process alive."""
+        """Return the main thread's ID or, once it has exited, the ID of a non-daemon thread that is still running."""
         if threading.main_thread().is_alive():
             return self._main
-        alive = (one.ident for one in threading.enumerate() if not one.daemon and one.is_alive())
+        alive = (thread.ident for thread in threading.enumerate() if not thread.daemon and thread.is_alive())
         return next(alive, None) or self._main
 
     def _add_progress(self, state: RankState) -> None:
-        """Add what the training has done. The supervisor reads the steps of a YAML job from the shared memory."""
+        """Hook for adding training progress to `state`. For YAML jobs, the supervisor reads it from shared memory."""
 
     def _add_activity(self, state: RankState) -> None:
         stack = self._samples[-1]
@@ -152,7 +152,7 @@ class Reporter:
         elif _is_in_compiler(stack):
             state.activity = Activity.COMPILES
         else:
-            if self._wait[0] is not None:  # the samples of a wait that has ended would look like standing still
+            if self._wait[0] is not None:  # discard samples from the finished wait, which would look like a stall
                 self._samples.clear()
                 self._samples.append(stack)
             stack, count = Counter(self._samples).most_common(1)[0]
@@ -170,7 +170,7 @@ class Reporter:
         if len(self._samples) < 2 or stack != self._samples[-2] or not stack:
             return
         is_in_call = stack[-1].file.endswith(_COLLECTIVES) and ".wait(" in text_of(stack[-1], self._folder)
-        # An operation may also run in the background, while the user's code does something else.
+        # A pending collective may be asynchronous, so it counts as a wait only inside torch, gosgd or a GPU sync.
         if (
             "/torch/" in stack[-1].file
             or origin_of(stack[-1].file) is CodeOrigin.GOSGD
@@ -179,42 +179,44 @@ class Reporter:
             state.wait, state.begun = self._recorder.unfinished(is_in_call)
 
     def _activity_at(self, stack: Stack) -> Activity:
-        """Tell what a thread does that has not left its line."""
-        if any(one.file.endswith(_LOADER) and one.function == "_try_get_data" for one in stack):
+        """Classify the activity of a thread that has stayed on one source line."""
+        if any(frame.file.endswith(_LOADER) and frame.function == "_try_get_data" for frame in stack):
             return Activity.WAITS_FOR_LOADER
         if self._is_long_work(stack) or _is_in_compiler(stack):
             return Activity.WORKS
         if self._may_wait_for_gpu(stack):
             return Activity.WAITS_FOR_GPU
-        # Without code of the user, it prepares the data of a YAML job, or waits for the worker that does.
-        return Activity.STANDS if any(origin_of(one.file) is CodeOrigin.USER for one in stack) else Activity.WORKS
+        # With no user frames, the rank is preparing a YAML job's data or waiting for another worker to prepare it.
+        return Activity.STANDS if any(origin_of(frame.file) is CodeOrigin.USER for frame in stack) else Activity.WORKS
 
     def _is_long_work(self, stack: Stack) -> bool:
-        return any(_LONG_FUNCTIONS.search(one.function) or _CHECKPOINTS in one.file for one in stack)
+        return any(_LONG_FUNCTIONS.search(frame.function) or _CHECKPOINTS in frame.file for frame in stack)
 
     def _may_wait_for_gpu(self, stack: Stack) -> bool:
-        """Judge by the lines of the user and of the innermost call: the driver could block this thread too."""
+        """Guess from the source text whether the thread is in a GPU sync. A CUDA query could block this thread too."""
         if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
             return False
-        place = place_in(stack, self._folder)
-        lines = f"{place.text if place else ''}\n{text_of(stack[-1], self._folder)}"
+        location = place_in(stack, self._folder)
+        lines = f"{location.text if location else ''}\n{text_of(stack[-1], self._folder)}"
         return stack[-1].function == "synchronize" or bool(_WAITS_FOR_GPU.search(lines))
 
     def _all_stacks(self) -> str:
         stacks = current_stacks()
-        threads = (one for one in threading.enumerate() if one is not self._thread and one.ident in stacks)
-        return "".join(f"Thread {one.name}:\n{format_stack(stacks[one.ident or 0], self._folder)}" for one in threads)
+        threads = (thread for thread in threading.enumerate() if thread is not self._thread and thread.ident in stacks)
+        return "".join(
+            f"Thread {thread.name}:\n{format_stack(stacks[thread.ident or 0], self._folder)}" for thread in threads
+        )
 
 
 def _is_in_compiler(stack: Stack) -> bool:
-    """Return whether a thread compiles. Every optimizer imports these files, which does not count."""
-    outermost = next((one for one in stack if one.file.endswith(_COMPILER)), None)
+    """Return whether a thread is in torch.compile. Ignore imports of the compiler, which every optimizer triggers."""
+    outermost = next((frame for frame in stack if frame.file.endswith(_COMPILER)), None)
     return outermost is not None and outermost.function != "<module>"
 
 
 def _is_in_exchange(stack: Stack) -> bool:
-    """Return whether a thread runs the code of an exchange method, where all that takes long is a wait."""
-    frames = [one for one in stack if origin_of(one.file) is not CodeOrigin.PYTHON]
+    """Return whether a thread is inside an exchange method, where any long delay means waiting for peers."""
+    frames = [frame for frame in stack if origin_of(frame.file) is not CodeOrigin.PYTHON]
     return bool(frames) and origin_of(frames[-1].file) is CodeOrigin.GOSGD and "/gossip/" in frames[-1].file
 
 

@@ -1,4 +1,4 @@
-"""Stacks of Python threads, from this process or from the text of `faulthandler`, and the user's line in them."""
+"""Captures Python stacks, parses `faulthandler` dumps, and finds the user's source line in a stack."""
 
 from __future__ import annotations
 
@@ -21,8 +21,6 @@ _ENTRIES = ("run_as_worker", "run_in_group")
 
 
 class StackFrame(NamedTuple):
-    """A line of code that is running."""
-
     file: str
     line: int
     function: str
@@ -33,11 +31,11 @@ Stack = tuple[StackFrame, ...]
 
 
 class SourceLocation(NamedTuple):
-    """A line for the user.
+    """A source line to show in a diagnostic message.
 
     Attributes:
         position: `file:line`.
-        caller: the position of the user's line that has led here, if there is one.
+        caller: `file:line` of the calling user code, if any.
     """
 
     position: str
@@ -50,7 +48,7 @@ class SourceLocation(NamedTuple):
 
 
 def stack_of(frame: FrameType | None) -> Stack:
-    """Return the stack that ends in a frame. Unlike the frames, it keeps no variable of the script alive."""
+    """Return the stack that ends at `frame`. Unlike frame objects, the result keeps no local variables alive."""
     frames = []
     while frame is not None:
         frames.append(StackFrame(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name))
@@ -59,7 +57,7 @@ def stack_of(frame: FrameType | None) -> Stack:
 
 
 def current_stacks() -> dict[int, Stack]:
-    """Return the stack of each thread of this process, by its identifier."""
+    """Return the stacks of all threads in this process, keyed by thread ID."""
     # CPython 3.11 can deadlock if it collects garbage in `_current_frames`.
     was_enabled = gc.isenabled()
     gc.disable()
@@ -68,11 +66,11 @@ def current_stacks() -> dict[int, Stack]:
     finally:
         if was_enabled:
             gc.enable()
-    return {thread: stack_of(frames.pop(thread)) for thread in list(frames)}  # it has this frame, and would be a cycle
+    return {thread: stack_of(frames.pop(thread)) for thread in list(frames)}  # pop to avoid a reference cycle
 
 
 def dumped_stacks(text: str) -> dict[str, Stack]:
-    """Return the stacks that `faulthandler` has written, by their first lines. That of the main thread is the last."""
+    """Parse a `faulthandler` dump into stacks keyed by thread header. The main thread comes last."""
     stacks = {}
     for part in _DUMPED_THREAD.split(text):
         if frames := [StackFrame(file, int(line), function) for file, line, function in _DUMPED_FRAME.findall(part)]:
@@ -81,36 +79,38 @@ def dumped_stacks(text: str) -> dict[str, Stack]:
 
 
 def _of_worker(frames: Sequence[StackFrame]) -> Stack:
-    """Drop the frames that a worker has inherited from the launcher, of which it is a fork."""
-    first = max((index for index, one in enumerate(frames) if one.function in _ENTRIES), default=0)
+    """Drop the outer frames that a forked worker inherits from the launcher."""
+    first = max((index for index, frame in enumerate(frames) if frame.function in _ENTRIES), default=0)
     return tuple(frames[first:])
 
 
 def in_loader_process(stack: Stack) -> Stack:
-    """Return the frames of a loader process without those that it has inherited; of another process, all."""
-    first = next((index for index, one in enumerate(stack) if one.function == "_worker_loop"), 0)
+    """Drop the frames that a DataLoader worker inherits from its parent. Other stacks are returned unchanged."""
+    first = next((index for index, frame in enumerate(stack) if frame.function == "_worker_loop"), 0)
     return stack[first:]
 
 
 def format_stack(stack: Stack, folder: Path) -> str:
-    """Return a stack in the form of a traceback."""
     return "".join(
-        f'  File "{one.file}", line {one.line}, in {one.function}\n    {text_of(one, folder)}\n' for one in stack
+        f'  File "{frame.file}", line {frame.line}, in {frame.function}\n    {text_of(frame, folder)}\n'
+        for frame in stack
     )
 
 
 @functools.lru_cache(maxsize=1024)
 def text_of(frame: StackFrame, folder: Path) -> str:
-    """Return the source code of a frame. `folder` is the working directory in which the process has started."""
+    """Return a frame's source line. `folder` is the process's initial working directory."""
     return linecache.getline(str(folder / frame.file), frame.line).strip()
 
 
 def place_in(stack: Stack, folder: Path) -> SourceLocation | None:
-    """Return the innermost line of the user's code. Without one, a library other than torch or gosgd stands for it."""
-    of_user = [one for one in stack if origin_of(one.file) is CodeOrigin.USER]
-    of_libraries = [one for one in stack if origin_of(one.file) is CodeOrigin.LIBRARY and "/torch/" not in one.file]
-    of_gosgd = [one for one in stack if origin_of(one.file) is CodeOrigin.GOSGD]
-    frames = of_user[-2:] or of_libraries[-1:] or of_gosgd[-1:]
+    """Return the innermost line of user code, falling back to a library other than torch, and then to gosgd."""
+    user_frames = [frame for frame in stack if origin_of(frame.file) is CodeOrigin.USER]
+    library_frames = [
+        frame for frame in stack if origin_of(frame.file) is CodeOrigin.LIBRARY and "/torch/" not in frame.file
+    ]
+    gosgd_frames = [frame for frame in stack if origin_of(frame.file) is CodeOrigin.GOSGD]
+    frames = user_frames[-2:] or library_frames[-1:] or gosgd_frames[-1:]
     if not frames:
         return None
     text = text_of(frames[-1], folder)
@@ -122,19 +122,19 @@ def place_in(stack: Stack, folder: Path) -> SourceLocation | None:
 
 def _position(frame: StackFrame, folder: Path) -> str:
     path = folder / frame.file
-    is_near = path.is_relative_to(folder) and origin_of(frame.file) is CodeOrigin.USER
-    return f"{path.relative_to(folder) if is_near else Path(*path.parts[-2:])}:{frame.line}"
+    is_project_file = path.is_relative_to(folder) and origin_of(frame.file) is CodeOrigin.USER
+    return f"{path.relative_to(folder) if is_project_file else Path(*path.parts[-2:])}:{frame.line}"
 
 
 def usual_stack(samples: Sequence[Stack]) -> Stack:
-    """Return the outer frames that most samples of a running thread share, and the most frequent frame below them."""
-    usual: list[StackFrame] = []
+    """Return a busy thread's typical stack: the outer frames most samples share, plus their most common callee."""
+    common_frames: list[StackFrame] = []
     remaining = list(samples)
     while 2 * len(remaining) > len(samples):
-        depth = len(usual)
-        frames = [one[depth] for one in remaining if len(one) > depth]
+        depth = len(common_frames)
+        frames = [sample[depth] for sample in remaining if len(sample) > depth]
         if not frames:
             break
-        usual.append(max(frames, key=frames.count))
-        remaining = [one for one in remaining if one[depth : depth + 1] == (usual[-1],)]
-    return tuple(usual)
+        common_frames.append(max(frames, key=frames.count))
+        remaining = [sample for sample in remaining if sample[depth : depth + 1] == (common_frames[-1],)]
+    return tuple(common_frames)

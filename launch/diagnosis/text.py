@@ -1,4 +1,4 @@
-"""Lines that tell the user where the ranks are. Ranks that do the same at the same place share a line."""
+"""Formats rank states for hang reports. Ranks with the same activity and source location share a line."""
 
 from __future__ import annotations
 
@@ -27,15 +27,17 @@ _VERBS = {
 
 
 def describe_ranks(ranks: Iterable[int]) -> str:
-    """Return a text such as `ranks 0-2, 5`."""
+    """Format ranks as ranges, such as `ranks 0-2, 5`."""
     ordered = sorted(ranks)
-    runs = [[rank for _, rank in run] for _, run in itertools.groupby(enumerate(ordered), lambda one: one[1] - one[0])]
+    runs = [
+        [rank for _, rank in run] for _, run in itertools.groupby(enumerate(ordered), lambda pair: pair[1] - pair[0])
+    ]
     numbers = ", ".join(str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs)
     return f"rank {numbers}" if len(ordered) == 1 else f"ranks {numbers}"
 
 
 def describe_places(states: Sequence[RankState], most: int = _MOST_LINES) -> list[str]:
-    """Return at most `most` lines about places, those of ranks that do not wait first, and one about the rest."""
+    """Describe up to `most` groups of ranks by source location, waiting ranks last, and count any omitted ranks."""
     groups: dict[object, list[RankState]] = defaultdict(list)
     for state in states:
         groups[state.activity, state.place, state.loader, state.wait and state.wait.operation].append(state)
@@ -43,12 +45,12 @@ def describe_places(states: Sequence[RankState], most: int = _MOST_LINES) -> lis
     if len(ordered) <= most:
         return [_describe(group) for group in ordered]
     shown = [*ordered[: most - 1], ordered[-1]]
-    rest = sum(map(len, ordered)) - sum(map(len, shown))
-    return [*map(_describe, shown), f"{rest} more rank{'s are' if rest > 1 else ' is'} at other lines"]
+    num_omitted = sum(map(len, ordered)) - sum(map(len, shown))
+    return [*map(_describe, shown), f"{num_omitted} more rank{'s are' if num_omitted > 1 else ' is'} at other lines"]
 
 
 def _order(group: Sequence[RankState]) -> tuple[bool, bool, int, int]:
-    """The few ranks that differ from the others are the likely cause."""
+    """Sort key that puts the likely cause of a hang first: small groups of ranks that are neither waiting nor busy."""
     first = group[0]
     return (
         first.activity is Activity.WAITS,
@@ -60,31 +62,31 @@ def _order(group: Sequence[RankState]) -> tuple[bool, bool, int, int]:
 
 def _describe(group: Sequence[RankState]) -> str:
     first = group[0]
-    words = [describe_ranks(state.rank for state in group)]
+    parts = [describe_ranks(state.rank for state in group)]
     if first.activity is not Activity.WAITS:
         hosts = sorted({state.host for state in group} - {""})
         if 0 < len(hosts) <= _MOST_HOSTS:
-            words.append(f"on {', '.join(hosts)}")
+            parts.append(f"on {', '.join(hosts)}")
         if len(group) == 1 and first.pid and first.activity not in (Activity.STARTS, Activity.WORKS, Activity.SILENT):
-            words.append(f"(process {first.pid})")
-    words.append(_VERBS[first.activity][len(group) > 1])
+            parts.append(f"(process {first.pid})")
+    parts.append(_VERBS[first.activity][len(group) > 1])
     if first.activity is Activity.WAITS and first.wait is not None:
-        words.append(f"in {first.wait.operation}" if first.wait.operation else "for other ranks")
+        parts.append(f"in {first.wait.operation}" if first.wait.operation else "for other ranks")
     if first.loader is not None:
-        words.append(f"from a DataLoader worker, which is at {first.loader}")
+        parts.append(f"from a DataLoader worker, which is at {first.loader}")
     elif first.place is not None and first.activity is not Activity.STOPPED:
-        words.append(f"at {first.place}")
-    return " ".join(words)
+        parts.append(f"at {first.place}")
+    return " ".join(parts)
 
 
 def describe_findings(findings: Iterable[Finding]) -> dict[str, str]:
-    """Return a warning for each kind of damage, about its first step. Later steps only show its consequences."""
-    kinds: dict[str, list[Finding]] = defaultdict(list)
+    """Return one warning per kind of finding, for its earliest step. Later occurrences are only consequences."""
+    by_kind: dict[str, list[Finding]] = defaultdict(list)
     for finding in findings:
-        kinds[finding.kind].append(finding)
+        by_kind[finding.kind].append(finding)
     lines = {}
-    for kind, found in kinds.items():
-        first = min(found, key=lambda one: (one.step, one.rank))
-        ranks = describe_ranks({one.rank for one in found if one.step == first.step})
+    for kind, occurrences in by_kind.items():
+        first = min(occurrences, key=lambda occurrence: (occurrence.step, occurrence.rank))
+        ranks = describe_ranks({occurrence.rank for occurrence in occurrences if occurrence.step == first.step})
         lines[kind] = f"gosgd: warning: {first.text.replace('{ranks}', ranks)}"
     return lines

@@ -1,4 +1,4 @@
-"""The traceback of a script as it would be under torchrun, without the frames of gosgd."""
+"""Removes gosgd's frames from a script's traceback, so that it looks as it would under torchrun."""
 
 from __future__ import annotations
 
@@ -16,21 +16,25 @@ _WITHOUT_COMPILER = ("/torch/_compile.py", "/torch/_dynamo/eval_frame.py")
 
 
 def format_lines_of_user(error: BaseException) -> str:
-    """Return the user's lines that have led to an error with which gosgd tells the user something."""
+    """Format a traceback with only user frames, for errors that gosgd raises deliberately."""
     frames = [
-        one for one in _below_launcher(traceback.extract_tb(error.__traceback__)) if _origin(one) is CodeOrigin.USER
+        frame
+        for frame in _below_launcher(traceback.extract_tb(error.__traceback__))
+        if _origin(frame) is CodeOrigin.USER
     ]
     return "".join(["Traceback (most recent call last):\n", *traceback.format_list(frames)]) if frames else ""
 
 
 def format_for_user(error: BaseException) -> str:
-    """Return the traceback of an error and of its causes. A defect of gosgd keeps all frames below the script."""
-    whole = traceback.TracebackException.from_exception(error)
-    is_defect = _is_raised_by_gosgd(whole.stack)
-    for one in _chain(whole):
-        frames = _below_launcher(one.stack)
-        one.stack = traceback.StackSummary.from_list((frames or one.stack) if is_defect else _without_gosgd(frames))
-    return "".join(whole.format())
+    """Format an exception chain without gosgd's frames. For a bug in gosgd, only the launcher's frames are dropped."""
+    outermost = traceback.TracebackException.from_exception(error)
+    is_gosgd_bug = _is_raised_by_gosgd(outermost.stack)
+    for exception in _chain(outermost):
+        frames = _below_launcher(exception.stack)
+        exception.stack = traceback.StackSummary.from_list(
+            (frames or exception.stack) if is_gosgd_bug else _without_gosgd(frames)
+        )
+    return "".join(outermost.format())
 
 
 def _origin(frame: FrameSummary) -> CodeOrigin:
@@ -42,7 +46,7 @@ def _below_launcher(stack: Sequence[FrameSummary]) -> list[FrameSummary]:
 
 
 def _without_gosgd(stack: Sequence[FrameSummary]) -> list[FrameSummary]:
-    """Also drop the frames with which torch keeps its compiler out of a function of gosgd."""
+    """Drop gosgd's frames and the `torch.compiler.disable` wrapper frames around them."""
     kept: list[FrameSummary] = []
     for frame in stack:
         if _origin(frame) is not CodeOrigin.GOSGD:
@@ -54,7 +58,7 @@ def _without_gosgd(stack: Sequence[FrameSummary]) -> list[FrameSummary]:
 
 
 def _is_raised_by_gosgd(stack: traceback.StackSummary) -> bool:
-    """A function in C has no frame, so its error seems to come from the wrapper that has passed the call on."""
+    """Return whether the error originated in gosgd, rather than in a frameless C function that gosgd merely wraps."""
     frames = [frame for frame in stack if _origin(frame) is not CodeOrigin.PYTHON]
     if not frames or _origin(frames[-1]) is not CodeOrigin.GOSGD:
         return False

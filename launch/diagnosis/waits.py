@@ -1,4 +1,4 @@
-"""The operations that a process has begun, and the one in which it waits, from which a deadlock is proven."""
+"""Tracks which communication operations a process has started and is waiting for, to detect deadlocks."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ GRADIENTS = "the all-reduce of the gradients"
 MESSAGES = ("send", "recv")
 
 Counts = dict[str, tuple[int, ...]]
-"""For each sequence of operations, a number that grows with each of them."""
+"""Maps the name of each operation sequence to a monotonically increasing sequence number."""
 
 
 class Wait(NamedTuple):
-    """An operation that has begun.
+    """A pending collective or point-to-point operation.
 
     Attributes:
-        operation: its name for the user; empty for a wait of gosgd's own.
-        needs: the ranks that have to begin it too.
-        numbers: the place of the operation in its sequence. It may be counted in several ways.
-        is_blocking: whether the process is known to begin nothing else before its end.
+        operation: display name; empty for gosgd's internal waits.
+        needs: the ranks that must also call the operation.
+        numbers: the operation's sequence number under each counting scheme.
+        is_blocking: whether the process is known to start no other operation until this operation completes.
     """
 
     operation: str
@@ -30,16 +30,16 @@ class Wait(NamedTuple):
     is_blocking: bool = False
 
     def is_among(self, begun: Counts) -> bool:
-        """Return whether another process may have begun this operation, by any way of counting."""
+        """Return whether a peer with the counters `begun` may have started this operation, by any counting scheme."""
         return any(sequence in begun and begun[sequence] >= number for sequence, number in self.numbers.items())
 
 
 class Waits:
-    """Numbers the collective operations of this process, and tracks the one in which it waits.
+    """Assigns sequence numbers to this process's collectives, and tracks which collective is blocking training.
 
     Attributes:
-        begun: the numbers of the last operation of each sequence.
-        present: the operation for which the training waits.
+        begun: the latest sequence number of each operation sequence.
+        present: the operation that training is currently blocked on.
     """
 
     def __init__(self) -> None:
@@ -49,21 +49,21 @@ class Waits:
         self._thread = threading.get_ident()
 
     def begin(self, operation: str, needs: Sequence[int], sequence: str, position: tuple[int, ...]) -> Waiting:
-        """Count an operation of the script.
+        """Record the start of an operation, and return a context manager to enter while waiting for it.
 
-        It is counted from the start and from its position. The first number differs between ranks after one has resumed
-        from the script's checkpoint, and the second one if they accumulate different numbers of batches.
+        Operations are counted both in total and per training position. Totals differ between ranks after a rank resumes
+        from the script's checkpoint, and per-position counts differ if ranks accumulate different numbers of batches.
         """
         self._totals[sequence] += 1
-        at_position = f"{sequence} by position"
-        *before, count = self.begun.get(at_position, (0,))
-        count = count + 1 if tuple(before) == position else 1
-        numbers = {sequence: (self._totals[sequence],), at_position: (*position, count)}
+        position_key = f"{sequence} by position"
+        *last_position, count = self.begun.get(position_key, (0,))
+        count = count + 1 if tuple(last_position) == position else 1
+        numbers = {sequence: (self._totals[sequence],), position_key: (*position, count)}
         self.begun.update(numbers)
         return Waiting(self, Wait(operation, needs, numbers, True), self._thread)
 
     def begin_message(self, operation: str, rank: int, peer: int | None, position: tuple[int, ...]) -> Waiting:
-        """Count one end of a message. A `recv` from any source needs no certain rank, and may answer any `send`."""
+        """Record a `send` or `recv`. A `recv` from any source depends on no specific rank and can match any `send`."""
         if peer is None:
             self.begun[f"any message to {rank}"] = ()
             return Waiting(self, Wait(operation), self._thread)
@@ -74,9 +74,9 @@ class Waits:
         return waiting
 
     def begin_sum(self, members: Sequence[int], commits: int) -> Waiting:
-        """Record that DDP has begun an all-reduce, and return the context of the wait for it.
+        """Record the start of DDP's gradient all-reduce, and return a context manager to enter while waiting for it.
 
-        On a GPU, a thread of autograd waits.
+        Any thread may enter the context, because on a GPU the wait happens in an autograd thread.
         """
         numbers: Counts = {GRADIENTS: (commits,)}
         self.begun.update(numbers)
@@ -84,10 +84,10 @@ class Waits:
 
 
 class Waiting:
-    """The context in which a thread waits for an operation.
+    """Context manager that marks the process as blocked on an operation.
 
     Args:
-        thread: the only one whose wait keeps the training from going on; None for any.
+        thread: ID of the training thread; waits in other threads are ignored. None accepts any thread.
     """
 
     def __init__(self, waits: Waits, wait: Wait, thread: int | None) -> None:
