@@ -1,1 +1,1 @@
-"""What a job runs, a YAML file or a script: its command line, its checks and its plan."""
+"""Job definitions for YAML files and scripts: configuration loading, pre-launch validation and resource planning."""

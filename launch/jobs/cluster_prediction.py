@@ -40,18 +40,18 @@ from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 
 _ROUNDS, _MOST_STEPS = 60, 2000
-"""Length of a prediction. 60 exchanges are a whole number of periods of most topologies."""
+"""Exchanges and maximum steps to simulate. 60 is a multiple of the period of most time-varying topologies."""
 _CHOICES_OF_PEERS = 2**13
 _PLACEHOLDER_SIZE = 2**24
 
 
 class Prediction(NamedTuple):
-    """Means per step.
+    """Predicted traffic and time, averaged per step.
 
     Attributes:
-        node_bytes: what the busiest node sends to other nodes.
-        step_s: for asynchronous workers, the time in which they take one step each on average.
-        skipped: the share of GoSGD's inter-node messages that the links cannot carry.
+        node_bytes: bytes that the busiest node sends to other nodes.
+        step_s: step time; for asynchronous workers, the inverse of their mean step rate.
+        skipped: the fraction of GoSGD's inter-node messages that are skipped for lack of bandwidth.
     """
 
     node_bytes: float
@@ -60,7 +60,7 @@ class Prediction(NamedTuple):
 
 
 def predict(run: RunConfig, exchange: MethodConfig, cluster: SimulateConfig, flat: FlatParameters | None) -> Prediction:
-    """Predict a built-in method. Without `flat`, only `cluster.model_size` gives the result a meaningful scale.
+    """Predict a built-in method's traffic and step time. Without `flat`, set `cluster.model_size` for absolute values.
 
     Raises:
         UserError: the method depends on the wall clock, or the cluster does not suit the number of workers.
@@ -79,7 +79,7 @@ def predict(run: RunConfig, exchange: MethodConfig, cluster: SimulateConfig, fla
 
 
 def traffic_warning(run: RunConfig, exchange: MethodConfig, nodes: int) -> str | None:
-    """Return one line with the remedy if a job sends more bytes between nodes than DDP would."""
+    """Return a one-line warning with a suggested fix if the job sends more inter-node traffic than DDP would."""
 
     def node_bytes(job: RunConfig, options: MethodConfig) -> float:
         cluster = SimulateConfig(step_time=1.0, workers_per_node=job.run.workers // nodes)
@@ -99,19 +99,21 @@ def traffic_warning(run: RunConfig, exchange: MethodConfig, nodes: int) -> str |
         replicated = run.model_copy(update={key: getattr(run, key).model_copy(update=changes[key]) for key in changes})
         if node_bytes(replicated, exchange) <= ddp:
             remedies.append(f"train.replicate={gpus} with {run.run.workers // nodes} times the data.batch_size")
-    if slower := exchange.at_rate(exchange.exchange_rate(run.run.workers) / math.ceil(ratio)):
-        remedies.append(" ".join(f"exchange.{key}={value:.3g}" for key, value in slower.items() if value is not None))
+    if lower_rate_options := exchange.at_rate(exchange.exchange_rate(run.run.workers) / math.ceil(ratio)):
+        remedies.append(
+            " ".join(f"exchange.{key}={value:.3g}" for key, value in lower_rate_options.items() if value is not None)
+        )
     remedy = f"set {', or '.join(remedies)}" if remedies else "exchange less often"
     return f"this job sends {ratio:g} times as many bytes between nodes as DDP; {remedy}"
 
 
 class _DryRun(SynchronousClock):
-    """The clock of worker 0, to which one process reports what the workers of a method would."""
+    """A simulated clock that replays the communication of all workers in a single process, without training."""
 
     def __init__(self, run: RunConfig, exchange: MethodConfig, options: SimulateConfig, flat: FlatParameters) -> None:
         self._ranks = range(run.run.workers)
         train = run.train
-        job = Job(0, run.run.workers, 0, cast(Any, None), supervised=False)  # this clock uses no job directory
+        job = Job(0, run.run.workers, 0, cast(Any, None), supervised=False)  # no shared-memory directory needed
         super().__init__(options, job, run.seed, torch.device("cpu"), 1, train.grad_accum_steps, train.processes)
         self.set_model(flat.parameters, flat.vector.nbytes, exchange.averages_gradients)
         self._flat = flat
@@ -134,10 +136,10 @@ class _DryRun(SynchronousClock):
         """Predict `fully_sync`, or `balanced_sync` with its option `split`."""
         flat = self._flat
         speeds = 1 / self._mean_step_seconds() if split == "auto" else np.ones(len(self._ranks))
-        parts = np.array(split) if isinstance(split, list) else speeds
+        split_weights = np.array(split) if isinstance(split, list) else speeds
         for step in range(_ROUNDS):
             self.begin_step(step)
-            self.divide_step(self.step_began(), dict(enumerate(self._durations * parts / parts.mean())))
+            self.divide_step(self.step_began(), dict(enumerate(self._durations * split_weights / split_weights.mean())))
             self.all_reduce_gradients(reversed(flat.parameters))
             self.all_reduce(flat.vector[flat.parameter_size :].nbytes)
             if split is not None:
@@ -146,26 +148,26 @@ class _DryRun(SynchronousClock):
         return Prediction(self._ring_bytes(flat.vector.nbytes, gpus), self.now() / _ROUNDS)
 
     def with_rounds(self, schedule: Schedule) -> Prediction:
-        """Predict a method whose workers exchange their weights together."""
+        """Predict a method that mixes weights in synchronous rounds."""
         rule = as_one_rule(schedule, len(self._ranks)) if len(schedule) > 1 else next(iter(schedule), None)
         rounds = _rounds(rule) if isinstance(rule, SyncMixing) and len(self._ranks) > 1 else []
         if not isinstance(rule, SyncMixing) or not rounds:
             return Prediction(0.0, float(self._mean_step_seconds().max()))
         sent = np.zeros(self._cluster.nodes)
         steps = 0
-        for move, interval in rounds:
-            ends = self.in_background(partial(self._report, move, sent))
+        for op, interval in rounds:
+            end_times = self.in_background(partial(self._report, op, sent))
             for since_exchange in range(interval + 1):
                 if since_exchange == rule.delay:
-                    self.wait_for_background(ends)
+                    self.wait_for_background(end_times)
                 if since_exchange < interval:
                     self.begin_step(steps + since_exchange)
             steps += interval
         return Prediction(float(sent.max()) / steps, max(self.times()) / steps)
 
-    def _report(self, move: MixingOp, sent: np.ndarray) -> None:
+    def _report(self, op: MixingOp, sent: np.ndarray) -> None:
         """Report an exchange to the clock, and add its inter-node bytes to `sent`."""
-        traffic = MixingTraffic.of(move, self._flat.vector) if isinstance(move, Mix) else None
+        traffic = MixingTraffic.of(op, self._flat.vector) if isinstance(op, Mix) else None
         nbytes = self._flat.vector.nbytes if traffic is None else traffic.nbytes
         if traffic is None or traffic.is_all_reduce:
             self.all_reduce(nbytes)
@@ -184,22 +186,24 @@ class _DryRun(SynchronousClock):
         if not rate:
             return Prediction(0.0, step_s)
         senders, receivers = zip(*self._pushes(options, math.ceil(rate)), strict=True)
-        wanted = self._bytes_by_node(senders, receivers, nbytes) * rate * len(self._ranks) / len(senders)
-        sent = np.minimum(wanted, step_s * np.array(self._cluster.bytes_per_s[:-1]))
-        return Prediction(float(sent.max()), step_s, float(1 - sent.sum() / wanted.sum()) if wanted.any() else 0.0)
+        demand_bytes = self._bytes_by_node(senders, receivers, nbytes) * rate * len(self._ranks) / len(senders)
+        sent = np.minimum(demand_bytes, step_s * np.array(self._cluster.bytes_per_s[:-1]))
+        return Prediction(
+            float(sent.max()), step_s, float(1 - sent.sum() / demand_bytes.sum()) if demand_bytes.any() else 0.0
+        )
 
     def _pushes(self, options: GoSGDConfig, per_step: int) -> Iterator[tuple[int, int]]:
-        """Yield a sample of senders and receivers. A worker that chooses nobody counts as its own receiver."""
+        """Yield sampled (sender, receiver) pairs. If no peer is chosen, the receiver is the sender itself."""
         peers = UNIFORM if options.peers == ADAPTIVE else options.peers
         generator = random.Random(0)
         for rank in self._ranks:
             choose = chooser(peers, options.leave_host, partial(self.same_node, rank))
             for count in range(_ROUNDS * math.ceil(_CHOICES_OF_PEERS / _ROUNDS / len(self._ranks))):
                 if count % per_step == 0:
-                    others = [other for other in self._ranks if other != rank]
-                peer = choose(others, rank, count, generator)
+                    candidates = [other for other in self._ranks if other != rank]
+                peer = choose(candidates, rank, count, generator)
                 if peer is not None:
-                    others.remove(peer)
+                    candidates.remove(peer)
                 yield rank, rank if peer is None else peer
 
     def with_server(self, schedule: Schedule) -> Prediction:
@@ -234,12 +238,12 @@ class _DryRun(SynchronousClock):
 
 
 def _rounds(rule: SyncMixing) -> list[tuple[MixingOp, int]]:
-    """Return the first exchanges, in whole periods if these are short, each with the steps until the next one."""
+    """Return (mixing operation, interval in steps) for the first exchanges, covering whole periods if short enough."""
     if callable(rule.move):
         exchanges = rule.search(2 * _ROUNDS)
         period = list(zip(exchanges.moves, exchanges.intervals, strict=True))
         return period * max(1, min(_ROUNDS // max(1, len(period)), _MOST_STEPS // exchanges.steps))
-    due = [-1]
-    while rule.rate and len(due) <= _ROUNDS and due[-1] < _MOST_STEPS:
-        due.append(rule.next_due(due[-1] + 1))
-    return [(rule.move, end - start) for start, end in itertools.pairwise(due)]
+    exchange_steps = [-1]
+    while rule.rate and len(exchange_steps) <= _ROUNDS and exchange_steps[-1] < _MOST_STEPS:
+        exchange_steps.append(rule.next_due(exchange_steps[-1] + 1))
+    return [(rule.move, end - start) for start, end in itertools.pairwise(exchange_steps)]

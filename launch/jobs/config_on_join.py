@@ -1,4 +1,4 @@
-"""`gosgd train` in a job that hosts join: the configuration of the job, with the settings of one host."""
+"""Builds a joining host's configuration from the running job's configuration and per-host overrides."""
 
 from __future__ import annotations
 
@@ -42,31 +42,31 @@ HOST_SETTINGS = (
     "run.tensorboard",
     "run.loggers",
 )
-"""Keys that concern only one host, besides paths."""
+"""Config keys that may differ between hosts, in addition to paths."""
 
 
 def plan_with_host_settings(
     job: JobDescription, overrides: Sequence[str], workers: int, whole: RunConfig | None
 ) -> YamlPlan:
-    """Check a running job with the settings of this host.
+    """Apply this host's settings to a running job's configuration, and validate the result.
 
     Args:
-        whole: the configuration of this host, if it has one, as with `--listen`. It replaces the overrides.
+        whole: this host's full configuration, if any (as with `--listen`). It is used instead of `overrides`.
 
     Raises:
-        UserError: a setting concerns the whole job, or the model or the data of this host are not those of the job.
+        UserError: a job-wide setting is overridden, or this host's model or data differ from the job's.
     """
     with tempfile.TemporaryDirectory() as folder:
         file = str(Path(folder, "job.yaml"))
         Path(file).write_text(job.description)
         try:
-            of_job = read(file, []).config
-            overrides = overrides if whole is None else _as_overrides(whole, of_job)
-            own = read(file, overrides).config
-            _refuse_settings_of_job(_differences(own, of_job), of_job)
-            loaded = read(file, [*overrides, *_same_samples_per_step(own, of_job, job)])
+            job_config = read(file, []).config
+            overrides = overrides if whole is None else _as_overrides(whole, job_config)
+            local_config = read(file, overrides).config
+            _refuse_settings_of_job(_differences(local_config, job_config), job_config)
+            loaded = read(file, [*overrides, *_same_samples_per_step(local_config, job_config, job)])
             plan = _plan_in_own_directory(loaded, job, workers)
-        except UserError as error:  # the user knows nothing of this file
+        except UserError as error:  # hide the temporary file's path from the error message
             raise UserError(re.sub(rf"{re.escape(file)}(:\d+)?", "the job", str(error))) from None
     if plan.parameters != job.parameters:
         raise UserError(
@@ -81,10 +81,10 @@ def plan_with_host_settings(
     return plan
 
 
-def _as_overrides(own: RunConfig, of_job: RunConfig) -> list[str]:
-    differences = _differences(own, of_job)
+def _as_overrides(local_config: RunConfig, job_config: RunConfig) -> list[str]:
+    differences = _differences(local_config, job_config)
     differences.pop("run.workers", None)
-    _refuse_settings_of_job(differences, of_job)
+    _refuse_settings_of_job(differences, job_config)
     return [assignment(key, value) for key, value in differences.items()]
 
 
@@ -92,29 +92,31 @@ def _values(run: RunConfig) -> dict[str, Any]:
     return flatten(run.model_dump(mode="json"))
 
 
-def _differences(own: RunConfig, of_job: RunConfig) -> dict[str, Any]:
-    """Return the values of this host for the keys in which it differs from the job."""
-    here, there = _values(own), _values(of_job)
-    return {key: here.get(key) for key in here | there if here.get(key) != there.get(key)}
+def _differences(local_config: RunConfig, job_config: RunConfig) -> dict[str, Any]:
+    """Return the local config values that differ from the running job's, by dotted key."""
+    local_values, job_values = _values(local_config), _values(job_config)
+    return {
+        key: local_values.get(key) for key in local_values | job_values if local_values.get(key) != job_values.get(key)
+    }
 
 
-def _refuse_settings_of_job(differences: dict[str, Any], of_job: RunConfig) -> None:
+def _refuse_settings_of_job(differences: dict[str, Any], running: RunConfig) -> None:
     for key, value in differences.items():
         if key not in HOST_SETTINGS and not PATH_KEY.fullmatch(key):
             raise UserError(
-                f"{key}: got {value!r} on this host and {_values(of_job).get(key)!r} in the running job, expected the"
-                " same; a joining host may override only per-host settings, such as paths, data.batch_size,"
-                " train.replicate, train.threads, run.dir, run.device and logging"
+                f"{key}: got {value!r} on this host and {_values(running).get(key)!r} in the running job,"
+                " expected the same; a joining host may override only per-host settings, such as paths,"
+                " data.batch_size, train.replicate, train.threads, run.dir, run.device and logging"
             )
 
 
-def _same_samples_per_step(own: RunConfig, of_job: RunConfig, job: JobDescription) -> list[str]:
-    """Return the overrides with which a host that has another batch size makes the steps of the job."""
-    batch_size = _values(own).get("data.batch_size")
-    if batch_size == _values(of_job).get("data.batch_size"):
-        if own.train.grad_accum_steps != of_job.train.grad_accum_steps:
+def _same_samples_per_step(local: RunConfig, job_config: RunConfig, job: JobDescription) -> list[str]:
+    """Return overrides that use gradient accumulation to keep the job's samples per step with another batch size."""
+    batch_size = _values(local).get("data.batch_size")
+    if batch_size == _values(job_config).get("data.batch_size"):
+        if local.train.grad_accum_steps != job_config.train.grad_accum_steps:
             raise UserError(
-                f"train.grad_accum_steps cannot be set to {own.train.grad_accum_steps} when joining: it is computed"
+                f"train.grad_accum_steps cannot be set to {local.train.grad_accum_steps} when joining: it is computed"
                 f" from the job's {job.samples} samples per step; set data.batch_size instead"
             )
         return []
@@ -123,20 +125,20 @@ def _same_samples_per_step(own: RunConfig, of_job: RunConfig, job: JobDescriptio
             f"data.batch_size: got {batch_size}, expected a divisor of the job's {job.samples} samples per step"
         )
     overrides = [assignment("train.grad_accum_steps", job.samples // batch_size)]
-    if own.train.epochs is not None:  # smaller batches leave fewer samples of an epoch out, so it may have more steps
+    if local.train.epochs is not None:  # fix the step count: smaller batches drop fewer samples, lengthening an epoch
         overrides += [assignment("train.epochs", None), assignment("train.steps", job.steps)]
     return overrides
 
 
 def _plan_in_own_directory(loaded: LoadedConfig[RunConfig], job: JobDescription, workers: int) -> YamlPlan:
-    """Check the job on this host. Its run directory must be new, or that of an earlier part in the same run."""
+    """Plan the job on this host. The run directory must be empty or already belong to the same run."""
     directory = RunDirectory(run_folder(loaded, NOT_RESUMED))
-    returns = job.has_used(directory)
-    if not returns and directory.path.is_dir() and any(directory.path.iterdir()):
+    is_rejoining = job.has_used(directory)
+    if not is_rejoining and directory.path.is_dir() and any(directory.path.iterdir()):
         raise UserError(
             f"run.dir: got {directory.path}, which is not empty and does not belong to this job; expected a new"
             " directory (run.dir=...)"
         )
     encoding = None if job.encoding is None else Encoding.from_json(job.encoding)
-    plan = make_plan(loaded, "auto" if returns else NOT_RESUMED, workers=workers, here=workers, encoding=encoding)
+    plan = make_plan(loaded, "auto" if is_rejoining else NOT_RESUMED, workers=workers, here=workers, encoding=encoding)
     return dataclasses.replace(plan, resume=False)

@@ -1,4 +1,4 @@
-"""The stored settings of a resumed run: which ones a job keeps, and which ones it changes."""
+"""Merges a resumed run's stored settings with the new configuration, and reports what changed."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from gosgd.trainers.run_files.run_directory import RESOLVED
 from gosgd.utils.errors import KeyPath, clip, dotted
 
 _LOCATION = "run.dir"
-"""The only key that is not a setting of the training: the run may have been moved or copied."""
+"""The only key that is never restored on resume, because the run may have been moved or copied."""
 
 
 def assignment(key: str, value: Any) -> str:
-    """The override that gives a key this value."""
+    """Format a `key=value` override."""
     return f"{key}={_text(escaped(value))}"
 
 
 def with_stored_settings(given: LoadedConfig[RunConfig], stored: RunConfig) -> LoadedConfig[RunConfig]:
-    """A configuration in which each key that the user has not set has its stored value instead of the default.
+    """Fill in every key that the user has not set with its stored value instead of the default.
 
     Raises:
-        ConfigError: a stored value does not fit one that the user has set.
+        ConfigError: a stored value conflicts with a value that the user has set.
     """
     data = copy.deepcopy(given.data)
     for (*parents, name), value in _unset(given.config, stored, ()):
@@ -49,77 +49,77 @@ def with_stored_settings(given: LoadedConfig[RunConfig], stored: RunConfig) -> L
     try:
         config = RunConfig.model_validate_json(json.dumps(data, default=str))
     except ValidationError as error:
-        place = f"{given.path} with the stored settings of the run"
-        raise ConfigError(*(f"{place}: {problem.text}" for problem in problems(error, RunConfig))) from None
-    # The run's own file lacks only the keys of later releases, so the user has deleted nothing.
+        source = f"{given.path} with the stored settings of the run"
+        raise ConfigError(*(f"{source}: {problem.text}" for problem in problems(error, RunConfig))) from None
+    # Do not warn for the run's resolved config: keys missing there come from a newer release, not from a user's edit.
     kept = [] if given.path.name == RESOLVED else _kept_settings_warnings(given.config, config)
     return dataclasses.replace(given, config=config, data=data, warnings=[*given.warnings, *kept])
 
 
-def _kept_settings_warnings(given: RunConfig, resumed: RunConfig) -> list[str]:
-    """Name what a new run would do differently, because deleting a key from the file looks like an ablation.
+def _kept_settings_warnings(requested: RunConfig, resumed: RunConfig) -> list[str]:
+    """Warn about stored settings that replace defaults: a user who deletes a key may expect it to be reset.
 
-    The section `run` is left out: `--workers` and the intervals of logs are rarely repeated in a resume.
+    The `run` section is excluded, because users rarely repeat `--workers` or logging intervals when resuming.
     """
-    new, kept = (flatten(one.model_dump(mode="json", exclude={"run"})) for one in (given, resumed))
+    new, kept = (flatten(config.model_dump(mode="json", exclude={"run"})) for config in (requested, resumed))
     differences = [f"{key}={_text(value)}" for key, value in kept.items() if value != new.get(key)]
     if not differences:
         return []
     return [f"the run keeps its stored {clip(', '.join(differences), 300)}; to change a setting, give it a value"]
 
 
-def _unset(given: BaseModel, stored: BaseModel, path: KeyPath) -> Iterator[tuple[KeyPath, Any]]:
-    """Key and stored value of each option of a section that the user has not set."""
-    chosen = set(given.model_fields_set)
-    alternatives = getattr(given, "alternatives", ())
-    if any(name in chosen and getattr(given, name) is not None for name in alternatives):
-        chosen.update(alternatives)  # `train.epochs` replaces a stored `train.steps`
+def _unset(requested: BaseModel, stored: BaseModel, path: KeyPath) -> Iterator[tuple[KeyPath, Any]]:
+    """Yield (key path, stored value) for each option in a section that the user has not set."""
+    explicit_keys = set(requested.model_fields_set)
+    alternatives = getattr(requested, "alternatives", ())
+    if any(name in explicit_keys and getattr(requested, name) is not None for name in alternatives):
+        explicit_keys.update(alternatives)  # `train.epochs` replaces a stored `train.steps`
     stored_values = stored.model_dump()
-    for name in _shared_options(given, stored):
-        value, stored_value = getattr(given, name, None), getattr(stored, name)
-        if name in chosen or _is_same_component(value, stored_value):
+    for name in _shared_options(requested, stored):
+        value, stored_value = getattr(requested, name, None), getattr(stored, name)
+        if name in explicit_keys or _is_same_component(value, stored_value):
             for key, section, stored_section in _sections(name, value, stored_value):
                 yield from _unset(section, stored_section, (*path, *key))
         else:
             yield (*path, name), stored_values[name]
 
 
-def _shared_options(given: BaseModel, stored: BaseModel) -> list[str]:
-    """The options of a stored section that also apply to the given one, which may be of another component."""
-    if _is_same_component(given, stored):
-        return [name for name, _ in stored]  # with the arguments of a custom component
-    fields, stored_fields = type(given).model_fields, type(stored).model_fields
+def _shared_options(requested: BaseModel, stored: BaseModel) -> list[str]:
+    """Return the stored option names that also apply to the new section, which may select a different component."""
+    if _is_same_component(requested, stored):
+        return [name for name, _ in stored]  # includes a custom component's extra arguments
+    fields, stored_fields = type(requested).model_fields, type(stored).model_fields
     shared = [name for name in fields if name in stored_fields]
     return [name for name in shared if fields[name].annotation == stored_fields[name].annotation]
 
 
-def _is_same_component(given: Any, stored: Any) -> bool:
-    if isinstance(given, Custom) and isinstance(stored, Custom):
-        return given.path == stored.path
-    if isinstance(given, GroupOptions) and isinstance(stored, GroupOptions):
-        return given.match == stored.match
-    return isinstance(given, BaseModel) and type(given) is type(stored)
+def _is_same_component(requested: Any, stored: Any) -> bool:
+    if isinstance(requested, Custom) and isinstance(stored, Custom):
+        return requested.path == stored.path
+    if isinstance(requested, GroupOptions) and isinstance(stored, GroupOptions):
+        return requested.match == stored.match
+    return isinstance(requested, BaseModel) and type(requested) is type(stored)
 
 
-def _sections(name: str, given: Any, stored: Any) -> Iterator[tuple[KeyPath, BaseModel, BaseModel]]:
-    """The sections in a value with their stored counterparts. Entries of lists must be of the same component."""
-    if isinstance(given, BaseModel) and isinstance(stored, BaseModel):
-        yield (name,), given, stored
-    elif isinstance(given, list) and isinstance(stored, list):
+def _sections(name: str, requested: Any, stored: Any) -> Iterator[tuple[KeyPath, BaseModel, BaseModel]]:
+    """Pair each nested config section with its stored counterpart. List entries are matched by component."""
+    if isinstance(requested, BaseModel) and isinstance(stored, BaseModel):
+        yield (name,), requested, stored
+    elif isinstance(requested, list) and isinstance(stored, list):
         unmatched = list(stored)
-        for index, entry in enumerate(given):
-            same = next((other for other in unmatched if _is_same_component(entry, other)), None)
-            if same is not None:
-                unmatched.remove(same)
-                yield (name, index), entry, same
+        for index, entry in enumerate(requested):
+            counterpart = next((other for other in unmatched if _is_same_component(entry, other)), None)
+            if counterpart is not None:
+                unmatched.remove(counterpart)
+                yield (name, index), entry, counterpart
 
 
 def defaults_of_new_method(stored: RunConfig, overrides: Sequence[str]) -> list[str]:
-    """Overrides for the options that the stored method left null, but the method in the overrides needs.
+    """Return overrides that reset null exchange options to their defaults when a resume switches the method.
 
-    For example, `persyn` with `tau` stores `rho: null`, which `gosgd` refuses.
+    For example, `persyn` with `tau` stores `rho: null`, which `gosgd` rejects.
     """
-    assigned = {key.strip(): value.strip() for key, _, value in (one.partition("=") for one in overrides)}
+    assigned = {key.strip(): value.strip() for key, _, value in (override.partition("=") for override in overrides)}
     method = assigned.get("exchange.method")
     if method not in METHODS.names():
         return []
@@ -129,18 +129,18 @@ def defaults_of_new_method(stored: RunConfig, overrides: Sequence[str]) -> list[
 
 
 def changed_settings(stored: RunConfig, run: RunConfig) -> list[str]:
-    """One sentence for each key whose value differs from the stored one."""
-    before, after = (flatten(one.model_dump(mode="json")) for one in (stored, run))
-    sentences = []
+    """Return a message for each key whose value differs from the stored value."""
+    before, after = (flatten(config.model_dump(mode="json")) for config in (stored, run))
+    messages = []
     for key, value in after.items():
         if key not in before:
-            sentences.append(f"{key} is new, with {_text(value)}")
+            messages.append(f"{key} is new, with {_text(value)}")
         elif value != before[key] and key != _LOCATION:
-            sentences.append(f"{key} changes from {_text(before[key])} to {_text(value)}")
+            messages.append(f"{key} changes from {_text(before[key])} to {_text(value)}")
     for key, value in before.items():
         if key not in after:
-            sentences.append(f"{key} no longer applies; it was {_text(value)}")
-    return sentences
+            messages.append(f"{key} no longer applies; it was {_text(value)}")
+    return messages
 
 
 def _text(value: Any) -> str:

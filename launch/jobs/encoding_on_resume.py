@@ -1,4 +1,4 @@
-"""The encoding with which a resumed run reads its data."""
+"""Restores the fitted data preprocessing (the `Encoding`) when a run is resumed."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from gosgd.utils.errors import UserError
 
 
 def encoding_to_resume(run: RunConfig, directory: RunDirectory) -> Encoding | None:
-    """Return the encoding of the checkpoints; None if there are none, so that it can be fitted again.
+    """Return the data encoding that the checkpoints were trained with, or None (refit) if there are no checkpoints.
 
     Raises:
-        UserError: an option asks for another encoding.
+        UserError: an option would change the encoding.
     """
     stored = stored_config(directory)
     if stored is None or not any(directory.checkpoints.rglob("*.safetensors")):
         return None
     for option in FITTED_OPTIONS:
-        if all(option in type(one.data).model_fields for one in (run, stored)):
-            now, before = getattr(run.data, option), getattr(stored.data, option)
-            if now != before:
+        if all(option in type(config.data).model_fields for config in (run, stored)):
+            new, old = getattr(run.data, option), getattr(stored.data, option)
+            if new != old:
                 raise UserError(
-                    f"--resume: got data.{option} {now}, expected {before}, with which the model was trained; to change"
+                    f"--resume: got data.{option} {new}, expected {old}, with which the model was trained; to change"
                     " it, start a new run with train.init_from"
                 )
     if run.train.keep_encoding and not stored.train.keep_encoding:
@@ -43,7 +43,7 @@ def encoding_to_resume(run: RunConfig, directory: RunDirectory) -> Encoding | No
 
 
 def _of_earlier_release(stored: RunConfig, directory: RunDirectory) -> Encoding | None:
-    """Recover the encoding. gosgd 0.6 stored it only with the final model, and earlier releases not at all."""
+    """Recover an older run's data encoding. gosgd 0.6 stored it only with the final model, and older releases never."""
     with contextlib.suppress(UserError):
         if (inputs := stored_inputs(weights_file(directory.final))) is not None:
             return inputs

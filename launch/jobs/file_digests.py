@@ -1,4 +1,4 @@
-"""Digests of the code and data with which a run has trained, so that different versions are never taken for seeds."""
+"""Hashes a run's code and data, so that runs with different files are never grouped as seeds of one experiment."""
 
 from __future__ import annotations
 
@@ -14,24 +14,26 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 PATH_KEY = re.compile(r"(data|model|task)\.(.*[._])?(path|root|dir|folder|file|tokenizer)s?|train\.init_from")
 """Keys whose values are paths, and so may differ among hosts."""
 CHANGED_TO = ">"
-"""Joins the digests of a file that has changed during a run."""
+"""Separator between the successive digests of a file that changed during a run."""
 _USERS_OBJECT = re.compile(r"[\w.]+:[\w.]+")
 _OTHER_FILE_KEYS = ("exchange.schedule", "data.labels", "data.test_labels")
 
 
 def file_digests(run: RunConfig, output: Path) -> dict[str, str]:
-    """Return a digest for each module, data file and matrix of the user that a configuration names.
+    """Return a digest of each user module, data file and mixing matrix file referenced by the configuration.
 
     Args:
-        output: the folder of the run or the sweep. A path that contains it is left out, because every run changes it.
+        output: the run or sweep directory. Paths that contain it are skipped, because every run modifies them.
     """
-    has_published_data = isinstance(run.data, FilesConfig)  # their folder may hold other data sets too
-    settings = flatten(run.model_dump(mode="json", exclude={"data": {"root"}} if has_published_data else None))
-    texts = {key: value for key, value in settings.items() if isinstance(value, str)}
-    modules = [value.partition(":")[0] for value in texts.values() if _USERS_OBJECT.fullmatch(value)]
-    named = [value for key, value in texts.items() if PATH_KEY.fullmatch(key) or key in _OTHER_FILE_KEYS]
-    paths = {path: path for path in named if not output.resolve().is_relative_to(Path(path).resolve())}
-    # Files that only the code names are left out: it may write them.
+    is_builtin_dataset = isinstance(run.data, FilesConfig)  # `data.root` may also hold unrelated datasets
+    settings = flatten(run.model_dump(mode="json", exclude={"data": {"root"}} if is_builtin_dataset else None))
+    string_settings = {key: value for key, value in settings.items() if isinstance(value, str)}
+    modules = [value.partition(":")[0] for value in string_settings.values() if _USERS_OBJECT.fullmatch(value)]
+    referenced_paths = [
+        value for key, value in string_settings.items() if PATH_KEY.fullmatch(key) or key in _OTHER_FILE_KEYS
+    ]
+    paths = {path: path for path in referenced_paths if not output.resolve().is_relative_to(Path(path).resolve())}
+    # Skip data files that are referenced only in source code, because they may be outputs.
     return LocalFiles.of_components(modules, {}).code | LocalFiles.of_components([], paths).data
 
 
@@ -41,7 +43,7 @@ def recorded_digests(directory: RunDirectory) -> dict[str, str]:
 
 
 def with_changes(recorded: dict[str, str], current: dict[str, str]) -> dict[str, str]:
-    """Add the current digests to those of a run, so that a run with two versions of a file matches neither."""
+    """Append changed digests to the recorded digests, so that a run that used two file versions matches neither."""
     merged = current | recorded
     for name, digest in current.items():
         if not merged[name].endswith(digest):

@@ -1,4 +1,4 @@
-"""Finds the modules that a user's code imports. It reads the source, and runs none of it."""
+"""Finds the modules that user code imports by parsing the source, without executing it."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class ScriptCommand(Protocol):
 
 
 def imported_names(tree: ast.AST, package: Sequence[str]) -> list[str]:
-    """Return the absolute names that a module of a package may import. Some of them are attributes, not modules."""
+    """Return the absolute names imported by a module in `package`. Names may refer to attributes as well as modules."""
     imported = []
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -46,7 +46,7 @@ def imported_names(tree: ast.AST, package: Sequence[str]) -> list[str]:
 
 
 def module_files(folder: Path, name: str) -> Iterator[tuple[str, list[str]]]:
-    """Yield the files in a folder that the import of a name runs: the path from the folder, and the file's package."""
+    """Yield (relative path, package) for each file in `folder` that importing `name` would execute."""
     parts = name.split(".")
     for length in range(1, len(parts) + 1):
         stem = "/".join(parts[:length])
@@ -56,44 +56,48 @@ def module_files(folder: Path, name: str) -> Iterator[tuple[str, list[str]]]:
 
 
 def users_folders(name: str) -> list[Path]:
-    """Return the folders on the import path that have a module, unless it belongs to an installed or large library."""
-    top = name.partition(".")[0]
-    folders = [folder for folder in _folders_with(top) if folder.name not in _OF_LIBRARIES]
-    return [folder for folder in folders if not _is_unrelated_library(folder / top)]
+    """Return the import path entries that contain a module, excluding installed packages and large libraries."""
+    top_level = name.partition(".")[0]
+    folders = [folder for folder in _folders_with(top_level) if folder.name not in _OF_LIBRARIES]
+    return [folder for folder in folders if not _is_unrelated_library(folder / top_level)]
 
 
 def uses_gosgd(script: ScriptCommand) -> bool:
-    """Return whether a script imports gosgd, directly or through other modules of the user.
+    """Return whether a script imports gosgd, directly or through other user modules.
 
-    These are the modules beside it, on PYTHONPATH or in an editable installation, and the package that `-m` names.
+    User modules are found in the script's directory, on PYTHONPATH, in editable installs, and in the `-m` package.
     """
     if script.is_module:
-        beside, waiting = Path.cwd(), [f"{script.path}.__main__"]
+        script_dir, pending = Path.cwd(), [f"{script.path}.__main__"]
     else:
-        beside, waiting = Path(script.path).resolve().parent, _imports_of(Path(script.path), package=[])
-    started = script.path.partition(".")[0] if script.is_module else None
-    read: set[Path] = set()
-    while waiting:
-        name = waiting.pop()
-        top = name.partition(".")[0]
-        is_beside = (beside / top).is_dir() or (beside / f"{top}.py").is_file()
-        if top == "gosgd" or (not is_beside and _is_old_name(top)):
+        script_dir, pending = Path(script.path).resolve().parent, _imports_of(Path(script.path), package=[])
+    main_package = script.path.partition(".")[0] if script.is_module else None
+    visited: set[Path] = set()
+    while pending:
+        name = pending.pop()
+        top_level = name.partition(".")[0]
+        is_sibling = (script_dir / top_level).is_dir() or (script_dir / f"{top_level}.py").is_file()
+        if top_level == "gosgd" or (not is_sibling and _is_old_name(top_level)):
             return True
-        if any(module_files(beside, name)):
-            folders = [beside]
+        if any(module_files(script_dir, name)):
+            folders = [script_dir]
         else:
-            folders = [folder for folder in _folders_with(top) if top == started or folder.name not in _OF_LIBRARIES]
-        for folder in (folder for folder in folders if not _is_unrelated_library(folder / top)):
+            folders = [
+                folder
+                for folder in _folders_with(top_level)
+                if top_level == main_package or folder.name not in _OF_LIBRARIES
+            ]
+        for folder in (folder for folder in folders if not _is_unrelated_library(folder / top_level)):
             for file, package in module_files(folder, name):
-                if folder / file not in read:
-                    read.add(folder / file)
-                    waiting += _imports_of(folder / file, package)
+                if folder / file not in visited:
+                    visited.add(folder / file)
+                    pending += _imports_of(folder / file, package)
     return False
 
 
 @functools.cache
 def _is_unrelated_library(package: Path) -> bool:
-    """Return whether a package is large and never mentions gosgd. To parse one such as diffusers takes many seconds."""
+    """Return whether a package is large and never mentions gosgd. Parsing diffusers, say, would take many seconds."""
     files = [file for file in package.rglob("*.py") if os.access(file, os.R_OK) and file.is_file()]
     return len(files) > _MOST_PARSED_FILES and not any(_MENTION.search(file.read_bytes()) for file in files)
 
@@ -101,27 +105,27 @@ def _is_unrelated_library(package: Path) -> bool:
 def _imports_of(path: Path, package: Sequence[str]) -> list[str]:
     try:
         return imported_names(ast.parse(path.read_bytes()), package)
-    except (OSError, SyntaxError, ValueError):  # the worker that imports it reports this
+    except (OSError, SyntaxError, ValueError):  # the worker reports the error when it imports the file
         return []
 
 
-def _find(top: str) -> ModuleSpec | None:
-    """Find a top-level module, which does not import it."""
+def _find(top_level: str) -> ModuleSpec | None:
+    """Return the spec of a top-level module without importing it."""
     try:
-        return importlib.util.find_spec(top)
-    except (ImportError, ValueError):  # such as __main__, which may have no specification
+        return importlib.util.find_spec(top_level)
+    except (ImportError, ValueError):  # for example, __main__ may have no __spec__
         return None
 
 
-def _is_old_name(top: str) -> bool:
-    """Return whether a name is that of a package of the first release, and nothing else has this name."""
-    found = _find(top)
-    return found is not None and isinstance(found.loader, OldNames)
+def _is_old_name(top_level: str) -> bool:
+    """Return whether a top-level name resolves to one of gosgd's legacy package aliases."""
+    spec = _find(top_level)
+    return spec is not None and isinstance(spec.loader, OldNames)
 
 
-def _folders_with(top: str) -> list[Path]:
-    """Return the folders in which this interpreter finds a top-level module that is not of the standard library."""
-    found = None if top in sys.stdlib_module_names else _find(top)
-    if found is None:
+def _folders_with(top_level: str) -> list[Path]:
+    """Return the directories that provide a top-level module, or an empty list for the standard library."""
+    spec = None if top_level in sys.stdlib_module_names else _find(top_level)
+    if spec is None:
         return []
-    return [Path(place).parent for place in found.submodule_search_locations or filter(None, [found.origin])]
+    return [Path(location).parent for location in spec.submodule_search_locations or filter(None, [spec.origin])]

@@ -1,7 +1,7 @@
-"""What the workers of a job run: the training of a YAML file, or a user's script.
+"""The interface between launchers and the workload they run, which is a YAML configuration or a user script.
 
-A program knows its command line, and plans its job for each place in which a job can start. It knows nothing of how
-launchers find each other.
+A `JobDefinition` holds the command-line arguments and builds a `JobPlan` for each launch mode (new job, joining a job,
+torchrun). It is independent of the rendezvous mechanism.
 """
 
 from __future__ import annotations
@@ -30,12 +30,11 @@ _CUDA_ERROR = re.compile(r"CUDA (driver |runtime )?error|CUDA out of memory|\bCU
 
 @dataclass(frozen=True, kw_only=True)
 class JobPlan(JobSpec):
-    """The job of a program, which has passed all checks.
+    """A validated job that is ready to launch.
 
     Attributes:
-        loaded: the configuration with its text.
-        description: what `JobDefinition.plan_to_join` needs on another host.
-        encoding: of the data as JSON, which all hosts must use; None for a script.
+        description: the serialized configuration that `JobDefinition.plan_to_join` needs on another host.
+        encoding: the fitted data preprocessing as JSON, which all hosts must share; None for a script.
     """
 
     loaded: LoadedConfig[Any]
@@ -49,14 +48,14 @@ class JobPlan(JobSpec):
             store_encoding(self.directory, self.encoding)
 
     def local_files(self) -> LocalFiles:
-        """Read the code and the data of this host, to compare them with those of others."""
+        """Hash this host's code and data for comparison with other hosts."""
         return LocalFiles()
 
     def check_that_workers_can_join(self, flag: str) -> None:
-        """Raise a `UserError` for `--join` or `--listen` if the program needs a fixed number of workers."""
+        """Raise a `UserError` for `--join` or `--listen` if the job needs a fixed number of workers."""
 
     def describe_if_finished(self) -> str | None:
-        """Return the line that says that there is nothing to do, or None if there is."""
+        """Return a message if the run is already finished, otherwise None."""
         return None
 
 
@@ -76,54 +75,54 @@ class JobDefinition(ABC):
 
     @abstractmethod
     def plan_new(self, job: Job | None = None) -> JobPlan:
-        """Check the job of the command line. Under torchrun, `job` is that of rank 0."""
+        """Validate and plan a new job. Under torchrun, `job` is rank 0's `Job`."""
 
     @abstractmethod
     def plan_to_add(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> JobPlan:
-        """Check that a number of workers can be added to a job that is running on this host."""
+        """Validate and plan adding workers to a job that is running on this host."""
 
     @abstractmethod
     def plan_to_join(self, job: JobDescription) -> tuple[JobPlan, int]:
-        """Return a job of other hosts with the settings of this one, and the number of workers to start here.
+        """Plan joining a remote job with this host's settings. Return the plan and the number of local workers.
 
-        The `workers` of the plan are those of `job`.
+        The plan's `workers` field is the remote job's worker count.
         """
 
     @abstractmethod
     def prepare_other_host(self, proposal: Proposal) -> RunDirectory:
-        """Compare the command line with that of torchrun's rank 0, and return the run directory of this host.
+        """Check that this host's arguments match those of torchrun's rank 0, and return the local run directory.
 
-        It is prepared here if the hosts do not share one.
+        The directory is created if the hosts do not share a file system.
         """
 
     @abstractmethod
     def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> JobPlan:
-        """Check on this host the job that torchrun's first processes have prepared."""
+        """Plan this host's part of a torchrun job whose run directory is already prepared."""
 
     def train_unsupervised(
         self, directory: RunDirectory, resume: bool, job: Job, plan: JobSpec | None, fork_server: ForkServer | None
     ) -> int | None:
-        """Train in this child of torchrun and return the exit code, or return None if the job has a supervisor.
+        """Train directly in this torchrun process and return the exit code, or None if the job needs a supervisor.
 
         Args:
-            plan: only rank 0 has one.
-            fork_server: only the child that would supervise has one.
+            plan: None except on rank 0.
+            fork_server: None except in the process that would become the supervisor.
         """
         return None
 
     @abstractmethod
     def supervise(self, plan: JobSpec, fork_server: ForkServer, membership: JobMembership) -> int:
-        """Run the workers of this launcher to their end, and return the exit code."""
+        """Run this launcher's workers until they exit, and return the exit code."""
 
 
 def fallback_to_host_memory(output: Sequence[str], argument: str) -> Fallback | None:
-    """Return a restart with the argument that moves messages to host memory, if a worker's output has a CUDA error."""
+    """If a worker's output shows a CUDA error, return a fallback that restarts it with messages in host memory."""
     if not _CUDA_ERROR.search("\n".join(output)):
         return None
     return Fallback([argument], "with messages in host memory after a CUDA error")
 
 
 def with_directory(run: Configuration, directory: str | None) -> Configuration:
-    """Return a configuration with another `run.dir`."""
+    """Return a copy of the configuration with `run.dir` replaced."""
     options = dict(run)["run"].model_copy(update={"dir": directory})
     return run.model_copy(update={"run": options})

@@ -1,4 +1,4 @@
-"""What the first host of a job tells the others, so that they can check whether they fit."""
+"""Job metadata that the first host publishes, so that other hosts can check their compatibility."""
 
 from __future__ import annotations
 
@@ -18,18 +18,17 @@ _COMPARED_PACKAGES = ("gosgd", "torch")
 
 
 class JobDescription(BaseModel):
-    """A job that hosts can join. It does not change while the job runs.
+    """Immutable description of a running job, published for joining hosts.
 
     Attributes:
-        id: random name of the job.
-        run: random name of the run, which stays the same when it is resumed.
-        versions: of the packages that must be equal on all hosts.
+        id: random job ID.
+        run: random run ID, which is preserved on resume.
+        versions: package versions that must match on all hosts.
         command: `train` or `run`.
-        description: what this command needs to plan the job on another host.
-        capacity: number of ranks.
+        description, encoding: see `JobPlan`.
+        capacity: maximum number of ranks.
         workers, steps, samples, parameters: see `JobSpec`.
-        files: the code and the data of the first host.
-        encoding: see `JobPlan`.
+        files: digests of the first host's code and data.
     """
 
     id: str
@@ -46,12 +45,12 @@ class JobDescription(BaseModel):
     encoding: str | None = None
 
     def has_used(self, directory: RunDirectory) -> bool:
-        """Return whether a run directory is that of a host of this job, or of an earlier job of the same run."""
+        """Return whether the directory belongs to this run, through the current job or an earlier job."""
         return earlier_part(directory).get("run") == self.run
 
 
 def earlier_part(directory: RunDirectory) -> dict[str, str]:
-    """Return the address, run and host with which a run directory has last been in a job that hosts join."""
+    """Return the address, run ID and host recorded when this run directory last took part in an elastic job."""
     return dict(directory.read_environment().get("hosts", {}))
 
 
@@ -59,11 +58,11 @@ class Proposal(BaseModel):
     """The job that rank 0 has prepared under torchrun.
 
     Attributes:
-        config: YAML with all defaults.
-        directory: absolute path of the run directory on the host of rank 0.
-        identity: that of this directory; see `RunDirectory.identity`.
-        resume: whether the workers continue from checkpoints.
-        files: the code and the data of that host.
+        config: the resolved configuration as YAML.
+        directory: absolute path of the run directory on rank 0's host.
+        identity: the run directory's identifier; see `RunDirectory.identity`.
+        resume: whether the workers resume from checkpoints.
+        files: digests of the code and data on rank 0's host.
         encoding: see `JobPlan`.
     """
 
@@ -76,35 +75,31 @@ class Proposal(BaseModel):
     encoding: str | None = None
 
     def check_settings(self, own: Config, origin: str, may_differ: Collection[str] = ()) -> None:
-        """Compare the configuration of this host, which is from `origin`, with that of rank 0.
+        """Check that this host's configuration, loaded from `origin`, matches rank 0's.
 
         Raises:
             UserError: a key differs that is neither `run.dir` nor in `may_differ`.
         """
-        here: dict[str, Any] = flatten(yaml.safe_load(dump(own)))
-        there: dict[str, Any] = flatten(yaml.safe_load(self.config))
-        for key in here | there:
-            if here.get(key) != there.get(key) and key not in ("run.dir", *may_differ):
+        local: dict[str, Any] = flatten(yaml.safe_load(dump(own)))
+        rank0: dict[str, Any] = flatten(yaml.safe_load(self.config))
+        for key in local | rank0:
+            if local.get(key) != rank0.get(key) and key not in ("run.dir", *may_differ):
                 raise UserError(
-                    f"{origin}: {key}: got {here.get(key)!r} on this host and {there.get(key)!r} on worker 0's host,"
+                    f"{origin}: {key}: got {local.get(key)!r} on this host and {rank0.get(key)!r} on worker 0's host,"
                     " expected the same configuration on every host"
                 )
 
 
 def own_versions() -> dict[str, str]:
-    """Return the versions that all hosts must share. The build, as in +cpu, may differ."""
+    """Return the local package versions that must match across hosts, without build suffixes such as +cpu."""
     return {name: packages()[name].partition("+")[0] for name in _COMPARED_PACKAGES}
 
 
 def check_versions(versions: Mapping[str, str], where: str) -> None:
-    """Compare the packages of this host with the `own_versions` of another one, which `where` names in a message.
-
-    Raises:
-        UserError: they differ.
-    """
-    for name, here in own_versions().items():
-        if versions.get(name) != here:
+    """Raise a `UserError` if another host's package versions differ. `where` describes that host in the message."""
+    for name, version in own_versions().items():
+        if versions.get(name) != version:
             raise UserError(
-                f"got {name} {here} on this host and {versions.get(name)} {where}; install the same version on every"
+                f"got {name} {version} on this host and {versions.get(name)} {where}; install the same version on every"
                 " host"
             )

@@ -15,26 +15,26 @@ from gosgd.utils.errors import UserError
 
 MIB = 1 << 20
 NCCL_PER_RANK = 33 * MIB
-"""The operation pool of NCCL's proxy thread. GPUs without peer access need additional buffers."""
+"""Shared memory per rank for NCCL's proxy operation pool. GPUs without peer access need additional buffers."""
 
 
 def library_needs(
     run: RunConfig, data: Data, workers: int, gpus: int, loader_workers: int | None = None
 ) -> dict[str, int]:
-    """Return the peak bytes by purpose, for a host with this number of workers and GPUs.
+    """Return the peak /dev/shm usage in bytes, by purpose, for a host with this many workers and GPUs.
 
     Args:
-        loader_workers: of each `DataLoader`, if the host would choose another number than this machine has.
+        loader_workers: workers per `DataLoader` on the target host, if that differs from this machine.
     """
     processes = workers * run.train.processes
-    steps_together = method_kind_of_run(run).steps_together
+    is_synchronous = method_kind_of_run(run).steps_together
     training, evaluation = data.loader_queues()
     if loader_workers is not None:
         training, evaluation = (
             queue._replace(workers=loader_workers) if queue.workers else queue for queue in (training, evaluation)
         )
     training = _with_batches_of_a_step(training, run, data)
-    has_collectives = run.train.processes > 1 or (steps_together and run.run.workers > 1)
+    has_collectives = run.train.processes > 1 or (is_synchronous and run.run.workers > 1)
     needs = {
         "training batches": processes * training.peak_bytes(),
         "evaluation batches": processes * evaluation.peak_bytes(),
@@ -44,38 +44,36 @@ def library_needs(
 
 
 def _with_batches_of_a_step(queue: LoaderQueue, run: RunConfig, data: Data) -> LoaderQueue:
-    """Account for gradient accumulation, and for the common batch of `balanced_sync`."""
-    method, accumulated = method_options_of_run(run), run.train.grad_accum_steps
+    """Adjust the loader queue for gradient accumulation and for the global batch of `balanced_sync`."""
+    method, accum_steps = method_options_of_run(run), run.train.grad_accum_steps
     if not queue.workers or not isinstance(method, BalancedSyncConfig):
-        return queue._replace(held=accumulated)
-    whole = method.batch_size or run.run.workers * data.batch_size * accumulated
-    loads_own_part = data.batch_parts(run.seed) is not None
-    return queue._replace(batch_size=math.ceil(whole / run.run.workers) if loads_own_part else whole)
+        return queue._replace(held=accum_steps)
+    global_batch_size = method.batch_size or run.run.workers * data.batch_size * accum_steps
+    loads_local_slice = data.batch_parts(run.seed) is not None
+    return queue._replace(
+        batch_size=math.ceil(global_batch_size / run.run.workers) if loads_local_slice else global_batch_size
+    )
 
 
 def describe_needs(needs: Mapping[str, int]) -> str:
-    """Return a text such as `594 MiB (training batches 330, NCCL 264)`."""
+    """Format memory requirements, for example as `594 MiB (training batches 330, NCCL 264)`."""
     parts = {purpose: math.ceil(count / MIB) for purpose, count in needs.items()}
     return f"{sum(parts.values())} MiB ({', '.join(f'{purpose} {mib}' for purpose, mib in parts.items())})"
 
 
 def check_library_room(needs: Mapping[str, int], messages: int) -> None:
-    """Check that /dev/shm has room for `library_needs` and for the bytes of the exchange's messages.
-
-    Raises:
-        UserError: it is too small.
-    """
+    """Raise a `UserError` if /dev/shm cannot hold `library_needs` plus the exchange's message buffers."""
     if not needs:
         return
     usage = shutil.disk_usage(DEV_SHM)
-    # Messages that do not fit on their own go to the temporary directory.
+    # If the message buffers alone exceed /dev/shm, they fall back to the temporary directory and do not count here.
     if messages <= usage.free and root().stat().st_dev == DEV_SHM.stat().st_dev:
         needs = {**needs, "messages": messages}
     if sum(needs.values()) <= usage.free:
         return
-    enough = math.ceil((usage.used + sum({**needs, "messages": 1.5 * messages}.values())) / 2**30)
-    fewer = ", or lower data.loader_workers" if "training batches" in needs else ""
+    size_gib = math.ceil((usage.used + sum({**needs, "messages": 1.5 * messages}.values())) / 2**30)
+    loader_hint = ", or lower data.loader_workers" if "training batches" in needs else ""
     raise UserError(
         f"shared memory: got {usage.free // MIB} MiB free in {DEV_SHM}, expected {describe_needs(needs)}; enlarge it"
-        f" (docker run --shm-size={enough}g, gosgd launch kubernetes --shared-memory {enough}Gi){fewer}"
+        f" (docker run --shm-size={size_gib}g, gosgd launch kubernetes --shared-memory {size_gib}Gi){loader_hint}"
     )

@@ -33,7 +33,7 @@ from gosgd.utils.errors import UserError
 
 
 class _Request(NamedTuple):
-    """The arguments of `read`, and what it has loaded: a file may be a pipe, which can be read only once."""
+    """The arguments of `read` and the parsed config, which is kept because a piped file cannot be read again."""
 
     recipe: str | None
     overrides: Sequence[str]
@@ -53,7 +53,7 @@ def read(
 
     Args:
         config: a YAML file or the name of a recipe.
-        overrides: `key=value` each.
+        overrides: `key=value` strings.
         workers: replaces `run.workers`.
         resume: `never`, `auto`, or the directory of an earlier run. If there is a run to resume, each key that the user
             has not set keeps its stored value.
@@ -63,17 +63,19 @@ def read(
             `run.max_workers`, or a later release wrote the run.
     """
     add_working_directory_to_path()
-    seed_all(0)  # an override imports the component that it names
+    seed_all(0)  # applying an override may import user code that draws random numbers
     if Path(config).name == RESOLVED:
-        RunDirectory(Path(config).parent).check_version()  # otherwise its new keys would be reported as mistakes
+        RunDirectory(Path(config).parent).check_version()  # before a newer release's keys are reported as unknown
     recipe = config if config in recipes() and not Path(config).is_file() else None
-    first = overrides
+    initial_overrides = overrides
     if recipe and resume != NOT_RESUMED:
-        # These locate the run. The others may fit only its stored configuration, because recipes change.
-        first = [one for one in overrides if one.partition("=")[0].strip() in ("name", "run", "run.dir")]
-        if any("${" in one for one in first):
-            first = overrides
-    return _complete(_Request(recipe, overrides, workers, _load(config, first, workers)), resume)
+        # Apply only the overrides that locate the run. The rest may be valid only for the stored version of the recipe.
+        initial_overrides = [
+            override for override in overrides if override.partition("=")[0].strip() in ("name", "run", "run.dir")
+        ]
+        if any("${" in override for override in initial_overrides):
+            initial_overrides = overrides
+    return _complete(_Request(recipe, overrides, workers, _load(config, initial_overrides, workers)), resume)
 
 
 def _load(source: str | Path, overrides: Sequence[str], workers: int | None) -> LoadedConfig[RunConfig]:
@@ -89,8 +91,8 @@ def for_resuming(loaded: LoadedConfig[RunConfig], resume: str) -> LoadedConfig[R
 
 def _complete(request: _Request, resume: str) -> LoadedConfig[RunConfig]:
     """Add the stored settings and the number of workers, and import the custom components."""
-    found = request.given if resume == NOT_RESUMED else _load_resumed(request, resume)
-    loaded, workers = _Requested(**vars(found), request=request), request.workers
+    resolved = request.given if resume == NOT_RESUMED else _load_resumed(request, resume)
+    loaded, workers = _Requested(**vars(resolved), request=request), request.workers
     run = loaded.config
     import_custom_components(loaded)
     if workers is not None and workers != run.run.workers:
@@ -99,11 +101,7 @@ def _complete(request: _Request, resume: str) -> LoadedConfig[RunConfig]:
 
 
 def import_custom_components(loaded: LoadedConfig[RunConfig]) -> None:
-    """Import the user's components.
-
-    Raises:
-        UserError: one is not found.
-    """
+    """Import all custom components, and raise one `ConfigError` that lists every failed import."""
     failures: dict[str, UserError] = {}
     for section, path in custom_components(loaded.config):
         seed_all(0)  # as in the workers: a module may split its data when it is imported
@@ -116,7 +114,7 @@ def import_custom_components(loaded: LoadedConfig[RunConfig]) -> None:
 
 
 def _with_stored_whole_batch(loaded: _Requested, resume: str) -> _Requested:
-    """Keep the samples of a step of all workers, if they divide a batch and their number or passes change."""
+    """Preserve the global batch size on resume if the worker count, batch size or gradient accumulation changes."""
     run = loaded.config
     is_built_in = isinstance(run.exchange, MethodConfig)
     if not is_built_in or not method_kind_of_run(run).divides_batches:
@@ -125,10 +123,12 @@ def _with_stored_whole_batch(loaded: _Requested, resume: str) -> _Requested:
     stored = stored_config(directory)
     if stored is None or stored.exchange.method != run.exchange.method or run.exchange.batch_size is not None:
         return loaded
-    before, now = ((one.run.workers, one.data.batch_size, one.train.grad_accum_steps) for one in (stored, run))
-    workers, batch_size, passes = before
-    samples = batch_size * passes if batch_size else directory.read_environment().get("samples_per_step")
-    if before == now or not samples:
+    stored_sizes, new_sizes = (
+        (config.run.workers, config.data.batch_size, config.train.grad_accum_steps) for config in (stored, run)
+    )
+    workers, batch_size, accum_steps = stored_sizes
+    samples = batch_size * accum_steps if batch_size else directory.read_environment().get("samples_per_step")
+    if stored_sizes == new_sizes or not samples:
         return loaded
     exchange = run.exchange.model_copy(update={"batch_size": round(workers * samples)})
     return dataclasses.replace(loaded, config=run.model_copy(update={"exchange": exchange}))
@@ -136,16 +136,16 @@ def _with_stored_whole_batch(loaded: _Requested, resume: str) -> _Requested:
 
 def _with_workers(loaded: _Requested, workers: int) -> _Requested:
     run = loaded.config
-    asked_for = run.run.model_copy(update={"workers": workers})
+    run_options = run.run.model_copy(update={"workers": workers})
     try:
-        asked_for.check_workers()
+        run_options.check_workers()
     except UserError as error:
         raise ConfigError(f"{loaded.path}: {error}") from None
-    return dataclasses.replace(loaded, config=run.model_copy(update={"run": asked_for}))
+    return dataclasses.replace(loaded, config=run.model_copy(update={"run": run_options}))
 
 
 def stored_config(directory: RunDirectory) -> RunConfig | None:
-    """The configuration of the last job of a run; None if no job has used the directory.
+    """Load the configuration of the run's most recent job, or return None if the directory is unused.
 
     Raises:
         UserError: the file is invalid, or a later release wrote the run.
@@ -154,7 +154,7 @@ def stored_config(directory: RunDirectory) -> RunConfig | None:
     if not directory.resolved.is_file():
         return None
     run = regularizer_setup.with_earlier_values(load(directory.resolved, [], RunConfig).config)
-    if not isinstance(run.exchange, MethodConfig):  # a method of the user
+    if not isinstance(run.exchange, MethodConfig):  # a custom exchange method
         return run
     stored_keys = run.exchange.model_fields_set
     missing = {key: value for key, value in run.exchange.earlier_values.items() if key not in stored_keys}
@@ -163,44 +163,48 @@ def stored_config(directory: RunDirectory) -> RunConfig | None:
 
 def _load_resumed(request: _Request, resume: str) -> LoadedConfig[RunConfig]:
     """Load a configuration in which the keys that the user has not set have the values of the resumed run."""
-    recipe, overrides, workers, given = request
-    directory = RunDirectory(run_folder(given, resume))
+    recipe, overrides, workers, requested = request
+    directory = RunDirectory(run_folder(requested, resume))
     stored = stored_config(directory)
     if recipe is not None:
         text = directory.given_config()
         if stored is None or _is_of_another_recipe(text, recipe):
-            given = _load(recipe, overrides, workers)
-        else:  # the user has not set the values of a recipe
+            requested = _load(recipe, overrides, workers)
+        else:  # recipe values do not count as user-set, so the stored values take precedence
             folder = assignment("run.dir", str(directory.path))
-            found = _load(directory.resolved, [*defaults_of_new_method(stored, overrides), *overrides, folder], workers)
-            given = dataclasses.replace(found, text=text or given.text)
-    return given if stored is None else with_stored_settings(given, stored)
+            resolved = _load(
+                directory.resolved, [*defaults_of_new_method(stored, overrides), *overrides, folder], workers
+            )
+            requested = dataclasses.replace(resolved, text=text or requested.text)
+    return requested if stored is None else with_stored_settings(requested, stored)
 
 
 def _is_of_another_recipe(text: str, recipe: str) -> bool:
-    """Whether the configuration with which a run was started is that of another recipe."""
+    """Return whether the run's original config `text` came from a different recipe."""
     name = re.search(r"^name: (\S+)$", text, re.MULTILINE)
     return name is not None and name[1] != recipe and name[1] in recipes()
 
 
 def run_folder(loaded: LoadedConfig[RunConfig], resume: str) -> Path:
-    """Path of the run directory: `--resume DIR`, `run.dir`, that of a run whose configuration is given, or runs/NAME.
+    """Resolve the run directory from `--resume DIR`, `run.dir`, the location of a resolved config, or runs/NAME.
 
     Raises:
-        UserError: the home directory does not exist, or `--resume` and `run.dir` name two directories.
+        UserError: the home directory does not exist, or `--resume` and `run.dir` point to different directories.
     """
     run = loaded.config
-    own, where = RunDirectory(loaded.path.parent), run.run.dir
-    of_a_run = loaded.path.name == RESOLVED and own.job_number() >= 0  # otherwise the file is a copy
-    if resume != NOT_RESUMED and of_a_run and where == load(loaded.path, [], RunConfig).config.run.dir:
+    config_dir, run_dir = RunDirectory(loaded.path.parent), run.run.dir
+    is_in_run_dir = loaded.path.name == RESOLVED and config_dir.job_number() >= 0  # False for a copied config
+    if resume != NOT_RESUMED and is_in_run_dir and run_dir == load(loaded.path, [], RunConfig).config.run.dir:
         if resume == "auto":
-            return own.path
-        where = None  # the run may have been moved or copied since
-    given = [where] if resume in (NOT_RESUMED, "auto") else [resume, where]
+            return config_dir.path
+        run_dir = None  # the run may have been moved or copied since
+    candidates = [run_dir] if resume in (NOT_RESUMED, "auto") else [resume, run_dir]
     try:
-        path, *others = [Path(one).expanduser() for one in given if one] or [Path("runs") / run.name]
+        path, *others = [Path(candidate).expanduser() for candidate in candidates if candidate] or [
+            Path("runs") / run.name
+        ]
     except RuntimeError:
-        got = " and ".join(filter(None, given))
+        got = " and ".join(filter(None, candidates))
         raise UserError(
             f"run.dir: got {got}, expected a valid path: the ~ refers to a home directory that cannot be found"
         ) from None
@@ -213,40 +217,35 @@ def run_folder(loaded: LoadedConfig[RunConfig], resume: str) -> Path:
 
 
 def exchange_options(loaded: LoadedConfig[RunConfig]) -> tuple[type[Exchange], MethodConfig]:
-    """Class and options of the exchange method, checked for the number of workers.
-
-    Raises:
-        UserError: an option is invalid.
-    """
+    """Return the exchange method's class and its options, validated for the number of workers."""
     with locate_errors(loaded, "exchange"):
         method = METHODS.get(loaded.config.exchange.method)
-        given = method.Options.of(**options(loaded.config.exchange, "method"))
-        given.check(loaded.config.run.workers)
-    return method.variant(given), given
+        method_config = method.Options.of(**options(loaded.config.exchange, "method"))
+        method_config.check(loaded.config.run.workers)
+    return method.variant(method_config), method_config
 
 
 def method_kind_of(loaded: LoadedConfig[RunConfig]) -> MethodTraits:
-    """Return how the processes of the exchange method are started and restarted."""
     method, exchange = exchange_options(loaded)
     return method.supervision(loaded.config.exchange.method, exchange)
 
 
 def planned_model(run: RunConfig, data: Data) -> nn.Module:
-    """The model of a run, without memory for its weights if only their sizes matter."""
-    sizes_suffice = not (needs_check(run) or run.regularizers or any(custom_components(run)))
-    with torch.device("meta") if sizes_suffice else contextlib.nullcontext():
+    """Build the run's model for pre-launch checks, on the meta device if only the weight shapes are needed."""
+    use_meta_device = not (needs_check(run) or run.regularizers or any(custom_components(run)))
+    with torch.device("meta") if use_meta_device else contextlib.nullcontext():
         return build_model(run, data)
 
 
 def exchanged_weights(run: RunConfig, data: Data) -> tuple[FlatParameters, nn.Module]:
-    """The weights that a worker exchanges, and its model."""
+    """Build the model, and return the flat parameters that workers exchange together with the model."""
     model = planned_model(run, data)
     regularizers = regularizer_setup.build(run, model, data)
     return regularizer_setup.exchanged_vector(run, model, regularizers), model
 
 
 def custom_components(config: BaseModel) -> Iterator[tuple[str, str]]:
-    """Section and import path of every custom component."""
+    """Yield (config section, import path) for every custom component."""
     for name, value in config:
         entries: list[Any] = value if isinstance(value, list) else [value]
         for entry in entries:
@@ -265,22 +264,22 @@ def locate_errors(loaded: LoadedConfig[RunConfig], section: str | None = None) -
         if not is_mistake(error):
             raise
         text = message(error)
-        if named := re.match(r"(train|optimizer)\.[\w.]+:", text):  # some keys can only be checked with the model
-            section = named[1]
-        where = [str(loaded.path)] if section is None else _place_in_section(loaded, section, text)
-        raise ConfigError(": ".join([*where, text])) from error
+        if key_match := re.match(r"(train|optimizer)\.[\w.]+:", text):  # some keys can only be checked with the model
+            section = key_match[1]
+        prefix = [str(loaded.path)] if section is None else _place_in_section(loaded, section, text)
+        raise ConfigError(": ".join([*prefix, text])) from error
 
 
 def _place_in_section(loaded: LoadedConfig[RunConfig], section: str, text: str) -> list[str]:
-    """The override whose key or path an error names, else the place of the section unless it is in a recipe."""
+    """Return an error's prefix: the override that caused it, else the section's file and line (except in recipes)."""
     name = [] if text.startswith(f"{section}.") else [section]
-    for key, place in loaded.places.items():
-        of_section, _, option = key.partition(".")
-        if of_section == section and option:
+    for key, location in loaded.places.items():
+        key_section, _, option = key.partition(".")
+        if key_section == section and option:
             value = getattr(getattr(loaded.config, section), option, None)
             is_path = option.endswith(("path", "root")) and isinstance(value, str)
             if text.startswith(f"{key}:") or (is_path and str(Path(str(value).removeprefix("~"))) in text):
-                return [place, *name]
-    place = loaded.places[section]
-    is_in_recipe = Path(place).parent == RECIPES  # the user has not written it, and cannot correct it
-    return name if is_in_recipe else [place, *name]
+                return [location, *name]
+    location = loaded.places[section]
+    is_in_recipe = Path(location).parent == RECIPES  # users cannot edit built-in recipes
+    return name if is_in_recipe else [location, *name]

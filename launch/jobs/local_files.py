@@ -1,4 +1,4 @@
-"""Digests of the user's code and data, with which hosts that share no files compare their copies."""
+"""Hashes user code and data, so that hosts without a shared file system can compare their copies."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ from gosgd.launch.jobs.imported_modules import ScriptCommand, imported_names, mo
 
 _BLOCK_BYTES = 1 << 16
 _BLOCKS = 64
-"""Blocks that are read of a file, at even distances. So files of up to 4 MiB are compared completely."""
+"""Number of evenly spaced blocks hashed per file. Files of up to 4 MiB are hashed in full."""
 _LISTED_FILES = 2000
 _READ_FILES = 32
-"""Files of a folder whose contents are compared; of the others, only names and sizes are."""
+"""Maximum number of files per folder whose contents are hashed. Other files contribute only their name and size."""
 _MOST_MODULES = 500
 _OWN_PACKAGE = "gosgd"
-"""In a checkout it lies beside the user's modules, and reading it would take seconds."""
+"""Excluded from hashing: in a source checkout it sits next to the user's modules and would take seconds to read."""
 _OF_SYSTEM = ("/dev/", "/etc/", "/proc/", "/sys/")
 _OUTPUT = re.compile(r"(?<![a-z])(out(put)?|save|checkpoint|ckpt|snapshot|log|run|result|cache|tmp)s?(dir)?(?![a-z])")
-"""Words in the names of files and options that are for what a program writes, which differs among hosts."""
+"""Matches file and option names that suggest program output, which is expected to differ between hosts."""
 
 
 class LocalFiles(BaseModel):
-    """The files of a program on one host.
+    """Digests of a job's code and data on one host.
 
     Attributes:
-        code: the digest of each module, by its path from the folder of the program.
-        data: the digest of each file or folder, by the option or the text that names it.
+        code: module digests, keyed by path relative to the import root.
+        data: file and folder digests, keyed by the option or string literal that refers to them.
     """
 
     code: dict[str, str] = {}
@@ -46,24 +46,24 @@ class LocalFiles(BaseModel):
 
     @classmethod
     def of_script(cls, script: ScriptCommand) -> LocalFiles:
-        """Return a script with the modules beside it that it imports, and the files that code or arguments name."""
+        """Hash a script, the sibling modules it imports, and the files referenced by its code or arguments."""
         files = cls()
         if script.is_module:
             files._add_modules(Path.cwd(), [script.path, f"{script.path}.__main__"])
         else:
             folder = Path(script.path).resolve().parent
             files._add_modules(folder, files._add_source("the script", Path(script.path), package=[]))
-        for before, word in itertools.pairwise(["", *script.arguments]):
-            option, equals, value = word.partition("=")
+        for previous, argument in itertools.pairwise(["", *script.arguments]):
+            option, equals, value = argument.partition("=")
             if equals:
                 files._add_input(option, value)
             else:
-                files._add_input(before if before.startswith("-") else word, word)
+                files._add_input(previous if previous.startswith("-") else argument, argument)
         return files
 
     @classmethod
     def of_components(cls, modules: Iterable[str], paths: Mapping[str, str]) -> LocalFiles:
-        """Return the user's modules of a YAML job, and the paths of its settings."""
+        """Hash a YAML job's user modules and the data paths in its configuration."""
         files = cls()
         for module in modules:
             if module.partition(".")[0] != _OWN_PACKAGE:
@@ -73,34 +73,34 @@ class LocalFiles(BaseModel):
             files._add_data(key, sorted(map(Path, glob.glob(os.path.expanduser(path)))))  # noqa: PTH111, PTH207
         return files
 
-    def other_code(self, of_job: LocalFiles) -> list[str]:
-        """Return the modules that differ. One that only one host has in its folder may be installed on the other."""
-        return _differing(self.code, of_job.code)
+    def other_code(self, job_files: LocalFiles) -> list[str]:
+        """Return the modules that differ between hosts. Modules missing on one host may be installed, so skip them."""
+        return _differing(self.code, job_files.code)
 
-    def warn_of_differences(self, of_job: LocalFiles) -> None:
-        """Tell the user which files are not those of the job's first host."""
-        for what, names in (("code", self.other_code(of_job)), ("data", _differing(self.data, of_job.data))):
+    def warn_of_differences(self, job_files: LocalFiles) -> None:
+        """Warn about code and data files that differ from the first host's."""
+        for label, names in (("code", self.other_code(job_files)), ("data", _differing(self.data, job_files.data))):
             if names:
                 print_message(
-                    f"warning: this host has different {what} from the first host of the job, in {', '.join(names)};"
+                    f"warning: this host has different {label} from the first host of the job, in {', '.join(names)};"
                     " all hosts train one model, so stop gosgd on this host unless the difference is intended"
                 )
 
     def _add_modules(self, folder: Path, names: Iterable[str]) -> None:
-        """Add the modules with these names that are in a folder, and all that they import from it."""
-        waiting = list(names)
-        while waiting and len(self.code) < _MOST_MODULES:
-            for name, package in module_files(folder, waiting.pop()):
+        """Hash the named modules in `folder`, following their imports within that folder."""
+        pending = list(names)
+        while pending and len(self.code) < _MOST_MODULES:
+            for name, package in module_files(folder, pending.pop()):
                 if name not in self.code and package[:1] != [_OWN_PACKAGE]:
-                    waiting += self._add_source(name, folder / name, package)
+                    pending += self._add_source(name, folder / name, package)
 
     def _add_source(self, name: str, path: Path, package: list[str]) -> list[str]:
-        """Add one module and the files that its strings name. Return the names that it may import."""
+        """Hash a module and the files referenced by its string literals. Return the names that the module imports."""
         try:
             with tokenize.open(path) as file:
                 text = file.read()
             tree = ast.parse(text)
-        except (OSError, SyntaxError, ValueError):  # the worker that imports it reports this
+        except (OSError, SyntaxError, ValueError):  # the worker reports the error when it imports the file
             self.code[name] = "unreadable"
             return []
         self.code[name] = hashlib.sha256(_without_comments(text).encode()).hexdigest()
@@ -110,16 +110,16 @@ class LocalFiles(BaseModel):
         return imported_names(tree, package)
 
     def _add_input(self, name: str, text: str) -> None:
-        """Add the file or folder that a string of the program names, unless the program seems to write it."""
-        is_name = bool(text.strip("./ ")) and "\n" not in text and not text.endswith(".py")
-        if is_name and not _OUTPUT.search(f"{name} {Path(text).name}".lower()):
-            with contextlib.suppress(OSError, ValueError):  # not a possible path
+        """If `text` is the path of an existing file or folder, hash it unless its name suggests an output."""
+        may_be_path = bool(text.strip("./ ")) and "\n" not in text and not text.endswith(".py")
+        if may_be_path and not _OUTPUT.search(f"{name} {Path(text).name}".lower()):
+            with contextlib.suppress(OSError, ValueError):  # the string is not a valid path
                 if not f"{text}/".startswith(_OF_SYSTEM) and Path(text).exists():
                     self._add_data(name, [Path(text)])
 
     def _add_data(self, name: str, paths: list[Path]) -> None:
         digest = hashlib.sha256()
-        with contextlib.suppress(OSError):  # the worker that reads the files reports this
+        with contextlib.suppress(OSError):  # the worker reports the error when it reads the files
             files = list(itertools.islice(_files_in(paths), _LISTED_FILES))
             for index, (relative, file) in enumerate(files):
                 size = file.stat().st_size
@@ -130,12 +130,12 @@ class LocalFiles(BaseModel):
                 self.data[name] = digest.hexdigest()
 
 
-def _differing(here: Mapping[str, str], there: Mapping[str, str]) -> list[str]:
-    return sorted(name for name in here.keys() & there.keys() if here[name] != there[name])
+def _differing(local: Mapping[str, str], remote: Mapping[str, str]) -> list[str]:
+    return sorted(name for name in local.keys() & remote.keys() if local[name] != remote[name])
 
 
 def _without_comments(text: str) -> str:
-    """Return code without comments and empty lines. Its syntax tree would depend on the version of Python."""
+    """Strip comments and blank lines before hashing. Hashing the AST instead would depend on the Python version."""
     lines = text.split("\n")
     for token in tokenize.generate_tokens(io.StringIO(text).readline):
         if token.type == tokenize.COMMENT:
@@ -145,7 +145,7 @@ def _without_comments(text: str) -> str:
 
 
 def _files_in(paths: list[Path]) -> Iterator[tuple[str, Path]]:
-    """Yield the regular files that are not hidden, in a fixed order, each with its path within a given folder."""
+    """Yield (relative path, path) for each non-hidden regular file, in a deterministic order."""
     for path in paths:
         if path.is_file():
             yield "", path
@@ -157,7 +157,7 @@ def _files_in(paths: list[Path]) -> Iterator[tuple[str, Path]]:
 
 
 def _sample_of(path: Path, size: int) -> bytes:
-    """Return a small file, or blocks from all parts of a large one."""
+    """Read a small file in full, or evenly spaced blocks of a large file."""
     with path.open("rb") as file:
         if size <= _BLOCKS * _BLOCK_BYTES:
             return file.read(size)

@@ -1,4 +1,4 @@
-"""Memory of a job on its host and its GPUs, estimated before it starts; jobs that do not fit are refused."""
+"""Estimates a job's host and GPU memory before launch, and rejects jobs that do not fit."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ _DRIVER_S = 10.0
 _ON_GPU = ("weights", "frozen weights", "gradients", "optimizer")
 _ON_HOST = ("evaluation", "checkpoint", "messages of other hosts", "process", "custom data")
 LAUNCHER_BYTES = 400 * 10**6
-"""The launcher and its fork server, with the libraries that the workers share."""
+"""Memory used by the launcher and its fork server, including the libraries shared with the workers."""
 _FORK_BYTES, _INTERPRETER_BYTES = 40 * 10**6, 200 * 10**6
-"""A worker with a tiny model, as a fork and in a fresh interpreter."""
+"""Baseline memory of a forked and of a spawned worker with a tiny model."""
 _MOST_OPTIMIZER_STATES = 4
 
 
@@ -37,34 +37,34 @@ def memory_per_worker(
     model: nn.Module | None = None,
     exact: bool = True,
 ) -> dict[str, int]:
-    """Bytes of each component, without activations and data.
+    """Estimate a worker's memory in bytes, by component, excluding activations and data.
 
-    `evaluation` is the published weights, for which gossip workers reserve memory at the start. The worker that
-    evaluates needs two more vectors.
-    `checkpoint` is the copy that is written while the training continues.
-    `optimizer` is an upper bound for `muon` without the `model`, because hidden matrices need less than the others.
-    Unless `exact`, it is one for all built-in optimizers, which saves the second that building one takes.
+    `evaluation` is the published weight snapshot, which gossip workers allocate at startup. The evaluating worker needs
+    two more copies of the weights. `checkpoint` is the staging copy for asynchronous checkpointing.
+    `optimizer` is an upper bound for `muon` if `model` is None, because hidden-layer matrices need less state. With
+    `exact=False` it is an upper bound for all built-in optimizers, which saves about a second of building an optimizer.
     """
-    vector = flat.vector.nbytes
+    weight_bytes = flat.vector.nbytes
     blocks = exchange.blocks_of(flat.dimension)
     parameters = list(parameters)
-    trained = [parameter for parameter in parameters if parameter.requires_grad]
+    trainable = [parameter for parameter in parameters if parameter.requires_grad]
     frozen = sum(parameter.nbytes for parameter in parameters if parameter not in flat)
-    gradients = sum(parameter.nbytes for parameter in trained)
+    gradients = sum(parameter.nbytes for parameter in trainable)
     if exact or not isinstance(run.optimizer, optimizers.OptimizerConfig):
-        optimizer = _optimizer_state(run, trained, model)
+        optimizer = _optimizer_state(run, trainable, model)
     else:
         optimizer = _MOST_OPTIMIZER_STATES * gradients
     publishes = exchange.publishes and (run.run.eval_every or exchange.message_slots(flat.dimension))
-    in_flight = 2 * vector if exchange.exchange_delay() else 0  # in the exchange's state dict, and in the writer's copy
+    # Weights in flight are copied twice: by the exchange's state_dict() and by the checkpoint writer.
+    in_flight = 2 * weight_bytes if exchange.exchange_delay() else 0
     return {
-        "weights": vector,
+        "weights": weight_bytes,
         **({"frozen weights": frozen} if frozen else {}),
         "gradients": gradients,
         "optimizer": optimizer,
-        "exchange": round(exchange.copies(flat.dimension) * vector),
-        "evaluation": vector + vector // blocks if publishes else 0,
-        "checkpoint": vector + optimizer + in_flight if run.run.checkpoint_every else 0,
+        "exchange": round(exchange.copies(flat.dimension) * weight_bytes),
+        "evaluation": weight_bytes + weight_bytes // blocks if publishes else 0,
+        "checkpoint": weight_bytes + optimizer + in_flight if run.run.checkpoint_every else 0,
     }
 
 
@@ -75,20 +75,20 @@ def process_memory(run: RunConfig, on_gpu: bool) -> int:
 
 
 def with_replicas(components: dict[str, int], replicate: int) -> dict[str, int]:
-    """Add the memory of a worker's further processes, each of which has a model and an optimizer of its own."""
+    """Add the memory of a worker's additional replicas, each of which holds a model and an optimizer."""
     if replicate == 1:
         return components
     return components | {"further processes": (replicate - 1) * sum(components.get(name, 0) for name in _ON_GPU)}
 
 
 def in_host_memory(components: dict[str, int]) -> dict[str, int]:
-    """Return the components of a worker on a GPU that are in the memory of its host."""
+    """Return the memory components that stay in host memory when a worker trains on a GPU."""
     return {name: components.get(name, 0) for name in _ON_HOST}
 
 
-def _optimizer_state(run: RunConfig, trained: Iterable[Tensor], model: nn.Module | None = None) -> int:
-    """Bytes of the optimizer's state after a step with parameters that have no memory."""
-    groups = [{"params": list(trained)}]
+def _optimizer_state(run: RunConfig, trainable: Iterable[Tensor], model: nn.Module | None = None) -> int:
+    """Measure the optimizer state in bytes by taking one step on the meta device."""
+    groups = [{"params": list(trainable)}]
     if model is not None and isinstance(run.optimizer, optimizers.OptimizerConfig):
         groups = run.optimizer.split(groups, model)
     groups = [group | {"params": list(map(_without_memory, group["params"]))} for group in groups]
@@ -99,7 +99,7 @@ def _optimizer_state(run: RunConfig, trained: Iterable[Tensor], model: nn.Module
         optimizer.step()
     except UserError:
         raise
-    except Exception:  # a custom optimizer that reads numbers may raise anything: as much as Adam
+    except Exception:  # a custom optimizer may fail on meta tensors; assume the state size of Adam
         return 2 * sum(parameter.nbytes for parameter in parameters)
     values = [value for state in optimizer.state.values() for value in state.values()]
     return sum(value.nbytes for value in values if isinstance(value, Tensor))
@@ -113,7 +113,7 @@ def _without_memory(parameter: Tensor) -> Tensor:
 
 
 def _keep_off_gpu(optimizer: torch.optim.Optimizer) -> None:
-    """Keep the step from asking the current GPU for its state, which would create a context there in this process."""
+    """Disable the optimizer's CUDA graph capture check, which would create a CUDA context in the launcher."""
     check = "_accelerator_graph_capture_health_check"
     if not hasattr(optimizer, check):
         check = "_cuda_graph_capture_health_check"  # its name in torch 2.10
@@ -123,57 +123,51 @@ def _keep_off_gpu(optimizer: torch.optim.Optimizer) -> None:
 def check_memory(
     components: dict[str, int], workers: int, on_gpu: bool = False, elsewhere: int = 0, shared: int = 0
 ) -> None:
-    """Check that the workers of this host fit into its memory.
+    """Raise a `UserError` if this host's workers do not fit in host memory.
 
     Args:
-        on_gpu: whether they train on GPUs; then only copies of the weights are in the memory of the host.
-        elsewhere: workers of other hosts, whose published weights the worker that evaluates copies.
-        shared: bytes that the host needs once.
-
-    Raises:
-        UserError: they do not.
+        on_gpu: whether the workers train on GPUs, in which case only their host-side buffers count.
+        elsewhere: number of remote workers whose published weights the evaluating worker copies.
+        shared: bytes needed once per host.
     """
     copies, available = elsewhere * components["evaluation"], available_memory()
-    once = shared + 2 * components["weights"] + copies
+    per_host = shared + 2 * components["weights"] + copies
     if on_gpu:
         components = in_host_memory(components)
-    each = sum(components.values())
-    if each and workers * each + once > available:
-        fit = (available - once) // each
-        listed = ", ".join(f"{name} {size(count)}" for name, count in components.items() if count)
+    per_worker = sum(components.values())
+    if per_worker and workers * per_worker + per_host > available:
+        max_workers = (available - per_host) // per_worker
+        breakdown = ", ".join(f"{name} {size(count)}" for name, count in components.items() if count)
         advice = (
-            f"expected at most {fit} workers on this host; set --workers {fit}"
-            if fit > 0
+            f"expected at most {max_workers} workers on this host; set --workers {max_workers}"
+            if max_workers > 0
             else "which is too little for even one worker; use a smaller model"
         )
         if copies:
             advice += f", or run.eval_every=0: an evaluation copies the weights of the other hosts, {size(copies)}"
         raise UserError(
-            f"got {workers} workers that need {size(each)} of memory each ({listed}) on a host with"
+            f"got {workers} workers that need {size(per_worker)} of memory each ({breakdown}) on a host with"
             f" {size(available)}, {advice}"
         )
 
 
 def _largest_gpu() -> int | None:
-    """Bytes of memory of the largest NVIDIA GPU; None if unknown. To ask CUDA would initialise it in this process."""
+    """Return the largest GPU's memory in bytes, or None if unknown. Uses nvidia-smi to avoid initializing CUDA."""
     try:
         command = ["nvidia-smi", "--query-gpu=memory.total", "--format=csv,noheader,nounits"]
-        answer = subprocess.run(command, capture_output=True, text=True, timeout=_DRIVER_S, check=True).stdout
-        return max(int(line) << 20 for line in answer.split())
-    except (OSError, ValueError, subprocess.SubprocessError):  # no such program, or a GPU without a known size
+        output = subprocess.run(command, capture_output=True, text=True, timeout=_DRIVER_S, check=True).stdout
+        return max(int(line) << 20 for line in output.split())
+    except (OSError, ValueError, subprocess.SubprocessError):  # nvidia-smi is missing or reports no size
         return None
 
 
 def check_gpu_memory(components: dict[str, int], workers: int, shard: int, count: int, replicate: int = 1) -> None:
-    """Check that the workers of this host fit into its GPUs.
+    """Raise a `UserError` that suggests a working setting if this host's workers do not fit in GPU memory.
 
     Args:
-        shard: processes over which each worker is distributed.
+        shard: number of processes that each worker's model is sharded across.
         count: number of GPUs.
-        replicate: processes of each worker, if each of them needs all the memory.
-
-    Raises:
-        UserError: they do not; the message contains the setting that would fit.
+        replicate: number of full model replicas per worker.
     """
     if (largest := _largest_gpu()) is None:
         return

@@ -48,7 +48,7 @@ def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
 
 
 def _missing_data_of_recipe(loaded: LoadedConfig[RunConfig]) -> str | None:
-    """Describe the placeholder for the user's data in a recipe, if it has been neither created nor overridden."""
+    """Return a message if a recipe's placeholder data path does not exist and has not been overridden."""
     if loaded.path.parent != RECIPES:
         return None
     original = load(loaded.path, [], RunConfig).config.data
@@ -70,7 +70,7 @@ def _without_download(loaded: LoadedConfig[RunConfig]) -> LoadedConfig[RunConfig
 def _print_regularized_layers(run: RunConfig, regularizers: Sequence[Regularizer]) -> None:
     for config, regularizer in zip(run.regularizers, regularizers, strict=True):
         layers = regularizer.describe_layers()
-        longest = max(map(len, layers), default=0)
+        name_width = max(map(len, layers), default=0)
         print(f"{config.name} regularizes {len(layers)} layer{'' if len(layers) == 1 else 's'}:")
         for name, text in layers.items():
-            print(f"  {name:<{longest}}  {text}")
+            print(f"  {name:<{name_width}}  {text}")

@@ -1,4 +1,4 @@
-"""The program of `gosgd train`: the training that a YAML file or a recipe describes."""
+"""The `JobDefinition` for `gosgd train`, which trains from a YAML file or a recipe."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ class YamlJobDefinition(JobDefinition):
 
     Attributes:
         config: a YAML file or a recipe; None with `--join`.
-        overrides: `key=value` each.
-        callback: runs beside the supervisor. By default the warnings of the workers are shown.
+        overrides: `key=value` strings.
+        callback: called from the supervisor loop. The default prints the workers' warnings.
     """
 
     command = "train"
@@ -47,7 +47,6 @@ class YamlJobDefinition(JobDefinition):
     _printed: PrintedText = field(default_factory=PrintedText, compare=False, repr=False)
 
     def read(self) -> LoadedConfig[RunConfig]:
-        """Load the configuration of the command line."""
         assert self.config is not None
         with self._printed.recording():
             return read(self.config, self.overrides, self.workers, self.resume)
@@ -58,17 +57,22 @@ class YamlJobDefinition(JobDefinition):
             with self._printed.recording():
                 return make_plan(loaded, self.resume)
         plan = make_plan(self.read(), self.resume, here=len(job.local_ranks), job=job.directory)
-        make_room(plan.shared_memory, job.directory)  # the job may have no supervisor that does
+        make_room(plan.shared_memory, job.directory)  # normally the supervisor's task, but there may be none
         return plan
 
     def plan_to_add(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> YamlPlan:
         loaded = read(str(directory.resolved), [assignment("run.dir", str(directory.path))])
-        here = len(job.ranks_in_use()) + workers
+        local_workers = len(job.ranks_in_use()) + workers
         plan = make_plan(
-            loaded, str(directory.path), workers=workers, here=here, job=job, encoding=stored_encoding(directory)
+            loaded,
+            str(directory.path),
+            workers=workers,
+            here=local_workers,
+            job=job,
+            encoding=stored_encoding(directory),
         )
         if reason := plan.method_traits.why_none_can_join():
-            expected = METHODS.listed(lambda kind: not kind.why_none_can_join())
+            expected = METHODS.listed(lambda traits: not traits.why_none_can_join())
             raise UserError(
                 f"--join: got a job with exchange.method {plan.method_traits.method}, which cannot be joined because"
                 f" {reason}; expected {expected}"
@@ -76,18 +80,18 @@ class YamlJobDefinition(JobDefinition):
         return replace(plan, resume=False)
 
     def plan_to_join(self, job: JobDescription) -> tuple[YamlPlan, int]:
-        whole, workers = None, self.workers or 1
+        full_config, workers = None, self.workers or 1
         if self.config is not None:
             loaded = self.read()
-            whole = with_directory(loaded.config, str(run_folder(loaded, self.resume)))
-            workers = whole.run.workers
+            full_config = with_directory(loaded.config, str(run_folder(loaded, self.resume)))
+            workers = full_config.run.workers
         with self._printed.recording():
-            return plan_with_host_settings(job, self.overrides, workers, whole), workers
+            return plan_with_host_settings(job, self.overrides, workers, full_config), workers
 
     def prepare_other_host(self, proposal: Proposal) -> RunDirectory:
         """The run directory has the same path on all hosts."""
         directory = RunDirectory(proposal.directory)
-        if proposal.resume:  # as on worker 0's host, the keys that are not set have their stored values
+        if proposal.resume:  # unset keys take their stored values, as on worker 0's host
             overrides = [*self.overrides, assignment("run.dir", proposal.directory)]
             loaded = replace(self, overrides=overrides, resume="auto").read()
         else:
@@ -105,15 +109,17 @@ class YamlJobDefinition(JobDefinition):
         return directory
 
     def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> YamlPlan:
-        here, encoding = len(job.local_ranks), stored_encoding(directory)
-        plan = make_plan(_stored(directory), str(directory.path), here=here, job=job.directory, encoding=encoding)
+        local_workers, encoding = len(job.local_ranks), stored_encoding(directory)
+        plan = make_plan(
+            _stored(directory), str(directory.path), here=local_workers, job=job.directory, encoding=encoding
+        )
         plan.record_held_out_digest()
         return replace(plan, resume=resume)
 
     def train_unsupervised(
         self, directory: RunDirectory, resume: bool, job: Job, plan: JobSpec | None, fork_server: ForkServer | None
     ) -> int | None:
-        """Only a job that survives the loss of any worker gains from a supervisor. torchrun restarts the others."""
+        """Only methods that tolerate any worker failure need a supervisor. Otherwise torchrun handles restarts."""
         loaded = _stored(directory)
         if is_child_of_torchrun() and method_kind_of(loaded).survives_any_loss:
             return None

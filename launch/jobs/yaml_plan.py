@@ -1,4 +1,4 @@
-"""Checks a job completely before anything is written or started."""
+"""Validates and plans a YAML job before any file is written or any worker is started."""
 
 from __future__ import annotations
 
@@ -88,11 +88,11 @@ from gosgd.utils.usable_memory import allocated_memory
 
 @dataclass(frozen=True, kw_only=True)
 class YamlPlan(JobPlan):
-    """A YAML job that has been checked.
+    """A validated YAML job.
 
     Attributes:
         exchange: the options of the exchange method.
-        criterion: of `train.monitor`, if the job has it.
+        criterion: the model selection criterion, if `train.monitor` is set.
     """
 
     loaded: LoadedConfig[RunConfig]
@@ -102,29 +102,27 @@ class YamlPlan(JobPlan):
 
     @property
     def run(self) -> RunConfig:
-        """The configuration."""
         return self.loaded.config
 
     def setting(self, name: str) -> str:
-        """Return the YAML key of a limit."""
         return f"run.{name}"
 
     def prepare_directory(self) -> None:
-        """Also record the user's files. Those of earlier jobs count if their training continues."""
-        continues = any(self.directory.checkpoints.glob("*/*.safetensors"))
-        earlier = recorded_digests(self.directory) if continues else {}
+        """Prepare the run directory and record file digests, keeping earlier digests when resuming from checkpoints."""
+        has_checkpoints = any(self.directory.checkpoints.glob("*/*.safetensors"))
+        previous_digests = recorded_digests(self.directory) if has_checkpoints else {}
         super().prepare_directory()
-        files = with_changes(earlier, file_digests(self.run, self.directory.path))
+        files = with_changes(previous_digests, file_digests(self.run, self.directory.path))
         self.directory.add_to_environment(files=files)
         self.record_held_out_digest()
-        for name in earlier:
-            if files[name] != earlier[name]:
+        for name in previous_digests:
+            if files[name] != previous_digests[name]:
                 print_message(
                     f"warning: {name} has changed since this run last trained; the run continues with the new version"
                 )
 
     def record_held_out_digest(self) -> None:
-        """Pass the digest on to the workers, unless a launcher that shares the run directory has done so."""
+        """Store the held-out data's digest for the workers, unless another launcher has already stored it."""
         if self.criterion is not None and "held_out_digest" not in self.directory.read_environment():
             self.directory.add_to_environment(held_out_digest=self.criterion.held_out_digest)
 
@@ -136,7 +134,6 @@ class YamlPlan(JobPlan):
                 self.directory.add_to_environment(files=files)
 
     def local_files(self) -> LocalFiles:
-        """Read the user's modules and the files of the data."""
         return files_of(self.run)
 
     def worker_command(self, further_arguments: Sequence[str]) -> Command:
@@ -150,7 +147,7 @@ class YamlPlan(JobPlan):
         return fallback_to_host_memory(output, "exchange.memory=host")
 
     def check_that_workers_can_join(self, flag: str) -> None:
-        """Refuse further workers for a job with `data.partition` or simulated time."""
+        """Reject joining workers if the job uses `data.partition` or simulated time."""
         check_one_host(self.run, flag)
         if split_options(self.run.data).partition is not None:
             raise UserError(
@@ -159,29 +156,28 @@ class YamlPlan(JobPlan):
             )
 
     def newest_common_step(self) -> int | None:
-        """Return the newest step of which all workers have a checkpoint, or None if there is none."""
-        found = find_common_step(self.directory.checkpoints, self.workers)
-        return None if found is None else found.step
+        """Return the latest step for which every worker has a checkpoint, or None."""
+        common = find_common_step(self.directory.checkpoints, self.workers)
+        return None if common is None else common.step
 
     def is_finished(self) -> bool:
-        """Return whether the run that this job would continue has made all its steps, or has stopped early."""
+        """Return whether the run being resumed has already completed all its steps or stopped early."""
         summary = self.directory.stored_summary()
-        made = summary.get("steps", 0)
+        completed_steps = summary.get("steps", 0)
         needed = self.steps
         epochs = self.run.train.epochs
-        if epochs and summary.get("epochs"):  # an epoch may have another number of steps now
-            needed = round(made * epochs / summary["epochs"])
-        is_complete = made >= needed or has_stopped_early(self.run, self.directory, self.criterion)
+        if epochs and summary.get("epochs"):  # the number of steps per epoch may have changed
+            needed = round(completed_steps * epochs / summary["epochs"])
+        is_complete = completed_steps >= needed or has_stopped_early(self.run, self.directory, self.criterion)
         return self.resume and summary.get("interrupted") is False and is_complete
 
     def describe_if_finished(self) -> str | None:
-        """Return the line that says that there is nothing to do, or None if there is."""
         if not self.is_finished():
             return None
         if has_stopped_early(self.run, self.directory, self.criterion):
             return f"{self.directory.path}: the run has stopped early; raise train.monitor.patience to continue it"
-        length = "train.epochs" if self.run.train.epochs else "train.steps"
-        return f"{self.directory.path}: the run is finished; raise {length} to continue it"
+        duration_key = "train.epochs" if self.run.train.epochs else "train.steps"
+        return f"{self.directory.path}: the run is finished; raise {duration_key} to continue it"
 
     def describe(self) -> str:
         """Return one line for `gosgd train --dry-run`."""
@@ -195,16 +191,16 @@ class YamlPlan(JobPlan):
 
 
 def files_of(run: RunConfig) -> LocalFiles:
-    """Read the user's modules, and the files that the settings of the data name."""
+    """Hash the user's modules and the files referenced by the `data` section."""
     settings = flatten({"data": run.data.model_dump(mode="json")})
-    if isinstance(run.data, FilesConfig):  # the folder of a published data set may hold others too
+    if isinstance(run.data, FilesConfig):  # a built-in dataset's root may also hold unrelated datasets
         settings = {}
     paths = {key: value for key, value in settings.items() if PATH_KEY.fullmatch(key) and isinstance(value, str)}
     return LocalFiles.of_components([path.partition(":")[0] for _, path in custom_components(run)], paths)
 
 
 class Components(NamedTuple):
-    """What the workers of a job will build. The weights of the model may have no memory."""
+    """The launcher's copies of the objects that each worker will build. The model may be on the meta device."""
 
     method: type[Exchange]
     exchange: MethodConfig
@@ -220,7 +216,7 @@ class Components(NamedTuple):
 def check_settings(
     loaded: LoadedConfig[RunConfig], stored: RunConfig | None = None
 ) -> tuple[type[Exchange], MethodConfig]:
-    """Make the checks that need neither the data nor the model, and return the exchange method with its options.
+    """Run the checks that need neither the data nor the model, and return the exchange method with its options.
 
     Args:
         stored: the configuration of the run that the job resumes.
@@ -236,7 +232,7 @@ def check_settings(
         loggers.check(run.run.loggers)
     with locate_errors(loaded, "train"):
         _check_processes(run, method, exchange)
-        # Earlier releases accepted this, and their runs resume with a warning.
+        # Older releases allowed conflicting monitor settings, so such runs may resume with only a warning.
         if (conflict := monitor_conflict(run)) and not (stored and monitor_conflict(stored)):
             raise UserError(conflict)
     return method, exchange
@@ -248,7 +244,7 @@ def build_components(
     encoding: Encoding | None = None,
     stored: RunConfig | None = None,
 ) -> Components:
-    """Make the checks of a job that depend neither on its host nor on its run directory, also for `gosgd validate`.
+    """Build the data, model and regularizers, running all checks that are independent of the host and run directory.
 
     Args:
         encoding, stored: the encoding and the configuration of the run that the job resumes.
@@ -261,7 +257,7 @@ def build_components(
     with locate_errors(loaded, "data"):
         allocated = allocated_memory()
         data = data_of_run(run, encoding)
-        data_bytes = max(0, round(allocated_memory() - allocated, -7))  # rounded, so that the advice is repeatable
+        data_bytes = max(0, round(allocated_memory() - allocated, -7))  # round to 10 MB for reproducible messages
         batches = training_batches(run, data, WorkerId(0, 0), run.run.workers)
     with locate_errors(loaded, "train"):
         _check_batch_size(run, data.batch_size)
@@ -301,13 +297,13 @@ def report_settings(loaded: LoadedConfig[RunConfig], exchange: MethodConfig | No
     """Print the warnings about the configuration, and about the exchange if its options are given."""
     run = loaded.config
     with locate_errors(loaded, "exchange"):
-        of_exchange = [] if exchange is None else list(exchange.with_seed(run.seed).warnings(run.run.workers))
-    for warning in [*of_exchange, *loaded.warnings]:
+        exchange_warnings = [] if exchange is None else list(exchange.with_seed(run.seed).warnings(run.run.workers))
+    for warning in [*exchange_warnings, *loaded.warnings]:
         print_message(f"warning: {warning}")
 
 
 def report_components(run: RunConfig, components: Components, has_checkpoint: bool = False) -> None:
-    """Print what was read from the user's files, and the warnings about the data and the model."""
+    """Print the dataset summary and any warnings about the data and the model."""
     data = components.data
     if data.summary is not None:
         print_message(f"data: {one_line(data.summary)}")
@@ -318,7 +314,7 @@ def report_components(run: RunConfig, components: Components, has_checkpoint: bo
     ]:
         if warning:
             print_message(f"warning: {one_line(warning)}")
-    if has_checkpoint:  # it replaces the initial weights
+    if has_checkpoint:  # the checkpoint replaces the initial weights, so warm-start messages do not apply
         return
     for line in components.warm_start:
         print_message(one_line(line))
@@ -338,8 +334,7 @@ def make_plan(
 ) -> YamlPlan:
     """Check a job by building the data, model and regularizers of its workers.
 
-    A job that resumes a run keeps its stored settings, except those that the user has set. These changes are printed,
-    and so is what was read from the data files.
+    A resumed run keeps its stored settings unless the user overrides them. Changes and a dataset summary are printed.
 
     Args:
         resume: `never`, `auto`, or the directory of an earlier run.
@@ -347,7 +342,7 @@ def make_plan(
         here: number of workers on this host; `run.workers` by default.
         job: shared-memory directory of the job, if it exists already.
         components: the result of `build_components`, if the caller has it.
-        encoding: that of the job, if it is running already.
+        encoding: the job's data encoding, if the job is already running.
 
     Raises:
         UserError: a component cannot be built, an option is out of range, the run directory cannot be used, or the
@@ -360,7 +355,7 @@ def make_plan(
         raise UserError(f"--resume: got {resume}, expected auto, never, or the directory of an earlier run")
     directory.check(resume != NOT_RESUMED)
     gpus = visible_gpus(run)
-    if run.run.device == "cuda" and not gpus:  # otherwise the workers check it, so that this process stays off CUDA
+    if run.run.device == "cuda" and not gpus:  # workers do the full check, to avoid initializing CUDA here
         require_gpu()
     accelerators = gpus > 0
     if encoding is None and resume != NOT_RESUMED:
@@ -373,22 +368,24 @@ def make_plan(
         _check_same_shards(run, directory)
         _check_same_clock(run, directory)
     method_traits = method.supervision(run.exchange.method, exchange)
-    workers_here = here or run.run.workers
-    if workers_here < run.run.workers:
+    local_workers = here or run.run.workers
+    if local_workers < run.run.workers:
         check_one_host(run, "several hosts")
-    started = workers or method_traits.members_on_first_host(workers_here, run.run.workers)
-    needed = _shared_memory_of(run, exchange, flat, method_traits.servers, started, workers_here, accelerators, job)
-    if warning := check_room(needed, job):
+    new_workers = workers or method_traits.members_on_first_host(local_workers, run.run.workers)
+    shm_bytes = _shared_memory_of(
+        run, exchange, flat, method_traits.servers, new_workers, local_workers, accelerators, job
+    )
+    if warning := check_room(shm_bytes, job):
         print_message(warning)
-    check_library_room(library_needs(run, data, workers or workers_here, gpus), needed)
+    check_library_room(library_needs(run, data, workers or local_workers, gpus), shm_bytes)
     try:
-        _check_memory_of(run, components, workers_here, gpus, exact=False)
+        _check_memory_of(run, components, local_workers, gpus, exact=False)
     except UserError:
-        _check_memory_of(run, components, workers_here, gpus, exact=True)
-    open_file_limit.check(workers_here, exchange.message_slots(flat.dimension))
-    load_fence()  # refuses processors for which a library is missing
+        _check_memory_of(run, components, local_workers, gpus, exact=True)
+    open_file_limit.check(local_workers, exchange.message_slots(flat.dimension))
+    load_fence()  # fails early if this CPU architecture needs a memory fence library that is missing
     method_traits.check_host()
-    going_on = resume != NOT_RESUMED
+    is_resuming = resume != NOT_RESUMED
     with locate_errors(loaded):
         criterion = _monitor_criterion(run, data, directory)
     plan = YamlPlan(
@@ -402,70 +399,70 @@ def make_plan(
         method_traits=method_traits,
         limits=limits_of(run.run, run.train.threads),
         workers=run.run.workers,
-        resume=going_on,
+        resume=is_resuming,
         parameters=flat.dimension,
         steps=steps,
         samples=data.batch_size * run.train.grad_accum_steps,
-        shared_memory=needed,
+        shared_memory=shm_bytes,
         accelerators=accelerators,
     )
     if not plan.is_finished():
         directory.check_room(_bytes_of_final_model(run, model, flat), "run.dir")
-    if going_on and not plan.is_finished() and (stored := stored_config(directory)):
+    if is_resuming and not plan.is_finished() and (stored := stored_config(directory)):
         for change in changed_settings(stored, run):
             print(f"{directory.path}: {change}", file=sys.stderr)
     report_components(run, components, has_checkpoint=any(directory.checkpoints.glob("worker-*/step-*")))
-    # Under torchrun this process trains, and a look ahead would advance a stateful schedule.
+    # Skip the exchange warnings under torchrun: this process also trains, and they would advance a stateful schedule.
     report_settings(loaded, exchange if job is None else None)
     return plan
 
 
 def _monitor_criterion(run: RunConfig, data: datasets.Data, directory: RunDirectory) -> Criterion | None:
-    """Return how this job compares models.
+    """Return the criterion for selecting the best model, or None without `train.monitor`.
 
     Raises:
-        UserError: the best model of an earlier job is damaged.
+        UserError: the best model saved by an earlier job is corrupt.
     """
     if run.train.monitor is None:
         return None
     best = stored_best(directory.best)
     lacks_digest = best is not None and not (best.criterion.held_out_digest or recorded_held_out_digest(directory))
-    continues_without = lacks_digest and _has_same_data(run, directory)
-    return criterion_of(run, data, None if continues_without else held_out_digest(run, data))
+    skip_digest = lacks_digest and _has_same_data(run, directory)
+    return criterion_of(run, data, None if skip_digest else held_out_digest(run, data))
 
 
 def _has_same_data(run: RunConfig, directory: RunDirectory) -> bool:
-    """Return whether the data settings, the task and the user's files are those of the last job."""
+    """Return whether the data settings, the task and the user's files are unchanged since the previous job."""
     stored, recorded = stored_config(directory), recorded_digests(directory)
     if stored is None:
         return False
     ignored = {"data": {"batch_size", "eval_batch_size", "loader_workers", "download"}}
-    before, now = (one.model_dump(include={"data", "task"}, exclude=ignored) for one in (stored, run))
+    previous, current = (config.model_dump(include={"data", "task"}, exclude=ignored) for config in (stored, run))
     files = file_digests(run, directory.path)
-    return before == now and all(recorded.get(name, digest).endswith(digest) for name, digest in files.items())
+    return previous == current and all(recorded.get(name, digest).endswith(digest) for name, digest in files.items())
 
 
 def _check_same_shards(run: RunConfig, directory: RunDirectory) -> None:
-    """Refuse to resume if the same `data.partition` would now give the workers other samples."""
+    """Reject a resume if an unchanged `data.partition` would now assign different samples to the workers."""
     partition = split_options(run.data).partition
     if partition is None or isinstance(partition, OwnConfig) or not any(directory.checkpoints.glob("worker-*/step-*")):
         return
     stored = stored_config(directory)
     if stored is None or stored.data.partition != run.data.partition:
         return
-    before, now = (f"{one.run.workers} workers and seed {seed_of(partition, one.seed)}" for one in (stored, run))
-    if now != before:
+    old, new = (f"{config.run.workers} workers and seed {seed_of(partition, config.seed)}" for config in (stored, run))
+    if new != old:
         raise UserError(
-            f"--resume: the data was partitioned with {before}, but this job has {now}; use the original values, or"
+            f"--resume: the data was partitioned with {old}, but this job has {new}; use the original values, or"
             " change data.partition.seed to repartition the data"
         )
 
 
 def _check_same_clock(run: RunConfig, directory: RunDirectory) -> None:
-    """Reject a resume that would join simulated and wall-clock time in one learning curve."""
+    """Reject a resume that would mix simulated and wall-clock time in one learning curve."""
     stored = stored_config(directory)
     if stored is not None and (stored.simulate is None) != (run.simulate is None):
-        got, expected = ("wall-clock" if one.simulate is None else "simulated" for one in (run, stored))
+        got, expected = ("wall-clock" if config.simulate is None else "simulated" for config in (run, stored))
         raise UserError(
             f"--resume: got a job that uses {got} time, expected {expected} time as in {directory.path}; keep that"
             f" run's `simulate` setting, or start a new run with train.init_from={directory.path} to keep the weights"
@@ -483,74 +480,80 @@ def _shared_memory_of(
     exchange: MethodConfig,
     flat: FlatParameters,
     servers: int,
-    started: int,
-    here: int,
+    new_workers: int,
+    local_workers: int,
     accelerators: bool,
     job: ShmDirectory | None,
 ) -> int:
-    """Return the bytes of shared memory that `started` workers need, on a host that has `here` workers in all."""
+    """Return the shared memory in bytes for starting `new_workers` of this host's `local_workers` workers."""
     memory = exchange.message_memory()
-    # Pods have no spare shared memory. If GPU memory turns out to be unusable, the workers refuse the job.
-    tries_gpu_only = memory == "auto" and job is not None and here == run.run.workers
+    # Pods have no spare shared memory, so reserve no host fallback. Workers reject the job if GPU buffers are unusable.
+    tries_gpu_only = memory == "auto" and job is not None and local_workers == run.run.workers
     on_gpu = accelerators and (memory == "device" or tries_gpu_only)
     slots = 0 if on_gpu else exchange.message_slots(flat.dimension)
     blocks = exchange.blocks_of(flat.dimension)
-    return shared_memory(started, run.run.capacity, flat.vector.nbytes, slots, servers, blocks, exchange.publishes)
+    return shared_memory(new_workers, run.run.capacity, flat.vector.nbytes, slots, servers, blocks, exchange.publishes)
 
 
-def _check_memory_of(run: RunConfig, components: Components, here: int, gpus: int, exact: bool) -> None:
+def _check_memory_of(run: RunConfig, components: Components, local_workers: int, gpus: int, exact: bool) -> None:
     """Check that the workers of this host fit into its memory and into its GPUs."""
     exchange, flat, model = components.exchange, components.flat, components.model
     memory = memory_per_worker(run, exchange, flat, model.parameters(), model, exact)
     memory["process"] = process_memory(run, gpus > 0)
     if isinstance(run.data, CustomData):
         memory["custom data"] = run.train.processes * components.data_bytes
-    if here != run.run.workers:
+    if local_workers != run.run.workers:
         received = exchange.receive_buffers(flat.dimension, run.run.workers)
         memory["messages of other hosts"] = received * flat.vector.nbytes // exchange.blocks_of(flat.dimension)
     if gpus:
         on_gpu = round(exchange.copies_on_device(flat.dimension) * flat.vector.nbytes)
-        sharing = 1 if may_have_own_gpu() else here
+        workers_on_gpus = 1 if may_have_own_gpu() else local_workers
         check_gpu_memory(
-            memory | {"weights": memory["weights"] + on_gpu}, sharing, run.train.shard, gpus, run.train.replicate
+            memory | {"weights": memory["weights"] + on_gpu},
+            workers_on_gpus,
+            run.train.shard,
+            gpus,
+            run.train.replicate,
         )
-    # After a join, more workers are here than the job began with.
-    elsewhere = max(0, run.run.workers - here) if exchange.evaluates_other_hosts and run.run.eval_every else 0
+    # After workers join, the local worker count can exceed the initial world size.
+    remote_workers = (
+        max(0, run.run.workers - local_workers) if exchange.evaluates_other_hosts and run.run.eval_every else 0
+    )
     check_memory(
-        with_replicas(memory, run.train.replicate), here, gpus > 0, elsewhere, LAUNCHER_BYTES + components.data_bytes
+        with_replicas(memory, run.train.replicate),
+        local_workers,
+        gpus > 0,
+        remote_workers,
+        LAUNCHER_BYTES + components.data_bytes,
     )
 
 
 def _check_processes(run: RunConfig, method: type[Exchange], exchange: MethodConfig) -> None:
-    """Check that the processes of a worker can train together.
-
-    Raises:
-        UserError: the method or the regularizers do not allow it.
-    """
-    count = run.train.shard
-    if count > 1 and not method.kind.shards:
+    """Raise a `UserError` for unsupported combinations with `train.shard`, `train.replicate` or `train.compile`."""
+    shards = run.train.shard
+    if shards > 1 and not method.kind.shards:
         raise UserError(
-            f"got train.shard {count} with exchange.method {run.exchange.method}, expected"
-            f" {METHODS.listed(lambda kind: kind.shards)}: other methods do not support sharded models"
+            f"got train.shard {shards} with exchange.method {run.exchange.method}, expected"
+            f" {METHODS.listed(lambda traits: traits.shards)}: other methods do not support sharded models"
         )
     if run.train.processes > 1 and exchange.local_patterns():
         raise UserError(
             f"exchange.local needs one process per worker, but got train.{run.train.processes_key}"
             f" {run.train.processes}; set it to 1"
         )
-    if count > 1 and isinstance(exchange, GoSGDConfig):
+    if shards > 1 and isinstance(exchange, GoSGDConfig):
         exchange.check_sharding()
-    if count > 1 and run.regularizers:
+    if shards > 1 and run.regularizers:
         raise UserError(
-            f"got train.shard {count} with regularizers, which need the activations of a whole batch; remove the"
+            f"got train.shard {shards} with regularizers, which need the activations of a whole batch; remove the"
             " regularizers, or set train.shard to 1"
         )
-    if count > 1 and run.train.channels_last:
+    if shards > 1 and run.train.channels_last:
         raise UserError(
-            f"got train.shard {count} with train.channels_last, which FSDP2 does not support; remove one of them"
+            f"got train.shard {shards} with train.channels_last, which FSDP2 does not support; remove one of them"
         )
-    if count > 1 and exchange.trace != "off":
-        raise UserError(f"exchange.trace cannot record a sharded model (shard {count}); set exchange.trace to off")
+    if shards > 1 and exchange.trace != "off":
+        raise UserError(f"exchange.trace cannot record a sharded model (shard {shards}); set exchange.trace to off")
     if run.train.replicate > 1 and not supports_replication(method):
         raise UserError(
             f"got train.replicate {run.train.replicate} with exchange.method {run.exchange.method}, which needs one"
