@@ -1,1 +1,1 @@
-"""`gosgd.train`: a YAML job that a script or a notebook starts."""
+"""`gosgd.train`: launches a YAML job from a script or notebook."""

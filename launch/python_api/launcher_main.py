@@ -1,6 +1,6 @@
 """Entry point of the launcher that `gosgd.train` starts: `launcher_main FOLDER`.
 
-The folder has the request, and receives the outcome.
+The launcher reads request.json from FOLDER and writes outcome.json to it.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ if TYPE_CHECKING:
     from gosgd.launch.python_api.requested_run import RequestedRun
 
 CALLER = "GOSGD_CALLER"
-"""Environment variable with the id of the process that has called `gosgd.train`."""
+"""Environment variable with the PID of the process that called `gosgd.train`."""
 REQUEST, OUTCOME = "request.json", "outcome.json"
 
 
 class Request(NamedTuple):
-    """The arguments of `gosgd train`, and the directories that have stored objects."""
+    """The arguments for `gosgd train`, and the directories to search for pickled user objects."""
 
     config: str
     overrides: list[str]
@@ -39,7 +39,7 @@ class Request(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """The directory of the finished run, or the message of an error."""
+    """The finished run's directory, or an error message (`mistake` for invalid input, `failure` for a failed run)."""
 
     directory: str = ""
     mistake: str = ""
@@ -47,11 +47,11 @@ class Outcome(NamedTuple):
 
 
 def main(folder: Path) -> None:
-    """Run the requested job. If the caller dies, the workers save and leave, as after SIGTERM."""
+    """Run the requested job. If the caller dies, the workers checkpoint and exit, as on SIGTERM."""
     process_setup.ensure_utf8_mode()
     process_setup.restore_python_path()
     process_setup.restore_standard_streams()
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the caller may ignore it
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # SIG_IGN may have been inherited from the caller
     process_setup.prctl(process_setup.PR_SET_PDEATHSIG, signal.SIGTERM)
     try:
         if _has_caller():
@@ -79,13 +79,13 @@ def _outcome_of(request: Request) -> Outcome:
 
 
 def _train(request: Request) -> Path:
-    """Run the job to its end, and return its run directory."""
+    """Run the job to completion and return its run directory."""
     for directory in request.searched:
         stored_objects.search_in(Path(directory))
 
     @functools.cache
     def requested() -> RequestedRun:
-        from gosgd.launch.python_api.requested_run import RequestedRun  # after the start of the fork server
+        from gosgd.launch.python_api.requested_run import RequestedRun  # import only after the fork server starts
 
         return RequestedRun(request.config, request.overrides, request.workers, request.resume)
 

@@ -1,4 +1,4 @@
-"""Runs the launcher of `gosgd.train` as a child, shows its output, and stops it at an interrupt.
+"""Runs the `gosgd.train` launcher in a subprocess, forwards its output, and stops it on KeyboardInterrupt.
 
 A launcher handles signals, forks, and seeds the random generators. None of that may happen in a notebook's kernel.
 """
@@ -26,7 +26,7 @@ _POLL_S = 0.1
 
 
 def run_launcher(folder: Path) -> int:
-    """Return the exit code of the launcher for a request. It has ended also if this raises an exception."""
+    """Run the launcher on the request in `folder` and return its exit code. The launcher never outlives this call."""
     with contextlib.ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
         shows_bar = "ipykernel" in sys.modules or (sys.stderr is not None and sys.stderr.isatty())
@@ -38,25 +38,25 @@ def run_launcher(folder: Path) -> int:
             stdout=stdout,
             stderr=stderr,
             env=os.environ | python_path() | {launcher_main.CALLER: str(os.getpid())},
-            start_new_session=True,  # an interrupt must reach it once, whether it went to this process or its group
+            start_new_session=True,  # so that Ctrl-C reaches the launcher only once, forwarded by this process
         )
         try:
             _show_output(process, selector)
         finally:
             while process.poll() is None:
-                with contextlib.suppress(KeyboardInterrupt):  # at its second signal, the launcher kills the workers
+                with contextlib.suppress(KeyboardInterrupt):  # a second signal makes the launcher kill the workers
                     process.terminate()
                     _show_output(process, selector)
         return process.returncode
 
 
 def in_python_terms(text: str) -> str:
-    """Replace the option that the launcher's messages recommend by the argument of `gosgd.train`."""
+    """Rewrite command-line flags in a launcher message as `gosgd.train` arguments."""
     return text.replace("--resume auto", 'resume="auto"')
 
 
 def _open_terminal() -> tuple[int, int]:
-    """Return both ends of a terminal, on which the launcher draws its progress bar."""
+    """Open a pseudo-terminal for the launcher's progress bar, and return its (read, write) descriptors."""
     reader, writer = os.openpty()
     tty.setraw(writer)
     columns, lines = shutil.get_terminal_size()
@@ -65,10 +65,10 @@ def _open_terminal() -> tuple[int, int]:
 
 
 def _channel(
-    stream: TextIO, ends: tuple[int, int], selector: selectors.BaseSelector, stack: contextlib.ExitStack
+    stream: TextIO, descriptors: tuple[int, int], selector: selectors.BaseSelector, stack: contextlib.ExitStack
 ) -> int:
-    """Return the descriptor whose output goes to a stream of Python. That of a notebook is not a file."""
-    reader, writer = ends
+    """Return a descriptor whose output is forwarded to `stream`. Notebook streams cannot be inherited directly."""
+    reader, writer = descriptors
     stack.callback(os.close, reader)
     stack.callback(os.close, writer)
     selector.register(reader, selectors.EVENT_READ, (stream, codecs.getincrementaldecoder("utf-8")("replace")))
@@ -76,13 +76,13 @@ def _channel(
 
 
 def _show_output(process: subprocess.Popen[bytes], selector: selectors.BaseSelector) -> None:
-    """Copy the output of the launcher until it has ended."""
+    """Forward the launcher's output until it exits."""
     while True:
         has_ended = process.poll() is not None
         ready = selector.select(0 if has_ended else _POLL_S)
         if has_ended and not ready:
             return
-        for key, _ in sorted(ready, key=lambda event: event[0].fd):  # the bar comes before the summary
+        for key, _ in sorted(ready, key=lambda event: event[0].fd):  # stderr (progress bar) before stdout (summary)
             stream, decoder = key.data
             text = decoder.decode(os.read(key.fd, 1 << 16))
             with contextlib.suppress(OSError, ValueError):  # a closed terminal does not end the training

@@ -1,4 +1,4 @@
-"""Gives Python objects names that workers can resolve; see `gosgd.configs.stored_objects`."""
+"""Pickles Python objects under import paths that workers can resolve; see `gosgd.configs.stored_objects`."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from gosgd.utils.atomic_files import private_folder
 _DIGEST_LENGTH = 10
 _OF_CODE = ("code", "consts", "names", "varnames", "freevars", "argcount", "kwonlyargcount", "flags", "exceptiontable")
 _INCIDENTAL = re.compile(r"_cloudpickle_submodules|__(file|firstlineno|slotnames|signature|pydantic_(?!fields__)\w+)__")
-"""Entries of functions and classes that depend on their place in a file, on addresses, or on earlier use."""
+"""Attributes left out of digests, because they depend on source location, memory addresses or cached state."""
 
 
 class ObjectStore:
-    """Writes the objects of one configuration to the folder objects/ of a directory."""
+    """Stores the Python objects referenced by a configuration in `directory`/objects."""
 
     def __init__(self, directory: Path) -> None:
         self._folder = directory / stored_objects.FOLDER
@@ -37,8 +37,8 @@ class ObjectStore:
         """Return `module:name` for an object, which is stored unless workers can import it."""
         if path := _import_path(value):
             return path
-        named = value.func if isinstance(value, functools.partial) else value
-        title = "matrix" if isinstance(value, np.ndarray) else getattr(named, "__name__", type(named).__name__)
+        unwrapped = value.func if isinstance(value, functools.partial) else value
+        title = "matrix" if isinstance(value, np.ndarray) else getattr(unwrapped, "__name__", type(unwrapped).__name__)
         name = f"{re.sub('[^A-Za-z0-9_]', '', title)}_{digest(value)}"
         stem = private_folder(self._folder) / name
         if isinstance(value, np.ndarray):
@@ -47,47 +47,46 @@ class ObjectStore:
             with stem.with_suffix(stored_objects.PICKLE_SUFFIX).open("wb") as file:
                 _CopyingPickler(file, self._identity).dump(value)
             with contextlib.suppress(OSError, TypeError):  # Python does not keep the source of every object
-                stem.with_suffix(".txt").write_text(inspect.getsource(named), encoding="utf-8")
+                stem.with_suffix(".txt").write_text(inspect.getsource(unwrapped), encoding="utf-8")
         return f"{stored_objects.MODULE}:{name}"
 
 
 def digest(value: Any) -> str:
     """Return a digest of an object's code and of all values that it uses.
 
-    Reports group runs by their configuration. So the digest must change with the object, but not with the process that
-    has defined it, as the bytes of its pickle do.
+    Reports group runs by configuration, so the digest must be stable across processes, unlike a regular pickle.
     """
-    found = hashlib.sha256()
-    _CanonicalPickler(SimpleNamespace(write=found.update)).dump(value)
-    return found.hexdigest()[:_DIGEST_LENGTH]
+    hasher = hashlib.sha256()
+    _CanonicalPickler(SimpleNamespace(write=hasher.update)).dump(value)
+    return hasher.hexdigest()[:_DIGEST_LENGTH]
 
 
 def _import_path(value: Any) -> str | None:
     module, name = getattr(value, "__module__", ""), getattr(value, "__qualname__", "")
-    found = sys.modules.get(module)
-    if module == "__main__" or getattr(found, "__spec__", None) is None:
+    resolved = sys.modules.get(module)
+    if module == "__main__" or getattr(resolved, "__spec__", None) is None:
         return None
     for part in name.split("."):
-        found = getattr(found, part, None)
-    return f"{module}:{name}" if found is value else None
+        resolved = getattr(resolved, part, None)
+    return f"{module}:{name}" if resolved is value else None
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Can replace the random id by which cloudpickle recognizes a class that it has pickled by value."""
+    """Pickler with a hook to replace the random ID that cloudpickle assigns to classes pickled by value."""
 
     def class_id(self, original: str) -> str:
         return original
 
     def reducer_override(self, value: Any) -> Any:
         reduced = super().reducer_override(value)
-        if not isinstance(value, type) or reduced is NotImplemented or len(reduced) == 2:  # pickled by its name
+        if not isinstance(value, type) or reduced is NotImplemented or len(reduced) == 2:  # pickled by reference
             return reduced
-        make, (*definition, identity, extra), *state = reduced
-        return (make, (*definition, self.class_id(identity), extra), *state)
+        constructor, (*definition, identity, extra), *state = reduced
+        return (constructor, (*definition, self.class_id(identity), extra), *state)
 
 
 class _CopyingPickler(_Pickler):
-    """Stores classes as new ones.
+    """Pickles classes under new IDs, so that unpickling creates a copy of each class.
 
     Otherwise `load_model()` would replace the methods of the user's class, which would then ignore later changes of the
     notebook's variables.
@@ -102,14 +101,14 @@ class _CopyingPickler(_Pickler):
 
 
 class _CanonicalPickler(_Pickler):
-    """Writes the same bytes for the same definition in any process. They cannot be loaded."""
+    """Deterministic pickler for hashing: equal definitions give equal bytes in any process. Output is not loadable."""
 
     def class_id(self, original: str) -> str:
         return ""
 
     def persistent_id(self, value: Any) -> Any:
-        """Return what is written in place of a value, or None for the value itself."""
-        if type(value) is str:  # pickle writes a reference for an identical string, but not for an equal one
+        """Return a canonical substitute for `value`, or None to pickle it normally."""
+        if type(value) is str:  # pickle memoizes strings by identity, so make equal strings identical
             return sys.intern(value)
         if type(value) in (set, frozenset):
             return sorted(value, key=repr)
@@ -118,7 +117,7 @@ class _CanonicalPickler(_Pickler):
         if isinstance(value, CodeType):
             return [getattr(value, f"co_{name}", None) for name in _OF_CODE]
         if isinstance(value, torch.Tensor) and not torch.nn.parameter.is_lazy(value) and value.layout == torch.strided:
-            content = value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy()  # its pickle has an address
+            content = value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy()  # pickles embed addresses
             return [str(value.dtype), list(value.shape), value.requires_grad, content]
         return None
 

@@ -1,4 +1,4 @@
-"""Turns the Python values of a configuration into those of YAML."""
+"""Converts the Python objects in a configuration to YAML-serializable values."""
 
 from __future__ import annotations
 
@@ -24,11 +24,7 @@ _OF_MAIN = re.compile(r"(?<![\w.])__main__:[\w.]+")
 
 
 def plain_overrides(overrides: Iterable[str] | Mapping[str, Any], store: ObjectStore) -> list[str]:
-    """Return overrides as `KEY=VALUE` texts.
-
-    Raises:
-        UserError: one of them cannot be given to workers.
-    """
+    """Convert overrides to `KEY=VALUE` strings. Raise `UserError` if a value cannot be sent to the workers."""
     if isinstance(overrides, Mapping):
         return [f"{key}={dump_value(plain(value, str(key), store))}" for key, value in overrides.items()]
     texts = []
@@ -40,15 +36,15 @@ def plain_overrides(overrides: Iterable[str] | Mapping[str, Any], store: ObjectS
 
 
 def plain(value: Any, key: str, store: ObjectStore) -> Any:
-    """Return the value of a dotted key as YAML can hold it. Components become `module:name`.
+    """Convert the value of a dotted config key to YAML-serializable form. Components become `module:name`.
 
     Raises:
-        UserError: it contains an object that is no component, or that cannot be pickled.
+        UserError: the value contains an object that is not a component or cannot be pickled.
     """
     if value is None or type(value) in (bool, int, float):
         return value
-    if isinstance(value, str):  # the main module of a worker is another one
-        return _OF_MAIN.sub(lambda found: _path_of(import_object(found[0]), key, store), str.__str__(value))
+    if isinstance(value, str):  # resolve `__main__:name` here, because workers have a different `__main__`
+        return _OF_MAIN.sub(lambda match: _path_of(import_object(match[0]), key, store), str.__str__(value))
     if isinstance(value, os.PathLike):
         return os.fsdecode(value)
     if re.fullmatch(_IMPORTED, key) or (key == "simulate.step_time" and callable(value)):
@@ -80,12 +76,12 @@ def _path_of(value: Any, key: str, store: ObjectStore) -> str:
         except (TypeError, ValueError) as error:
             raise UserError(f"{key}: got {value!r:.60}, expected a function or a matrix of numbers: {error}") from None
     if has_graphs:  # a graph caches its views, which would change its digest
-        value = [one.copy() if is_networkx_graph(one) else one for one in entries]
+        value = [entry.copy() if is_networkx_graph(entry) else entry for entry in entries]
     try:
         return store.path_of(value)
     except OSError:
         raise
-    except Exception as error:  # each type has its own way to refuse
+    except Exception as error:  # pickling can raise any exception type
         raise UserError(
             f"{key}: got {value!r:.60}, which cannot be sent to the workers ({error}); create that value inside the"
             " function, or move the function into a module"

@@ -14,11 +14,7 @@ from gosgd.utils.errors import UserError
 
 
 class RequestedRun:
-    """A run before and after its job.
-
-    Raises:
-        UserError: the configuration is invalid.
-    """
+    """Records a run directory's state before launch, in order to verify the result afterwards."""
 
     def __init__(self, config: str, overrides: Sequence[str], workers: int | None, resume: str) -> None:
         self.program = YamlJobDefinition(config=config, overrides=overrides, workers=workers, resume=resume)

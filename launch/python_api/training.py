@@ -36,8 +36,8 @@ def train(
 ) -> Run:
     """Train on this machine as `gosgd train` does, and return the finished run.
 
-    Wherever YAML takes `module:name`, a dictionary may have the function or class itself, also one from a notebook's
-    cell. `exchange.schedule` may also be an array.
+    Wherever YAML accepts `module:name`, a dictionary may contain the function or class itself, even one defined in a
+    notebook cell. `exchange.schedule` may also be an array.
 
     Args:
         config: the name of a recipe, a YAML file, or its content as a dictionary.
@@ -48,7 +48,7 @@ def train(
     Raises:
         ValueError: the configuration is invalid.
         RunFailedError: the job has failed, or a signal to its processes has stopped it.
-        KeyboardInterrupt: after an interrupt, once the workers have saved and ended. A second one kills them.
+        KeyboardInterrupt: on Ctrl-C, after the workers have saved a checkpoint and exited. A second Ctrl-C kills them.
     """
     _check_caller()
     if workers is not None and not isinstance(workers, numbers.Integral):
@@ -70,11 +70,11 @@ def train(
             raise RunFailedError(f"the launcher of the job {describe_exit(code)}; see its output above")
         outcome = Outcome(*json.loads((folder / OUTCOME).read_text()))
     if outcome.mistake:
-        without_file = re.sub(rf"{re.escape(str(folder / _CONFIG))}(:\d+)?", "config", outcome.mistake)
-        raise UserError(in_python_terms(without_file))
+        message = re.sub(rf"{re.escape(str(folder / _CONFIG))}(:\d+)?", "config", outcome.mistake)
+        raise UserError(in_python_terms(message))
     if outcome.failure:
         raise RunFailedError(in_python_terms(outcome.failure))
-    stored_objects.search_in(Path(outcome.directory))  # so that the run's `config` can be trained again
+    stored_objects.search_in(Path(outcome.directory))  # so that the run's `config` can be passed to train() again
     return open_run(outcome.directory)
 
 
@@ -92,7 +92,7 @@ def _check_caller() -> None:
 
 
 def _source(config: Any, folder: Path, store: ObjectStore) -> str:
-    """Return the recipe or the file of a configuration. A dictionary becomes a file in the folder."""
+    """Return the recipe name or path for `config`. A dictionary is first written to a YAML file in `folder`."""
     if isinstance(config, str | os.PathLike):
         return os.fsdecode(config)
     if not isinstance(config, Mapping):
