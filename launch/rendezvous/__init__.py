@@ -1,1 +1,1 @@
-"""Where a job starts: on this host, in a running job, at an address that hosts join, or under torchrun."""
+"""Launch modes and rendezvous: single-host jobs, joining a running job, elastic multi-host jobs, and torchrun."""

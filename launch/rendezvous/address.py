@@ -1,4 +1,4 @@
-"""The address of a job, at which one process serves torch's store."""
+"""A job's rendezvous address, where one process serves a `TCPStore`."""
 
 from __future__ import annotations
 
@@ -19,14 +19,7 @@ class Address(NamedTuple):
 
     @classmethod
     def parse(cls, text: str, option: str) -> Address:
-        """Read `HOST:PORT`, or `[HOST]:PORT` for IPv6.
-
-        Args:
-            option: of the command line, for messages.
-
-        Raises:
-            UserError: the text has another form, or does not name one host.
-        """
+        """Parse `HOST:PORT`, or `[HOST]:PORT` for IPv6. A malformed or wildcard address raises `UserError`."""
         match = _FORM.fullmatch(text)
         if match is None or not 0 < int(match["port"]) < 1 << 16:
             raise UserError(
@@ -45,5 +38,4 @@ class Address(NamedTuple):
 
 
 def is_address(text: str) -> bool:
-    """Return whether a text has the form HOST:PORT."""
     return _FORM.fullmatch(text) is not None

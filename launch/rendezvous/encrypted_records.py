@@ -1,4 +1,4 @@
-"""Records at the address of a job, which contain its configuration and are therefore encrypted."""
+"""Encrypts the records in the rendezvous store, because they contain the job's configuration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lets hosts wait for one that downloads or lists its data, however long that takes, but not for one that has died."""
+"""Startup heartbeats, so that hosts wait indefinitely for slow data preparation but time out on a dead host."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _NOTICE_S = 60.0
 
 @contextlib.contextmanager
 def heartbeat(hosts: Hosts | None, rank: int) -> Iterator[None]:
-    """Show the other hosts, if there are any, that this rank is alive during the block."""
+    """Publish heartbeats for this rank while the context is active. Does nothing in a single-host job."""
     done = threading.Event()
 
     def beat() -> None:
@@ -40,23 +40,23 @@ def heartbeat(hosts: Hosts | None, rank: int) -> Iterator[None]:
 
 
 def get_while_alive(hosts: Hosts, name: str, writer: int) -> Any:
-    """Wait for a record for as long as the rank that will write it has a heartbeat.
+    """Wait for a store record for as long as the `writer` rank keeps sending heartbeats.
 
     Raises:
-        TimeoutError: that rank has been silent for `PATIENCE_S`, or the store is lost.
+        TimeoutError: no heartbeat arrived for `PATIENCE_S`, or the store is unreachable.
     """
-    start_time = heard_at = time.monotonic()
-    key, last_beat, has_explained = f"heartbeat/{writer}", None, False
-    # A blocking wait would lock the connection to the store, which this rank's own heartbeat needs.
-    with contextlib.suppress(DistError):  # `get` explains a lost store
+    start_time = last_beat_time = time.monotonic()
+    key, last_beat, notice_printed = f"heartbeat/{writer}", None, False
+    # Poll, because a blocking wait would hold the store connection that this rank's heartbeat thread also uses.
+    with contextlib.suppress(DistError):  # the final `get` reports an unreachable store
         while not hosts.has(name):
             now = time.monotonic()
             if hosts.has(key) and (beat := hosts.get(key, PATIENCE_S)) != last_beat:
-                last_beat, heard_at = beat, now
-            if now - heard_at > PATIENCE_S:
+                last_beat, last_beat_time = beat, now
+            if now - last_beat_time > PATIENCE_S:
                 raise TimeoutError(f"worker {writer}'s host has not answered within {PATIENCE_S:.0f} s")
-            if now - start_time > _NOTICE_S and not has_explained:
-                has_explained = True
+            if now - start_time > _NOTICE_S and not notice_printed:
+                notice_printed = True
                 print_message(f"waiting for worker {writer}'s host, which is preparing the data and the model")
             time.sleep(_POLL_S)
     return hosts.get(name, PATIENCE_S)

@@ -1,4 +1,4 @@
-"""The part of a job on several hosts that the supervisor of one host runs."""
+"""One host's membership in a multi-host job."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from gosgd.launch.supervisor.job_spec import JobSpec
 
 
 class RanksLostError(RunFailedError):
-    """The job has given the ranks of this host to another one."""
+    """This host's ranks were reassigned to another host."""
 
 
 class HostMembership(JobMembership):
-    """Base class of the memberships whose workers find those of other hosts through a relay.
+    """Base class for multi-host memberships, in which workers discover remote peers through a `Relay`.
 
     Args:
-        relay: connects this host with the others; None if the job has no others.
+        relay: this host's connection to the rendezvous store; None in a single-host job.
     """
 
     def __init__(self, plan: JobSpec, relay: Relay | None) -> None:
@@ -28,18 +28,17 @@ class HostMembership(JobMembership):
 
     @property
     def is_whole_job(self) -> bool:
-        """Whether the job has no other hosts."""
         return self._relay is None
 
     def _connect(self, job: ShmDirectory, key: bytes, elastic: bool, interface: str | None) -> None:
-        """Tell the workers about the other hosts, after the relay has claimed the ranks."""
+        """Write the host file for the workers and start the relay. The relay must already have claimed the ranks."""
         assert self._relay is not None
         generations = [self._relay.host_table.ranks[rank].generations for rank in self.ranks]
         HostFile(key.hex(), list(self.ranks), generations, elastic, interface).write(job)
         self._relay.start(job, self._plan.liveness_reports(job))
 
     def news(self) -> list[str]:
-        """Return lines about hosts that have come or gone.
+        """Return pending messages about hosts that joined or left.
 
         Raises:
             RanksLostError: this host is no longer a part of the job.
@@ -48,15 +47,14 @@ class HostMembership(JobMembership):
             return []
         if self._relay.replaced:
             raise RanksLostError("this host was unreachable, and the job has given its ranks to another host")
-        news = self._relay.news
-        return [news.popleft() for _ in range(len(news))]
+        messages = self._relay.news
+        return [messages.popleft() for _ in range(len(messages))]
 
     def other_hosts(self) -> list[HostDiagnosis]:
-        """Return what is known about the ranks of the other hosts."""
         return [] if self._relay is None else self._relay.diagnoses()
 
     def leave(self) -> list[int]:
-        """Leave the job. Return the ranks of the workers that continue, on this host or on others."""
+        """Leave the job, and return the ranks of the workers that are still running on any host."""
         if self._relay is None:
             return super().leave()
         summary = None if self._job is None else self._plan.directory.read_summary()

@@ -1,4 +1,4 @@
-"""The record in which each supervisor tells the others about its host."""
+"""The host status record that each supervisor publishes to the rendezvous store."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 
 
 class WorkerStatus(BaseModel):
-    """The newest member of a rank.
+    """The status of a rank's most recent worker process.
 
     Attributes:
-        state: the name of its `State` in lower case, or `dead` if its process has ended without leaving.
-        steps: local steps that it has made.
-        finished: whether it makes no more steps.
-        mass: the fraction of the job's mass that it holds, judged by the first block of the weights.
-        messages: number of messages that it has sent.
-        quiet_s: seconds since its state, its steps or its messages were seen to change.
-        part: its samples in its last step, if the workers divide one batch.
-        step: local steps that its weights contain.
+        state: the lowercase `State` name, or `dead` if the process exited without leaving the job.
+        steps: local steps taken since the process started.
+        finished: whether the worker has stopped training.
+        mass: the worker's fraction of the total push-sum mass, measured on the first weight block.
+        messages: number of messages sent.
+        quiet_s: seconds since the state, step count or message count last changed.
+        part: the worker's batch size in its last step, if the workers split a global batch.
+        step: total local steps applied to the worker's weights.
     """
 
     rank: int
@@ -41,20 +41,20 @@ class WorkerStatus(BaseModel):
 
 
 class HostStatus(BaseModel):
-    """A host at one moment.
+    """A snapshot of one host's state.
 
     Attributes:
-        beat: number of records that the host has written. Others notice its loss when the number stops growing.
-        time: of the host's clock, in seconds since 1970.
-        edition: number of changes of the records that the workers of the host have written for other hosts.
-        answers: the recent challenges of hosts that want to join. They prove that this record is new.
-        job_steps: steps of all workers of the job together, as far as the host knows them.
-        length: steps of the job for each founder, or 0 while a script has not told them.
-        training_s: seconds since the job began to train, or 0 before. Unlike a time, it needs no common clock.
-        given_up: ranks of founders of this host that will not start.
-        ending: whether a worker of this host has made all its steps.
-        diagnosis: where its ranks are.
-        running: see `LivenessReports.find_local`.
+        beat: heartbeat counter. Other hosts detect a host failure when it stops increasing.
+        time: Unix timestamp from the host's clock.
+        edition: version number of the records that this host's workers publish for other hosts.
+        answers: recent challenge nonces from joining hosts, echoed to prove that this status is fresh.
+        job_steps: total steps of all workers in the job, as known to this host.
+        length: planned steps per initial worker, or 0 until a script reports them.
+        training_s: seconds since training started, or 0 before that. A duration needs no synchronized clocks.
+        given_up: ranks of this host's initial workers that will never start.
+        ending: whether a worker on this host has completed all its steps.
+        diagnosis: the states of this host's ranks, for hang detection.
+        running: the live processes on this host; see `LivenessReports`.
     """
 
     beat: int
@@ -72,7 +72,7 @@ class HostStatus(BaseModel):
 
 
 class WorkerWatch:
-    """Reads the status of the workers of this host, and remembers when each has last changed."""
+    """Reads the status of this host's workers, and tracks when each status last changed."""
 
     def __init__(self, members: JobMembers, view: JobView) -> None:
         self._members = members
@@ -80,30 +80,30 @@ class WorkerWatch:
         self._last_changes: dict[int, tuple[object, float]] = {}
 
     def statuses(self) -> list[WorkerStatus]:
-        """Return the status of the newest member of every rank."""
-        return [self._status(member) for member in self._view.members()]
+        """Return the status of each rank's most recent worker process."""
+        return [self._status(worker_id) for worker_id in self._view.members()]
 
-    def _status(self, member: WorkerId) -> WorkerStatus:
-        status = self._view.status(member)
-        dead = not status.gone and self._view.dead(member)
-        messages = sent_messages(self._members.open(member), self._members.capacity, self._members.blocks)
+    def _status(self, worker_id: WorkerId) -> WorkerStatus:
+        status = self._view.status(worker_id)
+        dead = not status.gone and self._view.dead(worker_id)
+        messages = sent_messages(self._members.open(worker_id), self._members.capacity, self._members.blocks)
         return WorkerStatus(
-            rank=member.rank,
-            generation=member.generation,
+            rank=worker_id.rank,
+            generation=worker_id.generation,
             state="dead" if dead else State(status.state).name.lower(),
             steps=status.process_steps,
             finished=status.finished,
             mass=status.held_mass * self._members.blocks / TOTAL,
             messages=messages,
-            quiet_s=self._seconds_unchanged(member.rank, (member, status.state, status.process_steps, messages)),
+            quiet_s=self._seconds_unchanged(worker_id.rank, (worker_id, status.state, status.process_steps, messages)),
             part=status.part,
             step=status.step,
         )
 
     def _seconds_unchanged(self, rank: int, values: object) -> float:
         now = time.monotonic()
-        before, changed_at = self._last_changes.get(rank, (None, now))
-        if values != before:
+        previous, changed_at = self._last_changes.get(rank, (None, now))
+        if values != previous:
             changed_at = now
         self._last_changes[rank] = (values, changed_at)
         return now - changed_at

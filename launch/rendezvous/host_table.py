@@ -1,4 +1,4 @@
-"""The hosts of a job and their ranks. All supervisors change this one record atomically, and each keeps a copy."""
+"""The table of a job's hosts and their ranks. Supervisors update it atomically in the store and each keep a copy."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pydantic import BaseModel
 
 
 class RankUse(BaseModel):
-    """The last use of a rank.
+    """The most recent assignment of a rank to a host.
 
     Attributes:
-        host: id of the host that has the rank or had it last.
-        generations: one more than the newest generation that a member of this rank is known to have had.
+        host: ID of the rank's current or last owner.
+        generations: the rank's highest known generation (restart count) plus one.
     """
 
     host: str
@@ -23,10 +23,10 @@ class HostTable(BaseModel):
     """The hosts of a job and their ranks.
 
     Attributes:
-        version: number of changes. Of two copies the one with the higher number is newer.
-        hosts: the name of each host by its id. A host gets a new id whenever it joins.
-        ranks: the ranks that have been used.
-        finished: whether the job has made all its steps.
+        version: incremented on every change, so the copy with the higher version is newer.
+        hosts: host names by host ID. A host gets a new ID each time it joins.
+        ranks: the latest assignment of every rank used so far.
+        finished: whether the job has completed all its steps.
     """
 
     version: int = 0
@@ -35,28 +35,28 @@ class HostTable(BaseModel):
     finished: bool = False
 
     def ranks_of(self, host: str) -> list[int]:
-        """Return the ranks that a host has, or that no other host has got since it left."""
-        return sorted(rank for rank, use in self.ranks.items() if use.host == host)
+        """Return a host's ranks. For a host that has left, these are the ranks not yet reassigned."""
+        return sorted(rank for rank, assignment in self.ranks.items() if assignment.host == host)
 
     def free_ranks(self, capacity: int) -> list[int]:
-        """Return the ranks below `capacity` that no host of the job has, in ascending order."""
-        taken = {rank for rank, use in self.ranks.items() if use.host in self.hosts}
+        """Return the unassigned ranks below `capacity` in ascending order."""
+        taken = {rank for rank, assignment in self.ranks.items() if assignment.host in self.hosts}
         return [rank for rank in range(capacity) if rank not in taken]
 
     def add(self, host: str, name: str, ranks: Sequence[int]) -> None:
-        """Give ranks to a host. Hosts that had any of them are removed."""
+        """Assign ranks to a host, removing their previous owners from the table."""
         for rank in ranks:
-            use = self.ranks.setdefault(rank, RankUse(host=host, generations=0))
-            self.remove(use.host)
-            use.host = host
+            assignment = self.ranks.setdefault(rank, RankUse(host=host, generations=0))
+            self.remove(assignment.host)
+            assignment.host = host
         self.hosts[host] = name
 
     def remove(self, host: str) -> None:
-        """Remove a host, so that others can get its ranks."""
+        """Remove a host, which frees its ranks."""
         self.hosts.pop(host, None)
 
     def count_generations(self, generations: Mapping[int, int]) -> None:
-        """Take note of the members that ranks have had. Later members must have higher generations."""
+        """Raise each rank's generation count, so that a later worker with that rank never reuses a generation."""
         for rank, count in generations.items():
             if rank in self.ranks:
                 self.ranks[rank].generations = max(self.ranks[rank].generations, count)

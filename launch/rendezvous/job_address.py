@@ -1,4 +1,4 @@
-"""The records at the address of a job: its description for hosts that want to join, and the proof that it runs."""
+"""Job discovery at a rendezvous address: publishes the job description and verifies that the job is alive."""
 
 from __future__ import annotations
 
@@ -20,29 +20,29 @@ from gosgd.utils.errors import UserError
 _PREFIX = "gosgd-job"
 _JOB = "job"
 _ANSWER_S = 10.0
-"""Time in which a host of a running job answers a challenge."""
+"""Timeout for a running job to respond to a liveness challenge."""
 _CHALLENGES_KEPT = 32
 _POLL_S = 0.05
 
 
 class NoJobError(UserError):
-    """No job that can be joined runs at an address."""
+    """No joinable job is running at the address."""
 
 
 def key_for(purpose: str, secret: str | None = None) -> bytes:
-    """Derive a key from a secret, by default the user's.
+    """Derive a purpose-specific key from `secret`, which defaults to the user's secret.
 
-    The key does not depend on the address, for which hosts may have other names.
+    The key is independent of the rendezvous address, because hosts may refer to that address by different names.
     """
-    given = {} if secret is None else {SECRET: secret}
-    return job_key({**os.environ, **given, "TORCHELASTIC_RUN_ID": purpose, "MASTER_ADDR": "", "MASTER_PORT": ""})
+    secret_env = {} if secret is None else {SECRET: secret}
+    return job_key({**os.environ, **secret_env, "TORCHELASTIC_RUN_ID": purpose, "MASTER_ADDR": "", "MASTER_PORT": ""})
 
 
 class JobAddress:
-    """The records at the address of a job, all of which are encrypted.
+    """Reads and writes the encrypted job records at a rendezvous address.
 
     Args:
-        secret: of the job, if it is not the user's.
+        secret: the job's secret; defaults to the user's secret.
 
     Raises:
         UserError: the secret is unusable, or a package is missing.
@@ -54,18 +54,14 @@ class JobAddress:
         check_encryption()
 
     def announce(self, job: JobDescription) -> None:
-        """Make a new job the one at this address.
-
-        Raises:
-            StoreLostError: the store does not answer.
-        """
+        """Publish `job` as the current job at this address. Raise `StoreLostError` if the store is unreachable."""
         self.client.use(lambda store: self._records(store).put(_JOB, job.model_dump(mode="json")))
 
     def records_of(self, job: JobDescription, store: Store) -> Records:
-        """Return the records of a job that this host is a part of, and announce the job again if the store is new.
+        """Return the job's records, republishing its description if the store has restarted empty.
 
         Raises:
-            StoreLostError: the store has begun to serve another job.
+            StoreLostError: the store now serves a different job.
         """
         records = self._records(store)
         stored = records.read(_JOB)
@@ -76,15 +72,15 @@ class JobAddress:
         return self._records(store, job)
 
     def find_job(self, patience_s: float) -> JobDescription:
-        """Return the job at this address, after one of its hosts has proven that it is running now.
+        """Return the job at this address, once one of its hosts has answered a liveness challenge.
 
         Args:
-            patience_s: time in which the hosts of a running job may fill a store that is new.
+            patience_s: how long to wait for a running job's hosts to repopulate a restarted store.
 
         Raises:
-            NoJobError: there is none, or it has ended.
-            UserError: it has another secret or another version.
-            StoreLostError: the store does not answer.
+            NoJobError: no job was started here, or the job has ended.
+            UserError: the job uses a different secret or package version.
+            StoreLostError: the store is unreachable.
         """
         deadline = time.monotonic() + patience_s
         while (job := self.client.use(self._read_job)) is None:
@@ -100,12 +96,12 @@ class JobAddress:
         return job
 
     def read_hosts(self) -> tuple[JobDescription, HostTable, dict[str, HostStatus]]:
-        """Return the job at this address, its roster, and the last status of each host by its id.
+        """Return the job description, the host table, and each host's latest status by host ID.
 
         Raises:
-            NoJobError: no job has begun here.
-            UserError: it has another secret or another version.
-            StoreLostError: the store does not answer.
+            NoJobError: no job was started here.
+            UserError: the job uses a different secret or package version.
+            StoreLostError: the store is unreachable.
         """
 
         def read(store: Store) -> tuple[JobDescription, HostTable, dict[str, HostStatus]]:
@@ -115,7 +111,11 @@ class JobAddress:
                 raise self._not_begun()
             host_table = HostTable.model_validate(stored)
             statuses = {host: records.read(status_record(host)) for host in host_table.hosts}
-            return job, host_table, {host: HostStatus.model_validate(one) for host, one in statuses.items() if one}
+            return (
+                job,
+                host_table,
+                {host: HostStatus.model_validate(status) for host, status in statuses.items() if status},
+            )
 
         return self.client.use(read)
 
@@ -133,11 +133,11 @@ class JobAddress:
                 f"the job at {self.client.address} has a different secret than this host; put the job's secret in"
                 f" {source}"
             )
-        check_versions(stored["versions"], "in the job")  # first, because other versions may have other records
+        check_versions(stored["versions"], "in the job")  # before parsing: the schema may differ between versions
         return JobDescription.model_validate(stored)
 
     def _is_answered(self, records: Records, challenge: str) -> bool:
-        """Return whether a host has repeated a random number. Old records that somebody has copied cannot."""
+        """Post a challenge nonce and return whether a host has echoed it, which rules out stale or replayed records."""
 
         def add(challenges: list[str] | None) -> list[str]:
             if challenges and challenge in challenges:
@@ -164,7 +164,7 @@ class JobAddress:
     def _not_begun(self) -> NoJobError:
         return NoJobError(f"got {self.client.address}, where no job has been started; start one with --listen")
 
-    def _ended(self, what: str) -> NoJobError:
+    def _ended(self, reason: str) -> NoJobError:
         return NoJobError(
-            f"got {self.client.address}, whose job {what}; expected a running job (continue it with --resume)"
+            f"got {self.client.address}, whose job {reason}; expected a running job (continue it with --resume)"
         )

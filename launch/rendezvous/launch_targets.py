@@ -1,4 +1,4 @@
-"""Launches a program in one of the four places in which a job can start.
+"""Dispatches a job to its launch mode: new local job, local join, elastic multi-host job, or torchrun.
 
 Modules are imported late, so that the fork server starts early and imports torch's compiler while the job is checked.
 """
@@ -23,8 +23,8 @@ class LaunchTarget(NamedTuple):
 
     Attributes:
         running_in: the run directory of a job on this host, to which workers are added.
-        address: that of a job which hosts join and leave.
-        listens: whether this host begins the job at `address` if it is not running yet.
+        address: the rendezvous address of an elastic job.
+        listens: whether this host starts the job at `address` if it is not running yet.
         torchrun: whether torchrun, or a launcher that sets the same variables, has started this process.
     """
 
@@ -34,15 +34,15 @@ class LaunchTarget(NamedTuple):
     torchrun: bool = False
 
 
-def launch(make_program: Callable[[], JobDefinition], place: LaunchTarget) -> int:
-    """Check the job of a program, run this launcher's part of it, and return the exit code.
+def launch(make_definition: Callable[[], JobDefinition], place: LaunchTarget) -> int:
+    """Validate the job, run this launcher's workers, and return the exit code.
 
     Raises:
         UserError: the job cannot start.
-        RunFailedError: it cannot continue.
+        RunFailedError: the job failed.
     """
     if place.torchrun:
-        run_as_worker(lambda: _launch_under_torchrun(make_program), Path())
+        run_as_worker(lambda: _launch_under_torchrun(make_definition), Path())
     import_torch()
     from gosgd.launch.supervisor.fork_server import ForkServer
 
@@ -50,21 +50,21 @@ def launch(make_program: Callable[[], JobDefinition], place: LaunchTarget) -> in
         from gosgd.launch.rendezvous import open_job
         from gosgd.launch.rendezvous.same_host import plan_on_this_host
 
-        program = make_program()
+        definition = make_definition()
         if place.address is not None:
-            take_part = open_job.listen if place.listens else open_job.join
-            return take_part(place.address, program, fork_server)
-        plan, membership = plan_on_this_host(program, place.running_in)
+            listen_or_join = open_job.listen if place.listens else open_job.join
+            return listen_or_join(place.address, definition, fork_server)
+        plan, membership = plan_on_this_host(definition, place.running_in)
         if finished := plan.describe_if_finished():
             print(finished)
             return DONE
-        return program.supervise(plan, fork_server, membership)
+        return definition.supervise(plan, fork_server, membership)
 
 
-def _launch_under_torchrun(make_program: Callable[[], JobDefinition]) -> int:
+def _launch_under_torchrun(make_definition: Callable[[], JobDefinition]) -> int:
     with signals_blocked():
         import_torch()
         from gosgd.launch.rendezvous.torchrun_handshake import run_child
 
-        program = make_program()
-    return run_child(program)
+        definition = make_definition()
+    return run_child(definition)

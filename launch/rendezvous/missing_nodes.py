@@ -1,4 +1,4 @@
-"""Says for which nodes torchrun's rendezvous waits, which is silent for up to a quarter of an hour."""
+"""Reports which nodes torchrun's rendezvous is waiting for, since torchrun waits silently for up to 15 minutes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from gosgd.launch.rendezvous.tcp_store import StoreClient, StoreLostError
 
 @contextlib.contextmanager
 def naming_missing_nodes(options: Namespace) -> Iterator[None]:
-    """Print a line if torchrun, which runs in the block with these options, takes long to start its children."""
+    """Wrap a torchrun call, and report the missing nodes if no worker has started within the hang timeout."""
     seconds = Patience.from_environment().seconds
 
     def explain() -> None:
@@ -39,7 +39,7 @@ def _describe_wait(options: Namespace) -> str:
 
     address = Address(*parse_rendezvous_endpoint(get_rdzv_endpoint(options), default_port=29400))  # type: ignore[no-untyped-call]
     nodes, _ = parse_min_max_nnodes(options.nnodes)
-    # A node with --node-rank writes its key when it has connected. Node 0 has the store.
+    # In a static rendezvous, each node writes this key once it connects. Node 0 hosts the store.
     keys = {node: f"{options.rdzv_id}/torchelastic/role_info/{node}" for node in range(1, nodes)}
     try:
         missing = StoreClient(address).use(lambda store: [node for node in keys if not store.check([keys[node]])])

@@ -1,4 +1,4 @@
-"""A job that hosts join and leave while it runs: `--listen HOST:PORT` and `--join HOST:PORT`."""
+"""Elastic jobs, which hosts can join and leave during training: `--listen HOST:PORT` and `--join HOST:PORT`."""
 
 from __future__ import annotations
 
@@ -29,34 +29,34 @@ from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.utils.errors import UserError
 
 _REFILL_S = 3.0
-"""Time in which the hosts of a running job notice that its store is back, and fill it."""
+"""Time allowed for a running job's hosts to notice a restarted store and repopulate it."""
 
 
 def listen(address: Address, program: JobDefinition, fork_server: ForkServer) -> int:
     """Run a job that other hosts can join, and return the exit code. If the job is running already, join it.
 
-    This process serves the address, unless another one does.
+    This process hosts the rendezvous store, unless another process already serves the address.
 
     Raises:
         UserError: the address cannot be used, or another job runs there.
     """
-    place = _open(address)
+    rendezvous = _open(address)
     with contextlib.ExitStack() as serving:
-        taken = None
+        bind_error = None
         try:
             serving.enter_context(serve(address))
         except AddressTakenError as error:
-            taken = error
+            bind_error = error
         try:
-            running = place.find_job(_REFILL_S)
+            running = rendezvous.find_job(_REFILL_S)
         except NoJobError:
             running = None
         except StoreLostError as error:
-            if taken is None:
+            if bind_error is None:
                 raise _unreachable(address, error) from None
-            raise UserError(f"--listen: {taken}. No `gosgd serve` answers there either ({error})") from None
+            raise UserError(f"--listen: {bind_error}. No `gosgd serve` answers there either ({error})") from None
         if running is not None:
-            return _take_part(place, running, program, fork_server)
+            return _take_part(rendezvous, running, program, fork_server)
         plan = program.plan_new()
         if finished := plan.describe_if_finished():
             print(finished)
@@ -65,13 +65,15 @@ def listen(address: Address, program: JobDefinition, fork_server: ForkServer) ->
         if not plan.method_traits.survives_any_loss:
             raise UserError(
                 f"--listen: got a job with the method {plan.method_traits.method}, which needs a fixed set of hosts;"
-                f" to let hosts join and leave, use {METHODS.listed(lambda kind: kind.survives_any_loss)}"
+                f" to let hosts join and leave, use {METHODS.listed(lambda traits: traits.survives_any_loss)}"
             )
         try:
-            return program.supervise(plan, fork_server, ElasticMembership(plan, place, _record(plan, program.command)))
+            return program.supervise(
+                plan, fork_server, ElasticMembership(plan, rendezvous, _record(plan, program.command))
+            )
         except RanksLostError as error:
             print_message(f"{error}; rejoining")
-        return _take_part(place, _find_job(place), program, fork_server)
+        return _take_part(rendezvous, _find_job(rendezvous), program, fork_server)
 
 
 def join(address: Address, program: JobDefinition, fork_server: ForkServer) -> int:
@@ -80,8 +82,8 @@ def join(address: Address, program: JobDefinition, fork_server: ForkServer) -> i
     Raises:
         UserError: there is no job that this host can join.
     """
-    place = _open(address)
-    return _take_part(place, _find_job(place), program, fork_server)
+    rendezvous = _open(address)
+    return _take_part(rendezvous, _find_job(rendezvous), program, fork_server)
 
 
 def _open(address: Address) -> JobAddress:
@@ -89,11 +91,11 @@ def _open(address: Address) -> JobAddress:
     return JobAddress(StoreClient(address))
 
 
-def _find_job(place: JobAddress) -> JobDescription:
+def _find_job(rendezvous: JobAddress) -> JobDescription:
     try:
-        return place.find_job(_REFILL_S)
+        return rendezvous.find_job(_REFILL_S)
     except StoreLostError as error:
-        raise _unreachable(place.client.address, error) from None
+        raise _unreachable(rendezvous.client.address, error) from None
 
 
 def _unreachable(address: Address, error: StoreLostError) -> UserError:
@@ -119,29 +121,28 @@ def _record(plan: JobPlan, command: str) -> JobDescription:
     )
 
 
-def _take_part(place: JobAddress, job: JobDescription, program: JobDefinition, fork_server: ForkServer) -> int:
-    """Run workers in a running job. If their ranks are given away while this host is cut off, run others."""
+def _take_part(rendezvous: JobAddress, job: JobDescription, definition: JobDefinition, fork_server: ForkServer) -> int:
+    """Run workers in an existing job, and rejoin if their ranks are reassigned during a network partition."""
     while True:
-        if job.command != program.command:
-            address = place.client.address
+        if job.command != definition.command:
+            address = rendezvous.client.address
             raise UserError(
                 f"the job at {address} was started with `gosgd {job.command}`; join it with gosgd {job.command} --join"
             )
-        plan, workers = program.plan_to_join(job)
+        plan, workers = definition.plan_to_join(job)
         plan.local_files().warn_of_differences(job.files)
         try:
-            return program.supervise(plan, fork_server, ElasticMembership(plan, place, job, workers))
+            return definition.supervise(plan, fork_server, ElasticMembership(plan, rendezvous, job, workers))
         except RanksLostError as error:
             print_message(f"{error}; rejoining")
-        job = _find_job(place)
+        job = _find_job(rendezvous)
 
 
 class ElasticMembership(HostMembership):
-    """The workers of one host in a job that hosts join and leave. The host has a run directory of its own.
+    """One host's membership in an elastic job. Each host has a separate run directory.
 
     Args:
-        place: the address of the job.
-        joining: number of workers with which this host joins. With 0 it begins the job, with its founders.
+        joining: number of workers that this host adds, or 0 if it starts the job with the initial workers.
     """
 
     def __init__(self, plan: JobSpec, place: JobAddress, job: JobDescription, joining: int = 0) -> None:
@@ -152,16 +153,16 @@ class ElasticMembership(HostMembership):
         self._joining = joining
 
     def enter(self) -> ShmDirectory:
-        """Create the run directory and the job directory of this host, and get ranks for its workers.
+        """Create this host's run directory and shared-memory directory, and claim ranks for its workers.
 
         Raises:
-            UserError: the run directory cannot be used, the job is full, or its address is lost.
+            UserError: the run directory is unusable, the job is full, or the rendezvous store is unreachable.
         """
         plan, record, relay = self._plan, self._record, self._own_relay
         address = self._place.client.address
         network = _interface(address)
         earlier_host = earlier_part(plan.directory).get("host")
-        plan.prepare_directory()  # its lock proves that the earlier host with this directory has ended
+        plan.prepare_directory()  # acquiring the lock proves that this directory's previous launcher has exited
         try:
             self._job = ShmDirectory.create(record.capacity, record.workers)
             if not self._joining:
@@ -181,35 +182,35 @@ class ElasticMembership(HostMembership):
         return self._job
 
     def _choose_ranks(self, host_table: HostTable, earlier_host: str | None) -> Sequence[int]:
-        """Return the ranks of the founders, or the lowest free ones. A host that returns prefers its earlier ranks."""
+        """Return the initial ranks, or when joining the lowest free ranks. A rejoining host prefers its old ranks."""
         if not self._joining:
             return range(self._record.workers)
         if host_table.finished:
             raise UserError(f"cannot join {self._place.client.address}: the job has just ended")
-        earlier = []
+        previous_ranks = []
         if earlier_host is not None:
-            earlier = host_table.ranks_of(earlier_host)
+            previous_ranks = host_table.ranks_of(earlier_host)
             host_table.remove(earlier_host)
         capacity = self._record.capacity
-        free = sorted(host_table.free_ranks(capacity), key=lambda rank: rank not in earlier)
+        free = sorted(host_table.free_ranks(capacity), key=lambda rank: rank not in previous_ranks)
         if len(free) < self._joining:
             raise UserError(
-                f"got --workers {self._joining}, expected at most {len(free)}: the job allows {capacity} workers"
-                f" ({self._plan.setting('max_workers')}) and already has {capacity - len(free)}"
+                f"got --workers {self._joining}, expected at most {len(free)}: the job allows {capacity}"
+                f" workers ({self._plan.setting('max_workers')}) and already has {capacity - len(free)}"
             )
         return free[: self._joining]
 
     def placement(self, rank: int) -> Placement:
-        """Return the local rank, which counts the workers of this host from 0."""
+        """Assign local ranks by numbering this host's workers from 0."""
         return Placement({"LOCAL_RANK": str(self.ranks.index(rank)), "LOCAL_WORLD_SIZE": str(len(self.ranks))})
 
 
 def _interface(address: Address) -> str | None:
-    """Return the network interface that leads to the address of a job. Only this one carries weights."""
-    found = interface(address.host)
-    if found is None and "UCX_NET_DEVICES" not in os.environ:
+    """Return the network interface that routes to the rendezvous address. Weights are sent only over this interface."""
+    name = interface(address.host)
+    if name is None and "UCX_NET_DEVICES" not in os.environ:
         raise UserError(
             f"cannot find the network interface that leads to {address}; set the environment variable UCX_NET_DEVICES"
             " to its name, as in UCX_NET_DEVICES=eth0"
         )
-    return found
+    return name

@@ -1,6 +1,6 @@
-"""The thread with which a supervisor keeps its host in the store, and passes records between store and workers.
+"""A supervisor thread that sends host heartbeats and relays records between the rendezvous store and local workers.
 
-Each host writes all that it owns again if the store lacks it. So the store may be lost and come back empty.
+Each host rewrites its records if they are missing, so the job survives a store that restarts empty.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from gosgd.launch.supervisor.job_spec import LivenessReports
 
 ROSTER = "roster"
 CHALLENGES = "challenges"
-"""Record with the random numbers of hosts that want to join, which every host repeats in its status."""
+"""Store key for the nonces posted by joining hosts. Every host echoes them in its status to prove it is alive."""
 LEASE_S = 60.0
-"""Time after which a silent host is removed from the roster, so that other hosts can get its ranks."""
+"""Timeout after which an unresponsive host is removed from the host table, which frees its ranks."""
 _PERIOD_S = 0.5
 _PERIOD_PER_HOST_S = 0.03
-"""Every host reads the status of every other, so a large job has a longer period."""
+"""The sync interval grows with the number of hosts, because every host reads every other host's status."""
 _FAREWELL_S = 3.0
 _SILENT_S = 8.0
-"""Time without a new status after which the places of a host's ranks count as unknown."""
+"""Time without a status update after which hang reports show a host's ranks as unresponsive."""
 
 
 def status_record(host: str) -> str:
-    """Return the name of the record with the `HostStatus` of a host."""
+    """Return the store key of a host's `HostStatus`."""
     return f"status/{host}"
 
 
@@ -54,12 +54,12 @@ def _relayed_record(host: str) -> str:
 
 @dataclass
 class _OtherHost:
-    """What is known of another host.
+    """The last known state of a remote host.
 
     Attributes:
-        heard_at: time of the last change of its status, on the monotonic clock.
-        read_at: the same, but it stays behind while the store is lost.
-        edition: of `records`, which its workers have written.
+        heard_at: monotonic time at which its lease was last renewed, by a new status or during a store outage.
+        read_at: monotonic time at which a new status was last read.
+        edition: version number of `records`, which the host's workers publish.
     """
 
     description: str
@@ -71,17 +71,17 @@ class _OtherHost:
 
 
 class Relay:
-    """Connects one host with the store of its job.
+    """Synchronizes one host with the job's rendezvous store.
 
     Args:
-        records_in: returns the records of the job in a store.
-        length: returns `HostStatus.length`.
+        records_in: returns the job's records for a store connection.
+        length: returns the planned steps per initial worker.
 
     Attributes:
-        host: id of this host in the roster.
-        host_table: the newest known one.
-        news: lines for the user, oldest first.
-        replaced: whether the ranks of this host have been given to another one.
+        host: this host's ID in the host table.
+        host_table: the latest known host table.
+        news: pending messages for the user, oldest first.
+        replaced: whether this host's ranks were reassigned to another host.
     """
 
     def __init__(
@@ -109,10 +109,10 @@ class Relay:
     # ---- called by the supervisor
 
     def claim(self, choose: Callable[[HostTable], Sequence[int]]) -> Sequence[int]:
-        """Enter this host into the roster, and return its ranks.
+        """Register this host in the host table, and return its ranks.
 
         Args:
-            choose: returns the ranks for the present roster.
+            choose: selects the ranks, given the current host table.
 
         Raises:
             StoreLostError: the store does not answer.
@@ -126,7 +126,7 @@ class Relay:
         return self._ranks
 
     def start(self, directory: ShmDirectory, liveness: LivenessReports | None = None) -> None:
-        """Begin to pass on the records of the workers in a job directory."""
+        """Start the relay thread for the workers in a shared-memory directory."""
         self._directory = directory
         self._members = JobMembers(directory)
         self._view = JobView(self._members, directory)
@@ -136,14 +136,14 @@ class Relay:
         self._thread.start()
 
     def ranks_elsewhere(self) -> list[int]:
-        """Return the ranks of the other hosts, as far as they are known to be in the job."""
+        """Return the ranks of the remote hosts in the latest known host table."""
         host_table = self.host_table
         if host_table.finished:
             return []
         return sorted(rank for host in host_table.hosts if host != self.host for rank in host_table.ranks_of(host))
 
     def diagnoses(self) -> list[HostDiagnosis]:
-        """Return where the ranks of each other host are."""
+        """Return each remote host's rank states for hang detection."""
         now = time.monotonic()
         return [
             other.status.diagnosis if now - other.read_at < _SILENT_S else other.status.diagnosis.fallen_silent()
@@ -152,17 +152,13 @@ class Relay:
         ]
 
     def leave(self, finished: bool) -> None:
-        """Give the ranks of this host back. This takes some seconds at most, also without the store.
-
-        Args:
-            finished: whether the job has made all its steps.
-        """
+        """Release this host's ranks, and record whether the job finished. Times out if the store is unreachable."""
         self._finished = finished
         self._leaving.set()
         if self._thread.is_alive():
             self._thread.join(_FAREWELL_S)
 
-    # ---- the thread
+    # ---- relay thread
 
     def _run(self) -> None:
         pause = 0.0
@@ -187,37 +183,37 @@ class Relay:
                     " host can join until it is back"
                 )
                 self._lost = True
-            for other in [*self._others.values()]:  # this host may be the one that is cut off
+            for other in [*self._others.values()]:  # renew all leases, since the outage may be on this host's side
                 other.heard_at = time.monotonic()
             return
         if self._lost:
             self.news.append(f"the rendezvous store at {self._client.address} is back: hosts can join again")
             self._lost = False
-        others = [*self._others.values()]
-        self._files.deliver({key: value for other in others for key, value in other.records.items()})
+        remote_hosts = [*self._others.values()]
+        self._files.deliver({key: value for other in remote_hosts for key, value in other.records.items()})
         if self._liveness is not None:
             self._liveness.write_remote(
-                {name: one.read_at for one in others if one.status for name in one.status.running}
+                {name: remote.read_at for remote in remote_hosts if remote.status for name in remote.status.running}
             )
         with contextlib.suppress(FileNotFoundError):  # the job has ended
-            for other_status in (other.status for other in others if other.status):
+            for other_status in (other.status for other in remote_hosts if other.status):
                 self._tell_workers(other_status)
 
     def _tell_workers(self, other: HostStatus) -> None:
-        """Write to the job directory what another host knows about the start of the job."""
+        """Copy a remote host's abandoned ranks and training start time to the local shared-memory directory."""
         for rank in other.given_up:
             self._directory.give_up(rank)
         if other.training_s:
             self._directory.record_beginning(time.time() - other.training_s)
 
     def _status(self) -> HostStatus:
-        own_records = self._files.own_records()
-        if own_records != self._own_records:
-            self._own_records = own_records
+        local_records = self._files.own_records()
+        if local_records != self._own_records:
+            self._own_records = local_records
             self._version += 1
         self._beat += 1
         history = JobHistory.read(self._directory)
-        # A worker that was restarted while the store was lost may be known only to the workers of other hosts.
+        # A worker that restarted during a store outage may be known only to its remote peers, so include their history.
         self._generations = history.generations()
         began_at = self._directory.began_at()
         return HostStatus(
@@ -236,8 +232,8 @@ class Relay:
         )
 
     def _exchange(self, records: Records, status: HostStatus) -> None:
-        """Write the records of this host, and read those of the others."""
-        before = self.host_table
+        """Publish this host's status and records, and fetch the remote hosts' records."""
+        previous_table = self.host_table
         self.host_table = self._change_roster(records, lambda host_table: self._keep_place(host_table, status))
         if self.host_table.ranks_of(self.host) != self._ranks:
             self.replaced = True
@@ -250,10 +246,10 @@ class Relay:
         for host in self._others.keys() - self.host_table.hosts.keys():
             self._forget(records, host, quietly=status.ending)
         for host in self.host_table.hosts.keys() - {self.host}:
-            self._read(records, host, is_new=host not in before.hosts)
+            self._read(records, host, is_new=host not in previous_table.hosts)
 
     def _change_roster(self, records: Records, change: Callable[[HostTable], None]) -> HostTable:
-        def changed(stored: Any) -> Any:
+        def apply_change(stored: Any) -> Any:
             known = [self.host_table] if stored is None else [HostTable.model_validate(stored), self.host_table]
             newest = max(known, key=lambda host_table: host_table.version)
             host_table = newest.model_copy(deep=True)
@@ -262,12 +258,12 @@ class Relay:
                 host_table.version += 1
             return host_table.model_dump(mode="json")
 
-        return HostTable.model_validate(records.update(ROSTER, changed))
+        return HostTable.model_validate(records.update(ROSTER, apply_change))
 
     def _keep_place(self, host_table: HostTable, status: HostStatus) -> None:
-        """Keep this host in the roster unless another one has got its ranks, and remove silent hosts."""
-        last_users = {host_table.ranks[rank].host for rank in self._ranks if rank in host_table.ranks}
-        if last_users - {self.host}:
+        """Renew this host's table entry unless its ranks were reassigned, and evict hosts whose lease has expired."""
+        owners = {host_table.ranks[rank].host for rank in self._ranks if rank in host_table.ranks}
+        if owners - {self.host}:
             return
         host_table.add(self.host, self._name, self._ranks)
         host_table.count_generations(self._generations)
@@ -306,7 +302,7 @@ class Relay:
         _delete_records(records, host)
 
     def _say_farewell(self, records: Records) -> None:
-        generations = {member.rank: member.generation + 1 for member in self._view.members()}
+        generations = {worker_id.rank: worker_id.generation + 1 for worker_id in self._view.members()}
 
         def remove(host_table: HostTable) -> None:
             host_table.count_generations(generations)

@@ -1,4 +1,4 @@
-"""A job on one host: a new one, or further workers for a running one (`--join RUN_DIR`)."""
+"""Single-host launches: starts a new job, or adds workers to a running job (`--join RUN_DIR`)."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from gosgd.utils.errors import UserError
 
 
 def plan_on_this_host(program: JobDefinition, running_in: str | None) -> tuple[JobPlan, JobMembership]:
-    """Plan a new job, or further workers for the job that is running in a run directory.
+    """Plan a new job, or additional workers for the job whose run directory is `running_in`.
 
-    Further workers start in the folder in which the job was started, so that relative paths stay valid.
+    Additional workers start in the job's original working directory, so that relative paths stay valid.
 
     Raises:
-        UserError: the job cannot start, or there is none that workers can join.
+        UserError: the job cannot start, or there is no job to join.
     """
     if running_in is None:
         plan = program.plan_new()
@@ -33,11 +33,7 @@ def plan_on_this_host(program: JobDefinition, running_in: str | None) -> tuple[J
 
 
 def _find_running_job(folder: str) -> Running:
-    """Return the running job with this run directory.
-
-    Raises:
-        UserError: no such job is running on this host.
-    """
+    """Return the local job that is running in this run directory, or raise a `UserError`."""
     directory = RunDirectory(Path(folder).absolute())
     if not directory.resolved.is_file():
         raise UserError(f"--join: got {folder}, expected the run directory of a job that is running")

@@ -1,4 +1,4 @@
-"""Serves torch's `TCPStore` at one address, and uses it with time limits."""
+"""A `TCPStore` server bound to a single address, and a client that adds timeouts and reconnection."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ from gosgd.launch.rendezvous.address import Address
 from gosgd.utils.errors import UserError
 
 CONNECT_S = 2.0
-"""Time in which the host of the store must accept a connection."""
+"""Timeout for connecting to the store."""
 _ANSWER_S = 10.0
 _LOOKUPS = 4
-"""Lookups of a name that an answer may wait for. torch makes one at each end of every connection, for its log, and
-has no option against it. The server answers nobody meanwhile, so those for another new client count too."""
+"""Number of reverse DNS lookups to allow for in timeouts. PyTorch always does a lookup at both ends of a connection
+for logging, and the server blocks meanwhile, so another connecting client's lookups count too."""
 _ONLY_FATAL_ERRORS = 3
 
 Result = TypeVar("Result")
 
 
 class StoreLostError(Exception):
-    """The store cannot be reached, or does not answer. The text is the reason."""
+    """The rendezvous store is unreachable or unresponsive."""
 
 
 class AddressTakenError(UserError):
-    """An address belongs to another host, or another process listens at it."""
+    """The address belongs to another host, or its port is already in use."""
 
 
 @contextlib.contextmanager
 def serve(address: Address) -> Iterator[None]:
-    """Serve a store in a thread, until the end of the block. It listens at this address only.
+    """Run a `TCPStore` server, bound only to `address`, while the context is active.
 
     Raises:
         AddressTakenError: another host or another process has the address.
@@ -49,18 +49,18 @@ def serve(address: Address) -> Iterator[None]:
     """
     _silence_c10d()
     try:
-        family, *_, place = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
-        listener = socket.create_server(place, family=family)
+        family, *_, sockaddr = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
+        listener = socket.create_server(sockaddr, family=family)
     except (OSError, UnicodeError) as error:
-        number = getattr(error, "errno", None)
-        if number == errno.EADDRINUSE:
+        error_code = getattr(error, "errno", None)
+        if error_code == errno.EADDRINUSE:
             raise AddressTakenError(f"got {address}, whose port is in use; expected a free port") from None
-        if number == errno.EADDRNOTAVAIL:
+        if error_code == errno.EADDRNOTAVAIL:
             raise AddressTakenError(
                 f"got {address}, expected an address of this host (`ip -brief address` lists them)"
             ) from None
         raise UserError(f"got {address}, at which this host cannot listen ({_reason(error)})") from None
-    bound = str(place[0])
+    bound = str(sockaddr[0])
     if ipaddress.ip_address(bound).is_loopback and address.host not in (bound, "localhost"):
         listener.close()
         raise UserError(
@@ -72,11 +72,11 @@ def serve(address: Address) -> Iterator[None]:
     try:
         yield
     finally:
-        del store  # this ends its thread
+        del store  # stops the server thread
 
 
 class StoreClient:
-    """A connection to a store, which is opened again after it has failed."""
+    """A `TCPStore` client that reconnects after a failure."""
 
     def __init__(self, address: Address) -> None:
         _silence_c10d()
@@ -87,8 +87,8 @@ class StoreClient:
     def use(self, operations: Callable[[Store], Result]) -> Result:
         """Call a function with the store, and return its result.
 
-        Most operations of `TCPStore` have no time limit: after a cut link they wait for many minutes. Therefore the
-        function runs in a thread of its own, which is left behind with its connection if it does not return.
+        Most `TCPStore` operations have no timeout and block for minutes after a network failure. The function
+        therefore runs in a separate thread, which is abandoned along with its connection on timeout.
 
         Raises:
             StoreLostError: there is no connection, or no answer in time.
@@ -103,34 +103,30 @@ class StoreClient:
                 store = TCPStore(host, self.address.port, timeout=timedelta(seconds=CONNECT_S + lookups_s))
             return store, operations(store)
 
-        limit_s = _ANSWER_S + lookups_s
+        timeout_s = _ANSWER_S + lookups_s
         try:
-            self._store, result = call_within(limit_s, run, StoreLostError(f"no answer within {limit_s:.0f} s"))
-        except RuntimeError as error:  # torch's errors of the network and of the store
+            self._store, result = call_within(timeout_s, run, StoreLostError(f"no answer within {timeout_s:.0f} s"))
+        except RuntimeError as error:  # base class of torch's network and store errors
             raise StoreLostError("the connection has failed") from error
         return result
 
     def _probe(self) -> str:
-        """Return the numeric address of the store. torch would try to connect again and again, and not tell the reason.
-
-        Raises:
-            StoreLostError: it accepts no connection.
-        """
+        """Test the connection and return the store's IP. `TCPStore` itself would retry without reporting the cause."""
         try:
             with socket.create_connection(self.address, CONNECT_S) as probe:
-                there, here = probe.getpeername(), probe.getsockname()
+                peer_address, local_address = probe.getpeername(), probe.getsockname()
         except (OSError, UnicodeError) as error:
             raise StoreLostError(_reason(error)) from None
         if self._lookups_s is None:
-            self._lookups_s = _LOOKUPS * max(_time_lookup(there), _time_lookup(here))
-        return str(there[0])
+            self._lookups_s = _LOOKUPS * max(_time_lookup(peer_address), _time_lookup(local_address))
+        return str(peer_address[0])
 
 
-def _time_lookup(place: tuple[str, int]) -> float:
-    """Return the seconds that the resolver needs for the name of a numeric address."""
+def _time_lookup(sockaddr: tuple[str, int]) -> float:
+    """Measure the duration of a reverse DNS lookup in seconds."""
     start_time = time.monotonic()
     with contextlib.suppress(OSError):
-        socket.getnameinfo(place, socket.NI_NUMERICSERV)
+        socket.getnameinfo(sockaddr, socket.NI_NUMERICSERV)
     return time.monotonic() - start_time
 
 
@@ -141,8 +137,8 @@ def _reason(error: Exception) -> str:
 def _silence_c10d() -> None:
     """Hide the C++ stack traces that torch prints for every failed connection; the launcher reports it in one line.
 
-    This has the effect of TORCH_CPP_LOG_LEVEL, which torch reads only at its import and which workers would inherit.
+    TORCH_CPP_LOG_LEVEL is not used, because torch reads it only at import time and workers would inherit it.
     """
-    with contextlib.suppress(OSError, ValueError):  # a build without this library or this variable
+    with contextlib.suppress(OSError, ValueError):  # this PyTorch build lacks the library or the flag
         library = ctypes.CDLL(str(Path(torch.__file__).parent / "lib" / "libc10.so"))
         ctypes.c_int.in_dll(library, "FLAGS_caffe2_log_level").value = _ONLY_FATAL_ERRORS

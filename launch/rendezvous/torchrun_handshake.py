@@ -1,8 +1,8 @@
-"""The start of a job under torchrun, in each of its children.
+"""The startup handshake that runs in every process launched by torchrun.
 
-Rank 0 checks the job, prepares the run directory and proposes the job to the other hosts. The lowest rank of each of
-them compares it with its own command line, and answers. These ranks pass the verdict on to the other children of their
-host, in a file of the job directory. Then the first child of each torchrun supervises, and the others wait for it.
+Rank 0 validates the job, prepares the run directory and publishes a proposal. The lowest rank on each other host
+compares it with the local arguments and replies. Each host's lowest rank then shares the result with its local ranks
+through a file in the shared-memory directory. Finally, local rank 0 becomes the supervisor and the other ranks wait.
 """
 
 from __future__ import annotations
@@ -32,16 +32,16 @@ from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
 _PROPOSAL = "proposal"
-"""Record with the `Proposal` of rank 0, or with the reason why it has none."""
+"""Store key for rank 0's `Proposal`, or for its error message if planning failed."""
 _OBJECTION = "objection"
-"""Record with the first objection of any host, which is empty if all have agreed."""
+"""Store key for the first error reported by any host. The value is empty if all hosts accepted the job."""
 _VERDICT = "verdict.json"
 _REFUSAL_S = 10.0
 _POLL_S = 0.01
 
 
 class _Verdict(BaseModel):
-    """The run directory of a host and whether its workers resume, or why the job does not start."""
+    """The handshake result for one host: its run directory and resume flag, or the reason the job was rejected."""
 
     directory: str = ""
     resume: bool = False
@@ -49,9 +49,9 @@ class _Verdict(BaseModel):
 
 
 def run_child(program: JobDefinition) -> int:
-    """Run this child of torchrun, and return its exit code."""
+    """Run a process launched by torchrun, and return its exit code."""
     may_supervise = is_child_of_torchrun() and is_first_of_node()
-    # The fork server comes before the threads of the store and the modules of the user.
+    # Create the fork server before the store starts any threads and before user modules are imported.
     with ForkServer() if may_supervise else contextlib.nullcontext() as fork_server:
         log_to_stderr()
         program = _continuing_after_restart(program)
@@ -70,32 +70,32 @@ def run_child(program: JobDefinition) -> int:
             job.directory.release()
 
 
-def _run_in_job(program: JobDefinition, job: Job, fork_server: ForkServer | None) -> int:
-    plan, verdict = _agree(program, job)
+def _run_in_job(definition: JobDefinition, job: Job, fork_server: ForkServer | None) -> int:
+    plan, verdict = _agree(definition, job)
     if verdict is None:
         return FAILED  # rank 0 has printed the reason
     if verdict.refusal:
-        if fork_server is not None and job.rank != min(job.local_ranks):  # of another torchrun on the same machine
+        if fork_server is not None and job.rank != min(job.local_ranks):  # a second torchrun on the same host
             print_message(verdict.refusal)
         _end_together(job)
         return INVALID_INPUT
     directory = RunDirectory(verdict.directory)
-    _note_for_restart(directory)  # any node may have rank 0 then
-    code = program.train_unsupervised(directory, verdict.resume, job, plan, fork_server)
+    _note_for_restart(directory)  # on every node, because any node may get rank 0 after a restart
+    code = definition.train_unsupervised(directory, verdict.resume, job, plan, fork_server)
     if code is not None:
         return code
     if fork_server is None:
         return wait_for_supervisor(job)
     try:
         with convert_path_errors():
-            plan = plan or program.plan_prepared(directory, verdict.resume, job)
+            plan = plan or definition.plan_prepared(directory, verdict.resume, job)
     except UserError as error:
         return report(error)
-    return supervise_node(plan, job, partial(program.supervise, plan, fork_server))
+    return supervise_node(plan, job, partial(definition.supervise, plan, fork_server))
 
 
-def _agree(program: JobDefinition, job: Job) -> tuple[JobPlan | None, _Verdict | None]:
-    """Return the plan on rank 0, and the verdict of this host unless the process that should give it has failed."""
+def _agree(definition: JobDefinition, job: Job) -> tuple[JobPlan | None, _Verdict | None]:
+    """Run the handshake. Return the plan (rank 0 only) and the result, which is None if the lowest rank crashed."""
     path = job.directory.path / _VERDICT
     if job.rank != min(job.local_ranks):
         while not path.exists():
@@ -107,39 +107,39 @@ def _agree(program: JobDefinition, job: Job) -> tuple[JobPlan | None, _Verdict |
     try:
         with heartbeat(job.hosts, job.rank):
             if job.hosts is not None and job.rank != 0:
-                directory, resume = _answer(program, job.hosts, job.rank)
+                directory, resume = _answer(definition, job.hosts, job.rank)
             else:
-                plan = _plan_as_rank_0(program, job)
+                plan = _plan_as_rank_0(definition, job)
                 directory, resume = plan.directory, plan.resume
         verdict = _Verdict(directory=str(directory.path.absolute()), resume=resume)
     except (UserError, TimeoutError) as error:
         verdict = _Verdict(refusal=str(error))
-        print_message(verdict.refusal)  # first, because torchrun ends this process as soon as another child has ended
-    write_atomically(path, lambda draft: draft.write_text(verdict.model_dump_json()))
+        print_message(verdict.refusal)  # print first: torchrun kills this process once another rank exits
+    write_atomically(path, lambda temp_path: temp_path.write_text(verdict.model_dump_json()))
     return plan, verdict
 
 
-def _plan_as_rank_0(program: JobDefinition, job: Job) -> JobPlan:
-    """Check and prepare the job, and let the other hosts agree to it.
+def _plan_as_rank_0(definition: JobDefinition, job: Job) -> JobPlan:
+    """Validate and prepare the job, then wait for the other hosts to accept it.
 
     Raises:
-        UserError: this host or another one refuses the job.
+        UserError: any host rejects the job.
     """
     hosts = job.hosts
     if hosts is not None and hosts.has(_OBJECTION) and not hosts.get(_OBJECTION, PATIENCE_S):
-        # This host has been restarted, and the workers of the others continue the job.
+        # The handshake already succeeded, so this host was restarted while the other hosts kept training.
         directory = RunDirectory(hosts.get(_PROPOSAL, PATIENCE_S)["directory"])
         with convert_path_errors():
-            plan = program.plan_prepared(directory, True, job)
+            plan = definition.plan_prepared(directory, True, job)
             plan.directory.lock_for_this_job()
         return plan
     try:
         with convert_path_errors():
-            plan = program.plan_new(job)
+            plan = definition.plan_new(job)
             if hosts is not None:
                 plan.method_traits.check_network()
             plan.prepare_directory()
-    except BaseException as error:  # also one in the user's code: the other hosts would wait for minutes
+    except BaseException as error:  # publish any error, even from user code, or the other hosts wait for minutes
         if hosts is not None:
             hosts.put(_PROPOSAL, str(error) if isinstance(error, UserError) else "the job has not started")
         raise
@@ -151,7 +151,7 @@ def _plan_as_rank_0(program: JobDefinition, job: Job) -> JobPlan:
 
 
 def _propose(plan: JobPlan, hosts: Hosts) -> str:
-    """Return the first objection of another host, which is empty if all agree."""
+    """Publish the job to the other hosts. Return the first error they report, or "" if all accept it."""
     proposal = Proposal(
         config=dump(plan.loaded.config),
         versions=own_versions(),
@@ -173,21 +173,21 @@ def _propose(plan: JobPlan, hosts: Hosts) -> str:
     return objection
 
 
-def _answer(program: JobDefinition, hosts: Hosts, rank: int) -> tuple[RunDirectory, bool]:
-    """Answer the proposal of rank 0. Return the run directory of this host, and whether the workers resume.
+def _answer(definition: JobDefinition, hosts: Hosts, rank: int) -> tuple[RunDirectory, bool]:
+    """Check rank 0's proposal and reply to it. Return this host's run directory and whether the workers resume.
 
     Raises:
-        UserError: this host or another one refuses the job.
-        TimeoutError: rank 0 is silent.
+        UserError: any host rejects the job.
+        TimeoutError: rank 0 stopped sending heartbeats.
     """
     proposed = get_while_alive(hosts, _PROPOSAL, writer=0)
     if isinstance(proposed, str):
         raise UserError(f"on the node of rank 0: {proposed}")
     try:
-        # First, because other versions may propose otherwise.
+        # Check versions before parsing, because the proposal's schema may differ between versions.
         check_versions(proposed["versions"], "on worker 0's host")
         proposal = Proposal.model_validate(proposed)
-        directory = program.prepare_other_host(proposal)
+        directory = definition.prepare_other_host(proposal)
     except (UserError, OSError) as error:
         hosts.put(f"answer/{rank}", str(error))
         raise UserError(str(error)) from None
@@ -199,7 +199,7 @@ def _answer(program: JobDefinition, hosts: Hosts, rank: int) -> tuple[RunDirecto
 
 
 def _end_together(job: Job) -> None:
-    """Let the lowest rank of a host end last after a refusal: torchrun kills all children as soon as one has ended."""
+    """After a rejected job, make the host's lowest rank exit last, since torchrun kills all ranks once one fails."""
     lowest, *others = sorted(job.local_ranks)
     if job.rank != lowest:
         (job.directory.path / f"refused-{job.rank}").touch(mode=0o600)
@@ -211,26 +211,30 @@ def _end_together(job: Job) -> None:
 
 
 def _restart_note() -> Path | None:
-    """Return the file in which the first child names its run directory. torchrun keeps its logs over restarts."""
+    """Return the file where local rank 0 records its run directory. torchrun's log directory survives restarts."""
     log = os.environ.get("TORCHELASTIC_ERROR_FILE")
     return Path(log).parents[2] / "gosgd-run-directory" if log and is_first_of_node() else None
 
 
 def _note_for_restart(directory: RunDirectory) -> None:
-    if (note := _restart_note()) is not None:
-        note.write_text(str(directory.path.absolute()))
+    if (marker := _restart_note()) is not None:
+        marker.write_text(str(directory.path.absolute()))
 
 
-def _continuing_after_restart(program: JobDefinition) -> JobDefinition:
-    """Return the program that continues the run of an earlier start by the same torchrun, if that has begun one.
+def _continuing_after_restart(definition: JobDefinition) -> JobDefinition:
+    """After a torchrun restart, set the job to resume the run that the previous attempt started, if any.
 
-    torchrun also restarts its children after a refusal. They must not continue a run that they may not overwrite.
+    torchrun also restarts a rejected job, which must not resume an existing run that it was not allowed to overwrite.
     """
-    note = _restart_note()
-    if note is None:
+    marker = _restart_note()
+    if marker is None:
         restarted = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
-        return dataclasses.replace(program, resume="auto") if restarted and program.resume == NOT_RESUMED else program
-    earlier = note.read_text() if note.exists() else ""
-    if earlier and RunDirectory(earlier).resolved.is_file():
-        return dataclasses.replace(program, resume=earlier)
-    return program
+        return (
+            dataclasses.replace(definition, resume="auto")
+            if restarted and definition.resume == NOT_RESUMED
+            else definition
+        )
+    previous_dir = marker.read_text() if marker.exists() else ""
+    if previous_dir and RunDirectory(previous_dir).resolved.is_file():
+        return dataclasses.replace(definition, resume=previous_dir)
+    return definition

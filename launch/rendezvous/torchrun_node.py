@@ -1,8 +1,8 @@
-"""A supervisor under torchrun, which ends all its children when one of them fails.
+"""Runs a supervisor under torchrun, which would otherwise kill all workers when one of them fails.
 
-The child with local rank 0 supervises the workers of its node. The other children wait for it, and end as it does. So
-torchrun sees no failure when a worker dies. A supervisor in each child would need no waiting, but could not decide for
-the node: whether a worker is left to write the final model, and which of several equal errors is shown.
+Local rank 0 supervises the node's workers. torchrun's other processes wait for it and exit with the same code, so
+torchrun never sees a worker failure. A supervisor per process could not make node-wide decisions, such as whether a
+worker remains to write the final model, or which of several identical errors to show.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.utils.atomic_files import write_atomically
 
 _OWN_VARIABLES = ("LOCAL_RANK", "CUDA_VISIBLE_DEVICES")
-"""Variables of the environment that torchrun may set differently for the children of one node."""
+"""Environment variables that torchrun may set differently for each process on a node."""
 _POLL_S = 0.01
 _CHILDREN_S = 300.0
 
 
 def node_ranks() -> range:
-    """Return the ranks of the children of this torchrun."""
+    """Return the global ranks that torchrun launched on this node."""
     first = int(os.environ["RANK"]) - _index_on_node()
     return range(first, first + int(os.environ["LOCAL_WORLD_SIZE"]))
 
@@ -51,21 +51,21 @@ def _index_on_node() -> int:
     log_folder = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "")).parent.name
     if log_folder.isdecimal():
         return int(log_folder)
-    return int(os.environ["RANK"]) % int(os.environ["LOCAL_WORLD_SIZE"])  # without logs; right for equal nodes
+    return int(os.environ["RANK"]) % int(os.environ["LOCAL_WORLD_SIZE"])  # no log directory: assume equal node sizes
 
 
 def is_first_of_node() -> bool:
-    """Return whether this child of torchrun is the one that supervises."""
+    """Return whether this process has local rank 0, and therefore acts as the supervisor."""
     return _index_on_node() == 0
 
 
 def _start_file(job: Job, name: str, rank: int) -> Path:
-    """Return the path of a file of one child. The job directory may outlive a restart of all children."""
+    """Return a per-rank file path that is unique to this torchrun attempt, since the directory may survive restarts."""
     return job.directory.path / f"{name}-{os.getppid()}-{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}-{rank}"
 
 
 class TorchrunMembership(HostMembership):
-    """The ranks that torchrun has given to one node. The run directory and the job directory exist already."""
+    """A node's membership in a torchrun job. The run directory and shared-memory directory must already exist."""
 
     def __init__(self, plan: JobSpec, job: Job) -> None:
         relay = None
@@ -79,10 +79,10 @@ class TorchrunMembership(HostMembership):
         self._placements: dict[int, Placement] = {}
 
     def enter(self) -> ShmDirectory:
-        """Wait for the other children of torchrun, and connect this host with the others.
+        """Wait for the node's other torchrun processes, then connect to the other hosts.
 
         Raises:
-            RunFailedError: a child or torchrun's store is missing.
+            RunFailedError: a local process did not start, or torchrun's store is unreachable.
         """
         job = self._of_torchrun
         self._job = job.directory
@@ -109,16 +109,16 @@ class TorchrunMembership(HostMembership):
         return Placement(*json.loads(path.read_text()))
 
     def placement(self, rank: int) -> Placement:
-        """Return the devices and processors that torchrun has given to its child with this rank."""
+        """Return the GPUs and CPU affinity that torchrun assigned to this rank."""
         return self._placements[rank]
 
     def leave(self) -> list[int]:
         """Leave the job. Return the ranks of other nodes, one of which may write the final model."""
-        others = super().leave()
+        remaining_ranks = super().leave()
         directory = self._plan.directory
-        if directory.read_summary() is None:  # they may have written it to a run directory that is not shared
+        if directory.read_summary() is None:  # another node may have written it to its local run directory
             return [rank for rank in range(self._plan.workers) if rank not in self.ranks]
-        return others
+        return remaining_ranks
 
 
 def _own_placement() -> Placement:
@@ -127,7 +127,7 @@ def _own_placement() -> Placement:
 
 
 def supervise_node(plan: JobSpec, job: Job, supervise: Callable[[JobMembership], int]) -> int:
-    """Run the workers of this node, in the first child of torchrun. Return the exit code of all children.
+    """Supervise the node's workers from local rank 0, and return the exit code that all local ranks will use.
 
     Args:
         plan: the job, whose run directory has been prepared.
@@ -135,8 +135,8 @@ def supervise_node(plan: JobSpec, job: Job, supervise: Callable[[JobMembership],
     """
     with contextlib.ExitStack() as stack:
 
-        def lock_and_write(draft: Path) -> TextIO:
-            file = stack.enter_context(draft.open("w"))
+        def lock_and_write(temp_path: Path) -> TextIO:
+            file = stack.enter_context(temp_path.open("w"))
             fcntl.lockf(file, fcntl.LOCK_EX)
             print(os.getpid(), file=file, flush=True)
             return file
@@ -152,31 +152,30 @@ def supervise_node(plan: JobSpec, job: Job, supervise: Callable[[JobMembership],
 
 
 def wait_for_supervisor(job: Job) -> int:
-    """Wait in another child of torchrun for the end of the supervisor, and return its exit code.
-
-    A stop signal is passed on to the supervisor.
-    """
+    """On local ranks above 0, forward stop signals to the supervisor, wait for it, and return its exit code."""
     path = _start_file(job, "supervisor", node_ranks()[0])
-    while not path.exists():  # if the first child fails before, torchrun ends this one
+    while not path.exists():  # no timeout needed: if local rank 0 fails, torchrun kills this process
         if not job.directory.path.exists():
             return FAILED
         time.sleep(_POLL_S)
-    with path.open() as file:  # it stays readable when the job directory is removed
+    with path.open() as file:  # an open file stays readable after the shared-memory directory is removed
         _pass_signals_to(int(file.readline()))
         placement = json.dumps(_own_placement())
-        write_atomically(_start_file(job, "child", job.rank), lambda draft: draft.write_text(placement), flush=False)
+        write_atomically(
+            _start_file(job, "child", job.rank), lambda temp_path: temp_path.write_text(placement), flush=False
+        )
         job.directory.release()
         fcntl.lockf(file, fcntl.LOCK_SH)
         return int(file.readline() or FAILED)
 
 
 def _pass_signals_to(supervisor: int) -> None:
-    def pass_on(number: int, frame: FrameType | None) -> None:
+    def forward(signum: int, frame: FrameType | None) -> None:
         for other in SIGNALS:  # the supervisor would take a second signal as a request to kill the workers
             signal.signal(other, signal.SIG_IGN)
         with contextlib.suppress(ProcessLookupError):
-            os.kill(supervisor, number)
+            os.kill(supervisor, signum)
 
-    for number in SIGNALS:
-        if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
-            signal.signal(number, pass_on)
+    for signum in SIGNALS:
+        if signal.getsignal(signum) is not signal.SIG_IGN:  # keep ignored signals ignored, e.g. under nohup
+            signal.signal(signum, forward)
