@@ -1,4 +1,4 @@
-"""The deprecated `gosgd train --detach`: the launcher continues in the background once the job has made a step.
+"""The deprecated `gosgd train --detach`: the launcher moves to the background after the job's first step.
 
 Until then the command waits, so that it can show why a job does not start and return the launcher's exit code.
 """
@@ -27,10 +27,10 @@ _POLL_S = 0.05
 
 
 class Background(SupervisorCallback):
-    """Forks the launcher into a session of its own. The constructor returns only there; the command exits in it."""
+    """Daemonizes the launcher. The constructor returns only in the child; the parent waits for startup and exits."""
 
     def __init__(self) -> None:
-        # The run directory does not exist yet.
+        # Buffer output in a temporary file, because the run directory does not exist yet.
         self._early_output = tempfile.TemporaryFile("w+", errors="backslashreplace")  # noqa: SIM115
         reader, self._writer = os.pipe()
         self._announced = False
@@ -39,12 +39,11 @@ class Background(SupervisorCallback):
             sys.exit(_wait_for_start(launcher, reader, self._early_output))
         os.close(reader)
         os.setsid()
-        with open(os.devnull) as nothing:  # noqa: PTH123
-            os.dup2(nothing.fileno(), 0)
+        with open(os.devnull) as devnull:  # noqa: PTH123
+            os.dup2(devnull.fileno(), 0)
         _write_output_to(self._early_output)
 
     def follow(self, plan: JobSpec) -> None:
-        """Name the job before it starts."""
         self._directory = plan.directory
         if plan.method_traits.survives_any_loss:
             os.environ[DETACHED] = str(os.getpid())
@@ -53,7 +52,7 @@ class Background(SupervisorCallback):
         self._members = JobMembers(job)
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:
-        """After the first step of the job, move the output to the run directory and let the command return."""
+        """After the job's first step, redirect output to the run directory and let the foreground process exit."""
         if self._announced or not self._members.total_steps():
             return
         self._announced = True
@@ -67,14 +66,14 @@ class Background(SupervisorCallback):
             f"follow it      tail -f {shlex.quote(str(path))}\n"
             f"stop it        kill {os.getpid()}\n"
         )
-        with contextlib.suppress(BrokenPipeError):  # the command has been killed
+        with contextlib.suppress(BrokenPipeError):  # the foreground process was killed
             os.write(self._writer, os.fsencode(instructions))
 
 
 def _wait_for_start(launcher: int, reader: int, early_output: IO[str]) -> int:
-    """Print the launcher's instructions, or its output if it ends before; returns the exit code of the command."""
-    for number in (signal.SIGINT, signal.SIGTERM):  # an interrupted command leaves no job behind
-        signal.signal(number, lambda number, frame: os.kill(launcher, number))
+    """Wait for the launcher to start training or exit, print its instructions or output, and return an exit code."""
+    for signum in (signal.SIGINT, signal.SIGTERM):  # forward signals, so that Ctrl-C also stops the job
+        signal.signal(signum, lambda signum, frame: os.kill(launcher, signum))
     while not select.select([reader], [], [], _POLL_S)[0]:
         ended, status = os.waitpid(launcher, os.WNOHANG)
         if ended:

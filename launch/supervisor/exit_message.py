@@ -10,16 +10,15 @@ from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.progress import format_summary
 
 _PREEMPTION_SIGNALS = (signal.SIGTERM, signal.SIGUSR2)
-"""Sent by schedulers before they end a job. If the workers have saved, the exit code is 0."""
+"""Signals that schedulers send before preempting a job. The exit code is 0 if all workers saved a checkpoint."""
 
 
 def describe_exit(code: int) -> str:
-    """Describe how a process ended."""
     return f"was killed by {signal.Signals(-code).name}" if code < 0 else f"failed with exit code {code}"
 
 
 def describe_ranks(ranks: Sequence[int]) -> str:
-    """Name workers in a message."""
+    """Format ranks as `worker 0` or `workers 0, 1`."""
     noun = "workers" if len(ranks) > 1 else "worker"
     return f"{noun} {', '.join(map(str, ranks))}"
 
@@ -35,16 +34,13 @@ def _code(interrupted: int) -> int:
 
 
 def report_end(plan: JobSpec, step: int, others: Sequence[int], interrupted: int, unsaved: Sequence[str]) -> int:
-    """Print how the job ended.
+    """Print how the job ended, and return the exit code.
 
     Args:
         step: step that all workers have reached.
         others: ranks of other launchers' workers that are still running.
         interrupted: the signal that ended the job, or 0.
-        unsaved: why processes have not saved after the signal.
-
-    Returns:
-        The exit code.
+        unsaved: messages about processes that failed to save a checkpoint after the signal.
 
     Raises:
         RunFailedError: no worker has written the final model.
@@ -53,8 +49,8 @@ def report_end(plan: JobSpec, step: int, others: Sequence[int], interrupted: int
     summary = directory.read_summary()
     remaining = f"{describe_ranks(others)} of another launcher"
     if interrupted:
-        after = f"the job continues with {remaining}" if others else "continue with --resume auto"
-        print_message(f"interrupted after step {step}; {after} (run directory {directory.path})")
+        next_action = f"the job continues with {remaining}" if others else "continue with --resume auto"
+        print_message(f"interrupted after step {step}; {next_action} (run directory {directory.path})")
         for reason in unsaved:
             print_message(reason)
         return 128 + interrupted if unsaved else _code(interrupted)

@@ -3,17 +3,15 @@
 A fresh interpreter takes seconds to import torch, at the start of a job and at every restart. A fork takes hundredths
 of a second and shares the memory of the imported modules.
 
-The server is itself a fork of the launcher, created before the launcher reads the configuration. So it has imported no
-module of the user, and only its standard streams are open. Workers are children of the launcher: an intermediate
-process ends at once, and the kernel reassigns its child to the launcher. So the launcher receives the exit code of each
-worker, and no worker is affected if the server is killed. The worker itself answers the launcher, and ends if the
-launcher no longer waits for the answer: no worker is started twice.
+The server is forked from the launcher before the configuration is read, so it has imported no user modules and has only
+its standard streams open. Workers are double-forked and reparented to the launcher. The launcher therefore receives
+their exit codes, and killing the server does not affect them. Each worker sends its PID to the launcher and exits if
+the launcher has stopped waiting for it, so no worker is started twice.
 
-The standard library's fork server was measured as an alternative: the first worker starts 3.5 s later, because the
-server imports torch in an interpreter of its own, and all exit codes are lost if the server is killed.
+With multiprocessing's fork server, the first worker starts 3.5 s later, because that server imports torch in a new
+interpreter, and all exit codes are lost if the server is killed.
 
-Drivers of accelerators do not survive a fork. The supervisor closes the server if workers may use accelerators, and the
-workers start in fresh interpreters.
+GPU drivers are not fork-safe. If workers may use accelerators, the supervisor closes the server and spawns them.
 """
 
 from __future__ import annotations
@@ -67,14 +65,12 @@ _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 15, 36
 
 @dataclass(frozen=True)
 class ProcessSpec:
-    """Describes a process to start, in a session of its own and with empty standard input.
+    """Describes a process to start in a new session, with stdin redirected to /dev/null.
 
     Attributes:
         name: shown by `ps` and `top` for a forked process; at most 15 bytes.
-        module: its `main(arguments)` is called and returns the exit code.
-        arguments: words of a command line.
-        environment: variables in addition to those of this process.
-        stdout, stderr: files for the output.
+        module: the module whose `main(arguments)` is called to get the exit code.
+        environment: variables added to the inherited environment.
     """
 
     name: str
@@ -107,7 +103,7 @@ class ForkServer:
     A launcher creates it before it reads the configuration.
 
     Attributes:
-        pid: of the server; None without a running one.
+        pid: the server's PID, or None if no server is running.
     """
 
     def __init__(self) -> None:
@@ -115,22 +111,22 @@ class ForkServer:
         self._imported = False
         if sys.platform != "linux" or os.environ.get(METHOD) == "spawn":
             return
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        launcher_socket, server_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         sys.stdout.flush()
         sys.stderr.flush()
-        _adopt_orphans(True)  # Linux before 4.11 applies this to processes that are forked afterwards only
+        _adopt_orphans(True)  # before Linux 4.11, the subreaper flag only covers processes forked after it is set
         pid = _fork()
         if not pid:
-            _serve(theirs)
+            _serve(server_socket)
         _adopt_orphans(False)
-        theirs.close()
-        ours.settimeout(_ANSWER_S)
-        self.pid, self._socket = pid, ours
+        server_socket.close()
+        launcher_socket.settimeout(_ANSWER_S)
+        self.pid, self._socket = pid, launcher_socket
         self._deadline = time.monotonic() + _IMPORT_S
 
     @property
     def ready(self) -> bool:
-        """Whether `start` returns at once, because the server has finished its imports or there is none."""
+        """Whether `start` would not block, because the server has finished its imports or is not in use."""
         if self.pid is None or self._imported:
             return True
         if select.select([self._socket], [], [], 0)[0]:
@@ -162,17 +158,17 @@ class ForkServer:
             self.pid = None
 
     def _request(self, spec: ProcessSpec) -> int | None:
-        """Ask the server for a process. Returns its id, or None if the server does not answer."""
+        """Ask the server to fork a process. Return its PID, or None if the server does not respond."""
         if not self._imported and self._answer() is None:
             return None
         self._imported = True
-        here = {"cwd": str(Path.cwd()), "path": sys.path, "environment": {**os.environ, **spec.environment}}
+        launcher_state = {"cwd": str(Path.cwd()), "path": sys.path, "environment": {**os.environ, **spec.environment}}
         _adopt_orphans(True)
         try:
-            self._socket.send(json.dumps(dataclasses.asdict(spec) | here, default=str).encode())
+            self._socket.send(json.dumps(dataclasses.asdict(spec) | launcher_state, default=str).encode())
             pid = self._answer()
             if pid is None:
-                self._socket.shutdown(socket.SHUT_RD)  # a process that can no longer answer ends
+                self._socket.shutdown(socket.SHUT_RD)  # a late child now fails to send its PID and exits
                 pid = self._answer()
         except OSError:
             return None
@@ -181,7 +177,7 @@ class ForkServer:
         return None if pid is None else int(pid)
 
     def _answer(self) -> Any:
-        """The next message from the server or a new process; None after a timeout or the end of the server."""
+        """Receive a message from the server or a new process. Return None on timeout or if the server has exited."""
         try:
             message = self._socket.recv(_LONGEST_MESSAGE)
         except OSError:
@@ -196,40 +192,40 @@ class ForkServer:
 
 
 def _fork() -> int:
-    with warnings.catch_warnings():  # about threads of libraries, which have their own fork handlers
+    with warnings.catch_warnings():  # ignore the multi-threaded fork warning: the libraries have fork handlers
         warnings.simplefilter("ignore", DeprecationWarning)
         return os.fork()
 
 
 def _adopt_orphans(adopt: bool) -> None:
-    """Choose whether descendants of this process become its children when their parent ends."""
+    """Set whether orphaned descendants are reparented to this process."""
     prctl(_PR_SET_CHILD_SUBREAPER, int(adopt))
 
 
 def _serve(requests: socket.socket) -> NoReturn:
-    """Run the server in this process."""
+    """Preload modules, then serve fork requests until the launcher closes the socket."""
     launcher = os.getppid()
     try:
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         prctl(_PR_SET_NAME, b"gosgd-forks")
         os.setsid()
-        for number in SIGNALS:  # ignored signals, as under nohup, stay ignored
-            if signal.getsignal(number) is not signal.SIG_IGN:
-                signal.signal(number, signal.SIG_DFL)
+        for signum in SIGNALS:  # ignored signals, as under nohup, stay ignored
+            if signal.getsignal(signum) is not signal.SIG_IGN:
+                signal.signal(signum, signal.SIG_DFL)
         opened = [int(path.name) for path in Path("/proc/self/fd").iterdir()]
-        for descriptor in opened:  # the highest possible descriptor may be huge
+        for descriptor in opened:  # close only open descriptors, because the descriptor limit may be huge
             if descriptor > 2 and descriptor != requests.fileno():
-                with contextlib.suppress(OSError):  # the descriptor of the listing itself
+                with contextlib.suppress(OSError):  # the descriptor used for listing is already closed
                     os.close(descriptor)
         for descriptor in range(3):
             _redirect(descriptor, os.devnull, os.O_RDWR)
-        gc.disable()  # a collection here would copy the pages that this process shares with the launcher
+        gc.disable()  # garbage collection would trigger copy-on-write of pages shared with the launcher
         for name in _IMPORTS:
             importlib.import_module(name)
         from gosgd.trainers.run_files.run_directory import packages
 
-        packages()  # cached for the checkpoints of all workers
-        gc.freeze()  # and one in a child those of this process
+        packages()  # cache the package versions, which every worker writes to its checkpoints
+        gc.freeze()  # keep garbage collection in the workers from copying the shared pages
         gc.enable()
         requests.send(b"{}")
         while request := requests.recv(_LONGEST_MESSAGE):
@@ -239,7 +235,7 @@ def _serve(requests: socket.socket) -> NoReturn:
 
 
 def _start_for_launcher(requests: socket.socket, launcher: int, request: dict[str, Any]) -> None:
-    """Fork a process that becomes a child of the launcher and sends its id to it."""
+    """Double-fork the requested process, so that it is reparented to the launcher."""
     intermediate = _fork()
     if not intermediate:
         code = 1
@@ -254,14 +250,14 @@ def _start_for_launcher(requests: socket.socket, launcher: int, request: dict[st
 
 
 def _run(requests: socket.socket, launcher: int, intermediate: int, request: dict[str, Any]) -> NoReturn:
-    """Run the requested process: answer the launcher, then call the module's `main`."""
+    """Entry point of a forked process: send its PID to the launcher, then call the module's `main`."""
     while os.getppid() == intermediate:
         time.sleep(0.001)
     os.setsid()
     try:
         requests.send(str(os.getpid()).encode())
     except OSError:
-        if os.getppid() == launcher:  # it no longer waits; a dead launcher needs this process to clean up
+        if os.getppid() == launcher:  # the launcher timed out; if it died instead, keep running to clean up
             os._exit(1)
     requests.close()
     os.chdir(request["cwd"])
@@ -287,11 +283,11 @@ def _run(requests: socket.socket, launcher: int, intermediate: int, request: dic
 
 def _reset_interpreter() -> None:
     """Reset state that a fresh interpreter would not have."""
-    multiprocessing.set_start_method(None, force=True)  # the user's choice
-    atexit._clear()  # functions that the launcher registered
+    multiprocessing.set_start_method(None, force=True)  # leave the start method for user code to choose
+    atexit._clear()  # drop the handlers inherited from the launcher
     finalizers: Any = weakref.finalize
     finalizers._registry.clear()
-    if finalizers._registered_with_atexit:  # unlike an assignment, this fails if a later Python renames the flag
+    if finalizers._registered_with_atexit:  # read the private flag first, to fail loudly if Python renames it
         finalizers._registered_with_atexit = False
     atexit.register(logging.shutdown)
     np.random.seed()  # otherwise all workers draw the same numbers
@@ -300,7 +296,7 @@ def _reset_interpreter() -> None:
         torch.set_num_threads(int(threads))
 
 
-def _redirect(number: int, path: str, flags: int) -> None:
+def _redirect(target_fd: int, path: str, flags: int) -> None:
     descriptor = os.open(path, flags, 0o666)
-    os.dup2(descriptor, number)
+    os.dup2(descriptor, target_fd)
     os.close(descriptor)

@@ -1,4 +1,4 @@
-"""Follows the log of another process, and repeats lines of it on the terminal."""
+"""Tails another process's log file and echoes lines to the terminal."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from typing import TextIO
 from tqdm import tqdm
 
 _BAR = re.compile(r".*?\[[\d:]+(<[\d:?]+)?, +[\d.?]+ ?\S*/\S*?(, [^\]]*)?\](\x1b\[A)*")
-"""A progress bar of tqdm, which ends with the times and the rate in brackets."""
+"""Matches a tqdm progress bar, which ends with the elapsed time and rate in brackets."""
 
 
 def _without_bar(line: str) -> str | None:
-    """Return a line, or the message that a script has printed after a progress bar; None if there is only a bar."""
+    """Strip a tqdm progress bar from a line. Return None if the line contains nothing else."""
     if "\r" not in line:
         return line
     last = line.rpartition("\r")[2]
@@ -23,7 +23,7 @@ def _without_bar(line: str) -> str | None:
 
 
 class GrowingLog:
-    """Reads the lines that another process appends to a file, from the byte `position` on."""
+    """Tails a file that another process appends to, starting at byte offset `position`."""
 
     def __init__(self, path: Path, position: int = 0) -> None:
         self._path = path
@@ -40,7 +40,7 @@ class GrowingLog:
         except OSError:
             return []
         after_last_line = text.rfind(b"\n") + 1
-        # A progress bar is read again from its last carriage return, by which it is recognized when its line ends.
+        # Reread an unfinished line from its last carriage return, so that it is still recognized as a progress bar.
         self._position += max(after_last_line, text.rfind(b"\r"))
         lines = text.decode(errors="replace").split("\n")[:-1]
         return [shown for line in lines if (shown := _without_bar(line.rstrip("\r"))) is not None]

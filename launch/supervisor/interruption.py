@@ -12,11 +12,11 @@ from typing_extensions import Self
 from gosgd.launch.process_setup import SIGNALS
 
 _PAIR_S = 1.0
-"""Shells and systemd send two signals at once. Only a signal after this time is a second request."""
+"""Signals within this window count as one stop request, because shells and systemd send two signals at once."""
 
 
 class Interruption:
-    """Handles the stop signals within a `with` block, by recording them.
+    """Context manager that records stop signals instead of letting them terminate the process.
 
     Attributes:
         signal: the first signal received, or 0.
@@ -30,15 +30,15 @@ class Interruption:
         self._previous_handlers: dict[int, Any] = {}
 
     def __enter__(self) -> Self:
-        self._previous_handlers = {number: signal.getsignal(number) for number in SIGNALS}
-        for number, handler in self._previous_handlers.items():
+        self._previous_handlers = {signum: signal.getsignal(signum) for signum in SIGNALS}
+        for signum, handler in self._previous_handlers.items():
             if handler is not signal.SIG_IGN:  # ignored signals, as under nohup, stay ignored
-                signal.signal(number, self.record)
+                signal.signal(signum, self.record)
         return self
 
     def __exit__(self, *exception: object) -> None:
-        for number, handler in self._previous_handlers.items():
-            signal.signal(number, handler)
+        for signum, handler in self._previous_handlers.items():
+            signal.signal(signum, handler)
 
     def record(self, number: int, frame: FrameType | None = None) -> None:
         """Record a request to stop."""
@@ -47,7 +47,7 @@ class Interruption:
             self.signal = number
             self._first_at = now
         elif number == signal.SIGUSR2:
-            return  # the scripts for SLURM repeat it until all workers have saved
+            return  # not a second request: the SLURM scripts resend SIGUSR2 until all workers have saved
         elif now - self._first_at > _PAIR_S:
             self.repeated += 1
         elif number == signal.SIGTERM and self.signal == signal.SIGHUP:

@@ -1,4 +1,4 @@
-"""The part of a job that one launcher runs: the whole of a new job, or further ranks of a running one."""
+"""The ranks that one launcher owns: all ranks of a new job, or additional ranks in a running job."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from gosgd.utils.errors import UserError
 
 
 class Placement(NamedTuple):
-    """Where on its host a worker runs.
+    """A worker's device assignment and CPU affinity.
 
     Attributes:
-        environment: `LOCAL_RANK`, and other variables that choose its devices.
-        processors: on which it may run; without any, those of the supervisor.
+        environment: `LOCAL_RANK` and other variables that select the worker's devices.
+        processors: the CPUs that the worker may run on. If empty, it inherits the supervisor's affinity.
     """
 
     environment: Mapping[str, str]
@@ -24,7 +24,7 @@ class Placement(NamedTuple):
 
 
 class JobMembership:
-    """The part of a job that one launcher runs.
+    """Acquires and releases the ranks that one launcher runs in a job.
 
     Args:
         running: shared-memory directory of the running job to join. By default a new job is created.
@@ -73,26 +73,26 @@ class JobMembership:
             ) from None
         if len(ranks) < self._added:
             raise UserError(
-                f"--join: got --workers {self._added}, expected at most {len(ranks)}: the job allows {job.capacity}"
-                f" workers ({self._plan.setting('max_workers')}) and already has {len(job.ranks_in_use()) - len(ranks)}"
+                f"--join: got --workers {self._added}, expected at most {len(ranks)}: the job allows"
+                f" {job.capacity} workers ({self._plan.setting('max_workers')}) and already has"
+                f" {len(job.ranks_in_use()) - len(ranks)}"
             )
         return ranks
 
     @property
     def is_whole_job(self) -> bool:
-        """Whether this launcher has started the job on its own, so that it can start it again."""
+        """Whether this launcher started the job alone, and can therefore restart the whole job."""
         return self._running is None
 
     def placement(self, rank: int) -> Placement:
-        """Return where the worker with one of this launcher's ranks runs."""
         return Placement({"LOCAL_RANK": str(rank)})
 
     def news(self) -> list[str]:
-        """Return lines for the user about the rest of the job. This is called about twenty times a second."""
+        """Return new messages about membership changes. Called about 20 times per second."""
         return []
 
     def other_hosts(self) -> list[HostDiagnosis]:
-        """Return what is known about the ranks of the other hosts."""
+        """Return each remote host's rank states for hang detection."""
         return []
 
     def leave(self) -> list[int]:
@@ -103,10 +103,10 @@ class JobMembership:
         """
         if self._job is None:
             return []
-        others = sorted(self._job.ranks_in_use() - set(self.ranks))
-        if others or self._running is not None:
+        other_ranks = sorted(self._job.ranks_in_use() - set(self.ranks))
+        if other_ranks or self._running is not None:
             self._job.release()
-        else:  # even if a worker of this launcher could not be killed
+        else:  # remove the shared memory even if one of this launcher's workers could not be killed
             self._job.remove()
         self._plan.directory.remove_job_file(self._job)
-        return others
+        return other_ranks

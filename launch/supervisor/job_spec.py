@@ -1,4 +1,4 @@
-"""What the supervisor needs to know of a job: its commands, its size and its limits."""
+"""The supervisor's view of a job: worker commands, sizes and limits."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ class Command(NamedTuple):
 
 
 class Fallback(NamedTuple):
-    """A change of a worker's command that may avoid the failure which it has had.
+    """Extra arguments for restarting a failed worker, intended to avoid the same failure.
 
     Attributes:
-        arguments: further arguments for all later starts.
-        description: completes the message about the restart.
+        arguments: appended to the worker's command on all later starts.
+        description: appended to the restart message.
     """
 
     arguments: Sequence[str]
@@ -36,9 +36,9 @@ class Limits(NamedTuple):
 
     Attributes:
         max_workers: number of workers that can be in the job at once.
-        restarts: number of times in a row that a process is restarted.
-        grace_s: time that workers have to save after a stop signal.
-        threads: compute threads of each process.
+        restarts: maximum number of consecutive restarts per process.
+        grace_s: time allowed for workers to save a checkpoint after a stop signal.
+        threads: intra-op threads per process.
     """
 
     max_workers: int
@@ -61,12 +61,11 @@ class _RunOptions(Protocol):
 
 
 def limits_of(options: _RunOptions, threads: int) -> Limits:
-    """Return the limits that the options of a run set."""
     return Limits(max(options.workers, options.max_workers), options.restarts, options.grace_s, threads)
 
 
 class LivenessReports(Protocol):
-    """The running processes of this host, and when those of other hosts were last reported to run."""
+    """Lists this host's live processes, and records when remote processes were last reported alive."""
 
     def find_local(self) -> list[str]: ...
 
@@ -75,17 +74,17 @@ class LivenessReports(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class JobSpec(ABC):
-    """A job that a supervisor can run. A size is 0 if only the workers know it, as with a script.
+    """A job that a supervisor can run. Size fields are 0 if they are unknown before launch, as for a user script.
 
     Attributes:
-        directory: gets the logs and events, and the summary of the last worker.
+        directory: the run directory, for logs, events and the final summary.
         method_traits: how the processes of the exchange method are started and restarted.
         workers: number of workers with which the job starts.
         resume: whether the workers continue from checkpoints.
         accelerators: whether the workers may use accelerators, whose drivers do not work in a forked process.
         steps: steps of each worker if all are equally fast.
         samples: samples in one local step.
-        parameters: elements of a weight vector.
+        parameters: number of elements in the flat weight vector.
         shared_memory: bytes that the job needs on this host.
         environment: variables that the processes get in addition to those of the launcher.
     """
@@ -103,34 +102,34 @@ class JobSpec(ABC):
     environment: Mapping[str, str] = field(default_factory=dict)
 
     def liveness_reports(self, directory: ShmDirectory) -> LivenessReports | None:
-        """Return the reports that the supervisors exchange for their workers, if the workers rely on them."""
+        """Return the liveness reports that supervisors exchange between hosts, or None if the workers need none."""
         return None
 
     def known_steps(self) -> int:
-        """Return the steps of a worker as the workers have told them, or `steps` until they have."""
+        """Return the steps per worker as reported by the workers, falling back to `steps`."""
         return int(self.directory.read_environment().get("steps", self.steps))
 
     def known_samples(self) -> float:
-        """Return the samples of a local step as the workers have told them, or `samples` until they have."""
+        """Return the samples per local step as reported by the workers, falling back to `samples`."""
         return float(self.directory.read_environment().get("samples_per_step", self.samples))
 
     @abstractmethod
     def setting(self, name: str) -> str:
-        """Return the name under which the user sets a limit, or `checkpoint_every`, for messages."""
+        """Return the user-facing option name of a `Limits` field or `checkpoint_every`, for use in messages."""
 
     @abstractmethod
     def prepare_directory(self) -> None:
-        """Create the run directory, or begin another job in it."""
+        """Create the run directory, or prepare an existing directory for a new job."""
 
     @abstractmethod
     def worker_command(self, further_arguments: Sequence[str]) -> Command:
-        """Return the command of every worker. Its rank and its job directory are in the environment."""
+        """Return the command that all workers run. The rank and shared-memory directory come from the environment."""
 
     def workers_have_started(self) -> None:  # noqa: B027 (only YAML jobs need it)
-        """Take note that all workers have joined the job, or that a restarted one has."""
+        """Called once all workers have joined the job, and again whenever a restarted worker rejoins."""
 
     def fallback(self, output: Sequence[str]) -> Fallback | None:
-        """Return how to restart a worker that has failed with these last lines, or None to restart it as it was."""
+        """Given a failed worker's last output lines, return extra restart arguments, or None to restart unchanged."""
         return None
 
     def newest_common_step(self) -> int | None:

@@ -1,4 +1,4 @@
-"""Repeats output of the workers on the terminal of their supervisor."""
+"""Echoes worker output to the supervisor's terminal."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _PYTHON_WARNING = re.compile(r"\S.*?:\d+: \w*(?P<level>Warning): (?P<text>.*)")
 _WORKER = re.compile(r"^worker \d+: ")
 _PATH_OR_NUMBER = re.compile(r"\S*/\S*|\d+")
 _MOST_SIMILAR = 5
-"""Warnings that differ only in numbers and paths, such as those about damaged images, are shown this often."""
+"""Maximum number of repeats shown for warnings that differ only in numbers and paths, e.g. for corrupt images."""
 
 
 class PrintedText:
-    """What the launcher has written to stderr while it built the data and the model, as each worker does again."""
+    """Records the launcher's stderr while it builds the data and model, to suppress the same warnings from workers."""
 
     def __init__(self) -> None:
         self._stream = sys.stderr
@@ -33,7 +33,7 @@ class PrintedText:
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
-        """Stand in for `sys.stderr` within a block."""
+        """Tee `sys.stderr` into `text` while the context is active."""
         self._stream = sys.stderr
         with contextlib.redirect_stderr(self):  # type: ignore[type-var, unused-ignore]
             yield
@@ -47,10 +47,10 @@ class PrintedText:
 
 
 class LogEcho(SupervisorCallback):
-    """Shows each warning of the workers and their `DataLoader` processes once.
+    """Prints each distinct warning from the workers and their `DataLoader` workers once.
 
     Args:
-        everything: whether to repeat their standard output and all other logged lines too.
+        everything: whether to also echo stdout and all other log lines.
         printed: output of the launcher, whose warnings are not shown again.
     """
 
@@ -63,12 +63,11 @@ class LogEcho(SupervisorCallback):
         self._similar: Counter[str] = Counter()
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:
-        """Repeat the new lines."""
         self._workers = workers
         self.finish()
 
     def finish(self) -> None:
-        """Repeat the lines since the last call."""
+        """Echo the lines written since the last call."""
         for worker in self._workers:
             if worker.logs is None:
                 continue
@@ -81,7 +80,7 @@ class LogEcho(SupervisorCallback):
         return self._logs.setdefault(log, GrowingLog(log)).new_lines()
 
     def select(self, lines: Iterable[str], log: Path) -> Iterator[str]:
-        """Yield what the terminal shows for new lines of a worker's stderr."""
+        """Filter and format a worker's new stderr lines for the terminal."""
         for line in lines:
             if self._everything and _LOGGED.match(line):
                 yield line
@@ -95,7 +94,7 @@ class LogEcho(SupervisorCallback):
             return
         self._shown.add(message)
         self._similar[pattern] += 1
-        rest = (
+        suffix = (
             f" (similar messages go only to the logs, such as {log})" if self._similar[pattern] > _MOST_SIMILAR else ""
         )
-        yield f"gosgd: {level}: {one_line(text)}{rest}"
+        yield f"gosgd: {level}: {one_line(text)}{suffix}"

@@ -1,4 +1,4 @@
-"""Follows the metrics that the workers of a running job write, without those of earlier jobs in the same files."""
+"""Tails the metrics files of a running job, skipping the records of earlier jobs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory, timed_objects
 
 
 class NewMetrics:
-    """Reads the lines that are written from now on.
+    """Reads the metrics records that are appended after this object is created.
 
     Args:
         workers: number of workers whose training loss is averaged.
@@ -29,9 +29,9 @@ class NewMetrics:
         return self._new_lines(self._directory.metrics)
 
     def training_loss(self) -> float | None:
-        """Return the mean loss in the newest lines, as many as there are workers; None before the first line.
+        """Return the mean loss over the last `workers` records, or None if there are no records yet.
 
-        The last line of each worker would include old losses of those that have died.
+        Averaging each worker's last record instead would include stale losses from failed workers.
         """
         lines = [line for path in self._files_of_workers() for line in self._new_lines(path) if "loss" in line]
         for line in sorted(lines, key=lambda line: line["time"]):

@@ -38,7 +38,7 @@ _DEFAULT_COLUMNS = 80
 
 
 class ProgressBar:
-    """Progress bar that counts steps as `train.steps` does; without a terminal, a line every 30 seconds.
+    """Progress bar in units of `train.steps`. Without a terminal, it prints a status line every 30 seconds.
 
     Args:
         job: the shared-memory directory.
@@ -60,7 +60,7 @@ class ProgressBar:
         self._history: deque[tuple[float, int]] = deque()
         self._metrics = NewMetrics(plan.directory, self._workers)
         self._evaluation: dict[str, Any] = {}
-        # A launcher that joins a job does not repeat its earlier lines.
+        # A launcher that joins a running job skips the messages that were already shown.
         self._has_shown_setup = "setup" in plan.directory.read_environment()
         self._shown_notices = plan.directory.notices()
         self._last_read = 0.0
@@ -68,16 +68,16 @@ class ProgressBar:
         self._thread: threading.Thread | None = None
 
     def follow(self, job: ShmDirectory) -> None:
-        """Show another job directory, after a restart of all workers."""
+        """Switch to a new shared-memory directory after all workers restart."""
         self._view = JobView.open(job)
         self._history.clear()
 
     def step(self) -> int:
-        """Return the step of the job: the steps of all workers together, divided by their number."""
+        """Return the global step, which is the mean step count over the workers."""
         return self._position() // self._workers
 
     def update(self) -> None:
-        """Redraw if the display is older than its period."""
+        """Redraw the display if the refresh interval has elapsed."""
         now = time.monotonic()
         if now - self._last_read >= _PERIOD_S:
             self._show_news()
@@ -87,24 +87,21 @@ class ProgressBar:
                 self._draw(now, self._position())
 
     def _show_news(self) -> None:
-        """Show what the workers have added to `env.json`: their devices, if they have accelerators, and notices.
-
-        Also read the new evaluations.
-        """
+        """Print the workers' accelerator setup and any new notices, and read new evaluation results."""
         self._last_read = time.monotonic()
-        self._total = self._workers * self._plan.known_steps()  # a script tells its length when it has started
-        known = self._plan.directory.read_environment()
-        has_accelerators = known.get("devices") or known.get("unusable_devices")
-        if has_accelerators and known.get("setup") and not self._has_shown_setup:
+        self._total = self._workers * self._plan.known_steps()  # a script reports its step count only after starting
+        environment = self._plan.directory.read_environment()
+        has_accelerators = environment.get("devices") or environment.get("unusable_devices")
+        if has_accelerators and environment.get("setup") and not self._has_shown_setup:
             self._has_shown_setup = True
-            self.say(known["setup"])
+            self.say(environment["setup"])
         notices = self._plan.directory.notices()
         for written, text in notices:
             if (written, text) not in self._shown_notices:
                 self.say(text)
         self._shown_notices = notices
         for line in self._metrics.evaluations():
-            if line.get("step") == 0:  # the result is compared with it, so it must stay visible
+            if line.get("step") == 0:  # print the baseline evaluation on its own line, so that it stays visible
                 self.say(f"before the first step: {format_evaluation(line)}")
             else:
                 self._evaluation = line
@@ -114,34 +111,34 @@ class ProgressBar:
         return min(completed, self._total) if self._total else completed
 
     def _samples_per_second(self, now: float) -> float:
-        made = self._view.position()
-        # A host learns of all earlier steps at once, and the job goes back if all its workers die.
-        if self._history and not 0 < self._history[-1][1] <= made:
+        total_steps = self._view.position()
+        # Reset the window if the counter jumps: up from 0 when this host joins, or backward after all workers fail.
+        if self._history and not 0 < self._history[-1][1] <= total_steps:
             self._history.clear()
-        self._history.append((now, made))
+        self._history.append((now, total_steps))
         while now - self._history[0][0] > _RATE_OVER_S and len(self._history) > 2:
             self._history.popleft()
-        then, before = self._history[0]
-        _, after = self._history[-1]
-        return (after - before) * self._plan.known_samples() / (now - then) if now > then else 0.0
+        start_time, start_steps = self._history[0]
+        _, end_steps = self._history[-1]
+        return (end_steps - start_steps) * self._plan.known_samples() / (now - start_time) if now > start_time else 0.0
 
-    def _describe_time(self, now: float, position: int) -> str:
+    def _describe_time(self, now: float, completed: int) -> str:
         """Return the remaining time if it is known, and otherwise the elapsed time."""
-        # Neither the start of the workers nor the steps of an earlier job say anything about the speed.
-        if self._first_progress is None or not 0 < self._first_progress[1] <= position:
-            self._first_progress = now, position
-        then, before = self._first_progress
-        if before < position < self._total:
-            return f"{tqdm.format_interval((now - then) * (self._total - position) / (position - before))} left"
+        # Measure speed from the first observed step, excluding startup time and steps taken before a resume.
+        if self._first_progress is None or not 0 < self._first_progress[1] <= completed:
+            self._first_progress = now, completed
+        start, initial = self._first_progress
+        if initial < completed < self._total:
+            return f"{tqdm.format_interval((now - start) * (self._total - completed) / (completed - initial))} left"
         return f"in {tqdm.format_interval(now - self._created)}"
 
-    def _draw(self, now: float, position: int) -> None:
-        step, steps = position // self._workers, self._total // self._workers
+    def _draw(self, now: float, completed: int) -> None:
+        step, steps = completed // self._workers, self._total // self._workers
         loss = _format_loss(self._metrics.training_loss())
         rate = self._samples_per_second(now)
         speed = f"{rate:,.0f} samples/s" if rate else ""
         evaluated_at = self._evaluation.get("step", 0)
-        # Beside the last step, an earlier evaluation would look like the result.
+        # At the last step, hide an older evaluation so that it is not mistaken for the final result.
         latest = {} if evaluated_at < steps <= step else self._evaluation
         age = f"evaluated at step {evaluated_at:,}" if latest and evaluated_at < step else ""
         if self._bar is None:
@@ -152,7 +149,7 @@ class ProgressBar:
             return
         tests = [f"test {metric}" for metric in _test_metrics(latest)]
         job = f"{self._plan.method_traits.method} x{self._workers}{self._where}"
-        parts = [self._describe_time(now, position), loss, *tests[:1], speed, *tests[1:], age, job]
+        parts = [self._describe_time(now, completed), loss, *tests[:1], speed, *tests[1:], age, job]
         self._bar.ncols = columns = _columns()
         self._bar.bar_format = bar_format(step, steps, parts, columns)
         self._bar.total = steps or None
@@ -186,7 +183,7 @@ class ProgressBar:
             summary = self._plan.directory.read_summary()
             is_complete = summary is not None and not summary["interrupted"] and self._total
             end = summary["steps"] * self._workers if summary and summary.get("stopped_early") else self._total
-            # The counters may have been removed with the job's directory.
+            # The step counters may already have been deleted with the shared-memory directory.
             self._draw(time.monotonic(), end if is_complete else self._position())
             self._bar.close()
 
@@ -198,18 +195,18 @@ class ProgressBar:
 
 
 def _columns() -> int:
-    """Return the usable width of the terminal. A character in its last column may begin a new line."""
+    """Return the terminal width minus one, because writing to the last column may wrap the line."""
     return (os.get_terminal_size(sys.stderr.fileno()).columns or _DEFAULT_COLUMNS) - 1
 
 
 def bar_format(step: int, steps: int, parts: Sequence[str], columns: int) -> str:
-    """Return tqdm's format for the steps, a bar of constant width, and as many of the first parts as fit beside it."""
+    """Build a tqdm `bar_format` with the step count, a fixed-width bar, and as many leading `parts` as fit."""
     total = f"{steps:,}"
     count = f"{step:>{len(total)},}/{total} steps" if steps else f"{step:,} steps"
     width = max(10, columns // 7)
-    room = columns - len(f"{count} |{'':{width}}| " if steps else f"{count} ")
+    free_columns = columns - len(f"{count} |{'':{width}}| " if steps else f"{count} ")
     shown = list(filter(None, parts))
-    while shown and len(", ".join(shown)) > room:
+    while shown and len(", ".join(shown)) > free_columns:
         shown.pop()
     text = ", ".join(shown).replace("{", "{{").replace("}", "}}")
     return f"{count} |{{bar:{width}}}| {text}" if steps else f"{count} {text}"
@@ -227,10 +224,10 @@ def format_evaluation(line: dict[str, Any]) -> str:
 
 
 def _test_metrics(line: dict[str, Any]) -> list[str]:
-    figures = {name.removeprefix("test_"): value for name, value in line.items() if name.startswith("test_")}
+    metrics = {name.removeprefix("test_"): value for name, value in line.items() if name.startswith("test_")}
     return [
         f"{name.replace('_', ' ')} {'not finite' if value is None else format(value, figure_format(name))}"
-        for name, value in figures.items()
+        for name, value in metrics.items()
     ]
 
 
@@ -257,7 +254,7 @@ def _monitor_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def _mass_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
-    """Mention GoSGD's averaging weights only if something has happened to them."""
+    """Return summary rows for GoSGD's push-sum mass, only if mass was lost or does not sum to 1."""
     rows = []
     if lost := summary.get("mass_lost"):
         rows.append(("lost in failures", f"{100 * lost:.3g}% of the workers' averaging weights"))
@@ -286,16 +283,16 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
     }
     for name in local:
         del metrics[f"local_{name}"]
-    figures = _format_metrics(metrics)
+    metric_rows = _format_metrics(metrics)
     if summary.get("diverged"):
-        figures["loss"] = "not finite (diverged); lower optimizer.lr or set train.clip"
+        metric_rows["loss"] = "not finite (diverged); lower optimizer.lr or set train.clip"
     directory = RunDirectory(where)
     after_exchange = read_last_line(directory.metrics).get("consensus_error_after_exchange")
     rows = [
         ("method", summary["method"]),
         ("workers", str(summary["workers"])),
         ("steps/worker", f"{summary['steps']:,}"),
-        *figures.items(),
+        *metric_rows.items(),
         *_monitor_rows(summary),
         ("samples/s", number(summary["samples_per_second"] or None, ",.0f")),
         *_time_rows(summary),
@@ -304,12 +301,12 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
         ("after the exchange", number(after_exchange, ".3e")),
         ("run directory", str(where)),
     ]
-    if summary["method"] == "none" and not summary["steps"]:  # a script whose steps gosgd has not followed
+    if summary["method"] == "none" and not summary["steps"]:  # a user script whose steps were not tracked
         rows = [row for row in rows if row[0] in ("workers", "run directory")]
-    rows = [row for row in rows if row[1] != "-" or row[0] in figures]  # a script does not tell every figure
-    personal = " with the local layers of worker 0" if directory.local_layers.is_dir() else ""
+    rows = [row for row in rows if row[1] != "-" or row[0] in metric_rows]  # hide values that a script omits
+    layers_note = " with the local layers of worker 0" if directory.local_layers.is_dir() else ""
     split = f"{summary.get('held_out', 'held-out')} data"
-    title = f"consensus model{personal} on {split}" if figures else "result"
+    title = f"consensus model{layers_note} on {split}" if metric_rows else "result"
     if "pooled_sets" in summary:
         title += f", pooled over {_format_coverage(summary['pooled_sets'])}"
         split = f"their own {split}"

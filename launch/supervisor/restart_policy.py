@@ -1,8 +1,8 @@
-"""Number and delay of the restarts of a process that fails.
+"""Restart limit and exponential backoff for a failed process.
 
 Only consecutive failures count, because a long job on preemptible machines may lose its workers many times. The count
-starts again after a process has run for a minute, if the job is then further than at any earlier failure. Without this
-condition, a job in which the user's code always fails at the same step would never end.
+resets once a process has run for a minute and the job has passed the step of every earlier failure. Without the second
+condition, user code that always fails at the same step would be restarted forever.
 """
 
 from __future__ import annotations
@@ -12,11 +12,7 @@ _LONGEST_S = 8.0
 
 
 class RestartPolicy:
-    """The restarts of one process.
-
-    Args:
-        restarts: number allowed in a row (`run.restarts`).
-    """
+    """Tracks one process's failures, allowing up to `restarts` consecutive restarts."""
 
     def __init__(self, restarts: int) -> None:
         self._restarts = restarts
@@ -25,15 +21,15 @@ class RestartPolicy:
         self._farthest = -1
 
     def started(self, now: float) -> None:
-        """Record the start of the process, in seconds of a monotonic clock."""
+        """Record the process's start time, from `time.monotonic()`."""
         self._started = now
 
     def failed(self, now: float, step: int, killed_in_training: bool = False) -> float | None:
         """Record a failure of the process.
 
         Args:
-            killed_in_training: whether a signal has ended a process that made steps. The delay is for causes that need
-                time to pass, such as a busy file system. This process had none, so it is restarted at once.
+            killed_in_training: whether a signal killed the process after it had taken steps. This skips the backoff,
+                which is meant for transient problems such as a busy file system.
 
         Returns:
             Seconds until the restart: 0 at first, then 1, 2, 4, 8, 8 ...; None if no restart is left.
@@ -50,5 +46,5 @@ class RestartPolicy:
 
     @property
     def used(self) -> str:
-        """Number of the next restart, for messages."""
+        """The restart count for messages, such as `restart 1 of 3`."""
         return f"restart {self._failures} of {self._restarts}"

@@ -1,4 +1,4 @@
-"""The table of the shards at the end of a job with `data.partition`."""
+"""Formats the table of results per data shard at the end of a job with `data.partition`."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.shard_records import read_results
 
 _UNEQUAL = 1.5
-"""Ratio of the largest share of the steps to the smallest from which the user is warned."""
+"""Warn if one data shard gets more than this many times the steps of another."""
 _MOST_ROWS = 8
 
 
 def format_shards(directory: RunDirectory, split: str = "held-out data") -> str:
-    """Return lines with each shard's size, share of the steps and local model; none without a partition."""
+    """Format each data shard's size, fraction of steps and local model metrics. Empty if data is not partitioned."""
     results = read_results(directory)
     if not results:
         return ""
@@ -38,11 +38,11 @@ def format_shards(directory: RunDirectory, split: str = "held-out data") -> str:
     rows += [[label, *map(number, row, formats)] for label, row in values.items()]
     title = f"data shards, and local models on {split}" if names else "data shards"
     text = f"{title}\n{textwrap.indent(table(rows), '  ')}\n"
-    shares = [result.step_share for result in results if result.step_share is not None]
-    if shares and max(shares) > _UNEQUAL * min(shares):
+    step_fractions = [result.step_share for result in results if result.step_share is not None]
+    if step_fractions and max(step_fractions) > _UNEQUAL * min(step_fractions):
         text += (
-            f"warning: the data shards got between {min(shares):.1%} and {max(shares):.1%} of the steps, so they are"
-            " weighted unequally;\n"
+            f"warning: the data shards got between {min(step_fractions):.1%} and {max(step_fractions):.1%} of the"
+            " steps, so they are weighted unequally;\n"
             "  a synchronous method, such as persyn, weights them equally\n"
         )
     return text

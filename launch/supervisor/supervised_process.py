@@ -1,4 +1,4 @@
-"""Process of one worker, or of the server: start, exit code, signals and logs."""
+"""Starts, polls and signals a worker or parameter server process, and manages its log files."""
 
 from __future__ import annotations
 
@@ -22,22 +22,17 @@ _READ = 1 << 20
 """Bytes that are read from the end of a log. The whole log of a long job may not fit into the memory."""
 
 ATTEMPT = "GOSGD_ATTEMPT"
-"""Environment variable: the number of earlier processes that this supervisor has started for a worker."""
+"""Environment variable with the number of times that this supervisor has restarted the worker."""
 
 
 class Logs:
-    """Log files of one start of a process: `logs/{worker-K,server}/attempt-N/{stdout,stderr}.log`.
+    """The log files of one process attempt: `logs/{worker-K,server}/attempt-N/{stdout,stderr}.log`.
 
-    Args:
-        folder: all logs of the run.
-        name: `worker-K` or `server`.
-
-    Attributes:
-        stdout, stderr: the files; the null device if none can be created.
+    Output goes to the null device if the files cannot be created.
     """
 
     def __init__(self, folder: Path, name: str) -> None:
-        # A resumed run continues the count; the user may have deleted some folders.
+        # Continue from the highest attempt number, because the run may be resumed with some folders deleted.
         numbers = [path.name.removeprefix("attempt-") for path in (folder / name).glob("attempt-*")]
         attempt = max((int(number) for number in numbers if number.isdecimal()), default=-1) + 1
         self.folder = folder / name / f"attempt-{attempt}"
@@ -62,23 +57,20 @@ class Logs:
 
 
 class WorkerProcess:
-    """One worker, or the server, across its restarts.
+    """A handle to a worker or parameter server process that persists across restarts.
 
     Args:
-        rank: of the worker, or None for the server.
-        job: shared-memory directory of the job.
-        fork_server: starts the processes.
-        placement: of a worker on its host. By default its local rank is its rank.
+        rank: the worker's rank, or None for the parameter server.
+        placement: the worker's devices and CPUs. By default its local rank equals its rank.
 
     Attributes:
-        name: used in messages.
-        attempt: number of restarts. It is -1 before the first start.
-        due: time of the next start, on the monotonic clock.
+        attempt: number of restarts, or -1 before the first start.
+        due: monotonic time of the next scheduled start.
         done: whether the process will not be started again.
-        began: time of the last start, on the clock of `time.time`.
-        pid: id of the running process. It is None after `poll` has returned the exit code.
-        fallback: the change of the command since an earlier failure, if any.
-        cause: of its last failure, as words that continue the message about it. It is empty if it is not known.
+        began: Unix timestamp of the last start.
+        pid: PID of the running process, or None once `poll` has returned the exit code.
+        fallback: extra arguments added after an earlier failure, if any.
+        cause: the cause of the last failure as a message suffix; empty if unknown.
     """
 
     def __init__(
@@ -107,11 +99,11 @@ class WorkerProcess:
 
     @property
     def running(self) -> bool:
-        """Whether the process had not ended at the last `poll`."""
+        """Whether the process was alive at the last `poll`."""
         return self.pid is not None
 
     def reassign(self, plan: JobSpec, job: ShmDirectory, due: float) -> None:
-        """Schedule a start in a new job, regardless of the previous process."""
+        """Forget the previous process, and schedule a start in a new job at time `due`."""
         self._plan = plan
         self._job = job
         self.due = due
@@ -119,7 +111,7 @@ class WorkerProcess:
         self.pid = None
 
     def start(self) -> None:
-        """Start a process in a session of its own, with new log files."""
+        """Start the process in a new session, with new log files."""
         directory = self._plan.directory
         name = "server" if self.rank is None else f"worker-{self.rank}"
         self.attempt += 1
@@ -134,7 +126,7 @@ class WorkerProcess:
         self.restart_policy.started(time.monotonic())
         with contextlib.suppress(OSError):  # the job continues on a full disk
             path = directory.pid_file(self.rank)
-            write_atomically(path, lambda draft: draft.write_text(f"{self.pid}\n"), flush=False)
+            write_atomically(path, lambda temp_path: temp_path.write_text(f"{self.pid}\n"), flush=False)
 
     def _command(self) -> Command:
         if self.rank is None:
@@ -158,11 +150,11 @@ class WorkerProcess:
         return {**self._plan.environment, **environment, **self._placement.environment}
 
     def poll(self) -> int | None:
-        """Return the exit code if the process has ended, negative for a signal, and end its loader processes."""
+        """If the process has exited, kill its DataLoader workers and return its exit code (negative for a signal)."""
         if self.pid is None or os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
             return None
         with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.pid, signal.SIGKILL)  # before the process is reaped and its id can be reused
+            os.killpg(self.pid, signal.SIGKILL)  # kill the group before reaping, while the PID cannot be reused
         code = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
         self.pid = None
         with contextlib.suppress(OSError):
@@ -170,13 +162,13 @@ class WorkerProcess:
         return code
 
     def terminate(self) -> None:
-        """Ask the process to save and leave. Its loader processes continue: it needs them to end its step."""
+        """Request a graceful shutdown. DataLoader workers are not signaled, because the current step needs them."""
         if self.pid is not None:
             os.kill(self.pid, signal.SIGTERM)
-            os.kill(self.pid, signal.SIGCONT)  # a stopped process handles no signal
+            os.kill(self.pid, signal.SIGCONT)  # a suspended process cannot handle SIGTERM
 
     def kill(self, wait: bool = True) -> None:
-        """End the process and its loader processes at once; without `wait`, return before they have ended."""
+        """Send SIGKILL to the process and its DataLoader workers, and optionally wait for the process to exit."""
         if self.pid is None:
             return
         with contextlib.suppress(ProcessLookupError):
@@ -186,5 +178,5 @@ class WorkerProcess:
             time.sleep(0.01)
 
     def output(self) -> list[str]:
-        """Return the last lines that the last process wrote to stderr."""
+        """Return the tail of the most recent attempt's stderr."""
         return [] if self.logs is None else self.logs.errors()

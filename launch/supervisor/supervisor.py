@@ -1,4 +1,4 @@
-"""Runs the commands of a job on one host, restarts those that fail, and ends the job.
+"""Runs a job's processes on one host, restarts failed processes, and shuts the job down.
 
 The supervisor knows neither what its processes compute nor how they are configured. The commands come from a `JobSpec`,
 and the exchange method decides how to react to a failure.
@@ -45,9 +45,9 @@ _POLL_S = 0.05
 _STOP_MESSAGE_S = 5.0
 """Time after which the user is told which processes are still saving."""
 _STOP_S = 10.0
-"""Time that processes have to end after an error of the job."""
+"""Timeout for processes to exit after a job error, before they are killed."""
 _SNAPSHOT_S = 600.0
-"""Time in which the server can write the central variable after the last worker has left, or a script its model."""
+"""Timeout for the parameter server to save the final central weights, or for a deadlocked script to save its model."""
 _SHOWN_LOG_LINES = 12
 _OTHER_FILES = 2**20
 """Bytes that a run without checkpoints writes in addition to the final model."""
@@ -66,28 +66,26 @@ class Exit(NamedTuple):
 
 
 class SupervisorCallback:
-    """Runs beside the supervisor of a job, for example to inject faults. This one does nothing."""
+    """Hooks called by the supervisor, for example to inject faults. The default implementations do nothing."""
 
     def follow(self, plan: JobSpec) -> None:
-        """Take note of the job, before its directories exist."""
+        """Called with the job's plan before its directories are created."""
 
     def prepare(self, job: ShmDirectory) -> None:
-        """Prepare for a job. This is called before the workers start, and before all of them restart."""
+        """Called before the workers start, and again before each restart of all workers."""
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:
-        """Look at the workers. This is called about twenty times a second."""
+        """Called about 20 times per second while the job runs."""
 
     def finish(self) -> None:
-        """Clean up. This is called before the supervisor ends the remaining workers."""
+        """Called before the supervisor kills the remaining workers."""
 
 
 class Supervisor:
-    """Runs a job to its end.
+    """Starts, monitors and restarts a job's processes on one host.
 
     Args:
-        fork_server: starts the processes.
-        callback: is called while the job runs.
-        membership: the part of the job that this launcher runs. By default it creates the job.
+        membership: the ranks that this launcher runs. By default it creates a new job and runs all ranks.
     """
 
     def __init__(
@@ -124,7 +122,7 @@ class Supervisor:
             signals it is 128 plus the number of the signal.
 
         Raises:
-            UserError: a worker found a mistake of the user.
+            UserError: a worker reported invalid input.
             RunFailedError: the job cannot continue.
         """
         self._callback.follow(self.plan)
@@ -135,21 +133,21 @@ class Supervisor:
                     return report_interrupted_start(self.interrupted)
                 step = self._run_processes()
             finally:
-                others = self._membership.leave()
+                other_ranks = self._membership.leave()
                 if self._refused:
                     self.plan.directory.discard()
                 self.plan.directory.release()
-        code = report_end(self.plan, step, others, self.interrupted, self._unsaved)
-        sys.stdout.flush()  # the summary comes first, also in a file that gets both streams
+        code = report_end(self.plan, step, other_ranks, self.interrupted, self._unsaved)
+        sys.stdout.flush()  # keep the summary ahead of the warnings when stdout and stderr share a file
         for warning in self._warnings:
             self._progress.say(warning)
         return code
 
     def _wait_for_fork_server(self) -> None:
-        """Wait until workers can start. If this process is killed, only they remove the job's files."""
+        """Wait before creating the job's files: if the launcher is killed, only running workers can remove them."""
         if self.plan.accelerators:
             self._fork_server.close()
-            # The check of the job has built the user's model on the GPU, and torch keeps its memory.
+            # Validation may have built the user's model on the GPU, so release the caching allocator's memory.
             if torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
                 gc.collect()
                 torch.cuda.empty_cache()
@@ -158,7 +156,7 @@ class Supervisor:
 
     def _enter_job(self) -> None:
         self._job = self._membership.enter()
-        if self.plan.shared_memory:  # the check of the job has warned if this is the temporary directory
+        if self.plan.shared_memory:  # validation has already warned if this falls back to the temporary directory
             make_room(self.plan.shared_memory, self._job)
         self._view = JobView.open(self._job)
         self._started: list[WorkerId] = []
@@ -166,13 +164,13 @@ class Supervisor:
         self._hangs = HangWatch(self._job, self._stacks, self._patience)
 
     def _run_processes(self) -> int:
-        """Create or join the job, and run its processes until all have ended. Return the step of the job."""
+        """Create or join the job, run its processes until all have exited, and return the global step."""
         self._enter_job()
         environment = {**self.plan.environment, OVERLOAD: str(self._patience.overload)}
         self.plan = dataclasses.replace(self.plan, environment=environment)
         self._workers = [self._process(rank) for rank in self._membership.ranks]
         servers = [self._process(None) for _ in range(self._membership.servers)]
-        # Servers come last: if one fails and a worker fails as a result, one poll finds both.
+        # Poll servers last, so that a worker failure caused by a server failure is never seen without its cause.
         self._processes = [*self._workers, *servers]
         self._callback.prepare(self._job)
         with ProgressBar(self.plan, self._job) as self._progress:
@@ -180,7 +178,7 @@ class Supervisor:
                 self._watch()
             except Exception:
                 self._stop(_STOP_S)
-                for warning in self._hangs.warnings():  # they may be the cause
+                for warning in self._hangs.warnings():  # these warnings may explain the failure
                     self._progress.say(warning)
                 raise
             finally:
@@ -216,9 +214,9 @@ class Supervisor:
         self._stop(_SNAPSHOT_S)  # the server ends by itself when all workers have left
 
     def _note_started_workers(self) -> None:
-        members = self._view.members()
-        if members != self._started and len(members) >= len(self._workers):
-            self._started = members
+        worker_ids = self._view.members()
+        if worker_ids != self._started and len(worker_ids) >= len(self._workers):
+            self._started = worker_ids
             self.plan.workers_have_started()
 
     def _look_for_hangs(self) -> None:
@@ -227,7 +225,7 @@ class Supervisor:
             self._progress.say(line)
 
     def _end_deadlock(self) -> NoReturn:
-        """Kill the workers when they have saved the model. They would not react to a stop signal."""
+        """Wait for deadlocked workers to save the model, then kill them. They cannot respond to a stop signal."""
         self._log_event("deadlock", self._workers[0])
         deadline = time.monotonic() + _SNAPSHOT_S
         while not (self._hangs.may_end or self.interrupted) and time.monotonic() < deadline:
@@ -248,7 +246,7 @@ class Supervisor:
                     self._log_event("restart", process)
 
     def _collect_exits(self) -> list[Exit]:
-        """Mark the processes that have ended in order as done, and return those that have failed."""
+        """Mark the processes that exited cleanly as done, and return the failures."""
         exits = [Exit(process, code) for process in self._processes if (code := process.poll()) is not None]
         if os.getpid() == 1:
             reap_orphans({self._fork_server.pid, *(process.pid for process in self._processes)})
@@ -261,7 +259,7 @@ class Supervisor:
             elif process.rank is not None:
                 step = self._progress.step()
                 process.cause = self._crashes.explain(self._job, process.rank, code, step, process.output())
-        return [one for one in exits if not one.process.done]
+        return [entry for entry in exits if not entry.process.done]
 
     def _check_departure(self, worker: WorkerProcess, rank: int) -> None:
         """Report a worker that left on a signal before the job ended."""
@@ -281,7 +279,7 @@ class Supervisor:
         return self.plan.directory.read_summary() is not None
 
     def _has_ended(self) -> bool:
-        """Return whether all workers are done. If none wrote the final model, one is started again to do so."""
+        """Return whether all workers are done. If the final model is missing, restart a failed worker to write it."""
         if not all(worker.done for worker in self._workers):
             return False
         if self._not_restarted and not self._has_final_model():
@@ -308,7 +306,7 @@ class Supervisor:
                     failure, "the same error occurred again at the same step, so no restart can help"
                 )
         first = min(failures, key=_order_of_causes)
-        servers = [one for one in failures if one.process.rank is None]
+        servers = [entry for entry in failures if entry.process.rank is None]
         situation = Failure(
             of_server=bool(servers),
             others_run=any(worker.running for worker in self._workers),
@@ -331,11 +329,11 @@ class Supervisor:
                 self._restart(failure)
 
     def _check_refusals(self, failures: list[Exit]) -> None:
-        """End the job if a process has found a mistake of the user at its first start."""
+        """Raise a `UserError` if a process reported invalid input on its first attempt."""
         for process, code in failures:
-            if code == INVALID_INPUT and process.attempt == 0:  # later attempts had valid input before
+            if code == INVALID_INPUT and process.attempt == 0:  # on a restart, the input was already accepted once
                 reason = last_message("\n".join(process.output()))
-                self._refused = bool(reason) and not self._progress.step()  # the corrected job can use the directory
+                self._refused = bool(reason) and not self._progress.step()  # free the run directory for a retry
                 raise UserError(reason or f"{process.name} failed to start")
 
     def _finish(self, failure: Exit) -> None:
@@ -350,16 +348,18 @@ class Supervisor:
         self._progress.say(f"{failure} while the job was ending; it is not restarted")
 
     def _restart_all(self, failure: Exit) -> None:
-        """Restart all workers from the newest step of which all have a checkpoint, or from the beginning."""
+        """Restart all workers from their latest common checkpoint, or from scratch if there is none."""
         policy = self._workers[0].restart_policy
         now = time.monotonic()
-        ends = f"a {self.plan.method_traits.method} job cannot continue without it"
+        fatal = f"a {self.plan.method_traits.method} job cannot continue without it"
         delay = policy.failed(now, self._progress.step())
         if delay is None:
-            raise self._run_failed(failure, f"{ends}, and {self._no_restart_left()}")
+            raise self._run_failed(failure, f"{fatal}, and {self._no_restart_left()}")
         step = self.plan.newest_common_step()
         if step is None and time.time() - self._workers[0].began > _REPEATABLE_S:
-            raise self._run_failed(failure, f"{ends}, and has no checkpoints ({self.plan.setting('checkpoint_every')})")
+            raise self._run_failed(
+                failure, f"{fatal}, and has no checkpoints ({self.plan.setting('checkpoint_every')})"
+            )
         self._log_event("restart_all", failure.process)
         since = "from the beginning" if step is None else f"from step {step}"
         self._progress.say(f"{failure}; all workers restart {since}, {policy.used}{_describe_delay(delay)}")
@@ -367,7 +367,7 @@ class Supervisor:
         self._begin_new_job(now + delay)
 
     def _begin_new_job(self, due: float) -> None:
-        """Give the workers, which have ended, a new job that resumes the run."""
+        """Create a new job that resumes the run, and schedule the stopped workers to start in it."""
         self._membership.leave()
         self._enter_job()
         self.plan = dataclasses.replace(self.plan, resume=True)
@@ -395,19 +395,19 @@ class Supervisor:
         self._progress.say(text)
 
     def _was_killed_in_training(self, failure: Exit) -> bool:
-        """Return whether a signal has ended a worker's process after it had made steps. Call it once for a failure."""
+        """Return whether a signal killed the worker after it had taken steps. Call only once per failure."""
         rank = failure.process.rank
-        member = None if rank is None else self._view.newest(rank)
-        if member is None or member in self._failed_members:  # this process has not joined the job
+        worker_id = None if rank is None else self._view.newest(rank)
+        if worker_id is None or worker_id in self._failed_members:  # this process has not joined the job
             return False
-        self._failed_members.add(member)
-        return failure.code < 0 and self._view.status(member).process_steps > 0
+        self._failed_members.add(worker_id)
+        return failure.code < 0 and self._view.status(worker_id).process_steps > 0
 
     def _no_restart_left(self) -> str:
         return f"no restart is left ({self.plan.setting('restarts')} = {self.plan.limits.restarts})"
 
     def _can_go_on_without(self, failure: Exit) -> bool:
-        """Return whether the job continues although a process has no restart left."""
+        """Return whether the job can continue without a process that has used up its restarts."""
         return failure.code == INVALID_INPUT and self._is_dispensable(failure.process)
 
     def _is_dispensable(self, process: WorkerProcess) -> bool:
@@ -426,33 +426,33 @@ class Supervisor:
         if failure.code != INVALID_INPUT:
             self._progress.say(f"{failure}; {self._no_restart_left()}, so the other workers continue without it")
             return
-        why = " ".join(last_message("\n".join(worker.output())).split())
-        self._progress.say(f"{worker.name} failed to start, and the other workers continue without it: {why}")
+        reason = " ".join(last_message("\n".join(worker.output())).split())
+        self._progress.say(f"{worker.name} failed to start, and the other workers continue without it: {reason}")
 
-    def _run_failed(self, failure: Exit, why: str) -> RunFailedError:
+    def _run_failed(self, failure: Exit, reason: str) -> RunFailedError:
         """Show the end of a process's log, and return the error that ends the job."""
         process = failure.process
         assert process.logs is not None
         for line in process.output()[-_SHOWN_LOG_LINES:]:
             self._progress.say(f"{process.name} | {line}")
-        text = f"{failure}; {why}; its log: {process.logs.stderr}"
+        text = f"{failure}; {reason}; its log: {process.logs.stderr}"
         free = self.plan.directory.free_bytes()
         if free is not None and free < 4 * self.plan.parameters + _OTHER_FILES:
             text += f"; {free:,} bytes are free on the disk of {self.plan.directory.path}"
         return RunFailedError(text)
 
-    def _log_event(self, event: str, process: WorkerProcess, **figures: int) -> None:
-        who = {"server": 0} if process.rank is None else {"worker": process.rank}
-        line: dict[str, Any] = {"time": time.time(), "event": event, **who, "attempt": process.attempt}
+    def _log_event(self, event: str, process: WorkerProcess, **details: int) -> None:
+        source = {"server": 0} if process.rank is None else {"worker": process.rank}
+        line: dict[str, Any] = {"time": time.time(), "event": event, **source, "attempt": process.attempt}
         try:
-            append_line(self.plan.directory.path / "events.jsonl", json.dumps(line | figures))
+            append_line(self.plan.directory.path / "events.jsonl", json.dumps(line | details))
         except OSError as error:  # the job continues on a full disk
             self._progress.say(f"events.jsonl: {event} of {process.name} not written: {error.strerror}")
 
     # ---- stopping
 
     def _let_workers_save(self) -> None:
-        """Stop all processes after a signal, and record which have not saved."""
+        """Shut down gracefully after a signal, and record which processes failed to save a checkpoint."""
         grace_s = self.plan.limits.grace_s
         codes = self._stop(grace_s)
         killed = ", ".join(process.name for process, code in codes.items() if code is None)
@@ -460,7 +460,7 @@ class Supervisor:
             limit = f"{self.plan.setting('grace_s')} = {grace_s:g} s"
             self._unsaved.append(f"{killed}: killed after not exiting within {limit} of the signal")
         for process, code in codes.items():
-            joined = process.rank is not None and self._view.has_joined(process.rank)  # others have nothing to save
+            joined = process.rank is not None and self._view.has_joined(process.rank)  # if not, it has no state to save
             if joined and code and code != -signal.SIGTERM:
                 self._unsaved.append(f"{Exit(process, code)} before it had saved a checkpoint, see its log")
 
@@ -476,19 +476,19 @@ class Supervisor:
             process.terminate()
         start_time = time.monotonic()
         repeated = self._interruption.repeated
-        told = False
+        notified = False
         while running and time.monotonic() - start_time < timeout_s and self._interruption.repeated == repeated:
             time.sleep(0.02)
             codes |= {process: process.poll() for process in running}
             running = [process for process in running if codes[process] is None]
-            if running and self.interrupted and not told and time.monotonic() - start_time > _STOP_MESSAGE_S:
-                told = True
+            if running and self.interrupted and not notified and time.monotonic() - start_time > _STOP_MESSAGE_S:
+                notified = True
                 names = ", ".join(process.name for process in running)
                 self._progress.say(
                     f"{names}: shutting down, with up to {timeout_s:.0f} s to save a checkpoint; a second Ctrl-C or"
                     " SIGTERM kills the remaining processes immediately"
                 )
-        # All are killed before the first wait, because the system needs a while to free the memory of each.
+        # Kill all processes before waiting for any, so that the kernel frees their memory in parallel.
         for process in running:
             process.kill(wait=False)
         for process in running:
@@ -497,7 +497,7 @@ class Supervisor:
 
 
 def _order_of_causes(failure: Exit) -> tuple[bool, float]:
-    """Order failures so that the likely cause comes first: killed processes, then those whose log ends earliest."""
+    """Sort key that puts the likely root cause first: killed processes, then the process whose log ends earliest."""
     logs = failure.process.logs
     last_output = logs.stderr.stat().st_mtime if logs is not None and logs.stderr.exists() else 0.0
     return failure.code > 0, last_output
