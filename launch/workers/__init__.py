@@ -1,1 +1,1 @@
-"""Entry points of the processes that train or serve."""
+"""Entry points of the worker and parameter server processes."""

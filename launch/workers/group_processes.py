@@ -1,7 +1,7 @@
-"""Processes of a worker that is a group, which shards or replicates its model.
+"""Manages the processes of a multi-process worker, which shards or replicates its model.
 
-The worker is the first process and starts the others. All of them end together, so the launcher or torchrun restarts
-them as one worker, and they are always on one host.
+The worker's first process starts the other processes on the same host. They all exit together, so the launcher or
+torchrun restarts them as a unit.
 """
 
 from __future__ import annotations
@@ -38,30 +38,29 @@ from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.launch.supervisor.job_spec import Command
 
 _SHARD = "GOSGD_SHARD"
-"""Environment variable with the place of a process in its worker."""
+"""Environment variable with a process's index within its worker, the process count, and a launch ID."""
 _END_S = 60.0
 _ERROR_S = 10.0
-"""After the death of another process, time for this one to fail by itself, with a traceback."""
+"""After a child process dies, how long to wait for this process to raise its own error with a traceback."""
 _EXIT_S = 0.5
-"""Time in which the exit code of a killed process is known after its connections have closed."""
+"""How long to wait for a killed process's exit code after its connections have closed."""
 _log = logging.getLogger("gosgd")
 
 
 @contextlib.contextmanager
 def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
-    """Start the other processes of this worker; after the block, or the death of one of them, all end.
+    """Start the worker's other processes, and yield the job with this process's shard set.
+
+    All processes are terminated when the context exits or when any of them fails.
 
     Args:
-        count: processes of the worker, including this one.
-        command: of the other processes, whose `main` calls `run_in_group`.
-
-    Returns:
-        The job, with the shard of this process.
+        count: total number of processes in the worker.
+        command: the command for the other processes, whose `main` must call `run_in_group`.
     """
     if count == 1:
         yield job
         return
-    start = f"{job.rank}-{os.getpid()}"
+    launch_id = f"{job.rank}-{os.getpid()}"
     arguments = [sys.executable, "-m", command.module, *command.arguments]
     processes = []
     for index in range(1, count):
@@ -71,17 +70,17 @@ def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
             "WORLD_SIZE": str(job.workers * count),
             **python_path(),
             SUPERVISOR: str(os.getpid()),
-            _SHARD: f"{index} {count} {start}",
+            _SHARD: f"{index} {count} {launch_id}",
         }
         environment[JOB if job.hosts is None or job.supervised else REPLICA] = str(job.directory.path)
         processes.append(subprocess.Popen(arguments, env=environment))
-    ending = threading.Event()
+    shutting_down = threading.Event()
     for index, process in enumerate(processes, 1):
-        watched = (index, process, ending, job)
-        threading.Thread(target=_watch, args=watched, name="gosgd-shard", daemon=True).start()
+        watch_args = (index, process, shutting_down, job)
+        threading.Thread(target=_watch, args=watch_args, name="gosgd-shard", daemon=True).start()
     try:
-        others = tuple(process.pid for process in processes)
-        yield dataclasses.replace(job, shard=Shard(0, count, start=start, others=others))
+        child_pids = tuple(process.pid for process in processes)
+        yield dataclasses.replace(job, shard=Shard(0, count, start=launch_id, others=child_pids))
         deadline = time.monotonic() + _END_S
         for process in processes:
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -91,25 +90,25 @@ def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
             _pass_on_kill(processes, job)
         raise
     finally:
-        ending.set()
+        shutting_down.set()
         for process in processes:
             process.kill()
             process.wait()
         if job.hosts is not None and not job.supervised:
-            remove_stale()  # the directories of the other shards
+            remove_stale()  # clean up the other shards' shared-memory directories
 
 
-def _watch(index: int, process: subprocess.Popen[bytes], ending: threading.Event, job: Job) -> None:
+def _watch(index: int, process: subprocess.Popen[bytes], shutting_down: threading.Event, job: Job) -> None:
     """End this process if another process of the worker fails: a collective operation may wait for it forever."""
     code = process.wait()
-    if code and not ending.is_set():
+    if code and not shutting_down.is_set():
         _log.error("process %d of this worker %s", index, describe_exit(code))
-        if not ending.wait(_ERROR_S):
+        if not shutting_down.wait(_ERROR_S):
             _end_like(code, job)
 
 
 def _pass_on_kill(processes: Sequence[subprocess.Popen[bytes]], job: Job) -> None:
-    """If a signal has killed another process, end like it. The error of this one is then only a lost connection."""
+    """If a signal killed a child, die from the same signal: the local connection error is only a symptom."""
     deadline = time.monotonic() + _EXIT_S
     while time.monotonic() < deadline and any(process.returncode is None for process in processes):
         time.sleep(0.01)
@@ -123,23 +122,23 @@ def _was_killed(code: int) -> bool:
 
 
 def _end_like(code: int, job: Job) -> NoReturn:
-    """End this process after another one has failed, with the same signal if there was one.
+    """Exit after a child process has failed, re-raising the signal that killed it, if any.
 
-    The launcher and torchrun see only this process, and must be able to tell a lack of memory from an error.
+    The launcher and torchrun see only this process, and must be able to distinguish an OOM kill from an exception.
     """
     if not job.supervised:
         job.directory.release()
     if _was_killed(code):
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # only that of the other process shows the cause
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # only the child's core dump would show the cause
         os.kill(os.getpid(), -code)
     os._exit(FAILED)
 
 
 def run_in_group(work: Callable[[Job], int]) -> NoReturn:
-    """Call `work` in a process that `group_processes` has started, then end it with the result as exit code.
+    """Run `work` in a child started by `group_processes`, then exit with its return value.
 
-    `work` gets the job with the shard of this process. RANK, LOCAL_RANK and WORLD_SIZE are those of the worker by
-    then. The process dies with the first one, and ignores stop signals unless `work` handles them.
+    `work` receives the job with this process's shard, and sees the worker-level RANK, LOCAL_RANK and WORLD_SIZE.
+    The child dies with its parent, and ignores stop signals unless `work` handles them.
     """
     code = FAILED
     restore_python_path()
@@ -147,18 +146,18 @@ def run_in_group(work: Callable[[Job], int]) -> NoReturn:
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     try:
         if not orphaned():
-            for number in SIGNALS:  # until the training handles them; the first process passes its own on
-                if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
+            for number in SIGNALS:  # no-op handlers until training starts; the parent forwards its stop signals
+                if signal.getsignal(number) is not signal.SIG_IGN:  # keep ignored signals ignored, e.g. under nohup
                     signal.signal(number, lambda *_: None)
-            # The first process reports what concerns the worker.
+            # Log only warnings, because the first process already logs worker-level messages.
             logging.basicConfig(
                 format="%(asctime)s %(levelname)s %(message)s", level=logging.WARNING, stream=sys.stderr
             )
-            index, count, start = os.environ[_SHARD].split()
-            job = Job.from_environment(Shard(int(index), int(count), start=start))
-            # Data sets that split themselves must return the same samples in all processes of a worker.
-            place = {"RANK": job.rank, "LOCAL_RANK": job.local_rank, "WORLD_SIZE": job.workers}
-            os.environ.update({name: str(number) for name, number in place.items()})
+            index, count, launch_id = os.environ[_SHARD].split()
+            job = Job.from_environment(Shard(int(index), int(count), start=launch_id))
+            # Datasets that shard by RANK must return the same samples in all processes of a worker.
+            worker_env = {"RANK": job.rank, "LOCAL_RANK": job.local_rank, "WORLD_SIZE": job.workers}
+            os.environ.update({name: str(number) for name, number in worker_env.items()})
             code = work(job)
     except Exception:
         traceback.print_exc()

@@ -1,4 +1,4 @@
-"""Entry point of the server process: `server_main RUN_DIRECTORY JOB_DIRECTORY [SNAPSHOTS]`.
+"""Entry point of the parameter server: `server_main RUN_DIRECTORY SHM_DIRECTORY [SNAPSHOTS]`.
 
 Started by the launcher, or under torchrun by worker 0.
 """
@@ -20,7 +20,7 @@ from gosgd.launch.process_setup import (
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Serve the central variable until all workers have left. Returns the exit code."""
+    """Serve the central weights until all workers have left, and return the exit code."""
     run, job, *snapshots = arguments
     restore_python_path()
     end_with_launcher()
@@ -36,7 +36,7 @@ def main(arguments: Sequence[str]) -> int:
         serve(job, SUPERVISOR in os.environ, folder, metrics.write)
     finally:
         metrics.close()
-        clean_up_after_launcher(directory.path)  # the last worker could not: this process had a lock in the directory
+        clean_up_after_launcher(directory.path)  # the server's lock kept the last worker from cleaning up
     return 0
 
 

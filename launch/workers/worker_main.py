@@ -20,7 +20,7 @@ from gosgd.launch.process_setup import (
 
 
 def run_as_worker(work: Callable[[], int], run_directory: Path) -> NoReturn:
-    """Call `work` in a process that ends on signals and with its launcher, then end it with the result as exit code."""
+    """Run `work` and exit with its return value. The process also exits on a stop signal or if its launcher dies."""
     code = FAILED
     restore_python_path()
     exit_on_signals()
@@ -28,7 +28,7 @@ def run_as_worker(work: Callable[[], int], run_directory: Path) -> NoReturn:
         with signals_blocked():
             end_with_launcher()
         code = work()
-    except SystemExit as end:  # a signal before or after training, or the user's code
+    except SystemExit as end:  # raised by user code, or by a stop signal outside the training loop
         code = exit_code(end)
     except BaseException:
         traceback.print_exc()

@@ -1,4 +1,4 @@
-"""Runs a process of a YAML job's worker other than its first one (`train.shard`, `train.replicate`)."""
+"""Entry point of a YAML worker's additional processes with `train.shard` or `train.replicate`."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ from gosgd.utils.errors import ConfigError, UserError
 
 
 def train_worker(config: str, overrides: Sequence[str], resume: bool) -> int:
-    """Train as the worker that a supervisor has started, and return the exit code. Only defects raise.
+    """Run a supervised worker and return its exit code. Only unexpected errors propagate as exceptions.
 
     Args:
         config: the `config.resolved.yaml` of the run directory.
@@ -49,19 +49,19 @@ def train_under_torchrun(run: RunConfig, directory: RunDirectory, job: Job, resu
         return _train(run, directory, job, resume)[0]
     view = JobView.open(job.directory)
     job = dataclasses.replace(job, server=("-m", "gosgd.launch.workers.server_main", str(directory.path)))
-    here = plan.method_traits.members_on_first_host(len(job.local_ranks), plan.workers)
-    with ProgressBar(plan, job.directory, here).in_background():
+    local_workers = plan.method_traits.members_on_first_host(len(job.local_ranks), plan.workers)
+    with ProgressBar(plan, job.directory, local_workers).in_background():
         code, completed = _train(run, directory, job, resume)
         if code != DONE or not completed:
             return code
         exit_on_signals()
-        # A rank that is still starting will write the final model. This view has only the ranks of one host.
-        # The last worker removes the job directory, after which every rank looks as if it had not joined.
+        # Wait for ranks that are still starting, as they will write the final model. The view covers only one host,
+        # and once the last worker removes the shared-memory directory, every rank looks as if it had never joined.
         while job.hosts is None and job.directory.path.exists() and view.awaited_founders():
             time.sleep(0.05)
-        while not all(view.dead(member) for member in view.members() if member.rank != job.rank):
+        while not all(view.dead(worker_id) for worker_id in view.members() if worker_id.rank != job.rank):
             time.sleep(0.05)
-    summary = directory.read_summary()  # the last worker has written it
+    summary = directory.read_summary()  # written by the last worker to finish
     if summary is None and job.hosts is None:
         print_message(
             f"all workers have exited, but none of them wrote {plan.directory.summary}; you can continue with --resume"
@@ -74,7 +74,7 @@ def train_under_torchrun(run: RunConfig, directory: RunDirectory, job: Job, resu
 
 
 def start_reporter(job: Job) -> Reporter | None:
-    """Tell the supervisor where this process is from now on, if the job has one."""
+    """Start the hang detection reporter thread if the job has a supervisor."""
     if not job.supervised:
         return None
     reporter = Reporter(job)
@@ -89,9 +89,11 @@ def _train(
     worker: Worker | None = None
     reporter: Reporter | None = None
     completed = True
-    others = Command("gosgd.launch.workers.yaml_group_main", [str(directory.resolved), str(int(resume)), *overrides])
+    child_command = Command(
+        "gosgd.launch.workers.yaml_group_main", [str(directory.resolved), str(int(resume)), *overrides]
+    )
     try:
-        with group_processes(run.train.processes, job, others) as job:
+        with group_processes(run.train.processes, job, child_command) as job:
             reporter = start_reporter(job)
             worker = Worker(run, directory, job, resume)
             completed = worker.work()
@@ -112,5 +114,5 @@ def _train(
             print_message(message(error))
         job.abort()
         return INVALID_INPUT, False
-    unsaved = job.supervised and worker is not None and worker.unsaved
-    return UNSAVED if unsaved else DONE, completed
+    checkpoint_failed = job.supervised and worker is not None and worker.unsaved
+    return UNSAVED if checkpoint_failed else DONE, completed
