@@ -1,1 +1,1 @@
-"""Starting jobs: the command line, the entry of one worker, and the supervisor of one host's workers."""
+"""Job launching: the command-line interface, worker entry points, and the per-host supervisor."""

@@ -19,14 +19,14 @@ _WIDE = 30
 
 
 class Help(argparse.RawDescriptionHelpFormatter):
-    """Help with a wide column for option names and the line breaks of the epilog."""
+    """Help formatter that widens the option column and preserves line breaks in the epilog."""
 
     def __init__(self, prog: str) -> None:
         super().__init__(prog, max_help_position=_WIDE)
 
 
 class Parser(argparse.ArgumentParser):
-    """argparse with one line for an invalid argument instead of the usage, and without abbreviated options."""
+    """Argument parser that reports errors in one line, without the usage text, and disallows abbreviated options."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         options.setdefault("allow_abbrev", False)
@@ -48,12 +48,11 @@ class Parser(argparse.ArgumentParser):
     def unknown(self, words: Sequence[str]) -> NoReturn:
         """Exit with an error about unknown arguments."""
         names = [name for name in self._option_string_actions if name.startswith("--")]
-        known = suggestion(words[0].partition("=")[0], names) if words[0].startswith("-") else ""
-        self.error(f"got {' '.join(words)}, which is unknown{known}")
+        hint = suggestion(words[0].partition("=")[0], names) if words[0].startswith("-") else ""
+        self.error(f"got {' '.join(words)}, which is unknown{hint}")
 
 
 def add_config(parser: argparse.ArgumentParser, required: bool = True) -> None:
-    """Add CONFIG and key=value."""
     nargs = None if required else "?"
     parser.add_argument("config", nargs=nargs, metavar="CONFIG", help="a YAML file or the name of a recipe")
     parser.add_argument(
@@ -68,7 +67,7 @@ def add_config(parser: argparse.ArgumentParser, required: bool = True) -> None:
 def add_value(
     parser: argparse.ArgumentParser, name: str, default: float | str, metavar: str | None, text: str, **options: Any
 ) -> None:
-    """Add an option with a default, which is shown in the help and determines the type unless `options` contain one."""
+    """Add an option whose help text shows its default. The type is inferred from the default unless specified."""
     options = {"type": type(default)} | options
     parser.add_argument(name, default=default, metavar=metavar, help=f"{text} (default: %(default)s)", **options)
 
@@ -83,7 +82,7 @@ def add_resume(parser: argparse.ArgumentParser) -> None:
 
 
 def add_script_choices(parser: argparse._ActionsContainer) -> None:
-    """Add the options that say how a script trains. They are None if they are not given."""
+    """Add the training options for user scripts, which all default to None."""
     parser.add_argument(
         "--steps",
         choices=["auto", "equal", "by-speed"],
@@ -131,16 +130,11 @@ def add_trust_remote_code(parser: argparse.ArgumentParser) -> None:
 
 
 def duration_or_inf(text: str) -> float:
-    """Seconds of a `duration`, or of `inf`."""
     return math.inf if text == "inf" else duration(text)
 
 
 def duration(text: str) -> float:
-    """Seconds of a duration such as `90`, `90s`, `1.5m` or `2h`.
-
-    Raises:
-        argparse.ArgumentTypeError: the text is not a duration.
-    """
+    """Parse a duration such as `90`, `90s`, `1.5m` or `2h` into seconds."""
     match = re.fullmatch(r"(\d+(?:\.\d+)?)([smh]?)", text)
     if match is None:
         raise argparse.ArgumentTypeError(f"got {text!r}, expected a time such as 30s, 10m or 1.5h")

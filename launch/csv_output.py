@@ -22,7 +22,7 @@ _BLOCK_BYTES = 2**16
 
 
 def spreadsheet_text(text: str) -> str:
-    """Prefix an apostrophe if a spreadsheet would run the text as a formula. A class such as -1 needs none."""
+    """Prefix an apostrophe if a spreadsheet would evaluate the text as a formula. Negative numbers are left as is."""
     is_formula = text.lstrip().startswith(_FORMULA_STARTS) and not _NEGATIVE_NUMBER.fullmatch(text)
     return f"'{text}" if is_formula else text
 
@@ -36,14 +36,14 @@ def write_rows(stream: IO[str], rows: Iterable[Row]) -> None:
 def write_csv(path: Path, rows: Iterable[Row]) -> None:
     """Stream rows to a temporary file, and then to `path`, so that an error in a late row leaves no partial result."""
     is_pipe = path.exists() and not path.is_file()
-    with complete_or_removed(path), tempfile.TemporaryFile(dir=None if is_pipe else path.parent) as draft:
-        text = io.TextIOWrapper(draft, "utf-8", errors="backslashreplace", newline="")
+    with complete_or_removed(path), tempfile.TemporaryFile(dir=None if is_pipe else path.parent) as temp_file:
+        text = io.TextIOWrapper(temp_file, "utf-8", errors="backslashreplace", newline="")
         write_rows(text, rows)
         text.flush()
-        draft.seek(0)
-        is_ascii = all(block.isascii() for block in iter(lambda: draft.read(_BLOCK_BYTES), b""))
-        draft.seek(0)
+        temp_file.seek(0)
+        is_ascii = all(block.isascii() for block in iter(lambda: temp_file.read(_BLOCK_BYTES), b""))
+        temp_file.seek(0)
         with path.open("wb") as file:
-            # Excel needs a byte order mark to read UTF-8, but Python's csv takes it for a part of the first name.
+            # Excel needs a BOM to read UTF-8. Omit it for ASCII, since Python's csv reads it as part of the header.
             file.write(b"" if is_ascii else codecs.BOM_UTF8)
-            shutil.copyfileobj(draft, file)
+            shutil.copyfileobj(temp_file, file)

@@ -16,7 +16,7 @@ from typing import Any
 
 DONE, FAILED, INVALID_INPUT = 0, 1, 2
 UNSAVED = 74
-"""Exit code of a worker that has left, but could not write its last checkpoint; only its launcher sees it."""
+"""Exit code of a worker that shut down but failed to write its final checkpoint. Only the launcher sees this code."""
 _LONGEST = 1000
 _UNUSABLE_PATH = (errno.ENAMETOOLONG, errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EISDIR, errno.ELOOP)
 
@@ -26,21 +26,21 @@ class RunFailedError(Exception):
 
 
 class RunDivergedError(RunFailedError):
-    """The weights are no longer finite, so that another attempt would fail too."""
+    """The weights contain NaN or Inf, so a restart would fail too."""
 
 
 @contextlib.contextmanager
 def convert_path_errors() -> Iterator[None]:
-    """Raise a `UserError` if the system refuses a path, because paths come from the user."""
+    """Convert an `OSError` about an unusable path into a `UserError`, because paths are user input."""
     try:
         yield
     except OSError as error:
-        gone = error.filename is None and error.errno == errno.ENOENT and not _has_working_directory()
-        if not gone and (error.filename is None or error.errno not in _UNUSABLE_PATH):
+        cwd_deleted = error.filename is None and error.errno == errno.ENOENT and not _has_working_directory()
+        if not cwd_deleted and (error.filename is None or error.errno not in _UNUSABLE_PATH):
             raise
         from gosgd.utils.errors import UserError
 
-        if gone:
+        if cwd_deleted:
             raise UserError(
                 "the working directory no longer exists; cd to an existing directory (if it was recreated, cd into it"
                 " again)"
@@ -55,12 +55,12 @@ def deprecations_in_one_line() -> Iterator[None]:
     """Print each deprecation warning of gosgd once, as a message without a line of source code."""
     from gosgd.utils.deprecation import GosgdDeprecationWarning
 
-    show_other = warnings.showwarning
+    original_showwarning = warnings.showwarning
     shown: set[str] = set()
 
-    def show(message: Warning | str, category: type[Warning], *place: Any, **options: Any) -> None:
+    def show(message: Warning | str, category: type[Warning], *location: Any, **options: Any) -> None:
         if category is not GosgdDeprecationWarning:
-            show_other(message, category, *place, **options)
+            original_showwarning(message, category, *location, **options)
         elif str(message) not in shown:
             shown.add(str(message))
             print_message(f"warning: {message}")
@@ -69,7 +69,7 @@ def deprecations_in_one_line() -> Iterator[None]:
     try:
         yield
     finally:
-        warnings.showwarning = show_other
+        warnings.showwarning = original_showwarning
 
 
 def _has_working_directory() -> bool:
@@ -82,8 +82,7 @@ def _has_working_directory() -> bool:
 def report(error: Exception) -> int:
     """Print an error and return the exit code.
 
-    Invalid input and failed runs take one or two lines. Any other exception is a defect of gosgd or of the user's code
-    and keeps its traceback.
+    Invalid input and failed runs print one or two lines. Any other exception is a bug and prints a full traceback.
     """
     from gosgd.configs.user_code_location import is_mistake, message
 
@@ -98,7 +97,7 @@ def report(error: Exception) -> int:
 
 
 def exit_code(end: SystemExit) -> int:
-    """The exit code of `sys.exit` as Python defines it; prints a text that was given instead of a number."""
+    """Return the exit code for a `SystemExit`. As in Python, a non-integer code is printed and gives exit code 1."""
     if end.code is None or isinstance(end.code, int):
         return end.code or DONE
     print_message(str(end.code))
@@ -107,13 +106,13 @@ def exit_code(end: SystemExit) -> int:
 
 def print_message(text: str) -> None:
     """Print a message of at most two lines on stderr."""
-    first, *others = [line.strip() for line in text.splitlines() if line.strip()] or ["failed"]
-    second = " ".join(others)
+    first, *remaining_lines = [line.strip() for line in text.splitlines() if line.strip()] or ["failed"]
+    second = " ".join(remaining_lines)
     with contextlib.suppress(OSError):  # the terminal may have been closed
         print("\n".join([f"gosgd: {first}", *([second[:_LONGEST]] if second else [])]), file=sys.stderr, flush=True)
 
 
 def last_message(log: str) -> str:
-    """The last message that `say` wrote to a log, without its prefix; empty if there is none."""
+    """Return the last message that `print_message` wrote to a log, without its prefix, or an empty string."""
     _, found, last = f"\n{log}".rpartition("\ngosgd: ")
     return "\n".join(last.splitlines()[:2]) if found else ""

@@ -14,14 +14,14 @@ from gosgd.utils.installed_packages import install_command
 
 
 def figure_format(name: str) -> str:
-    """Format of a figure of a task; accuracies are in percent."""
+    """Return the format spec for a metric. Accuracies are shown as percentages."""
     if name.removeprefix("test_").removeprefix("local_") in ("mae", "rmse"):  # these have the target's scale
         return ".6g"
     return ".2%" if name.endswith("accuracy") else ".4f"
 
 
 def number(value: float | None, form: str) -> str:
-    """A formatted number, or `-` if there is none."""
+    """Format a number, or return `-` for None."""
     if value is None:
         return "-"
     is_too_long = form.endswith("f") and abs(value) >= 1e15  # such as the loss of exploding weights
@@ -29,12 +29,7 @@ def number(value: float | None, form: str) -> str:
 
 
 def table(rows: Sequence[Sequence[str]], left: int = 1) -> str:
-    """Rows as text in columns.
-
-    Args:
-        rows: of the same length; the first may be a header.
-        left: number of columns aligned to the left; the others are aligned to the right.
-    """
+    """Format equal-length rows as a text table. The first `left` columns are left-aligned, the rest right-aligned."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join(
         "  ".join(
@@ -46,7 +41,7 @@ def table(rows: Sequence[Sequence[str]], left: int = 1) -> str:
 
 
 def fill_template(template: Path, **values: Any) -> str:
-    """Fill in a Jinja template, in which `quote` is a filter for words of a shell. Values in HTML are escaped."""
+    """Render a Jinja template, with a `quote` filter for shell quoting. HTML templates are autoescaped."""
     import jinja2
 
     environment = jinja2.Environment(
@@ -63,26 +58,26 @@ def fill_template(template: Path, **values: Any) -> str:
 
 
 def check_writable(path: Path) -> None:
-    """Raise a `UserError` for a file that cannot be written, before the work for it is done."""
+    """Raise a `UserError` if an output file is not writable, so that a command fails before doing any work."""
     if path.is_dir() or not path.parent.is_dir():
-        what = "is a folder" if path.is_dir() else f"is in {path.parent}, which is not a folder"
-        raise UserError(f"got {path}, which {what}; expected a file in a folder that exists")
+        problem = "is a folder" if path.is_dir() else f"is in {path.parent}, which is not a folder"
+        raise UserError(f"got {path}, which {problem}; expected a file in a folder that exists")
     if not os.access(path if path.exists() else path.parent, os.W_OK):
         raise UserError(f"got {path}, which cannot be written; expected a file that you can write to")
 
 
 def check_plot_file(path: Path) -> None:
-    """Raise a `UserError` if the file of `--plot` cannot be drawn."""
-    kinds = (".png", ".pdf", ".svg")
-    if path.suffix.lower() not in kinds:
-        raise UserError(f"--plot: got {path}, expected a file that ends in {', '.join(kinds)}")
+    """Raise a `UserError` if the `--plot` file is unwritable or of an unsupported type, or matplotlib is missing."""
+    suffixes = (".png", ".pdf", ".svg")
+    if path.suffix.lower() not in suffixes:
+        raise UserError(f"--plot: got {path}, expected a file that ends in {', '.join(suffixes)}")
     check_writable(path)
     load_pyplot("--plot")
 
 
 @contextlib.contextmanager
 def complete_or_removed(path: Path) -> Iterator[None]:
-    """Remove a new file that cannot be written completely, and name it in the error."""
+    """On an `OSError`, delete the partially written file if it is new, and add its path to the error."""
     is_new = not path.exists()
     try:
         yield
@@ -95,22 +90,15 @@ def complete_or_removed(path: Path) -> Iterator[None]:
 
 
 def write_here(path: Path, content: bytes) -> None:
-    """Write a file, but not through a link: the run may belong to another user."""
+    """Write a file without following a symlink, because the run directory may belong to another user."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
     with os.fdopen(os.open(path, flags, 0o666), "wb") as file:
         file.write(content)
 
 
 def load_pyplot(purpose: str) -> Any:
-    """matplotlib.pyplot without windows.
-
-    Args:
-        purpose: the option or command that needs it, for the error message.
-
-    Raises:
-        UserError: matplotlib is not installed.
-    """
-    os.environ["MPLBACKEND"] = "Agg"  # a notebook passes on one that only its own environment has
+    """Import pyplot with a headless backend. `purpose` prefixes the `UserError` raised if matplotlib is missing."""
+    os.environ["MPLBACKEND"] = "Agg"  # a backend inherited from a notebook may not be installed here
     try:
         import matplotlib
     except ImportError:

@@ -33,7 +33,7 @@ DETACHED = "GOSGD_DETACHED"
 """Environment variable with the process id of a launcher whose workers continue when it ends (`--detach`)."""
 
 GRACE = "GOSGD_GRACE_S"
-"""Environment variable with the seconds in which a worker must save after the death of its launcher."""
+"""Environment variable with the grace period, in seconds, for a worker to checkpoint after its launcher dies."""
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR2, signal.SIGHUP, signal.SIGQUIT)
 """Signals that the launcher handles."""
@@ -52,12 +52,12 @@ def is_worker() -> bool:
 
 
 def is_child_of_torchrun() -> bool:
-    """Whether torchrun started this process, and not a supervisor that runs under torchrun."""
+    """Whether torchrun started this process directly, rather than through a gosgd supervisor."""
     return "TORCHELASTIC_RUN_ID" in os.environ and "LOCAL_WORLD_SIZE" in os.environ and SUPERVISOR not in os.environ
 
 
 def may_have_own_gpu() -> bool:
-    """Whether this process looks like a child of `torchrun --virtual-local-rank`, each of which sees another GPU."""
+    """Whether this process appears to run under `torchrun --virtual-local-rank`, where each rank sees only its GPU."""
     devices = os.environ.get("CUDA_VISIBLE_DEVICES", "")
     return is_child_of_torchrun() and os.environ["LOCAL_RANK"] == "0" and devices != "" and "," not in devices
 
@@ -65,13 +65,13 @@ def may_have_own_gpu() -> bool:
 def ensure_utf8_mode() -> None:
     """Restart Python in UTF-8 mode if the locale has another encoding, so that all files are UTF-8."""
     encoding = locale.getpreferredencoding(False).lower().replace("-", "")
-    if encoding != "utf8" and os.environ.get("PYTHONUTF8") != "1":  # already restarted; python -E ignores the variable
+    if encoding != "utf8" and os.environ.get("PYTHONUTF8") != "1":  # restart only once, even under python -E
         os.environ["PYTHONUTF8"] = "1"
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
 def import_torch() -> None:
-    """Import torch, and exclude what exists then from garbage collections, which would visit it again and again."""
+    """Import torch and call `gc.freeze()`, so that later garbage collections skip its many long-lived objects."""
     if "torch" in sys.modules:
         return
     gc.disable()
@@ -84,12 +84,12 @@ def import_torch() -> None:
 
 def restore_standard_streams() -> None:
     """Reopen closed standard streams and restore SIGCHLD."""
-    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:  # otherwise files would get their numbers
+    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:  # keep later files from getting descriptors 0-2
         os.set_inheritable(descriptor, True)
     os.close(descriptor)
-    for name, number in (("stdout", 1), ("stderr", 2)):
+    for name, fd in (("stdout", 1), ("stderr", 2)):
         if getattr(sys, name) is None:
-            setattr(sys, name, open(number, "w", closefd=False))  # noqa: SIM115
+            setattr(sys, name, open(fd, "w", closefd=False))  # noqa: SIM115
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
         sys.stdout.reconfigure(errors="backslashreplace")  # file names may contain any bytes
     if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
@@ -97,7 +97,6 @@ def restore_standard_streams() -> None:
 
 
 def log_to_stderr() -> None:
-    """Write the log of this process, with the time and the level of each line."""
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", level=logging.INFO, stream=sys.stderr)
 
 
@@ -109,37 +108,42 @@ def prctl(option: int, argument: Any) -> None:
 def add_working_directory_to_path() -> None:
     """Let `package.module:name` in a configuration refer to modules in the working directory.
 
-    The directory comes after the standard library, so that a `queue.py` in it hides nothing, and before gosgd and all
-    installed packages, so that they do not hide the user's `configs` or `datasets`.
+    The directory goes after the standard library, so a local `queue.py` cannot shadow it, and before gosgd and other
+    installed packages, so they cannot shadow the user's `configs` or `datasets`.
     """
-    here, ours = Path.cwd(), Path(gosgd.__path__[0]).parent
-    rest = [entry for entry in sys.path if entry and Path(entry) != here]
-    installed = [entry for entry in rest if Path(entry) == ours or Path(entry).name in _INSTALLED]
-    library = next((index + 1 for index, entry in enumerate(rest) if Path(entry).name == "lib-dynload"), 0)
-    # PYTHONPATH, which comes before the standard library, may also name such folders.
-    early = [entry for entry in rest[:library] if entry in installed]
-    others = [*early, *rest[library:]]
-    at = next((index for index, entry in enumerate(others) if entry in installed), len(others))
-    sys.path[:] = [*(entry for entry in rest[:library] if entry not in early), *others[:at], str(here), *others[at:]]
+    cwd, gosgd_root = Path.cwd(), Path(gosgd.__path__[0]).parent
+    rest = [entry for entry in sys.path if entry and Path(entry) != cwd]
+    installed = [entry for entry in rest if Path(entry) == gosgd_root or Path(entry).name in _INSTALLED]
+    stdlib_end = next((index + 1 for index, entry in enumerate(rest) if Path(entry).name == "lib-dynload"), 0)
+    # PYTHONPATH can put site-packages ahead of the standard library; move such entries after it.
+    early = [entry for entry in rest[:stdlib_end] if entry in installed]
+    after_stdlib = [*early, *rest[stdlib_end:]]
+    insert_at = next((index for index, entry in enumerate(after_stdlib) if entry in installed), len(after_stdlib))
+    sys.path[:] = [
+        *(entry for entry in rest[:stdlib_end] if entry not in early),
+        *after_stdlib[:insert_at],
+        str(cwd),
+        *after_stdlib[insert_at:],
+    ]
 
 
 def python_path() -> dict[str, str]:
-    """Environment variables with which a new interpreter finds the same modules; see `restore_python_path`."""
+    """Return environment variables that give a child interpreter this `sys.path`; see `restore_python_path`."""
     path = {"PYTHONSAFEPATH": "1", "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     return path | {f"{_OWN}{name}": os.environ.get(name, "") for name in path}
 
 
 def restore_python_path() -> None:
-    """Restore the user's variables that `python_path` has replaced: programs that this process starts inherit them."""
+    """Restore the environment variables replaced by `python_path`, so that subprocesses inherit the user's values."""
     for name in ("PYTHONSAFEPATH", "PYTHONPATH"):
-        if (own := os.environ.pop(f"{_OWN}{name}", None)) is not None:
-            os.environ[name] = own  # Python ignores an empty value
+        if (original := os.environ.pop(f"{_OWN}{name}", None)) is not None:
+            os.environ[name] = original  # Python ignores an empty value
 
 
 def end_with_launcher() -> None:
-    """End this worker when its launcher dies: the kernel sends SIGTERM.
+    """Ask the kernel to send this worker SIGTERM when its launcher dies.
 
-    A worker that has not ended after its grace period is killed together with its loader processes.
+    A worker that is still running after the grace period is killed together with its DataLoader workers.
     """
     if SUPERVISOR not in os.environ or os.environ[SUPERVISOR] == os.environ.get(DETACHED):
         return
@@ -151,13 +155,13 @@ def end_with_launcher() -> None:
 
 
 def end_process(code: int) -> NoReturn:
-    """End this process after its threads and exit functions, without finalizing the interpreter.
+    """Join threads, run atexit handlers and exit without finalizing the interpreter.
 
-    Threads of gloo that still run would sometimes abort the process during the finalization.
+    Gloo threads that are still running can abort the process during interpreter finalization.
     """
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch's handler raises an error if a loader process is killed
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch's handler raises if a DataLoader worker is killed
     for child in multiprocessing.active_children():
-        if child.daemon:  # a loader process that hangs would be waited for
+        if child.daemon:  # a hung DataLoader worker would block the exit
             child.kill()
     threading._shutdown()  # type: ignore[attr-defined]  # also ends idle thread pools, for which a join would wait forever
     atexit._run_exitfuncs()
@@ -173,13 +177,13 @@ def orphaned() -> bool:
 
 
 def reap_orphans(own: Container[int | None]) -> None:
-    """Reap ended processes that this one has inherited.
+    """Reap orphaned zombie processes.
 
-    As process 1 of a container, a launcher inherits the loader processes of killed workers. Hundreds of them would use
-    up the container's limit of processes.
+    As PID 1 in a container, the launcher inherits the DataLoader workers of killed workers. Hundreds of zombies would
+    exhaust the container's process limit.
 
     Args:
-        own: ids of the processes whose exit codes this process still needs.
+        own: PIDs not to reap, because the caller still needs their exit codes.
     """
     with contextlib.suppress(ChildProcessError):  # no children
         while (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) and ended.si_pid not in own:
@@ -191,39 +195,39 @@ def signals_blocked() -> Iterator[None]:
     """Block signals during imports: a partly imported module would make cleaning up impossible."""
     from gosgd.utils.stop_signals import STOP_SIGNALS
 
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     try:
         yield
     finally:
         _imported.set()
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
 def exit_on_signals() -> None:
-    """Let signals before and after training raise SystemExit, so that the process cleans up."""
+    """Turn stop signals into `SystemExit` outside the training loop, so that cleanup code runs."""
     from gosgd.utils.stop_signals import handle_stop_signals
 
     handle_stop_signals(_leave)
 
 
-def _leave(number: int, frame: FrameType | None) -> NoReturn:
-    sys.exit(128 + number if number == signal.SIGINT else 0)  # nothing is unsaved
+def _leave(signum: int, frame: FrameType | None) -> NoReturn:
+    sys.exit(128 + signum if signum == signal.SIGINT else 0)  # outside training there is no unsaved progress
 
 
 def clean_up_after_launcher(run_directory: Path) -> None:
-    """Remove the files of this process, and of the job if it was the last one, if the launcher has ended."""
+    """If the launcher has died, remove this process's files. The last process also removes the job's shared files."""
     if not orphaned():
         return
     from gosgd.utils.stop_signals import STOP_SIGNALS
 
-    for number in STOP_SIGNALS:
-        signal.signal(number, signal.SIG_IGN)
+    for signum in STOP_SIGNALS:
+        signal.signal(signum, signal.SIG_IGN)
     from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
     from gosgd.gossip.runtime.job import JOB
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
     directory, rank = RunDirectory(run_directory), os.environ.get("RANK")
-    # First: a launcher that waits for the end of this job then starts processes with the same files.
+    # Remove the PID file first: once the job is released, a waiting launcher may start workers that reuse the path.
     directory.pid_file(None if rank is None else int(rank)).unlink(missing_ok=True)
     job = ShmDirectory(Path(os.environ[JOB]), 0, 0)
     job.release()
