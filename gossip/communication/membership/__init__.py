@@ -1,1 +1,1 @@
-"""Members of a job: shared-memory directory, control words, liveness and published weights."""
+"""Job membership: the shared-memory directory, control blocks, failure detection and published weights."""

@@ -1,19 +1,17 @@
-"""Layout of a member's 64-bit control words.
+"""Memory layout of a worker's control block, a shared array of atomic 64-bit words.
 
-Each member has an array of words that it alone writes and all others read. Every change of state is one aligned store:
+Only the owning worker writes its control block, and all peers read it. Every state change is one aligned store:
 
-    header            [HEADER]                       life cycle, step counters, initial mass, published weights
-    announcements     [lanes, ANNOUNCEMENT_SIZE]     per receiver: the announcement, and two sets of details
-    acknowledgements  [lanes, ACKNOWLEDGEMENT_SIZE]  per sender: the acknowledgement, and two running totals
+    header            [HEADER]                           life cycle, step counters, initial mass, published weights
+    announcements     [mailboxes, ANNOUNCEMENT_SIZE]     per receiver: the announcement and two sets of message details
+    acknowledgements  [mailboxes, ACKNOWLEDGEMENT_SIZE]  per sender: the acknowledgement and two running mass totals
 
-The weights of a large model are exchanged in blocks. Each block has its own messages, so there is one *lane* for every
-rank and block (see `MailboxLayout`).
+Large models are exchanged in blocks, each with its own messages, so there is one mailbox per rank and weight block.
 
-The two sets of details, like the two totals, are used in turn. Each is complete before the announcement or the
-acknowledgement that selects it is stored. So a reader sees the state before or after a change, never a part of it, even
-if the member dies in between.
+The message details and running totals are double-buffered. The inactive copy is written first, and storing the
+announcement or acknowledgement activates it. Readers therefore never see a partial update, even if the writer crashes.
 
-This module is only the layout. Other code reads and writes the words through status.py and lanes.py.
+Use status.py and mailboxes.py to read and write a control block.
 """
 
 from __future__ import annotations
@@ -38,118 +36,114 @@ class ControlBlock(Protocol):
 
 
 HEADER = 48
-VALID = 0  # MAGIC once the member has described its model
+VALID = 0  # set to MAGIC once the model's size and fingerprint are written
 STATE = 1
 STEP = 2  # position in the learning-rate schedule
-DONE = 3  # local steps made by this process
-INITIAL = 4  # initial shares
-MINTED = 5  # shares added because it held almost none
-DIMENSION = 6  # elements of its weight vector
-FINGERPRINT = 7  # of its model
-PUBLISHING = 8  # number of blocks of weights whose publication has begun
-PUBLISHED = 9  # number of those that are complete
-FINAL_MODEL = 10  # a value of member.FinalModel
-STEP_NS = 11  # with `rho: auto`, the duration of its local steps in nanoseconds
-MESSAGE_NS = 12  # likewise, the time that it spends on a message
-LINK_INTERVAL_NS = 13  # likewise, the time between two messages of a pair that the link of its host can carry
-FINISHED = 14  # a value of member.Finish
-HELD = 15  # shares of the first block that it holds, as a hint for peers
-DRIFT = 16  # e of gosgd.gossip.methods.gosgd.adaptive_peers, in units of 1 / DRIFT_SCALE
-EARLIER = 17  # steps of all workers in the earlier job that this one resumes, as far as this member knows
-JOB = 18  # a value of member.JobPhase
-READS_GPU = 19  # 1 if it reads messages in the GPU memory of others; final when it appears
-LOST = 20  # steps that no weights contain because all workers died; known to the member that began again
-PUBLISHED_AT = 21  # step of the job at the newest publication
-SPONSOR = 22  # one more than the rank of the member of another host that is to send it weights; 0 for none
-UPDATE_WEIGHT = (
-    23  # sum of the weights of its updates (gosgd.gossip.methods.gosgd.compensation), in units of 1 / WEIGHT_SCALE
-)
-CLAIM = 24  # its claim to mass, modulo 2^64
-CLAIM_CHECK = 25  # its claim plus the checksum of the workers that the claim counts, modulo 2^64
-NOTE = 26  # number of notes that it has posted (gosgd.gossip.methods.balanced_sync.quorum)
-BEAT = 27  # grows while its process runs (gosgd.gossip.communication.membership.failure_detector)
-PART = 28  # one more than its samples in the last step, if the members divide one batch; otherwise 0
+DONE = 3  # local steps taken by this process
+INITIAL = 4  # initial push-sum weight, in mass units
+MINTED = 5  # mass units that the worker created because it had almost run out
+DIMENSION = 6  # number of elements in the flat weight vector
+FINGERPRINT = 7  # hash that identifies the model
+PUBLISHING = 8  # number of weight blocks that the worker has started to publish
+PUBLISHED = 9  # number of weight blocks that the worker has finished publishing
+FINAL_MODEL = 10  # a `FinalModel` value
+STEP_NS = 11  # for `rho: auto`: duration of a local step
+MESSAGE_NS = 12  # for `rho: auto`: time to send one message and merge one message
+LINK_INTERVAL_NS = 13  # for `rho: auto`: shortest message interval per worker pair that the network sustains
+FINISHED = 14  # a `StopReason` value
+HELD = 15  # current mass of the first weight block, as a hint for peers
+DRIFT = 16  # estimated distance from the mean weights (see adaptive_peers.py), in units of 1 / DRIFT_SCALE
+EARLIER = 17  # total steps of all workers before the job was resumed, as known to this worker
+JOB = 18  # a `JobPhase` value
+READS_GPU = 19  # 1 if the worker can read its peers' GPU memory; fixed once the worker is visible
+LOST = 20  # steps lost because all workers failed; set by the worker that restarted training
+PUBLISHED_AT = 21  # global step at which the weights were last published
+SPONSOR = 22  # 1 + rank of the remote peer that should send this joining worker its weights, or 0
+UPDATE_WEIGHT = 23  # relative mass summed over all local steps (see compensation.py), in units of 1 / WEIGHT_SCALE
+CLAIM = 24  # mass held + sent - received, modulo 2^64 (see compensation.py)
+CLAIM_CHECK = 25  # the previous word plus a checksum of the peers that it covers, modulo 2^64
+NOTE = 26  # number of membership messages posted (see balanced_sync/quorum.py)
+BEAT = 27  # heartbeat counter (see failure_detector.py)
+PART = 28  # 1 + local batch size of the last step if the workers split a global batch, otherwise 0
 PUBLICATION = HEADER - 2 * (MAX_BLOCKS + 1)  # (step, mass) of every published block
 
 DRIFT_SCALE = 1 << 20
 WEIGHT_SCALE = 1 << 16
 
 ANNOUNCEMENT_SIZE = 16
-GIVEN_UP_MASS = 1  # shares of all messages to this rank that were given up
+GIVEN_UP_MASS = 1  # total mass of the messages to this rank that were written off as lost
 DETAILS = 2
 DETAILS_SIZE = 4
 SLOT, MASS, AT_STEP, SENT = range(DETAILS_SIZE)
-TRANSFER_NS = DETAILS + 2 * DETAILS_SIZE  # duration of the read; only in the copy of the words on another host
+TRANSFER_NS = DETAILS + 2 * DETAILS_SIZE  # network transfer time; set only in the receiving host's copy
 
 SLOT_INDEX = (1 << 32) - 1
-"""The part of a SLOT word that holds the slot's number; vector_layout.py uses bits above it."""
+"""Mask for the slot index in a SLOT word. vector_layout.py defines the higher bits."""
 ON_GPU = 1 << 40
-"""In a SLOT word: the message lies in the GPU memory of its sender."""
+"""Flag in a SLOT word: the message is stored in the sender's GPU memory."""
 
 ACKNOWLEDGEMENT_SIZE = 4
-RECEIVED = 1  # two running totals of received shares
+RECEIVED = 1  # offset of the double-buffered running total of received mass
 
 _SEQUENCE_BITS = 40
 _SEQUENCE = (1 << _SEQUENCE_BITS) - 1
 _GENERATION = (1 << 22) - 1
 FLAG = 1 << 62
-"""In an announcement: its sender has taken it back. In an acknowledgement: selects the valid running total."""
+"""In an announcement, marks a message reclaimed by its sender. In an acknowledgement, selects the active total."""
 GIVEN_UP = 1 << 63
-"""In an announcement: its receiver has ended, and it is unknown whether it had read the message."""
+"""Announcement flag: the receiver has exited, and the sender cannot tell whether it read the message."""
 
 
 class MailboxLayout(NamedTuple):
-    """Numbers of the queues between one member and the others: one for every rank and block of the weights."""
+    """Indexing of a worker's mailboxes. There is one mailbox per peer rank and weight block."""
 
     capacity: int
     blocks: int
 
     @property
     def total(self) -> int:
-        """Number of lanes."""
         return self.capacity * self.blocks
 
     def of(self, rank: int, block: int) -> int:
-        """Return the number of a lane."""
+        """Return the mailbox index for a peer rank and weight block."""
         return rank * self.blocks + block
 
 
 def size(mailboxes: int) -> int:
-    """Return the number of control words of a member."""
+    """Return the size of a control block in 64-bit words."""
     return HEADER + mailboxes * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE)
 
 
 def blocks(words: int, capacity: int) -> int:
-    """Return the number of blocks that fits a number of control words. It is 0 if there are too few words."""
+    """Infer the number of weight blocks from a control block's size. Returns 0 if the size is too small."""
     return max(0, words - HEADER) // (capacity * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE))
 
 
 def announcement(mailbox: int) -> int:
-    """Return the index of the announcement to the receiver of a lane. Its details follow it."""
+    """Return the word index of a mailbox's announcement, which is followed by the message details."""
     return HEADER + mailbox * ANNOUNCEMENT_SIZE
 
 
 def details(mailbox: int, sequence: int) -> int:
-    """Return the index of the details that announcement `sequence` of a lane uses."""
+    """Return the word index of the details of message number `sequence`."""
     return announcement(mailbox) + DETAILS + DETAILS_SIZE * (sequence & 1)
 
 
 def acknowledgement(mailboxes: int, mailbox: int) -> int:
-    """Return the index of the acknowledgement to the sender of a lane. Its totals follow it."""
+    """Return the word index of a mailbox's acknowledgement, which is followed by the running mass totals."""
     return HEADER + mailboxes * ANNOUNCEMENT_SIZE + mailbox * ACKNOWLEDGEMENT_SIZE
 
 
 def pack(sequence: int, generation: int) -> int:
-    """Combine a sequence number and the generation of the member on the other side into one word."""
+    """Pack a message sequence number and the peer's generation into one word."""
     assert 0 <= sequence <= _SEQUENCE and 0 <= generation <= _GENERATION
     return generation << _SEQUENCE_BITS | sequence
 
 
 def sequence_of(word: int) -> int:
-    """Return the sequence number in an announcement or an acknowledgement."""
     return word & _SEQUENCE
 
 
 def generation_of(word: int) -> int:
-    """Return the generation of the member on the other side in an announcement or an acknowledgement."""
+    """Extract the peer's generation from an announcement or acknowledgement word."""
     return word >> _SEQUENCE_BITS & _GENERATION

@@ -1,7 +1,7 @@
-"""Members of a job on one host, their liveness and their control words.
+"""Tracks the workers on one host, their liveness and their control blocks.
 
-The files of a member with rank R and generation G are `R-G.lock` (held while its process lives), `R-G.words`,
-`R-G.slot-K` and `R-G.published`.
+A worker with rank R and generation G owns the files `R-G.lock` (locked while the process is alive), `R-G.words` (its
+control block), `R-G.slot-K` and `R-G.published`.
 """
 
 from __future__ import annotations
@@ -28,27 +28,26 @@ def map_words(path: Path, count: int, create: bool = False) -> memoryview:
 
 
 def words_bytes(capacity: int, blocks: int) -> int:
-    """Return the size of one member's control words in bytes."""
+    """Return the size of a control block in bytes."""
     return control_block.size(capacity * blocks) * control_block.WORD
 
 
 def make_partition(directory: ShmDirectory) -> memoryview:
-    """Prepare a job for simulated network partitions, before its members start.
+    """Enable simulated network partitions. Call this before the workers start.
 
-    Returns:
-        The side of each rank, to be written by the caller; members on different sides cannot reach each other.
+    Returns a writable array with each rank's partition id. Workers with different ids cannot reach each other.
     """
     return map_words(directory.path / _SIDES, directory.capacity, create=True)
 
 
 class JobMembers(MemberTable):
-    """Read access to the members on this host, for any process of the same user. The class is not thread-safe.
+    """Read access to the workers on this host, for any process of the same user. Not thread-safe.
 
     Args:
-        blocks: number of blocks that the weights are split into. By default it is found from the members' words.
+        blocks: number of weight blocks. By default it is inferred from the size of the control blocks.
 
     Attributes:
-        board: per rank, the number of members so far.
+        board: shared array with the number of processes that each rank has had.
     """
 
     def __init__(self, directory: ShmDirectory, blocks: int = 0) -> None:
@@ -68,7 +67,7 @@ class JobMembers(MemberTable):
 
     @property
     def blocks(self) -> int:
-        """Number of blocks that the weights are split into. It is 1 while there is no member."""
+        """Number of blocks that the weights are split into, or 1 until a worker has joined."""
         if not self._blocks:
             files = [file.stat().st_size for file in self.directory.path.glob("*.words")]
             self._blocks = control_block.blocks(max(files, default=0) // control_block.WORD, self.capacity)
@@ -79,7 +78,6 @@ class JobMembers(MemberTable):
         return control_block.size(self.capacity * self.blocks)
 
     def generations(self) -> Sequence[int]:
-        """Return the number of members that each rank has had."""
         if self.board.tobytes() != self._seen:
             self._fence()
             self._seen = self.board.tobytes()
@@ -89,7 +87,7 @@ class JobMembers(MemberTable):
         return self._counts
 
     def _add(self, rank: int, count: int) -> None:
-        """Add the new members of a rank. Each has created its lock file before it appeared on the board."""
+        """Register a rank's new processes. A process always creates its lock file before it becomes visible."""
         newest = WorkerId(rank, count - 1)
         if not self.file(newest, "lock").exists():
             if self.directory.path.is_dir():  # otherwise the job has ended
@@ -101,76 +99,74 @@ class JobMembers(MemberTable):
                 )
             return
         if newest.generation == 0:
-            older = []  # this saves hundreds of founders a look through the directory for each of the others
+            older = []  # skip the directory scan, which is slow when hundreds of workers start together
         else:
-            older = [member for member in self.members_with_file(rank, "lock") if member < newest]
-        for member in {*self._of_rank.get(rank, ())} - {*older}:
-            self._forget(member)
+            older = [worker_id for worker_id in self.members_with_file(rank, "lock") if worker_id < newest]
+        for worker_id in {*self._of_rank.get(rank, ())} - {*older}:
+            self._forget(worker_id)
         self._counts[rank] = count
         self._of_rank[rank] = [*older, newest]
-        for member in older:
-            self._archive(member)
-        for member in self._of_rank[rank]:
-            self.open(member)
+        for worker_id in older:
+            self._archive(worker_id)
+        for worker_id in self._of_rank[rank]:
+            self.open(worker_id)
 
     def members_with_file(self, rank: int, kind: str) -> list[WorkerId]:
-        """Return the members of a rank that have a file of this kind on this host, oldest first."""
+        """Return the processes of a rank that have a file with the given suffix on this host, oldest first."""
         numbers = [path.stem.partition("-")[2] for path in self.directory.glob(f"{rank}-*.{kind}")]
         return sorted(WorkerId(rank, int(number)) for number in numbers if number.isdecimal())
 
     def members_of(self, rank: int, count: int) -> list[WorkerId]:
-        """Return the members of a rank that have files on this host and a generation below `count`, oldest first."""
-        return [member for member in self._of_rank.get(rank, ()) if member.generation < count]
+        return [worker_id for worker_id in self._of_rank.get(rank, ()) if worker_id.generation < count]
 
-    def _forget(self, member: WorkerId) -> None:
-        """Drop an ended member whose files have been removed."""
-        self._archive(member)
-        del self._probes[member]
-        self._words.pop(member, None)
+    def _forget(self, worker_id: WorkerId) -> None:
+        """Stop tracking an exited worker whose files have been removed."""
+        self._archive(worker_id)
+        del self._probes[worker_id]
+        self._words.pop(worker_id, None)
 
     def all_words(self) -> list[ControlBlock]:
-        """Return the control words of all members so far. This is faster than `open` for each of them."""
+        """Return the control blocks of all past and present workers, faster than calling `open` on each."""
         self.generations()
         return [*self._words.values()]
 
     def file(self, member: WorkerId, kind: str) -> Path:
-        """Return the path of one of a member's files."""
         return self.directory.file(member, kind)
 
     def open(self, member: WorkerId) -> ControlBlock:
-        """Return a member's control words. They are zeros if it died before it wrote them, or its file is invalid."""
+        """Return a worker's control block, or zeros if the file is invalid or was never completely created."""
         if member not in self._words:
             self._words[member] = self._map(member)
             if member in self._probes and self._probes[member] is None:
                 self._archive(member)
         return self._words[member]
 
-    def _map(self, member: WorkerId) -> memoryview:
-        size, file = self._size, self.file(member, "words")
+    def _map(self, worker_id: WorkerId) -> memoryview:
+        size, file = self._size, self.file(worker_id, "words")
         empty = memoryview(bytes(control_block.WORD * size)).cast("Q")
         try:
-            present = min(size, file.stat().st_size // control_block.WORD)
-            if present < control_block.HEADER:
-                return empty  # it died while it created the file
-            mapped = map_words(file, present)
+            available_words = min(size, file.stat().st_size // control_block.WORD)
+            if available_words < control_block.HEADER:
+                return empty  # the worker died while creating the file
+            mapped = map_words(file, available_words)
         except (OSError, ValueError) as error:
             if open_file_limit.limit_reached(error):
                 raise
-            return empty  # it died while it created the file
+            return empty  # the worker died while creating the file
         if mapped[control_block.VALID] not in (0, control_block.MAGIC):
             _log.warning(
                 "worker %d: left out of the exchange, because its shared-memory header is invalid (it begins with"
                 " %#x); training continues without this worker",
-                member.rank,
+                worker_id.rank,
                 mapped[0],
             )
             return empty
-        if present < size:  # a member with a smaller model: its header is enough to reject it
+        if available_words < size:  # the worker has a smaller model, and the header is enough to reject it
             return memoryview(bytes(mapped[: control_block.HEADER]).ljust(control_block.WORD * size, b"\0")).cast("Q")
         return mapped
 
     def dead(self, member: WorkerId) -> bool:
-        """Return whether the member's process has ended, which releases its lock."""
+        """Return whether the worker's process has exited, as shown by its released lock."""
         if member not in self._probes:
             try:
                 self._probes[member] = LockProbe(self.file(member, "lock"))
@@ -185,18 +181,18 @@ class JobMembers(MemberTable):
         return True
 
     def close(self) -> None:
-        """Close the lock files of the members; a later `dead` opens them again."""
-        for member, probe in [*self._probes.items()]:
+        """Close the workers' lock files. `dead` reopens them on demand."""
+        for worker_id, probe in [*self._probes.items()]:
             if probe is not None:
                 probe.close()
-                del self._probes[member]
+                del self._probes[worker_id]
 
-    def _archive(self, member: WorkerId) -> None:
-        """Replace the mapping of an ended member's words by a copy, because a mapping keeps its file open."""
-        probe = self._probes.get(member)
+    def _archive(self, worker_id: WorkerId) -> None:
+        """Replace an exited worker's mapped control block with a copy, to free the mapping's file descriptor."""
+        probe = self._probes.get(worker_id)
         if probe is not None:
             probe.close()
-        self._probes[member] = None
-        words = self._words.get(member)
+        self._probes[worker_id] = None
+        words = self._words.get(worker_id)
         if words is not None and not words.readonly:
-            self._words[member] = memoryview(bytes(words)).cast("Q")
+            self._words[worker_id] = memoryview(bytes(words)).cast("Q")

@@ -1,9 +1,8 @@
-"""What remains of the members of a job on several hosts after they have ended: their steps, and the phase of the job.
+"""Replicated record of a multi-host job's phase and step counts, including the steps of exited workers.
 
-A host takes the control words of its members with it when it is lost, and a host that joins later has never seen them.
-So every member keeps a history and passes it on. All its values only grow, and two histories are merged by taking the
-larger of each. Therefore no step is counted twice, however often and in whatever order histories are merged. The size
-of a history depends on the number of ranks, not on the number of members that the job has had.
+Control blocks are lost with their host, and hosts that join later never see them. So every worker keeps a history and
+gossips it. All values are monotonic and are merged by taking the maximum, so no step is counted twice, however often
+and in whatever order histories are merged. The size grows with the number of ranks, not with the number of restarts.
 """
 
 from __future__ import annotations
@@ -21,18 +20,18 @@ from gosgd.utils.atomic_files import write_text_in_job
 
 _FILE = "history.json"
 _COUNTED_APART = 4
-"""Members of a rank that have a count of their own, because a larger count may still arrive for them."""
+"""Number of recent generations per rank whose steps are counted separately, because late updates may still arrive."""
 
 
 @dataclass
 class _RankHistory:
-    """The members of one rank.
+    """Step counts of all processes that have held one rank.
 
     Attributes:
-        first: the oldest generation that may have a count of its own.
-        before_first: steps of all older generations together.
-        ended: all generations below this number have ended.
-        steps: of the newest members, by generation.
+        first: oldest generation whose steps may be counted separately.
+        before_first: total steps of all older generations.
+        ended: all generations below this number have exited.
+        steps: step count of each recent generation.
     """
 
     first: int = 0
@@ -45,7 +44,7 @@ class _RankHistory:
         return self.before_first + sum(self.steps.values())
 
     def merge(self, other: _RankHistory) -> None:
-        """Take the larger of every value. `other` is changed, too."""
+        """Merge by taking the maximum of each value. This also modifies `other`."""
         first = max(self.first, other.first)
         self._sum_up_before(first)
         other._sum_up_before(first)
@@ -63,10 +62,10 @@ class _RankHistory:
 
 
 class JobHistory:
-    """Steps of all members that a job has had. The class is thread-safe.
+    """Step counts of all past and present workers of a job. Thread-safe.
 
     Attributes:
-        steps: local steps of all members together.
+        steps: total local steps of all workers.
         earlier_steps: see `WorkerStatus.earlier_steps`.
         lost_steps: see `WorkerStatus.lost_steps`.
         phase: the `JobPhase` of the job.
@@ -82,59 +81,59 @@ class JobHistory:
 
     @classmethod
     def read(cls, directory: ShmDirectory) -> JobHistory:
-        """Return what the members of this host knew a moment ago. The history is empty if they have saved none."""
+        """Load the history last saved on this host, or return an empty history if there is none."""
         history = cls()
         history.load(directory)
         return history
 
     @property
     def contained_steps(self) -> int:
-        """The steps that the weights contain: with those of an earlier job, and without the lost ones."""
+        """Total steps reflected in the weights: includes steps before a resume, and excludes lost steps."""
         return self.steps + self.earlier_steps - self.lost_steps
 
-    def steps_of(self, member: WorkerId) -> int | None:
-        """Return the steps of one of the newest members of a rank, or None if it is not among them."""
-        rank = self._ranks.get(member.rank)
-        return None if rank is None else rank.steps.get(member.generation)
+    def steps_of(self, worker_id: WorkerId) -> int | None:
+        """Return a worker's step count, or None if the worker is unknown or no longer counted separately."""
+        rank = self._ranks.get(worker_id.rank)
+        return None if rank is None else rank.steps.get(worker_id.generation)
 
     def steps_of_rank(self, rank: int) -> int:
-        """Return the steps of all members of a rank together."""
+        """Return a rank's total steps across all restarts."""
         return self._ranks[rank].total if rank in self._ranks else 0
 
-    def has_ended(self, member: WorkerId) -> bool:
-        """Return whether a member has ended, or its rank has been given to a newer one."""
-        rank = self._ranks.get(member.rank)
-        return rank is not None and member.generation < rank.ended
+    def has_ended(self, worker_id: WorkerId) -> bool:
+        """Return whether a worker has exited or its rank has been reassigned."""
+        rank = self._ranks.get(worker_id.rank)
+        return rank is not None and worker_id.generation < rank.ended
 
     def generations(self) -> dict[int, int]:
-        """Return one more than the newest generation of every rank that has had a member."""
+        """Map each rank that has been used to its latest generation plus one."""
         with self._lock:
             return {number: max(rank.steps) + 1 for number, rank in self._ranks.items() if rank.steps}
 
-    def ranks_with_others_than(self, members: set[WorkerId]) -> set[int]:
-        """Return the ranks that have had a member which is not one of these."""
+    def ranks_with_others_than(self, worker_ids: set[WorkerId]) -> set[int]:
+        """Return the ranks that have ever been held by a worker outside the given set."""
         with self._lock:
             return {
                 number
                 for number, rank in self._ranks.items()
-                if rank.first or any(WorkerId(number, generation) not in members for generation in rank.steps)
+                if rank.first or any(WorkerId(number, generation) not in worker_ids for generation in rank.steps)
             }
 
     def record(self, member: WorkerId, status: WorkerStatus, ended: bool = False) -> None:
-        """Take note of the present status of a member, and of whether its process is proven to have ended."""
+        """Record a worker's current status. `ended` means that its process has definitely exited."""
         steps = status.process_steps
         with self._lock:
             self._merge_job(status.earlier_steps, status.lost_steps, status.job_phase)
-            known = self.steps_of(member)
-            if known is None or ended:
-                news = _RankHistory(ended=member.generation + 1 if ended else 0, steps={member.generation: steps})
-                self._merge_rank(member.rank, news)
-            elif steps > known:  # the usual case, after every step
+            recorded_steps = self.steps_of(member)
+            if recorded_steps is None or ended:
+                update = _RankHistory(ended=member.generation + 1 if ended else 0, steps={member.generation: steps})
+                self._merge_rank(member.rank, update)
+            elif steps > recorded_steps:  # fast path, taken after every step
                 self._ranks[member.rank].steps[member.generation] = steps
-                self.steps += steps - known
+                self.steps += steps - recorded_steps
 
     def to_record(self) -> dict[str, Any]:
-        """Return the history as values that JSON can hold."""
+        """Return the history as a JSON-serializable dict."""
         with self._lock:
             ranks = [
                 [number, rank.first, rank.before_first, rank.ended, sorted(rank.steps.items())]
@@ -143,14 +142,14 @@ class JobHistory:
             return {"earlier": self.earlier_steps, "lost": self.lost_steps, "phase": self.phase, "ranks": ranks}
 
     def merge(self, record: Mapping[str, Any]) -> None:
-        """Add what another history knows, from the result of its `to_record`."""
+        """Merge in another history that was serialized with `to_record`."""
         with self._lock:
             self._merge_job(record["earlier"], record["lost"], record["phase"])
             for number, first, before_first, ended, steps in record["ranks"]:
                 self._merge_rank(number, _RankHistory(first, before_first, ended, dict(steps)))
 
     def load(self, directory: ShmDirectory) -> None:
-        """Add what members of this host have saved."""
+        """Merge in the history file that the workers on this host share."""
         try:
             text = (directory.path / _FILE).read_text()
         except FileNotFoundError:
@@ -158,9 +157,9 @@ class JobHistory:
         self.merge(json.loads(text))
 
     def save(self, directory: ShmDirectory) -> None:
-        """Save the history for the other processes of this host, together with what they have saved.
+        """Merge with this host's history file, and write the result back.
 
-        Two members may save at once. What is overwritten then is saved again the next time.
+        Concurrent saves may overwrite each other. This is harmless, because the next save restores the lost values.
         """
         self.load(directory)
         write_text_in_job(directory.path / _FILE, json.dumps(self.to_record()))
@@ -170,8 +169,8 @@ class JobHistory:
         self.lost_steps = max(self.lost_steps, lost_steps)
         self.phase = max(self.phase, phase)
 
-    def _merge_rank(self, number: int, news: _RankHistory) -> None:
+    def _merge_rank(self, number: int, update: _RankHistory) -> None:
         rank = self._ranks.setdefault(number, _RankHistory())
         before = rank.total
-        rank.merge(news)
+        rank.merge(update)
         self.steps += rank.total - before

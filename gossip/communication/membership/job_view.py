@@ -1,7 +1,4 @@
-"""Questions about a running job: how far it is, who trains, and who evaluates.
-
-Workers and launchers ask them alike. No call waits for another process.
-"""
+"""Non-blocking queries about a running job's membership, progress and evaluation, for workers and launchers."""
 
 from __future__ import annotations
 
@@ -16,11 +13,11 @@ from gosgd.gossip.communication.membership.status import WorkerStatus
 
 
 class JobView:
-    """Read-only view of a job. Members of other hosts appear as of their last message.
+    """Read-only view of a job. The state of a remote worker is as recent as its last message.
 
     Args:
-        table: the members of the job. A worker passes its transport.
-        directory: of the job on this host.
+        table: the job's membership table. A worker passes its transport.
+        directory: the job's shared-memory directory on this host.
     """
 
     def __init__(self, table: MemberTable, directory: ShmDirectory) -> None:
@@ -29,30 +26,30 @@ class JobView:
 
     @classmethod
     def open(cls, directory: ShmDirectory) -> JobView:
-        """Return a view of the members on this host, for a process that is not one of them."""
+        """Return a view of the workers on this host, for a non-worker process such as the launcher."""
         return cls(JobMembers(directory), directory)
 
-    # ---- members
+    # ---- membership
 
     def members(self) -> list[WorkerId]:
-        """Return the newest member of every rank."""
+        """Return the `WorkerId` of the latest process of every rank."""
         return self._table.members()
 
     def all_members(self) -> list[WorkerId]:
-        """Return all members so far, including those that have ended."""
+        """Return the ids of all workers so far, including workers that have exited."""
         return self._table.all_members()
 
     def newest(self, rank: int) -> WorkerId | None:
-        """Return the newest member of a rank, or None if no process has joined with it."""
+        """Return the `WorkerId` of a rank's latest process, or None if no process has joined with this rank."""
         count = self._table.generations()[rank]
         return WorkerId(rank, count - 1) if count else None
 
     def status(self, member: WorkerId) -> WorkerStatus:
-        """Return the status of a member."""
+        """Return a worker's status."""
         return self._table.status_of(member)
 
     def dead(self, member: WorkerId) -> bool:
-        """Return whether the process of a member is proven to have ended."""
+        """Return whether a worker's process has definitely exited."""
         return self._table.dead(member)
 
     def has_joined(self, rank: int) -> bool:
@@ -61,18 +58,18 @@ class JobView:
 
     def awaited_founders(self) -> list[int]:
         """Return the ranks of the initial workers that are still expected to join."""
-        founders = range(self._directory.founders)
-        return [rank for rank in founders if not self.has_joined(rank) and not self._directory.given_up(rank)]
+        initial_ranks = range(self._directory.founders)
+        return [rank for rank in initial_ranks if not self.has_joined(rank) and not self._directory.given_up(rank)]
 
     def trains(self, member: WorkerId) -> bool:
-        """Return whether a member can be reached and still takes local steps."""
+        """Return whether a worker is reachable and still taking local steps."""
         status = self.status(member)
         if status.finished or status.gone:
             return False
         return self._table.reachable(member) and not self.dead(member)
 
     def left_early(self, rank: int) -> bool:
-        """Return whether a worker has left on a signal while others are still in the job."""
+        """Return whether a worker has shut down early while other workers are still in the job."""
         newest = self.newest(rank)
         if newest is None or self.status(newest).finish != StopReason.WITHDRAWN:
             return False
@@ -81,7 +78,7 @@ class JobView:
     # ---- progress
 
     def total_steps(self, earlier: bool = False) -> int:
-        """Return the local steps of all members so far; see `MemberTable.total_steps`."""
+        """Return the total local steps of all past and present workers; see `MemberTable.total_steps`."""
         return self._table.total_steps(earlier)
 
     def common_step(self) -> int | None:
@@ -90,11 +87,11 @@ class JobView:
         return max((status.step for status in statuses if status.part is not None), default=None)
 
     def steps_on_all_hosts(self) -> int:
-        """Return the steps that the weights contain, as the members of this host have saved them; 0 on one host."""
+        """Return the total steps of all hosts according to the saved `JobHistory`, or 0 in a single-host job."""
         return JobHistory.read(self._directory).contained_steps
 
     def position(self) -> int:
-        """Return the total steps behind the current weights. A synchronous step counts once per initial worker."""
+        """Return the total steps reflected in the weights. A synchronous step counts once per initial worker."""
         if (step := self.common_step()) is not None:
             return step * self._directory.founders
         return max(self.total_steps(earlier=True), self.steps_on_all_hosts())
@@ -108,11 +105,11 @@ class JobView:
         return self._table.phase()
 
     def has_begun(self) -> bool:
-        """Return whether a worker of a gossip job has begun to train."""
+        """Return whether any worker of a gossip job has started training."""
         return self.phase() != JobPhase.NOT_BEGUN
 
     def is_ending(self) -> bool:
-        """Return whether a worker has taken all its steps, so that a restarted worker may find no peer."""
+        """Return whether any worker has finished all its steps, in which case a restarted worker may find no peer."""
         return any(status.finish == StopReason.ALL_STEPS_DONE for status in self._table.all_statuses())
 
     def all_founders_completed(self) -> bool:
@@ -126,28 +123,30 @@ class JobView:
         return [member for member in self.members() if self._table.evaluated_here(member)]
 
     def evaluates(self, member: WorkerId, among: Container[int] | None = None) -> bool:
-        """Return whether a member has to evaluate the consensus, because no lower member still trains.
+        """Return whether a worker must evaluate the consensus model, because no lower rank is still training.
 
         Args:
             among: the ranks that are able to evaluate; all by default.
         """
-        lower = [other for other in self._evaluated() if other < member and (among is None or other.rank in among)]
-        return not any(self.trains(other) for other in lower)
+        lower_ranked = [
+            other for other in self._evaluated() if other < member and (among is None or other.rank in among)
+        ]
+        return not any(self.trains(other) for other in lower_ranked)
 
     def contributors(self) -> list[WorkerId]:
-        """Return the members whose weights belong to the consensus: those that are alive or have finished.
+        """Return the workers whose weights are averaged into the consensus model: all live or finished workers.
 
         Workers that left early on a signal are included only if all workers did.
         """
         members = [member for member in self._evaluated() if self.status(member).gone or not self.dead(member)]
-        stayed = [member for member in members if self.status(member).finish != StopReason.WITHDRAWN]
-        return stayed or members
+        remaining = [member for member in members if self.status(member).finish != StopReason.WITHDRAWN]
+        return remaining or members
 
     def all_published(self, job_step: int, on_host_of: WorkerId | None = None) -> bool:
-        """Return whether all active workers that train have published their weights since this global step.
+        """Return whether every worker that is still training has published its weights at or after a global step.
 
         Args:
-            on_host_of: a member, if only the workers of its host count.
+            on_host_of: if given, only workers on the same host as this worker are checked.
         """
         return all(
             self.status(member).published_at >= job_step

@@ -1,4 +1,4 @@
-"""POSIX record locks on files. The kernel releases them when their process ends, so a released lock proves a death."""
+"""Liveness detection with POSIX record locks, which the kernel releases when the owning process exits."""
 
 from __future__ import annotations
 
@@ -18,38 +18,37 @@ _held: dict[Path, int] = {}
 
 
 def lock(path: Path) -> None:
-    """Create a file and lock it until `unlock` or the end of this process.
+    """Create a file and lock it until `unlock` is called or this process exits.
 
     Forked children (DataLoader workers) do not inherit a record lock, unlike an open-file-description lock, so a
-    released lock proves that this very process has ended. The file is locked before it gets its name, so that no
-    other process finds it unlocked.
+    released lock proves that this exact process has exited. The file is locked under a temporary name first, so that
+    no other process ever sees it unlocked.
 
     Raises:
         FileExistsError: the file exists.
     """
-    draft = path.with_name(f".{secrets.token_hex(8)}")
+    temp_path = path.with_name(f".{secrets.token_hex(8)}")
     with open_file_limit.explained():
-        descriptor = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        os.link(draft, path)
+        os.link(temp_path, path)
     except BaseException:
         os.close(descriptor)
         raise
     finally:
-        draft.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)
     _held[path] = descriptor
 
 
 def unlock(path: Path) -> None:
-    """Release a lock from `lock` or `try_lock`."""
     descriptor = _held.pop(path, None)
     if descriptor is not None:
         os.close(descriptor)
 
 
 def try_lock(path: Path) -> bool:
-    """Lock a file, created if necessary; returns False if a process holds the lock, even this one."""
+    """Lock a file, creating it if necessary. Returns False if any process, including this one, holds the lock."""
     if path in _held:
         return False
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -63,29 +62,29 @@ def try_lock(path: Path) -> bool:
 
 
 def keep(folder: Path) -> None:
-    """Protect a folder from systemd-tmpfiles, until `unlock` or the end of this process.
+    """Protect a directory from systemd-tmpfiles until `unlock` is called or this process exits.
 
-    It removes files from /tmp that are older than some days, but leaves out folders with a BSD lock.
+    systemd-tmpfiles deletes old files from /tmp, but skips directories that have a BSD lock.
     """
     if folder not in _held:
-        with contextlib.suppress(OSError):  # a file system without these locks
+        with contextlib.suppress(OSError):  # the file system may not support flock
             _held[folder] = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             fcntl.flock(_held[folder], fcntl.LOCK_SH)
 
 
-def renamed(path: Path, to: Path) -> None:
+def renamed(path: Path, new_path: Path) -> None:
     """Record the new path of a file that this process has locked."""
-    _held[to] = _held.pop(path)
+    _held[new_path] = _held.pop(path)
 
 
 def unlock_all(folder: Path) -> None:
-    """Release all locks on files of a folder."""
+    """Release this process's locks on all files in a directory."""
     for path in [path for path in _held if path.parent == folder]:
         unlock(path)
 
 
 class LockProbe:
-    """Tells whether a process holds the lock on a file; keeps the file open between calls."""
+    """Checks whether any process holds the lock on a file, keeping the file open between checks."""
 
     def __init__(self, path: Path) -> None:
         self._own = path in _held
@@ -97,11 +96,10 @@ class LockProbe:
         if self._own:
             return True
         request = struct.pack(_FLOCK, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
-        answer = fcntl.fcntl(self._descriptor, fcntl.F_GETLK, request)
-        return bool(struct.unpack(_FLOCK, answer)[0] != fcntl.F_UNLCK)
+        response = fcntl.fcntl(self._descriptor, fcntl.F_GETLK, request)
+        return bool(struct.unpack(_FLOCK, response)[0] != fcntl.F_UNLCK)
 
     def close(self) -> None:
-        """Close the file."""
         if not self._own:
             os.close(self._descriptor)
 

@@ -1,7 +1,7 @@
-"""Announcements and acknowledgements in the control words of a member.
+"""Mailboxes: the message announcements and acknowledgements in a worker's control block.
 
-A lane is the queue between a member and one other rank, for one block of the weights. The message protocol, the audit
-of the mass and the network thread all read lanes through `MailboxReader`. Only the protocol writes them.
+A mailbox is a one-message queue between a worker and one peer rank, for one weight block. The message protocol, the
+mass audit and the network thread all read mailboxes through `MailboxReader`. Only the protocol writes them.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from gosgd.gossip.communication.membership.memory_fence import load as load_fenc
 
 
 class Announcement(NamedTuple):
-    """The newest message in a lane.
+    """A sender's notification about the latest message in a mailbox.
 
     Attributes:
-        sequence: number of the message in its lane, from 1. It is 0 if the lane has never been used.
-        generation: of the member that the message is for.
-        taken_back: whether the sender has merged the message itself, because the receiver ended without reading it.
-        given_up: whether the receiver has ended, and it is unknown whether it had read the message.
+        sequence: 1-based message number within the mailbox, or 0 if the mailbox has never been used.
+        generation: generation of the intended receiver.
+        taken_back: whether the sender has reclaimed the message, because the receiver exited without reading it.
+        given_up: whether the message counts as lost, because the receiver exited and may or may not have read it.
     """
 
     sequence: int
@@ -31,24 +31,23 @@ class Announcement(NamedTuple):
 
     @classmethod
     def decode(cls, word: int) -> Announcement:
-        """Return the announcement that a control word contains."""
         sequence = control_block.sequence_of(word)
         generation = control_block.generation_of(word)
         return cls(sequence, generation, taken_back=bool(word & FLAG), given_up=bool(word & GIVEN_UP))
 
     @property
     def outstanding(self) -> bool:
-        """Whether there is a message that its sender has neither taken back nor given up."""
+        """Whether a message has been sent and has been neither reclaimed nor written off as lost."""
         return self.sequence > 0 and not self.taken_back and not self.given_up
 
 
 class Details(NamedTuple):
-    """What the receiver of an announced message needs in order to merge it.
+    """Metadata that the receiver needs to merge a message.
 
     Attributes:
-        shares: mass of the message.
-        step: step of the sender when it sent the message.
-        location: the SLOT word, with the number of the slot and the format of the weights.
+        shares: push-sum weight of the message, in mass units.
+        step: the sender's step at send time.
+        location: the SLOT word, which encodes the slot index and the wire format.
     """
 
     shares: int
@@ -57,12 +56,7 @@ class Details(NamedTuple):
 
 
 class MailboxReader:
-    """Reads the lanes of one member. In every method, `rank` is the rank at the other end of the lane.
-
-    Args:
-        words: control words of the member.
-        mailboxes: numbering of the lanes in this job.
-    """
+    """Reads the mailboxes in one worker's control block. In every method, `rank` is the peer's rank."""
 
     __slots__ = ("_mailboxes", "_words")
 
@@ -71,69 +65,64 @@ class MailboxReader:
         self._mailboxes = mailboxes
 
     def announced(self) -> list[tuple[int, int]]:
-        """Return the rank and the block of each lane in which the member has ever sent a message."""
+        """Return (rank, block) for each mailbox through which the worker has ever sent a message."""
         return self._nonzero(control_block.announcement(0), control_block.ANNOUNCEMENT_SIZE)
 
     def acknowledged(self) -> list[tuple[int, int]]:
-        """Return the rank and the block of each lane in which the member has ever received a message."""
+        """Return (rank, block) for each mailbox through which the worker has ever received a message."""
         return self._nonzero(
             control_block.acknowledgement(self._mailboxes.total, 0), control_block.ACKNOWLEDGEMENT_SIZE
         )
 
-    def _nonzero(self, first: int, stride: int) -> list[tuple[int, int]]:
-        words, indices = self._words, range(first, first + stride * self._mailboxes.total, stride)
-        return [divmod(indices.index(index), self._mailboxes.blocks) for index in indices if words[index]]
+    def _nonzero(self, offset: int, stride: int) -> list[tuple[int, int]]:
+        control_words, indices = self._words, range(offset, offset + stride * self._mailboxes.total, stride)
+        return [divmod(indices.index(index), self._mailboxes.blocks) for index in indices if control_words[index]]
 
     def announcement(self, rank: int, block: int) -> Announcement:
-        """Return the member's newest announcement to a rank."""
         return Announcement.decode(self._words[control_block.announcement(self._mailboxes.of(rank, block))])
 
     def details(self, rank: int, block: int, sequence: int) -> Details:
         """Return the details of an announced message. They stay valid until the message is acknowledged."""
-        first = control_block.details(self._mailboxes.of(rank, block), sequence)
-        shares = self._words[first + control_block.MASS]
-        step = self._words[first + control_block.AT_STEP]
-        location = self._words[first + control_block.SLOT]
-        return Details(shares, step, location)
+        offset = control_block.details(self._mailboxes.of(rank, block), sequence)
+        mass_units = self._words[offset + control_block.MASS]
+        step = self._words[offset + control_block.AT_STEP]
+        location = self._words[offset + control_block.SLOT]
+        return Details(mass_units, step, location)
 
     def transfer_s(self, rank: int, block: int) -> float:
-        """Return the time in which the announced message has crossed the network. It is 0 within a host."""
+        """Return the network transfer time of the latest message, or 0 if the sender is on this host."""
         return (
             self._words[control_block.announcement(self._mailboxes.of(rank, block)) + control_block.TRANSFER_NS] / 1e9
         )
 
     def has_acknowledged(self, sender: WorkerId, block: int, sequence: int) -> bool:
-        """Return whether the member has acknowledged a message, or a later one in the same lane."""
+        """Return whether the worker has acknowledged this message or a later message in the same mailbox."""
         mailbox = self._mailboxes.of(sender.rank, block)
         word = self._words[control_block.acknowledgement(self._mailboxes.total, mailbox)]
         return word & ~FLAG >= control_block.pack(sequence, sender.generation)
 
     def sent_shares(self, rank: int, block: int, sequence: int) -> int:
-        """Return the shares of all messages to a rank, up to and including the announced one."""
+        """Return the total mass sent to a rank, up to and including message number `sequence`."""
         return self._words[control_block.details(self._mailboxes.of(rank, block), sequence) + control_block.SENT]
 
     def received_shares(self, rank: int, block: int) -> int:
-        """Return the shares of all messages from a rank that the member has acknowledged."""
+        """Return the total mass of all acknowledged messages from a rank."""
         index = control_block.acknowledgement(self._mailboxes.total, self._mailboxes.of(rank, block))
         word = self._words[index]
         if not word:
             return 0
-        turn = 1 if word & FLAG else 0
-        return self._words[index + control_block.RECEIVED + turn]
+        buffer_index = 1 if word & FLAG else 0
+        return self._words[index + control_block.RECEIVED + buffer_index]
 
     def given_up_shares(self, rank: int, block: int) -> int:
-        """Return the shares of all messages to a rank that the member has given up."""
+        """Return the total mass of the messages to a rank that were written off as lost."""
         return self._words[control_block.announcement(self._mailboxes.of(rank, block)) + control_block.GIVEN_UP_MASS]
 
 
 class MailboxWriter:
-    """Writes the lanes of this member.
+    """Writes the mailboxes in this worker's control block.
 
-    The last store of each method makes the change visible. A process may die before that store without any harm.
-
-    Args:
-        words: control words of this member.
-        mailboxes: numbering of the lanes in this job.
+    Each method commits its change with a single final store, so a crash before that store is harmless.
     """
 
     def __init__(self, words: ControlBlock, mailboxes: MailboxLayout) -> None:
@@ -142,45 +131,45 @@ class MailboxWriter:
         self._fence = load_fence()
 
     def announce(self, receiver: WorkerId, block: int, sequence: int, details: Details, sent_shares: int) -> None:
-        """Announce a message. `sent_shares` is the running total of the lane, including this message."""
+        """Notify the receiver of a message. `sent_shares` is the mailbox's total sent mass, including this message."""
         mailbox = self._mailboxes.of(receiver.rank, block)
-        first = control_block.details(mailbox, sequence)
-        self._words[first + control_block.SLOT] = details.location
-        self._words[first + control_block.MASS] = details.shares
-        self._words[first + control_block.AT_STEP] = details.step
-        self._words[first + control_block.SENT] = sent_shares & MASK
+        offset = control_block.details(mailbox, sequence)
+        self._words[offset + control_block.SLOT] = details.location
+        self._words[offset + control_block.MASS] = details.shares
+        self._words[offset + control_block.AT_STEP] = details.step
+        self._words[offset + control_block.SENT] = sent_shares & MASK
         self._fence()
         self._words[control_block.announcement(mailbox)] = control_block.pack(sequence, receiver.generation)
 
-    def acknowledge(self, sender: WorkerId, block: int, sequence: int, received_shares: int, receipts: int) -> None:
+    def acknowledge(self, sender: WorkerId, block: int, sequence: int, received_shares: int, ack_count: int) -> None:
         """Acknowledge a message.
 
         Args:
-            received_shares: running total of the lane, including this message.
-            receipts: number of acknowledgements in the lane, including this one. It decides which of the two totals is
-                written, because the last acknowledgement still selects the other one.
+            received_shares: the mailbox's total received mass, including this message.
+            ack_count: the mailbox's acknowledgement count, including this one. Its parity selects which copy of the
+                double-buffered total to write, because readers still use the other copy.
         """
         index = control_block.acknowledgement(self._mailboxes.total, self._mailboxes.of(sender.rank, block))
-        turn = receipts % 2
-        self._words[index + control_block.RECEIVED + turn] = received_shares & MASK
+        buffer_index = ack_count % 2
+        self._words[index + control_block.RECEIVED + buffer_index] = received_shares & MASK
         self._fence()
-        self._words[index] = control_block.pack(sequence, sender.generation) | (FLAG if turn else 0)
+        self._words[index] = control_block.pack(sequence, sender.generation) | (FLAG if buffer_index else 0)
 
     def take_back(self, receiver: WorkerId, block: int, sequence: int) -> None:
-        """Mark an announced message as merged by this member."""
+        """Mark an unread message as reclaimed, meaning that the sender has merged it back into its own weights."""
         index = control_block.announcement(self._mailboxes.of(receiver.rank, block))
         self._words[index] = control_block.pack(sequence, receiver.generation) | FLAG
 
-    def give_up(self, receiver: WorkerId, block: int, sequence: int, shares: int) -> None:
+    def give_up(self, receiver: WorkerId, block: int, sequence: int, mass_units: int) -> None:
         """Mark an announced message as lost."""
         index = control_block.announcement(self._mailboxes.of(receiver.rank, block))
         total = index + control_block.GIVEN_UP_MASS
-        self._words[total] = (self._words[total] + shares) & MASK
+        self._words[total] = (self._words[total] + mass_units) & MASK
         self._fence()
         self._words[index] = control_block.pack(sequence, receiver.generation) | GIVEN_UP
 
 
 def sent_messages(words: ControlBlock, capacity: int, blocks: int) -> int:
-    """Return how many messages a member has sent: the sum of the sequence numbers of its lanes."""
+    """Return how many messages a worker has sent, by summing the sequence numbers of its mailboxes."""
     reader = MailboxReader(words, MailboxLayout(capacity, blocks))
     return sum(reader.announcement(rank, block).sequence for rank in range(capacity) for block in range(blocks))

@@ -1,4 +1,4 @@
-"""Name of a process in a job, and the states through which it passes."""
+"""Worker identifiers, and the life-cycle states of workers and jobs."""
 
 from __future__ import annotations
 
@@ -6,16 +6,11 @@ from enum import IntEnum
 from typing import NamedTuple
 
 MAX_BLOCKS = 8
-"""Largest number of blocks that a member can split its weights into."""
+"""Maximum number of blocks that the weight vector can be split into."""
 
 
 class WorkerId(NamedTuple):
-    """One process of a job. Members are ordered by rank.
-
-    Attributes:
-        rank: number of the worker.
-        generation: number of earlier processes that had this rank.
-    """
+    """Identifies a worker process by its rank and its generation, the number of earlier processes with that rank."""
 
     rank: int
     generation: int
@@ -26,39 +21,39 @@ class WorkerId(NamedTuple):
 
 
 class State(IntEnum):
-    """Life cycle of a member. The state never decreases."""
+    """Life cycle of a worker. States only advance, except that a diverged worker returns from ACTIVE to JOINING."""
 
     ABSENT = 0
-    """The member has not written its control words."""
+    """The worker has not initialized its control block yet."""
     STARTING = 1
-    """It has taken its rank and prepares to train."""
+    """The worker has claimed its rank and is preparing to train."""
     JOINING = 2
-    """It has no weights and waits for those of a peer."""
+    """The worker is waiting to receive weights from a peer."""
     ACTIVE = 3
-    """It has weights, and sends and receives messages."""
+    """The worker has weights and is exchanging messages."""
     LEAVING = 4
-    """It hands its mass over to a worker that stays."""
+    """The worker is handing its push-sum mass over to a remaining worker."""
     GONE = 5
-    """It has left the job."""
+    """The worker has left the job."""
 
 
 class StopReason(IntEnum):
-    """Reason why a member makes no more local steps."""
+    """The reason why a worker has stopped training."""
 
     NOT_FINISHED = 0
     ALL_STEPS_DONE = 1
     WITHDRAWN = 2
-    """It leaves early, after a signal or an error."""
+    """The worker stopped early because of a signal or an error."""
 
 
 class FinalModel(IntEnum):
-    """The part of a member in giving every host of an elastic job the consensus model."""
+    """A worker's role in distributing the final consensus model to every host of an elastic job."""
 
     NOT_WANTED = 0
     WANTED = 1
-    """It has made all its steps, and stays until a member of its host has the model."""
+    """The worker has finished training, and waits until a worker on its host has the final model."""
     HELD = 2
-    """Its weights are the final model, and other hosts may read them."""
+    """The worker holds the final model, and other hosts may read it."""
 
 
 class JobPhase(IntEnum):
@@ -66,8 +61,8 @@ class JobPhase(IntEnum):
 
     NOT_BEGUN = 0
     BEGUN = 1
-    """A worker has begun to train."""
+    """At least one worker has started training."""
     STOPPING = 2
-    """A worker has decided to stop the training early. This applies to every method."""
+    """A worker has triggered early stopping. This phase is used by all methods, not only gossip."""
     OVER = 3
     """The last worker has left with the consensus model."""

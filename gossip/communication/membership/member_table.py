@@ -1,4 +1,4 @@
-"""Interface for reading the members of a job, on this host or on all hosts."""
+"""Interface for querying a job's workers, on one host or across hosts."""
 
 from __future__ import annotations
 
@@ -11,11 +11,7 @@ from gosgd.gossip.communication.membership.status import WorkerStatus, contained
 
 
 class MemberTable(ABC):
-    """Read access to all members that a job has had.
-
-    Attributes:
-        capacity: number of members that can be alive at once.
-    """
+    """Read access to all past and present workers of a job. At most `capacity` workers can be alive at once."""
 
     capacity: int
 
@@ -26,78 +22,78 @@ class MemberTable(ABC):
 
     @abstractmethod
     def generations(self) -> Sequence[int]:
-        """Return the number of members that each rank has had. This is cheap enough for every step."""
+        """Return the number of processes that each rank has had. This is cheap enough to call on every step."""
 
     @abstractmethod
     def open(self, member: WorkerId) -> ControlBlock:
-        """Return the control words of a member. Those of an ended member remain, because the audit needs them."""
+        """Return a worker's control block. It stays available after the worker exits, for the mass audit."""
 
     @abstractmethod
     def dead(self, member: WorkerId) -> bool:
-        """Return whether the member's process is proven to have ended. This is never true of a stopped process."""
+        """Return whether the worker's process has definitely exited. A suspended process never counts as dead."""
 
     def reachable(self, member: WorkerId) -> bool:
-        """Return whether the member's words and slots can be read now. If not, it is unknown whether it is alive."""
+        """Return whether the worker's control block and slots are readable now. If not, it may still be alive."""
         return True
 
     def same_host(self, one: WorkerId, other: WorkerId) -> bool:
-        """Return whether two members share a host, so that each can read the other's messages after its end."""
+        """Return whether two workers share a host, in which case their messages stay readable after either exits."""
         return True
 
     def evaluated_here(self, member: WorkerId) -> bool:
-        """Return whether the evaluations of this host include a member. In an elastic job each host has its own."""
+        """Return whether this host's evaluations include a worker. In an elastic job, hosts evaluate separately."""
         return True
 
     def words_known(self, member: WorkerId) -> bool:
-        """Return whether all control words of a member are known here. Those of a lost host are not."""
+        """Return whether a worker's complete control block is available locally. It is not if its host was lost."""
         return True
 
     def ranks_with_unknown_words(self) -> set[int]:
-        """Return the ranks that have had a member whose control words are not known here, or no longer."""
+        """Return the ranks with a past or present worker whose control block is not available locally."""
         return set()
 
     def status_of(self, member: WorkerId) -> WorkerStatus:
-        """Return the status of a member."""
         return WorkerStatus(self.open(member))
 
     def members(self) -> list[WorkerId]:
-        """Return the newest member of every rank."""
+        """Return the `WorkerId` of the latest process of every rank."""
         return [WorkerId(rank, count - 1) for rank, count in enumerate(self.generations()) if count]
 
     def members_of(self, rank: int, count: int) -> list[WorkerId]:
-        """Return the members of a rank with a generation below `count`, oldest first.
+        """Return a rank's worker ids with a generation below `count`, oldest first.
 
-        In a job on several hosts these are only the newest ones: `JobHistory` has what matters of the others.
+        A multi-host job keeps only recent generations. `JobHistory` summarizes the older generations.
         """
         return [WorkerId(rank, generation) for generation in range(count)]
 
     def all_members(self) -> list[WorkerId]:
-        """Return all members so far, including those that have ended; see `members_of`."""
+        """Return the ids of all workers so far, including exited workers; see `members_of`."""
         counts = [*self.generations()]
-        return [member for rank, count in enumerate(counts) if count for member in self.members_of(rank, count)]
+        return [worker_id for rank, count in enumerate(counts) if count for worker_id in self.members_of(rank, count)]
 
     def all_words(self) -> list[ControlBlock]:
-        """Return the control words of all members so far."""
-        return [self.open(member) for member in self.all_members()]
+        """Return the control blocks of all past and present workers."""
+        return [self.open(worker_id) for worker_id in self.all_members()]
 
     def all_statuses(self) -> list[WorkerStatus]:
-        """Return the status of all members so far."""
-        return [WorkerStatus(words) for words in self.all_words()]
+        return [WorkerStatus(control_block) for control_block in self.all_words()]
 
     def lost_steps(self) -> int:
-        """Return the number of steps that no weights contain, because all workers died after them."""
+        """Return the number of steps that were lost because all workers failed."""
         return max((status.lost_steps for status in self.all_statuses()), default=0)
 
     def phase(self) -> int:
         """Return the `JobPhase` of a gossip job."""
-        return max((self.status_of(member).job_phase for member in self.all_members()), default=JobPhase.NOT_BEGUN)
+        return max(
+            (self.status_of(worker_id).job_phase for worker_id in self.all_members()), default=JobPhase.NOT_BEGUN
+        )
 
     def total_steps(self, earlier: bool = False) -> int:
-        """Return the local steps of all members so far, including those that have ended.
+        """Return the total local steps of all workers so far, including exited workers.
 
         Args:
-            earlier: whether to count the steps that the weights contain. These include the steps of an earlier job
-                that this one resumes, and exclude those that were lost because all workers died.
+            earlier: if True, count the steps reflected in the weights: add the steps taken before the job was resumed,
+                and subtract the steps lost because all workers failed.
         """
         if earlier:
             return contained_steps(self.all_words())

@@ -1,7 +1,7 @@
 """Memory fence between processes that share memory.
 
-A message must be stored before the word that announces it. x86 keeps stores in order; other processors (ARM) reorder
-them and need a fence instruction, which libatomic provides.
+A message must be visible before the word that announces it. x86 keeps stores in order, but other CPUs such as ARM
+reorder them and need a fence instruction, which libatomic provides.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ _STRONGLY_ORDERED = {"x86_64", "amd64", "i686", "i386"}
 
 
 def _nothing() -> None:
-    """The fence of a processor that keeps stores in order; the interpreter prevents reordering by the compiler."""
+    """No-op fence for strongly ordered CPUs. Interpreted code needs no compiler barrier either."""
 
 
-@cache  # searching for the library starts a process
+@cache  # find_library spawns a subprocess
 def load(machine: str | None = None, library: str | None = None) -> Callable[[], None]:
-    """The fence for a processor.
+    """Return the memory fence function for a CPU architecture.
 
     Args:
-        machine: processor name as `platform.machine()` gives it; this machine's by default.
-        library: path of libatomic; searched by default.
+        machine: architecture name. Defaults to `platform.machine()`.
+        library: path to libatomic. Found automatically by default.
 
     Raises:
-        UserError: the processor reorders stores and libatomic is not installed.
+        UserError: the CPU reorders stores and libatomic is not installed.
     """
     machine = machine or platform.machine()
     if machine.lower() in _STRONGLY_ORDERED:

@@ -1,4 +1,4 @@
-"""Limit of open files, which matters because a worker maps several files of every other worker."""
+"""Raises and checks the open-file limit, which matters because a worker maps several files per peer."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from gosgd.utils.errors import UserError
 
 _MOST = 65536
 _OWN = 24
-"""Files that a worker opens for itself: streams, logs, metrics, job directory and data."""
+"""File descriptors that a worker needs regardless of its peers: stdio, logs, metrics, shared memory and data."""
 _PER_PEER = 3
-"""Files that it opens of each other worker besides the slots: control words, lock and snapshots."""
+"""File descriptors per peer, excluding message slots: control block, lock file and published weights."""
 _REMEDY = "raise the hard limit (ulimit -Hn, docker run --ulimit nofile=65536) or use fewer workers"
 _USED_UP = (errno.EMFILE, errno.ENFILE)
 
 
 class TooManyFilesError(OSError, UserError):
-    """The limit of open files is too low for the job."""
+    """The open-file limit is too low for the job."""
 
     def __str__(self) -> str:
         return str(self.strerror)
@@ -27,47 +27,39 @@ class TooManyFilesError(OSError, UserError):
 
 def raise_soft_limit() -> None:
     """Raise the soft limit of this process and its children to the hard limit: the usual 1,024 are too few."""
-    here, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _MOST if most == resource.RLIM_INFINITY else min(most, _MOST)
-    if here != resource.RLIM_INFINITY and here < wanted:
-        with contextlib.suppress(ValueError, OSError):  # some containers refuse it
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    target = _MOST if hard_limit == resource.RLIM_INFINITY else min(hard_limit, _MOST)
+    if soft_limit != resource.RLIM_INFINITY and soft_limit < target:
+        with contextlib.suppress(ValueError, OSError):  # some containers forbid raising the limit
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard_limit))
 
 
 def check(workers: int, slots: int) -> None:
-    """Check that a worker may open the files of all workers of its host.
-
-    Args:
-        workers: number on this host.
-        slots: number per worker.
-
-    Raises:
-        UserError: the hard limit of open files is too low; `raise_soft_limit` raises the soft one.
-    """
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    """Raise `UserError` if the hard open-file limit is too low for `workers` local workers with `slots` slots each."""
+    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     needed = _OWN + slots + (workers - 1) * (_PER_PEER + slots)
-    if most != resource.RLIM_INFINITY and most < needed:
+    if hard != resource.RLIM_INFINITY and hard < needed:
         raise UserError(
-            f"got a hard limit of {most:,} open files for a process, expected {needed:,} or more for {workers} workers;"
+            f"got a hard limit of {hard:,} open files for a process, expected {needed:,} or more for {workers} workers;"
             f" {_REMEDY}"
         )
 
 
 def limit_reached(error: Exception) -> bool:
-    """Whether an error is due to a limit of this process, not to the file that it tried to open."""
+    """Return whether an error was caused by a resource limit rather than by the file being opened."""
     return isinstance(error, OSError) and error.errno in (*_USED_UP, errno.ENOMEM)
 
 
 @contextlib.contextmanager
 def explained() -> Iterator[None]:
-    """Replace the system's error about too many open files by a TooManyFilesError."""
+    """Convert EMFILE and ENFILE errors into a `TooManyFilesError` that explains the fix."""
     try:
         yield
     except OSError as error:
         if error.errno in _USED_UP:
-            most, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+            limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
             text = (
-                f"got {most:,} open files, the limit of this process, expected a limit high enough for all workers;"
+                f"got {limit:,} open files, the limit of this process, expected a limit high enough for all workers;"
                 f" {_REMEDY}"
             )
             raise TooManyFilesError(error.errno, text) from None

@@ -1,7 +1,7 @@
-"""Published weights of all members in shared memory, for evaluation. Readers never delay the writer.
+"""Weight snapshots that workers publish in shared memory for evaluation. Readers never block the writer.
 
-The weights are published block by block, in a ring with room for one block more than the weights have. So a complete
-version of every block exists at any time. A reader checks afterwards that the writer has not reused the block.
+Weights are published block by block into a ring buffer with one spare entry, so a complete version of every block
+always exists. As with a seqlock, a reader checks afterwards that the writer has not overwritten the entry.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ _log = logging.getLogger("gosgd")
 
 
 class Published(NamedTuple):
-    """One block of a member's weights, or all of them.
+    """A snapshot of a worker's weights, or of one weight block.
 
     Attributes:
-        vector: the weights, which the member may overwrite later.
-        mass: shares it held; 0 for methods without mass.
-        intact: returns whether the vector has not been overwritten so far; call it after reading.
+        vector: the weights, which the worker may overwrite later.
+        mass: the worker's push-sum weight in mass units, or 0 for methods without mass.
+        intact: call this after reading `vector` to check that it has not been overwritten.
     """
 
     member: WorkerId
@@ -40,73 +40,75 @@ class Published(NamedTuple):
 
 
 class SnapshotStorage(Protocol):
-    """The part of a transport that publishes and finds weights."""
+    """The subset of `Transport` needed to publish and read weight snapshots."""
 
     me: WorkerId
     words: ControlBlock
 
     def open(self, member: WorkerId) -> ControlBlock:
-        """A member's control words."""
+        """Return a worker's control block."""
 
     def publication(self, member: WorkerId, create: bool = False) -> Tensor:
-        """Memory for the blocks that a member has published last [blocks + 1, block_size]."""
+        """Return the ring buffer of a worker's published weights, shape [blocks + 1, block_size]."""
 
 
 def newest(published: int, block: int, blocks: int) -> int:
-    """Return the number, from 1, of a block's newest version among `published` blocks. It is below 1 without one."""
+    """Return the 1-based sequence number of a block's latest version after `published` writes, or <= 0 if none."""
     return published - (published - 1 - block) % blocks
 
 
 class PublicationReader:
-    """Reads the published weights of all members. It needs no shared memory of its own."""
+    """Reads the published weights of any worker, without allocating shared memory."""
 
     def __init__(self, transport: SnapshotStorage) -> None:
         self._transport = transport
         self._fence = load_fence()
 
     def newest(self, member: WorkerId, block: int = 0) -> Published | None:
-        """Return the newest version of a block of a member's weights without copying it, or None without one."""
-        words = self._transport.open(member)
+        """Return a zero-copy view of the latest published version of a weight block, or None if there is none."""
+        control_words = self._transport.open(member)
         try:
-            ring = self._transport.publication(member)  # of a member on another host: requests it
-        except (FileNotFoundError, ValueError):  # nothing published, or weights of another size
+            ring = self._transport.publication(member)  # for a remote worker, this also starts the download
+        except (FileNotFoundError, ValueError):  # nothing is published yet, or the model size differs
             return None
-        number = newest(words[control_block.PUBLISHED], block, len(ring) - 1)
-        if number <= 0:
+        sequence = newest(control_words[control_block.PUBLISHED], block, len(ring) - 1)
+        if sequence <= 0:
             return None
         self._fence()
-        place = number % len(ring)
-        about = control_block.PUBLICATION + 2 * place
+        ring_index = sequence % len(ring)
+        metadata_index = control_block.PUBLICATION + 2 * ring_index
 
         def intact() -> bool:
             self._fence()
-            return words[control_block.PUBLISHING] < number + len(ring)
+            return control_words[control_block.PUBLISHING] < sequence + len(ring)
 
         length = max(0, self._transport.words[control_block.DIMENSION] - block * ring.shape[1])
-        return Published(member, ring[place, :length], words[about], words[about + 1], intact)
+        return Published(
+            member, ring[ring_index, :length], control_words[metadata_index], control_words[metadata_index + 1], intact
+        )
 
-    def read(self, member: WorkerId, attempts: int = 3) -> Published | None:
-        """Return a copy of a member's weights, or None if it has none or publishes faster than they are copied."""
-        found = self.newest(member)
-        if found is None:
+    def read(self, worker_id: WorkerId, attempts: int = 3) -> Published | None:
+        """Copy a worker's published weights. Returns None if there are none, or if they keep being overwritten."""
+        snapshot = self.newest(worker_id)
+        if snapshot is None:
             return None
-        weights = found.vector.new_empty(self._transport.words[control_block.DIMENSION], device="cpu")
-        for block, part in enumerate(torch.split(weights, len(found.vector))):
+        weights = snapshot.vector.new_empty(self._transport.words[control_block.DIMENSION], device="cpu")
+        for block, part in enumerate(torch.split(weights, len(snapshot.vector))):
             for _ in range(attempts):
-                found = self.newest(member, block)
-                if found is None:
+                snapshot = self.newest(worker_id, block)
+                if snapshot is None:
                     return None
-                part.copy_(found.vector)
-                if found.intact():
+                part.copy_(snapshot.vector)
+                if snapshot.intact():
                     break
             else:
                 return None
-        assert found is not None
-        return found._replace(vector=weights, intact=lambda: True)
+        assert snapshot is not None
+        return snapshot._replace(vector=weights, intact=lambda: True)
 
 
 class Publisher(PublicationReader):
-    """Also publishes this member's weights, for which it allocates shared memory: the weights and one block."""
+    """Publishes this worker's weights. Allocates shared memory for one copy of the weights plus one block."""
 
     def __init__(self, transport: SnapshotStorage) -> None:
         super().__init__(transport)
@@ -116,29 +118,29 @@ class Publisher(PublicationReader):
 
     def publish(self, vector: Tensor, step: int, masses: Sequence[int] = ()) -> None:
         """Publish a copy of `vector` [D], the weights after `step`, with the mass of every block."""
-        words = self._transport.words
+        control_words = self._transport.words
         for block, mass in enumerate(masses or [0] * self.blocks):
             start = block * self._size
-            number = words[control_block.PUBLISHED] + 1
-            words[control_block.PUBLISHING] = number
+            sequence = control_words[control_block.PUBLISHED] + 1
+            control_words[control_block.PUBLISHING] = sequence
             self._fence()
-            place = number % len(self._ring)
+            ring_index = sequence % len(self._ring)
             part = vector[start : start + self._size]
-            self._ring[place, : len(part)].copy_(part)
-            about = control_block.PUBLICATION + 2 * place
-            words[about] = step
-            words[about + 1] = mass
+            self._ring[ring_index, : len(part)].copy_(part)
+            metadata_index = control_block.PUBLICATION + 2 * ring_index
+            control_words[metadata_index] = step
+            control_words[metadata_index + 1] = mass
             self._fence()
-            words[control_block.PUBLISHED] = number
+            control_words[control_block.PUBLISHED] = sequence
 
 
 def publisher_if_room(transport: SnapshotStorage) -> Publisher | None:
-    """Return a publisher, or warn and return None without memory for it: the training and its model matter more.
+    """Create a `Publisher`. If shared memory is too small, warn and return None so that training can continue.
 
-    Call this once, because each attempt fills the file system for a moment.
+    Call this only once, because each failed attempt briefly fills the file system.
     """
     try:
-        with torch.inference_mode(False):  # later publications write to this memory outside of an evaluation
+        with torch.inference_mode(False):  # the buffer is later updated in place outside inference mode
             return Publisher(transport)
     except (UserError, OSError) as error:
         rank = transport.me.rank
@@ -149,18 +151,12 @@ def publisher_if_room(transport: SnapshotStorage) -> Publisher | None:
 
 
 def consensus_of(published: Sequence[Published]) -> Tensor:
-    """w~ = sum lambda_m w_m / sum lambda_m over snapshots; the plain mean if all masses are 0.
+    """Return the mass-weighted mean of one or more snapshots, shape [D], or the plain mean if all masses are 0.
 
-    16-bit weights are summed in float32, so that the mean of equal weights equals them.
-
-    Args:
-        published: at least one snapshot.
-
-    Returns:
-        The consensus weights [D].
+    16-bit weights are accumulated in float32, so that averaging identical weights leaves them unchanged.
     """
-    masses = [float(one.mass) for one in published]
+    masses = [float(snapshot.mass) for snapshot in published]
     if not any(masses):
         masses = [1.0] * len(published)
-    vectors = [one.vector for one in published]
+    vectors = [snapshot.vector for snapshot in published]
     return mean_by_shares(vectors, [mass / sum(masses) for mass in masses]).to(vectors[0].dtype)

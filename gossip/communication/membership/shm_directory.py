@@ -1,9 +1,9 @@
-"""Job directory: files in shared memory through which the workers of one host find each other.
+"""The shared-memory directory through which the workers on one host find each other.
 
-A job is a directory with an unguessable name that only its user can enter. Files are mapped by path rather than through
-`multiprocessing.shared_memory`, whose tracker unlinks segments when any process of the job exits.
+Each job has a private directory with an unguessable name. Files are mapped by path rather than through
+`multiprocessing.shared_memory`, whose resource tracker unlinks segments when any process of the job exits.
 
-If the tensors of a job do not fit beside its other files, they lie in a second private directory, on a disk.
+If the job's tensors do not fit in shared memory, they are stored in a private spill directory on disk.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from gosgd.utils.errors import DISK_FULL, UserError
 PREFIX = "gosgd-"
 SECOND_PREFIX = f"{PREFIX}tensors-"
 SHM_DIR = "GOSGD_SHM_DIR"
-"""Environment variable with the folder for job directories, if that is not /dev/shm."""
+"""Environment variable that overrides /dev/shm as the parent of the shared-memory directories."""
 
 _OWNER = "owner.lock"
 _BEGAN = "began"
@@ -47,38 +47,33 @@ _KEPT = "kept-"
 _WITHOUT = "without-"
 _SHARD = "shard-"
 _TENSORS = "tensors"
-"""File that names the second directory. It is empty if the tensors are in the job directory."""
+"""File that stores the path of the on-disk spill directory. It is empty if the tensors are in shared memory."""
 _KINDS_WITH_TENSORS = ("slot-", "published", "initial", "fetched")
-_BUILDING_S = 60  # a directory that another process is creating is not removed within this time
+_BUILDING_S = 60  # grace period before cleanup may remove a directory that is still being created
 
 
 def root() -> Path:
-    """Folder of the job directories: $GOSGD_SHM_DIR, or /dev/shm."""
     return Path(os.environ.get(SHM_DIR, "/dev/shm"))
 
 
 def existing_root() -> Path:
-    """Return `root`.
-
-    Raises:
-        UserError: it does not exist.
-    """
-    where = root()
-    if not where.is_dir():
+    """Return the parent of all shared-memory directories, or raise `UserError` if it does not exist."""
+    root_dir = root()
+    if not root_dir.is_dir():
         raise UserError(
-            f"got shared-memory directory {where}, which does not exist; set GOSGD_SHM_DIR to an existing directory"
+            f"got shared-memory directory {root_dir}, which does not exist; set GOSGD_SHM_DIR to an existing directory"
         )
-    return where
+    return root_dir
 
 
 def map_file(path: Path, size: int, create: bool = False, load: bool = True) -> mmap.mmap:
-    """Map a file of `size` bytes and load all its pages; without `load`, only those that are read.
+    """Memory-map a file of `size` bytes. With `load`, prefault all its pages.
 
-    Space is reserved before it is mapped: a file system that is too small is an error here, not a SIGBUS later. Pages
-    are touched now because a first touch during training costs 50 times the copy itself.
+    Space is reserved before mapping, so a full file system raises an error here instead of a SIGBUS later. Prefaulting
+    matters because page faults during training cost 50 times as much as the copy itself.
 
     Raises:
-        UserError: the file system has no room; the message names the bytes needed.
+        UserError: the file system is too small. The message gives the required size.
     """
     flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | (os.O_CREAT | os.O_EXCL if create else 0)
     with open_file_limit.explained():
@@ -86,7 +81,7 @@ def map_file(path: Path, size: int, create: bool = False, load: bool = True) -> 
     try:
         if create:
             os.posix_fallocate(descriptor, 0, size)
-        with open_file_limit.explained():  # a mapping keeps its file open
+        with open_file_limit.explained():  # mmap duplicates the file descriptor
             return mmap.mmap(descriptor, size, flags=mmap.MAP_SHARED | load * mmap.MAP_POPULATE)
     except OSError as error:
         if create:
@@ -105,26 +100,25 @@ def no_room(where: Path, needed: int) -> str:
         free, used = f"{usage.free:,} bytes free", usage.used
     except OSError:
         free, used = "no such directory", 0
-    enough = enough_for(used + needed)
+    size = enough_for(used + needed)
     return (
-        f"shared memory: got {free} in {where}, expected {needed:,} bytes; enlarge it (docker run --shm-size={enough},"
-        f" mount -o remount,size={enough}), use fewer workers, or set GOSGD_SHM_DIR to a larger memory-backed directory"
+        f"shared memory: got {free} in {where}, expected {needed:,} bytes; enlarge it (docker run --shm-size={size},"
+        f" mount -o remount,size={size}), use fewer workers, or set GOSGD_SHM_DIR to a larger memory-backed directory"
     )
 
 
 def enough_for(needed: int) -> str:
-    """Return a size for `--shm-size`, with a margin for the message slots that workers add when peers stop."""
+    """Suggest a `--shm-size` value, with headroom for the extra message buffers allocated when peers stall."""
     return f"{math.ceil(1.5 * needed / 2**30)}g"
 
 
 @dataclass(frozen=True)
 class ShmDirectory:
-    """One job's directory.
+    """A job's shared-memory directory on this host.
 
     Attributes:
-        path: the directory itself.
-        capacity: number of members that can be alive at once.
-        founders: number of workers that start the job and share its mass.
+        capacity: maximum number of workers alive at once.
+        founders: number of initial workers, which split the job's push-sum mass among them.
     """
 
     path: Path
@@ -133,57 +127,52 @@ class ShmDirectory:
 
     @classmethod
     def find_or_create(cls, token: str, capacity: int, founders: int) -> ShmDirectory:
-        """The directory that all workers on this host share; the first worker creates it.
-
-        Args:
-            token: unguessable, the same for all workers of the job.
-        """
+        """Open or create the job's directory on this host. `token` is an unguessable name that all workers share."""
         path = root() / f"{PREFIX}{token}"
         while not path.is_dir():
             try:
                 return cls.create(capacity, founders, token)
             except FileExistsError:
                 continue
-        found = cls.open(path)
-        # Its creator may have ended, and this process has no other lock in it until it joins the job.
+        directory = cls.open(path)
+        # Protect the directory from cleanup: its creator may have exited, and this process holds no other lock yet.
         lock(path / f"opened-{secrets.token_hex(8)}.lock")
         keep(path)
-        return found
+        return directory
 
     def of_shard(self, index: int) -> ShmDirectory:
-        """The directory for one shard of all replicas, inside this one; the first process that needs it creates it."""
+        """Return the subdirectory for the processes that hold model shard `index`, creating it if necessary."""
         path = self.path / f"{_SHARD}{index}"
-        building = self.path / f".{_SHARD}{secrets.token_hex(12)}"
+        temp_dir = self.path / f".{_SHARD}{secrets.token_hex(12)}"
         if not path.is_dir():
-            _fill(building, self.capacity, self.founders)
+            _fill(temp_dir, self.capacity, self.founders)
             try:
-                building.rename(path)
+                temp_dir.rename(path)
             except OSError:  # another process has created it
-                shutil.rmtree(building)
+                shutil.rmtree(temp_dir)
         return ShmDirectory(path, self.capacity, self.founders)
 
     def of_all_shards(self) -> ShmDirectory:
-        """The directory that contains this one if this is for one shard, else this one."""
+        """Return the job's top-level directory: the parent of a shard's subdirectory, otherwise `self`."""
         return replace(self, path=self.path.parent) if self.path.name.startswith(_SHARD) else self
 
     def file(self, member: WorkerId, kind: str) -> Path:
-        """Return the path of one of a member's files."""
         folder = self.tensors if kind.startswith(_KINDS_WITH_TENSORS) else self.path
         return folder / f"{member.rank}-{member.generation}.{kind}"
 
     def glob(self, pattern: str) -> list[Path]:
-        """Return the files of the job that match a pattern, including those with tensors."""
+        """Return the job's files that match a pattern, including files in the on-disk spill directory."""
         return [path for folder in {self.path, self.tensors} for path in folder.glob(pattern)]
 
     @property
     def tensors(self) -> Path:
         """The folder for messages, published weights and other tensors; see `place_tensors`."""
-        whole = self.of_all_shards().path
-        second = _second_directory(whole)
-        if second is None:
+        top_dir = self.of_all_shards().path
+        spill_dir = _second_directory(top_dir)
+        if spill_dir is None:
             return self.path
-        folder = second / self.path.relative_to(whole)
-        if folder != second:
+        folder = spill_dir / self.path.relative_to(top_dir)
+        if folder != spill_dir:
             with contextlib.suppress(FileNotFoundError):  # the job has ended
                 folder.mkdir(mode=0o700, exist_ok=True)
         return folder
@@ -193,39 +182,39 @@ class ShmDirectory:
         return (self.of_all_shards().path / _TENSORS).exists()
 
     def place_tensors(self, where: Path) -> bool:
-        """Keep the tensors of the job under `where`, unless a process has chosen before. Return whether none has.
+        """Store the job's tensors under `where`, unless a location is already set. Returns whether this call set it.
 
-        Every process calls this before it maps a tensor. Its lock keeps `remove_stale` away from a second directory.
+        Every process calls this before mapping a tensor, and locks the spill directory against `remove_stale`.
         """
-        whole = self.of_all_shards().path
-        is_first = not self.has_place_for_tensors() and _propose_place(whole, where)
-        if (second := _second_directory(whole)) is not None:
-            lock(second / f"opened-{secrets.token_hex(8)}.lock")
-            keep(second)
+        top_dir = self.of_all_shards().path
+        is_first = not self.has_place_for_tensors() and _propose_place(top_dir, where)
+        if (spill_dir := _second_directory(top_dir)) is not None:
+            lock(spill_dir / f"opened-{secrets.token_hex(8)}.lock")
+            keep(spill_dir)
         return is_first
 
     def host(self) -> str:
-        """Identifier of this host's directory among those of other hosts with the same token."""
+        """Return the random id that distinguishes this host from the job's other hosts."""
         return str(json.loads((self.path / "job.json").read_text())["host"])
 
     @classmethod
     def create(cls, capacity: int, founders: int, token: str = "") -> ShmDirectory:
-        """Create a private directory with an unguessable name; directories of ended jobs are removed first."""
-        where = existing_root()
+        """Create a private directory with an unguessable name, after removing stale directories of earlier jobs."""
+        parent_dir = existing_root()
         remove_stale()
         token = token or secrets.token_hex(12)
-        building = where / f".{PREFIX}{secrets.token_hex(12)}"
+        temp_dir = parent_dir / f".{PREFIX}{secrets.token_hex(12)}"
         try:
-            _fill(building, capacity, founders)
-            lock(building / _OWNER)
-            path = where / f"{PREFIX}{token}"
-            building.rename(path)
-            renamed(building / _OWNER, path / _OWNER)
+            _fill(temp_dir, capacity, founders)
+            lock(temp_dir / _OWNER)
+            path = parent_dir / f"{PREFIX}{token}"
+            temp_dir.rename(path)
+            renamed(temp_dir / _OWNER, path / _OWNER)
         except BaseException as error:  # including KeyboardInterrupt
-            shutil.rmtree(building, ignore_errors=True)
-            unlock(building / _OWNER)
+            shutil.rmtree(temp_dir, ignore_errors=True)
+            unlock(temp_dir / _OWNER)
             if isinstance(error, OSError) and error.errno == errno.ENOSPC:
-                raise UserError(no_room(where, 8 * capacity)) from None
+                raise UserError(no_room(parent_dir, 8 * capacity)) from None
             if isinstance(error, OSError) and error.errno == errno.ENOTEMPTY:
                 raise FileExistsError(error.errno, "another worker has created it", str(path)) from None
             raise
@@ -234,23 +223,23 @@ class ShmDirectory:
 
     @classmethod
     def open(cls, path: Path | str) -> ShmDirectory:
-        """Open a job directory that another process of this host has created.
+        """Open a shared-memory directory that another process on this host has created.
 
         Raises:
-            UserError: there is none at `path`, or other users can write to it.
+            UserError: the directory is missing, damaged or accessible to other users.
         """
         path = Path(path)
         try:
             _check_private(path)
-            known = json.loads((path / "job.json").read_text())
-            capacity, founders = known["capacity"], known["founders"]
-            whole = (path / "board").stat().st_size == 8 * capacity
+            metadata = json.loads((path / "job.json").read_text())
+            capacity, founders = metadata["capacity"], metadata["founders"]
+            is_complete = (path / "board").stat().st_size == 8 * capacity
         except (OSError, UnicodeDecodeError, json.JSONDecodeError, LookupError, TypeError, RecursionError) as error:
             raise UserError(
                 f"got job directory {path}, which is unreadable here ({error}); check that the job is still running,"
                 " and that it was started on this host"
             ) from None
-        if not (type(capacity) is type(founders) is int and 0 < founders <= capacity and whole):
+        if not (type(capacity) is type(founders) is int and 0 < founders <= capacity and is_complete):
             raise UserError(
                 f"the job directory {path} is damaged or incomplete (it records {founders} of {capacity} workers);"
                 " restart the job"
@@ -258,10 +247,9 @@ class ShmDirectory:
         return cls(path, capacity, founders)
 
     def reserve_rank(self, rank: int) -> bool:
-        """Reserve a rank for a worker that will start, until `release` or the end of this process.
+        """Reserve a rank for a worker that is about to start, until `release` is called or this process exits.
 
-        Returns:
-            False if it is reserved already, or a living worker has it.
+        Returns False if the rank is already reserved or held by a live worker.
         """
         path = self.path / f"{_KEPT}{rank}.lock"
         if not try_lock(path):
@@ -272,31 +260,31 @@ class ShmDirectory:
         return True
 
     def give_up(self, rank: int) -> None:
-        """Record that the founder of a rank will not start, so that no worker waits for it."""
+        """Record that the initial worker with this rank will never start, so that its peers stop waiting for it."""
         (self.path / f"{_WITHOUT}{rank}").touch(mode=0o600)
 
     def given_up(self, rank: int) -> bool:
-        """Whether the founder of a rank will not start."""
+        """Return whether the initial worker with this rank is marked as never starting."""
         return (self.of_all_shards().path / f"{_WITHOUT}{rank}").exists()
 
     def began_at(self) -> float | None:
-        """Return when the job began to train, in seconds since 1970, or None if that is not known yet."""
+        """Return the Unix time at which training started, or None if it is not known yet."""
         try:
             return (self.of_all_shards().path / _BEGAN).stat().st_mtime
         except FileNotFoundError:
             return None
 
-    def record_beginning(self, moment: float) -> float:
-        """Record that the job was training at a time in seconds since 1970, and return the earliest such time."""
-        mark = self.of_all_shards().path / _BEGAN
+    def record_beginning(self, timestamp: float) -> float:
+        """Record a Unix time at which the job was training, and return the earliest time recorded so far."""
+        marker = self.of_all_shards().path / _BEGAN
         with contextlib.suppress(FileExistsError):
-            mark.touch(mode=0o600, exist_ok=False)
-        if moment < mark.stat().st_mtime:
-            os.utime(mark, (moment, moment))
-        return mark.stat().st_mtime
+            marker.touch(mode=0o600, exist_ok=False)
+        if timestamp < marker.stat().st_mtime:
+            os.utime(marker, (timestamp, timestamp))
+        return marker.stat().st_mtime
 
     def claim(self, name: str) -> bool:
-        """Whether no other worker has called this with the same name before."""
+        """Atomically create a marker file. Returns True only for the first worker that uses this name."""
         try:
             (self.path / name).touch(mode=0o600, exist_ok=False)
         except (FileExistsError, FileNotFoundError):  # the directory is removed when the job is over
@@ -304,13 +292,13 @@ class ShmDirectory:
         return True
 
     def ranks_in_use(self) -> set[int]:
-        """Ranks of living workers, and reserved ranks."""
+        """Return the ranks that are reserved or held by live workers."""
         names = [file.name.removeprefix(_KEPT) for file in self.path.glob("*.lock") if is_held(file)]
-        numbered = [name for name in names if name[0].isdigit()]  # not the locks of the launcher and the server
+        numbered = [name for name in names if name[0].isdigit()]  # skip the launcher's and the server's locks
         return {int(name.partition("-")[0].partition(".")[0]) for name in numbered}
 
     def release(self) -> None:
-        """Release this process's locks in the directory, and remove the directory if no other process has one."""
+        """Release this process's locks, and remove the directory if no other process holds a lock in it."""
         _unlock_second_directory(self.path)
         unlock_all(self.path)
         unlock(self.path)
@@ -321,7 +309,7 @@ class ShmDirectory:
         """Remove the directory and everything in it. Mappings that are still open stay valid."""
         hidden = self.path.with_name(f".{self.path.name}")
         try:
-            self.path.rename(hidden)  # first, so that no process can add further files
+            self.path.rename(hidden)  # rename first, so that no process can add files during the removal
         except OSError:
             hidden = self.path
         _unlock_second_directory(hidden)
@@ -330,35 +318,37 @@ class ShmDirectory:
         unlock(self.path)
 
 
-def _propose_place(path: Path, where: Path) -> bool:
-    """Record where the tensors of a job directory lie, and return whether this proposal has been the first."""
-    second = ""
-    if where != path.parent:
-        second = tempfile.mkdtemp(prefix=f".{SECOND_PREFIX}", dir=where)  # the dot protects it until it has a lock
-    write_text_in_job(path / _TENSORS, second, replace=False)
-    is_first = (path / _TENSORS).read_text() == second
-    if second and not is_first:
-        Path(second).rmdir()
+def _propose_place(path: Path, parent_dir: Path) -> bool:
+    """Record `parent_dir` as the job's tensor location unless one is already set. Returns whether this choice won."""
+    spill_dir = ""
+    if parent_dir != path.parent:
+        spill_dir = tempfile.mkdtemp(
+            prefix=f".{SECOND_PREFIX}", dir=parent_dir
+        )  # cleanup spares new hidden directories
+    write_text_in_job(path / _TENSORS, spill_dir, replace=False)
+    is_first = (path / _TENSORS).read_text() == spill_dir
+    if spill_dir and not is_first:
+        Path(spill_dir).rmdir()
     return is_first
 
 
 def _second_directory(path: Path) -> Path | None:
     try:
-        second = Path((path / _TENSORS).read_text())
+        spill_dir = Path((path / _TENSORS).read_text())
     except FileNotFoundError:
         return None
-    return second if second.name.startswith(f".{SECOND_PREFIX}") else None
+    return spill_dir if spill_dir.name.startswith(f".{SECOND_PREFIX}") else None
 
 
 def _unlock_second_directory(path: Path) -> None:
-    if (second := _second_directory(path)) is not None:
-        unlock_all(second)
-        unlock(second)
+    if (spill_dir := _second_directory(path)) is not None:
+        unlock_all(spill_dir)
+        unlock(spill_dir)
 
 
 def _remove(path: Path) -> None:
-    if (second := _second_directory(path)) is not None:
-        shutil.rmtree(second, ignore_errors=True)
+    if (spill_dir := _second_directory(path)) is not None:
+        shutil.rmtree(spill_dir, ignore_errors=True)
     shutil.rmtree(path, ignore_errors=True)
 
 
@@ -368,28 +358,28 @@ def _fill(path: Path, capacity: int, founders: int) -> None:
     (path / "board").touch(mode=0o600)
     with (path / "board").open("r+b") as board:
         os.posix_fallocate(board.fileno(), 0, 8 * capacity)
-    about = json.dumps({"capacity": capacity, "founders": founders, "host": secrets.token_hex(12)})
-    write_text_in_job(path / "job.json", about)
+    metadata = json.dumps({"capacity": capacity, "founders": founders, "host": secrets.token_hex(12)})
+    write_text_in_job(path / "job.json", metadata)
 
 
 def _check_private(path: Path) -> None:
-    state = path.lstat()
-    if not stat.S_ISDIR(state.st_mode) or state.st_uid != os.getuid() or state.st_mode & 0o077:
+    info = path.lstat()
+    if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.getuid() or info.st_mode & 0o077:
         raise UserError(
-            f"got job directory {path} of user {state.st_uid} with mode {stat.filemode(state.st_mode)}, expected a"
+            f"got job directory {path} of user {info.st_uid} with mode {stat.filemode(info.st_mode)}, expected a"
             f" directory that you (user {os.getuid()}) own with mode 0700: another user may have put files into it"
         )
 
 
 def remove_stale(where: Path | None = None, prefix: str = PREFIX) -> list[Path]:
-    """Remove this user's job directories without a living process from a folder, by default `root`; return them."""
+    """Remove this user's shared-memory directories that no live process uses, and return their paths."""
     where = where or root()
     removed = []
     for path in [*where.glob(f"{prefix}*"), *where.glob(f".{prefix}*")]:
         try:
-            state = path.lstat()
-            being_made = path.name.startswith(".") and time.time() - state.st_mtime < _BUILDING_S
-            if not stat.S_ISDIR(state.st_mode) or state.st_uid != os.getuid() or being_made or in_use(path):
+            file_stat = path.lstat()
+            being_created = path.name.startswith(".") and time.time() - file_stat.st_mtime < _BUILDING_S
+            if not stat.S_ISDIR(file_stat.st_mode) or file_stat.st_uid != os.getuid() or being_created or in_use(path):
                 continue
         except OSError:
             continue
@@ -399,7 +389,7 @@ def remove_stale(where: Path | None = None, prefix: str = PREFIX) -> list[Path]:
 
 
 def in_use(path: Path) -> bool:
-    """Whether a living process holds a lock in a job directory."""
+    """Return whether a live process holds a lock in the directory."""
     with contextlib.suppress(FileNotFoundError):  # another process is removing the directory
         return any(is_held(file) for file in path.glob("*.lock"))
     return False

@@ -1,6 +1,6 @@
-"""Status of a member: `WorkerStatus` reads that of any member, and `OwnStatus` writes that of this process.
+"""Worker status: `WorkerStatus` reads any worker's status, and `OwnStatus` writes this process's status.
 
-Both are views of the header of the control words. They cache nothing that another process can change.
+Both are views of the control block's header. They cache nothing that another process can change.
 """
 
 from __future__ import annotations
@@ -34,22 +34,18 @@ _NEXT_STATES: dict[int, set[State]] = {
 
 
 class IllegalTransitionError(RuntimeError):
-    """A member tried to enter a state that it must not enter. This is a defect of the exchange method."""
+    """A worker attempted an invalid state transition, which indicates a bug in the exchange method."""
 
 
 class ModelIdentity(NamedTuple):
-    """What two workers compare to find out whether they train the same model."""
+    """Size and fingerprint that workers compare to check that they train the same model."""
 
     dimension: int
     fingerprint: int
 
 
 class WorkerStatus:
-    """Read-only status of a member, which may be another process or may have ended.
-
-    Args:
-        words: control words of the member.
-    """
+    """Read-only view of the status in a worker's control block. It remains valid after the worker exits."""
 
     __slots__ = ("_words",)
 
@@ -60,48 +56,48 @@ class WorkerStatus:
 
     @property
     def state(self) -> int:
-        """The `State` of the member. It is a plain number, because damaged memory may hold any value."""
+        """The worker's `State` as a plain int, because corrupted memory may hold a value outside the enum."""
         return self._words[STATE]
 
     @property
     def started(self) -> bool:
-        """Whether the member has completed its start."""
+        """Whether the worker has finished starting up."""
         return self._words[STATE] > State.STARTING
 
     @property
     def gone(self) -> bool:
-        """Whether the member has left the job. A member that was killed keeps its last state."""
+        """Whether the worker has left the job cleanly. A killed worker keeps its last state instead."""
         return self._words[STATE] == State.GONE
 
     @property
     def finish(self) -> int:
-        """The reason why the member makes no more local steps, as a value of `StopReason`."""
+        """Why the worker has stopped training, as a `StopReason` value."""
         return self._words[control_block.FINISHED]
 
     @property
     def finished(self) -> bool:
-        """Whether the member makes no more local steps."""
+        """Whether the worker has stopped taking local steps."""
         return self.finish != StopReason.NOT_FINISHED
 
     @property
     def job_phase(self) -> int:
-        """The `JobPhase` that this member has reported."""
+        """The `JobPhase` that this worker has reported."""
         return self._words[control_block.JOB]
 
     @property
     def final_model(self) -> int:
-        """The member's value of `FinalModel`."""
+        """The worker's role in distributing the final model, as a `FinalModel` value."""
         return self._words[control_block.FINAL_MODEL]
 
     @property
     def bootstrap_peer(self) -> int | None:
-        """The rank of the member of another host from which this joining member wants its weights, if any."""
+        """Rank of the remote peer from which this joining worker has requested weights, if any."""
         word = self._words[control_block.SPONSOR]
         return word - 1 if word else None
 
     @property
     def model(self) -> ModelIdentity | None:
-        """The model of the member, or None if it has not described it yet."""
+        """Size and fingerprint of the worker's model, or None if the worker has not written them yet."""
         words = self._words
         if not words[control_block.VALID]:
             return None
@@ -109,121 +105,121 @@ class WorkerStatus:
 
     @property
     def reads_gpu(self) -> bool:
-        """Whether the member reads messages in the GPU memory of others. The value is final once it has appeared."""
+        """Whether the worker can read messages from its peers' GPU memory. Fixed once the worker is visible."""
         return bool(self._words[control_block.READS_GPU])
 
     @property
     def notes(self) -> int:
-        """The number of notes that the member has posted."""
+        """Number of membership messages that the worker has posted with `Transport.post_note`."""
         return self._words[control_block.NOTE]
 
     @property
     def beat(self) -> int:
-        """A number that grows while the process runs, if its method needs to know that."""
+        """Heartbeat counter. It advances only if the exchange method uses the failure detector."""
         return self._words[control_block.BEAT]
 
     # ---- steps
 
     @property
     def step(self) -> int:
-        """The number of local steps that the member's weights contain."""
+        """Number of local steps reflected in the worker's weights."""
         return self._words[STEP]
 
     @property
     def process_steps(self) -> int:
-        """The number of local steps that this process has made."""
+        """Number of local steps taken since this process started."""
         return self._words[DONE]
 
     @property
     def part(self) -> int | None:
-        """The member's samples in its last step if the members divide one batch, and otherwise None."""
+        """Local batch size of the last step if the workers split a global batch, otherwise None."""
         word = self._words[control_block.PART]
         return word - 1 if word else None
 
     @property
     def earlier_steps(self) -> int:
-        """The steps of all workers in the earlier job that this job resumes, as far as the member knows."""
+        """Total steps of all workers before the job was resumed, as known to this worker."""
         return self._words[control_block.EARLIER]
 
     @property
     def lost_steps(self) -> int:
-        """The steps that no weights contain because all workers died. Only the member that began again knows them."""
+        """Number of steps lost because all workers failed. Only the worker that restarted training sets this."""
         return self._words[control_block.LOST]
 
     @property
     def published_at(self) -> int:
-        """The step of the job at which the member last published its weights."""
+        """Global step at which the worker last published its weights."""
         return self._words[control_block.PUBLISHED_AT]
 
     def has_published(self, job_step: int) -> bool:
-        """Return whether the member's newest weights were published at exactly this step of the job."""
+        """Return whether the worker last published its weights at exactly this global step."""
         return job_step > 0 and self.published_at == job_step
 
-    # ---- mass
+    # ---- mass (push-sum weight), in integer mass units
 
     @property
     def initial_mass(self) -> int:
-        """The shares with which the member began. Only founders have any."""
+        """The worker's mass at start-up, which is 0 for workers that join later."""
         return self._words[control_block.INITIAL]
 
     @property
     def minted_mass(self) -> int:
-        """The shares that the member has added because it held almost none."""
+        """Mass that the worker has created because it had almost run out."""
         return self._words[control_block.MINTED]
 
     @property
     def held_mass(self) -> int:
-        """The shares of the first block that the member holds. This is a hint; the ledger does not use it."""
+        """Current mass of the worker's first weight block. This is only a hint, and the mass audit ignores it."""
         return self._words[HELD]
 
     @property
     def drift(self) -> float:
-        """The member's estimate of its distance from the mean, which adaptive peers use."""
+        """The worker's estimated distance from the mean weights, used for adaptive peer selection."""
         return self._words[control_block.DRIFT] / control_block.DRIFT_SCALE
 
-    # ---- values for the compensation of delays (gosgd.gossip.methods.gosgd.compensation)
+    # ---- learning-rate compensation for message delays (gosgd.gossip.methods.gosgd.compensation)
 
     @property
     def update_weight(self) -> float:
-        """The sum of the weights of the member's updates."""
+        """The worker's mass relative to an even split, summed over its local steps."""
         return self._words[control_block.UPDATE_WEIGHT] / control_block.WEIGHT_SCALE
 
     def claim(self, checksum: int) -> int | None:
-        """Return the member's claim to mass, modulo 2^64. It is None if it has another checksum or is being written."""
+        """Return the mass held + sent - received, modulo 2^64, or None on a checksum mismatch or a torn read."""
         claim = self._words[control_block.CLAIM]
         return claim if self._words[control_block.CLAIM_CHECK] == (claim + checksum) & MASK else None
 
-    # ---- measurements for `rho: auto` and `period: auto`, which are 0 until the member has made them
+    # ---- timings for `rho: auto` and `period: auto`, which are 0 until measured
 
     @property
     def step_s(self) -> float:
-        """The duration of the member's local steps, without the exchange."""
+        """Duration of a local step, excluding communication."""
         return self._words[control_block.STEP_NS] / _NANOSECONDS
 
     @property
     def message_s(self) -> float:
-        """The time that the member needs to send one message and to merge one."""
+        """Time that the worker needs to send one message and merge one message."""
         return self._words[control_block.MESSAGE_NS] / _NANOSECONDS
 
     @property
     def link_interval_s(self) -> float:
-        """The time between two messages from one worker of another host that the member's link can carry."""
+        """Shortest interval between messages from one remote peer that the worker's network link can sustain."""
         return self._words[control_block.LINK_INTERVAL_NS] / _NANOSECONDS
 
 
-# The next functions run after every step, where a call of a property for each peer would be a quarter of the time.
+# These functions run after every step, so they bypass the properties, which would take a quarter of their time.
 
 
-def contained_steps(members: Iterable[ControlBlock]) -> int:
+def contained_steps(control_blocks: Iterable[ControlBlock]) -> int:
     """Return the sum of `process_steps`, plus the largest `earlier_steps`, minus the largest `lost_steps`."""
-    made = earlier = lost = 0
-    for words in members:
-        made += words[DONE]
+    total = earlier = lost = 0
+    for words in control_blocks:
+        total += words[DONE]
         if words[EARLIER] > earlier:
             earlier = words[EARLIER]
         if words[LOST] > lost:
             lost = words[LOST]
-    return made + earlier - lost
+    return total + earlier - lost
 
 
 def total_steps_and_mass(statuses: Iterable[WorkerStatus]) -> tuple[int, int]:
@@ -238,7 +234,7 @@ def total_steps_and_mass(statuses: Iterable[WorkerStatus]) -> tuple[int, int]:
 
 
 def any_joining(statuses: Iterable[WorkerStatus]) -> bool:
-    """Return whether any of the members waits for weights."""
+    """Return whether any of the workers is waiting for weights."""
     for status in statuses:  # noqa: SIM110 (a generator takes twice as long)
         if status._words[STATE] == _JOINING:
             return True
@@ -246,14 +242,9 @@ def any_joining(statuses: Iterable[WorkerStatus]) -> bool:
 
 
 class OwnStatus(WorkerStatus):
-    """Status of this process, and the only writer of it.
+    """Writable status of this process. No other object may write the status.
 
-    A method that changes the state does nothing if the member is in that state already. It raises
-    `IllegalTransitionError` if the new state cannot follow the present one.
-
-    Args:
-        words: control words of this member.
-        blocks: number of blocks that the weights are split into.
+    Transitions to the current state are no-ops, and invalid transitions raise `IllegalTransitionError`.
     """
 
     __slots__ = ("_blocks", "_missing_blocks")
@@ -266,7 +257,7 @@ class OwnStatus(WorkerStatus):
     # ---- transitions
 
     def become_starting(self, model: ModelIdentity) -> None:
-        """Describe the model and mark the control words as valid."""
+        """Write the model's size and fingerprint, and mark the control block as valid."""
         self._enter(State.STARTING)
         self._words[control_block.DIMENSION] = model.dimension
         self._words[control_block.FINGERPRINT] = model.fingerprint
@@ -277,7 +268,7 @@ class OwnStatus(WorkerStatus):
         self._enter(State.JOINING)
 
     def become_active(self) -> None:
-        """Begin to exchange. A joining member needs weights first, or it would spread an untrained model."""
+        """Start exchanging messages. A joining worker needs weights first, or it would spread an untrained model."""
         if self.state == State.JOINING and self._missing_blocks:
             raise IllegalTransitionError(
                 f"a joining worker cannot become active without weights; blocks {sorted(self._missing_blocks)} have"
@@ -286,73 +277,70 @@ class OwnStatus(WorkerStatus):
         self._enter(State.ACTIVE)
 
     def become_leaving(self) -> None:
-        """Tell the peers that this member takes no further mass."""
+        """Tell the peers that this worker accepts no more mass."""
         self._enter(State.LEAVING)
 
     def become_gone(self) -> None:
-        """Tell the peers that this member reads no further message."""
+        """Tell the peers that this worker will read no more messages."""
         self._enter(State.GONE)
 
     def _enter(self, state: State) -> None:
-        present = self.state
-        if state == present:
+        current = self.state
+        if state == current:
             return
-        if state not in _NEXT_STATES[present]:
-            raise IllegalTransitionError(f"a worker in state {State(present).name} cannot enter state {state.name}")
+        if state not in _NEXT_STATES[current]:
+            raise IllegalTransitionError(f"a worker in state {State(current).name} cannot enter state {state.name}")
         self._words[STATE] = state
 
-    # ---- weights of a joining member
+    # ---- receiving weights while joining
 
     def lacks(self, block: int) -> bool:
-        """Return whether this member is joining and has not received a block of the weights yet."""
+        """Return whether this worker is joining and has not received the given weight block yet."""
         return self.state == State.JOINING and block in self._missing_blocks
 
     def join_again(self) -> None:
-        """Ask the peers for weights in place of this active member's own, which have diverged. It keeps its mass."""
+        """Return to JOINING to replace diverged weights with a peer's weights. The worker keeps its mass."""
         if self.state != State.ACTIVE:
             raise IllegalTransitionError(f"a worker in state {State(self.state).name} cannot join again")
         self._missing_blocks = set(range(self._blocks))
         self._words[STATE] = State.JOINING
 
     def receive_block(self, block: int) -> None:
-        """Record that a joining member has received a block. With the last block it becomes active."""
+        """Mark a weight block as received. The joining worker becomes active once it has all blocks."""
         self._missing_blocks.discard(block)
         if not self._missing_blocks:
             self.become_active()
 
     def begin_again(self) -> None:
-        """Become active with weights that the caller has provided, for example because no living worker has any."""
+        """Become active with weights provided by the caller, for example because no live peer has any."""
         self._missing_blocks.clear()
         self.become_active()
 
-    # ---- other values
+    # ---- setters
 
     def set_finish(self, reason: int) -> None:
-        """Report a value of `StopReason`."""
+        """Record why this worker stopped training, as a `StopReason` value."""
         self._words[control_block.FINISHED] = reason
 
     def set_job_phase(self, phase: JobPhase) -> None:
-        """Report that the job has begun, or that this member has ended it."""
         self._words[control_block.JOB] = phase
 
     def set_final_model(self, value: FinalModel) -> None:
-        """Set `final_model`."""
         self._words[control_block.FINAL_MODEL] = value
 
     def set_sponsor(self, rank: int | None) -> None:
-        """Set `bootstrap_peer`."""
         self._words[control_block.SPONSOR] = 0 if rank is None else rank + 1
 
     def set_reads_gpu(self, reads: bool) -> None:
-        """Report whether this member can read the GPU memory of others. Call it before the member appears."""
+        """Record whether this worker can read its peers' GPU memory. Call this before `Transport.appear`."""
         self._words[control_block.READS_GPU] = reads
 
     def add_note(self) -> None:
-        """Increase `notes`, after the note has been written."""
+        """Increment the membership message counter. Call this after the message has been written."""
         self._words[control_block.NOTE] += 1
 
     def add_beat(self) -> None:
-        """Increase `beat`. Only one thread may call this."""
+        """Increment the heartbeat counter. Only one thread may call this."""
         self._words[control_block.BEAT] += 1
 
     def set_steps(self, step: int, made: int) -> None:
@@ -362,55 +350,48 @@ class OwnStatus(WorkerStatus):
         words[DONE] = made
 
     def set_part(self, samples: int) -> None:
-        """Set `part`. This also tells readers that `step` is the step of the job."""
+        """Record the local batch size. This also tells readers that `step` is the global step."""
         self._words[control_block.PART] = samples + 1
 
     def set_earlier_steps(self, steps: int) -> None:
-        """Set `earlier_steps`."""
         self._words[control_block.EARLIER] = steps
 
     def set_lost_steps(self, steps: int) -> None:
-        """Set `lost_steps`."""
         self._words[control_block.LOST] = steps
 
     def set_published_at(self, job_step: int) -> None:
-        """Set `published_at`, after the weights have been published."""
+        """Record the global step of the published weights. Call this after they have been written."""
         self._words[control_block.PUBLISHED_AT] = job_step
 
     def set_initial_mass(self, shares: int) -> None:
-        """Set `initial_mass`. Call it before the member appears."""
+        """Record the worker's starting mass. Call this before `Transport.appear`."""
         self._words[control_block.INITIAL] = shares
 
     def add_minted_mass(self, shares: int) -> None:
-        """Add to `minted_mass`."""
         self._words[control_block.MINTED] += shares
 
     def set_held_mass(self, shares: int) -> None:
-        """Set `held_mass`."""
         self._words[HELD] = shares
 
     def set_drift(self, drift: float) -> None:
-        """Set `drift`."""
         self._words[control_block.DRIFT] = int(drift * control_block.DRIFT_SCALE)
 
     def set_update_weight(self, weight: float) -> None:
-        """Set `update_weight`."""
         self._words[control_block.UPDATE_WEIGHT] = int(weight * control_block.WEIGHT_SCALE)
 
     def set_claim(self, shares: int, checksum: int) -> None:
-        """Set `claim`, with the checksum of the workers that it counts."""
+        """Publish this worker's mass held + sent - received, with a checksum of the peers included in that sum."""
         self._words[control_block.CLAIM] = shares & MASK
         self._words[control_block.CLAIM_CHECK] = (shares + checksum) & MASK
 
     def set_costs(self, step_s: float, message_s: float) -> None:
-        """Set `step_s` and `message_s`. Neither becomes 0, which would mean that it is unknown."""
+        """Record the step time and the message time, each clamped to at least 1 ns because 0 means unmeasured."""
         self._words[control_block.MESSAGE_NS] = max(1, round(message_s * _NANOSECONDS))
         self.set_step_s(step_s)
 
     def set_step_s(self, step_s: float) -> None:
-        """Set `step_s`, which does not become 0."""
+        """Record the step time, clamped to at least 1 ns because 0 means unmeasured."""
         self._words[control_block.STEP_NS] = max(1, round(step_s * _NANOSECONDS))
 
     def set_link_interval_s(self, seconds: float) -> None:
-        """Set `link_interval_s`."""
         self._words[control_block.LINK_INTERVAL_NS] = round(seconds * _NANOSECONDS)

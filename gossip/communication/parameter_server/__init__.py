@@ -1,1 +1,1 @@
-"""Central variable of asynchronous EASGD and Downpour: server, clients and protocol."""
+"""Parameter server for asynchronous EASGD and Downpour: server, client and wire protocol."""

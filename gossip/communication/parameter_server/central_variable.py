@@ -1,4 +1,4 @@
-"""Central variable w~ in shared memory, and its updates."""
+"""The parameter server's central weights (w~ in formulas), stored in shared memory and updated atomically."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ _ALIGNED = 64
 
 
 class Snapshot(NamedTuple):
-    """w~ at one moment.
+    """A snapshot of the central weights.
 
     Attributes:
-        vector: [D], parameters first, then averaged buffers.
-        parameters: number of elements that are parameters.
-        version: moves made so far, including those of earlier runs.
-        job_step: position of the job.
+        vector: the parameters followed by the averaged buffers, shape [D].
+        parameters: number of leading elements of `vector` that are parameters.
+        version: number of mixing operations applied so far, including earlier runs.
+        job_step: global step at the time of the snapshot.
     """
 
     vector: Tensor
@@ -36,25 +36,20 @@ class Snapshot(NamedTuple):
 
 
 class CentralVariable:
-    """w~ in a file of the job directory, which outlives the server process.
+    """The central weights, stored in a shared-memory file that outlives the server process.
 
-    The file holds two vectors and two records, used in turn. A move writes the new vector and the new record, and then
-    one aligned store makes both current. So a server that is killed during a move leaves the state before it.
+    The weights and the request record are double-buffered. An operation writes the inactive copies, then activates both
+    with one aligned store. If the server is killed during an operation, the previous state is therefore intact.
 
-    64-bit words at the beginning of the file:
+    The file starts with these 64-bit words:
 
-        header   [_HEADER]         indices of the current vector and record; description of w~
+        header   [_HEADER]         indices of the active vector and record, and metadata of the weights
         left     [ranks]           1 for each worker that has left the job
-        records  [2, 2, ranks]     the last request of each rank, and the number of its move
-
-    Args:
-        mapped: the file, see `create` and `open`.
-        ranks: number in the job.
+        records  [2, 2, ranks]     each rank's last request id, and the sequence number of the resulting operation
 
     Attributes:
-        model: elements of w~, and the fingerprint of the model.
-        parameters: number of elements that are parameters.
-        left: see above.
+        model: (number of elements, model fingerprint).
+        parameters: number of leading elements that are parameters rather than buffers.
     """
 
     def __init__(self, mapped: Any, ranks: int) -> None:
@@ -62,25 +57,21 @@ class CentralVariable:
         self._header, self.left = words[:_HEADER], words[_HEADER : _HEADER + ranks]
         first, second = _HEADER + ranks, _HEADER + 3 * ranks
         self._records, self._ranks = (words[first:second], words[second:]), ranks
-        dimension, dtype = self._header[_DIMENSION], _DTYPES[self._header[_DTYPE]]
+        numel, dtype = self._header[_DIMENSION], _DTYPES[self._header[_DTYPE]]
         self._vectors = [
-            torch.frombuffer(mapped, dtype=dtype, count=dimension, offset=_offset(dimension * dtype.itemsize, ranks, n))
+            torch.frombuffer(mapped, dtype=dtype, count=numel, offset=_offset(numel * dtype.itemsize, ranks, n))
             for n in (0, 1)
         ]
-        self.parameters, self.model = self._header[_PARAMETERS], (dimension, self._header[_FINGERPRINT])
+        self.parameters, self.model = self._header[_PARAMETERS], (numel, self._header[_FINGERPRINT])
 
     @classmethod
     def create(cls, path: Path, start: Snapshot, ranks: int) -> CentralVariable:
-        """Create the file; it appears complete or not at all.
-
-        Raises:
-            UserError: shared memory is too small.
-        """
+        """Create the file atomically. Raises `UserError` if shared memory is too small."""
         vector = start.vector
 
-        def write(draft: Path) -> CentralVariable:
-            draft.unlink()  # `map_file` reserves the memory only for a new file
-            mapped = map_file(draft, size(vector.nbytes, ranks), create=True)
+        def write(temp_path: Path) -> CentralVariable:
+            temp_path.unlink()  # `map_file` reserves the memory only for a new file
+            mapped = map_file(temp_path, size(vector.nbytes, ranks), create=True)
             header = memoryview(mapped)[: _WORD * _HEADER].cast("Q")
             header[_DIMENSION], header[_PARAMETERS], header[_EARLIER] = len(vector), start.parameters, start.version
             header[_FINGERPRINT], header[_DTYPE] = start.fingerprint, _DTYPES.index(vector.dtype)
@@ -88,13 +79,13 @@ class CentralVariable:
             variable.vector.copy_(vector)
             return variable
 
-        for draft in path.parent.glob(f".{path.name}.*"):  # left by a server that was killed while writing
-            draft.unlink()
+        for temp_path in path.parent.glob(f".{path.name}.*"):  # left by a server that was killed while writing
+            temp_path.unlink()
         return write_atomically(path, write, flush=False, create_folder=False)
 
     @classmethod
     def open(cls, path: Path, ranks: int) -> CentralVariable | None:
-        """Open the file of an earlier server; None if there is none."""
+        """Open the file left by a previous server process, or return None if there is none."""
         try:
             return cls(map_file(path, path.stat().st_size), ranks)
         except FileNotFoundError:
@@ -102,12 +93,12 @@ class CentralVariable:
 
     @property
     def vector(self) -> Tensor:
-        """w~ [D]."""
+        """The current central weights, shape [D]."""
         return self._vectors[self._header[_CURRENT] >> 1]
 
     @property
     def _next(self) -> Tensor:
-        """[D], where a move writes the new w~."""
+        """Buffer for the next central weights, shape [D]."""
         return self._vectors[1 - (self._header[_CURRENT] >> 1)]
 
     @property
@@ -116,32 +107,30 @@ class CentralVariable:
 
     @property
     def moves(self) -> int:
-        """Moves made in this job."""
+        """Number of mixing operations applied in this job."""
         return int(max(self._record[self._ranks :]))
 
     @property
     def version(self) -> int:
-        """Moves made so far, including those of earlier runs."""
+        """Number of mixing operations applied so far, including earlier runs."""
         return self._header[_EARLIER] + self.moves
 
     def snapshot(self) -> Snapshot:
-        """A copy of w~."""
         return Snapshot(self.vector.clone(), self.parameters, self.version, self.model[1])
 
     def last(self, rank: int) -> tuple[int, int]:
-        """The last request of a rank that was carried out, and the number of its move."""
+        """Return the id of a rank's last applied request, and the sequence number of that operation."""
         return self._record[rank], self._record[self._ranks + rank]
 
     def elastic(self, buffer: Tensor, alpha: float, rank: int, request: int) -> int:
-        """d = buffer - w~; w~ <- w~ + alpha d; buffer <- d. Returns the number of the move, from 1."""
+        """EASGD update: d = buffer - w~; w~ += alpha * d; buffer = d. Returns the 1-based operation number."""
         torch.add(self.vector, buffer.sub_(self.vector), alpha=alpha, out=self._next)
         return self._commit(rank, request, changed=True)
 
     def flush(self, buffer: Tensor, share: float, rank: int, request: int) -> int:
-        """w~ <- w~ + buffer for parameters, w~ <- (1 - share) w~ + share buffer for averaged buffers.
+        """Apply a Downpour update to the central weights, and return the operation number.
 
-        Returns:
-            The number of the move.
+        Parameters are incremented by `buffer`. Module buffers are interpolated towards it with the weight `share`.
         """
         end, old, new = self.parameters, self.vector, self._next
         torch.add(old[:end], buffer[:end], out=new[:end])
@@ -149,12 +138,12 @@ class CentralVariable:
         return self._commit(rank, request, changed=True)
 
     def fetch(self, buffer: Tensor, rank: int, request: int) -> int:
-        """buffer <- w~; counts as a move. Returns its number."""
+        """Copy the central weights into `buffer`. This counts as an operation, whose number is returned."""
         buffer.copy_(self.vector)
         return self._commit(rank, request, changed=False)
 
     def _commit(self, rank: int, request: int, changed: bool) -> int:
-        """Make the new record current, and the new vector if the move has `changed` w~."""
+        """Atomically activate the new request record and, if `changed`, the new central weights."""
         current, number = self._header[_CURRENT], self.moves + 1
         record = self._records[1 - (current & 1)]
         record[:] = self._record
@@ -164,7 +153,7 @@ class CentralVariable:
 
 
 def size(vector: int, ranks: int) -> int:
-    """Bytes of the file for a vector of `vector` bytes."""
+    """Return the file size in bytes for a weight vector of `vector` bytes."""
     return _offset(vector, ranks, 2)
 
 
@@ -181,7 +170,7 @@ def _aligned(count: int) -> int:
 
 
 def map_vector(path: Path, dimension: int, dtype: torch.dtype) -> Tensor:
-    """A file as a vector [D] that shares its memory, created unless an earlier process did so."""
+    """Memory-map a file as a 1-D tensor, creating the file unless it already exists with the right size."""
     exists = path.exists() and path.stat().st_size == dimension * dtype.itemsize
     if not exists:
         path.unlink(missing_ok=True)

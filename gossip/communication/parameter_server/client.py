@@ -1,4 +1,4 @@
-"""Client of the server that keeps the central variable."""
+"""Worker-side client of the parameter server."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ _PAUSE_S = 0.01
 _REPEAT_S = 5.0
 _CONNECT_S = 2.0
 _LOOK_UP_S = 10.0
-_BYTES_PER_S = 4e8  # at which an interrupted worker expects the server to handle its vector, after those of others
-_PROCESS = 40  # bits of a request's number below the number of the process that sends it
+_BYTES_PER_S = 4e8  # assumed server throughput under load, used to extend an interrupted worker's grace period
+_PROCESS = 40  # a request id stores the worker's generation above this many counter bits
 
 
 class LocalAddress:
     """Address of a server on this host.
 
     Args:
-        alive: returns whether a server runs or will be started.
+        alive: returns whether the server is running or will be restarted.
 
     Attributes:
-        grace_s: time that an interrupted worker still waits for an answer.
+        grace_s: how long an interrupted worker keeps waiting for a response.
     """
 
     grace_s = 0.5
@@ -47,31 +47,27 @@ class LocalAddress:
         self._job, self._alive = transport.directory.path, alive
 
     def connect(self) -> tuple[socket.socket, bytes]:
-        """Connect once; returns the socket and the key of the job.
+        """Make one connection attempt, and return the socket and the job's authentication key.
 
         Raises:
-            OSError: there is no server now.
-            ServerLostError: none will start again.
+            OSError: the server is currently down.
+            ServerLostError: the server will not be restarted.
         """
         if (self._job / protocol.FINISHED).exists():
             raise ServerLostError("all workers have left the job: there is nothing left to join")
         if not self._alive() or not self._job.exists():
             raise ServerLostError("the parameter server has exited and will not be restarted")
-        connected = socket.socket(socket.AF_UNIX)
+        sock = socket.socket(socket.AF_UNIX)
         try:
-            connected.connect(str(self._job / protocol.SOCKET))
-            return connected, (self._job / protocol.KEY).read_bytes()
+            sock.connect(str(self._job / protocol.SOCKET))
+            return sock, (self._job / protocol.KEY).read_bytes()
         except OSError:
-            connected.close()
+            sock.close()
             raise
 
 
 class RemoteAddress:
-    """Address of a server on another host, as worker 0 has written it to torchrun's store.
-
-    Attributes:
-        grace_s: time that an interrupted worker still waits for an answer.
-    """
+    """Like `LocalAddress`, but for a remote server whose address worker 0 publishes in torchrun's store."""
 
     grace_s = 5.0
 
@@ -81,11 +77,10 @@ class RemoteAddress:
         self._failing: float | None = None
 
     def connect(self) -> tuple[socket.socket, bytes]:
-        """See `LocalAddress.connect`."""
         if self._address is None:
             self._address = self._look_up()
         try:
-            connected = socket.create_connection(self._address, _CONNECT_S)
+            sock = socket.create_connection(self._address, _CONNECT_S)
         except OSError as error:
             self._failing = self._failing or time.monotonic()
             if time.monotonic() - self._failing > PATIENCE_S:
@@ -93,11 +88,11 @@ class RemoteAddress:
                     f"the parameter server could not be reached for {PATIENCE_S:.0f} s: its host has gone, or the"
                     " network connection is cut; resume the job from its checkpoints"
                 ) from None
-            if isinstance(error, ConnectionRefusedError):  # the host is up: a new server may have another port
+            if isinstance(error, ConnectionRefusedError):  # the host is up, but a restarted server may use a new port
                 self._address = None
             raise
         self._failing = None
-        return connected, self._hosts.key
+        return sock, self._hosts.key
 
     def _look_up(self) -> tuple[str, int]:
         try:
@@ -117,13 +112,12 @@ class _InterruptedError(Exception):
 
 
 class _Wait:
-    """Time limit of a wait; logs every few seconds what the worker waits for.
+    """Tracks an interruptible wait, and periodically logs what the worker is waiting for.
 
     Args:
-        warn: logs a message of the worker.
-        awaited: description of the awaited event.
-        interrupted: returns whether the worker shall stop waiting.
-        grace_s: time that it still waits after an interruption.
+        awaited: description of the awaited event, for the log.
+        interrupted: returns whether the worker should stop waiting.
+        grace_s: how long to keep waiting after an interruption.
     """
 
     def __init__(
@@ -134,11 +128,7 @@ class _Wait:
         self._deadline = math.inf
 
     def check(self) -> None:
-        """Called repeatedly during the wait.
-
-        Raises:
-            _InterruptedError: the worker was interrupted.
-        """
+        """Call this on every poll. Raises `_InterruptedError` once the grace period after an interruption expires."""
         now = time.monotonic()
         if now - self._logged >= _REPEAT_S:
             self._logged = now
@@ -150,23 +140,23 @@ class _Wait:
 
 
 class CentralClient:
-    """A worker's access to the central variable w~.
+    """A worker's connection to the parameter server, which holds the central weights w~.
 
-    If the connection is lost, requests wait for the server or for its successor, and are repeated if necessary. Each
-    move is made exactly once.
+    If the connection is lost, a request waits for the server to come back and is resent if necessary. Each mixing
+    operation is applied exactly once.
 
     Args:
-        parameters: number of elements of a vector that are parameters.
-        patient: whether to wait for another server; otherwise the loss of the server is an error.
+        parameters: number of leading vector elements that are parameters rather than buffers.
+        patient: whether to wait for a server restart. If False, losing the server raises an error.
         snapshot_s: seconds between the server's snapshots.
 
     Attributes:
-        buffer: [D], the vector that the last answer brought.
-        version: of w~ at the last request.
-        before: step count of earlier processes of this worker, their local steps in this job, and the steps of all
-            workers in the job that this one continues; known after `join`.
-        job_step: position of the job at the snapshot that w~ started with, if any; known after `join`.
-        requests: number of requests, which took `waited_s` seconds.
+        buffer: the vector from the last response, shape [D].
+        version: version of the central weights at the last request.
+        before: set by `join` from this rank's previous processes: their last step, their local steps in this job, and
+            the total steps of all workers before the job was resumed.
+        job_step: set by `join` to the global step of the snapshot that the server resumed from, if any.
+        requests, waited_s: number of requests, and their total duration.
     """
 
     def __init__(
@@ -198,143 +188,135 @@ class CentralClient:
         self.waited_s = 0.0
 
     def join(self, vector: Tensor, version: int, interrupted: Callable[[], bool] = lambda: False) -> bool:
-        """Join the job; then the buffer holds w~.
+        """Join the job and fetch the central weights into `buffer`. Returns False if interrupted.
 
         Args:
-            vector: [D], what w~ starts with if no worker offers a newer version.
-            version: of `vector` in an earlier run; 0 for initial weights.
-            interrupted: called whenever this worker waits; the wait ends when it returns True.
-
-        Returns:
-            False if it was interrupted.
+            vector: initial central weights, shape [D], used unless another worker offers a newer version.
+            version: version of `vector` from an earlier run, or 0 for freshly initialized weights.
+            interrupted: polled whenever this worker waits. Returning True cancels the wait.
         """
         self._interrupted = interrupted
-        answer = self._ask("join", vector, version=version, parameters=self._parameters)
-        if answer is not None:
-            self.before, self.job_step = answer["before"], answer["job_step"]
-            self.requests, self.waited_s = 0, 0.0  # it has waited for other workers, not for the server
-        return answer is not None
+        response = self._ask("join", vector, version=version, parameters=self._parameters)
+        if response is not None:
+            self.before, self.job_step = response["before"], response["job_step"]
+            self.requests, self.waited_s = 0, 0.0  # time spent waiting for other workers is not server latency
+        return response is not None
 
     def elastic(self, vector: Tensor, alpha: float) -> int | None:
-        """d = vector - w~; w~ <- w~ + alpha d; buffer <- d.
+        """Request an EASGD update: d = vector - w~; w~ += alpha * d; buffer = d.
 
-        Returns:
-            The number of the move, from 1; None if the worker was interrupted and no move was made.
+        Returns the 1-based operation number, or None if the worker was interrupted before the response.
         """
         return self._move("elastic", vector, alpha=alpha)
 
     def flush(self, vector: Tensor, share: float) -> int | None:
-        """w~ <- w~ + vector for parameters, w~ <- (1 - share) w~ + share vector for buffers; returns as `elastic`."""
+        """Send a Downpour update (see `CentralVariable.flush`). Returns the operation number, or None on interrupt."""
         return self._move("flush", vector, share=share)
 
     def fetch(self) -> int | None:
-        """buffer <- w~; returns as `elastic`."""
+        """Fetch the central weights into `buffer`. Returns the operation number, or None if interrupted."""
         return self._move("fetch")
 
     def peek(self) -> Tensor | None:
-        """w~ [D] now; counts as no move.
+        """Return the current central weights, shape [D], without advancing their version.
 
-        An interrupted worker reads the file that a server of this host has left; None if there is no such file.
+        If interrupted, read the server's shared-memory file directly, or return None if it is not on this host.
         """
         if self._ask("peek") is None:
             path = self._transport.directory.tensors / protocol.VARIABLE
-            if (left := CentralVariable.open(path, self._transport.capacity)) is None:
+            if (variable := CentralVariable.open(path, self._transport.capacity)) is None:
                 return None
-            # Not into the shared buffer: the server may still carry out the request that this worker has given up.
-            self.buffer, self.version = left.vector.clone(), left.version
+            # Avoid the shared buffer, because the server may still execute the abandoned request and overwrite it.
+            self.buffer, self.version = variable.vector.clone(), variable.version
         return self.buffer
 
     def leave(self, only_last: bool = False) -> bool:
-        """Leave the job and make no more moves.
+        """Leave the job, and stop updating the central weights.
 
         Args:
-            only_last: stay if other workers are in the job.
+            only_last: leave only if no other worker is still in the job.
 
         Returns:
-            True for the last worker. It has left once it calls `close`, and may still fetch until then.
+            Whether this is the last worker. The last worker may keep fetching until it calls `close`.
         """
         self._leaving = not only_last
-        answer = self._ask("leave", only_last=only_last)
-        return answer is not None and bool(answer["last"])
+        response = self._ask("leave", only_last=only_last)
+        return response is not None and bool(response["last"])
 
     def close(self) -> None:
-        """Close the connection. A worker that has not called `leave` counts as lost."""
+        """Close the connection. The server treats this as a worker failure unless `leave` was called first."""
         if self._channel is not None and self._leaving:
             with contextlib.suppress(OSError):
                 self._send({"do": "bye", "request": self._request})
         self._disconnect()
 
     def publish(self, vector: Tensor, step: int, job_step: int = 0) -> None:
-        """Send weights [D] for evaluation on the server's host, if it can be reached; does not wait for an answer."""
+        """Send the weights to the server's host for evaluation. This is best-effort and awaits no response."""
         if self._channel is not None:
-            with contextlib.suppress(OSError):  # the next request finds the connection lost
+            with contextlib.suppress(OSError):  # the next request will detect the lost connection
                 self.buffer.copy_(vector)
                 self._send({"do": "publish", "step": step, "job_step": job_step}, self.buffer)
 
     def total_steps(self, earlier: bool) -> int:
-        """Local steps of all workers, those of other workers as of the last request.
-
-        Args:
-            earlier: whether to include those of the earlier job that this one continues.
-        """
-        _, own, before = self._steps()
-        _, others, known = self._others
-        return own + others + (max(before, known) if earlier else 0)
+        """Return all workers' local steps as of the last request. `earlier` includes the steps before a resume."""
+        _, local_steps, resumed_steps = self._steps()
+        _, peer_steps, peer_resumed_steps = self._others
+        return local_steps + peer_steps + (max(resumed_steps, peer_resumed_steps) if earlier else 0)
 
     def _steps(self) -> tuple[int, int, int]:
-        """Return the step count of this worker, the local steps of all its processes, and those of the earlier job."""
+        """Return (current step, this rank's local steps across restarts, total steps before the job was resumed)."""
         status = self._transport.status
         _, done, earlier = self.before
         return status.step, status.process_steps + done, max(status.earlier_steps, earlier)
 
     # ---- requests
 
-    def _move(self, do: str, vector: Tensor | None = None, **fields: float) -> int | None:
+    def _move(self, op: str, vector: Tensor | None = None, **fields: float) -> int | None:
         clock = self._transport.clock
         clock.send_to_server(0 if vector is None else vector.nbytes)
-        answer = self._ask(do, vector, **fields)
-        clock.receive_from_server(self.buffer.nbytes if do in protocol.ANSWERED_WITH_VECTOR else 0)
-        return None if answer is None else int(answer["number"])
+        response = self._ask(op, vector, **fields)
+        clock.receive_from_server(self.buffer.nbytes if op in protocol.ANSWERED_WITH_VECTOR else 0)
+        return None if response is None else int(response["number"])
 
-    def _ask(self, do: str, vector: Tensor | None = None, **fields: float) -> dict[str, Any] | None:
-        """The answer to a request; None if the worker is interrupted while it waits, now or earlier."""
+    def _ask(self, op: str, vector: Tensor | None = None, **fields: float) -> dict[str, Any] | None:
+        """Send a request and return the response, or None if this or an earlier request was interrupted."""
         if self._gave_up:
             return None
         start_time = time.monotonic()
         self._request += 1
         try:
-            answer = self._answer({"do": do, "request": self._request, **fields}, vector)
+            response = self._answer({"do": op, "request": self._request, **fields}, vector)
         except BaseException as error:
             self._disconnect()
             self._gave_up = isinstance(error, _InterruptedError)
             if self._gave_up:
                 return None
             raise
-        self.version = answer["version"]
-        self._others = answer.get("others", self._others)
-        if answer.get("phase") == JobPhase.STOPPING:  # this host cannot read the status of the worker that evaluates
+        self.version = response["version"]
+        self._others = response.get("others", self._others)
+        if response.get("phase") == JobPhase.STOPPING:  # relayed, since the evaluating worker is on another host
             self._transport.status.set_job_phase(JobPhase.STOPPING)
         self.requests += 1
         self.waited_s += time.monotonic() - start_time
-        return answer
+        return response
 
     def _answer(self, message: dict[str, Any], vector: Tensor | None) -> dict[str, Any]:
-        """Send a request, again after each lost connection, until it is answered."""
-        do, lost = message["do"], 0.0
-        awaited = f"the server to answer a {do!r} request"
+        """Send a request and wait for the response, reconnecting and resending if the connection is lost."""
+        op, disconnected_at = message["do"], 0.0
+        awaited = f"the server to answer a {op!r} request"
         grace_s = self._address.grace_s + self.buffer.nbytes / _BYTES_PER_S
-        if do == "join":
+        if op == "join":
             awaited, grace_s = "the other workers to start", 0.0
         while True:
             try:
                 if self._channel is None:
                     last = self._connect()
-                    made = last["request"] == self._request
-                    if lost:
-                        outcome = "had been carried out" if made else "is sent again"
-                        waited = time.monotonic() - lost
-                        self._warn("reconnected after %.1f s; the %r request %s", waited, do, outcome)
-                    if made:
+                    was_applied = last["request"] == self._request
+                    if disconnected_at:
+                        outcome = "had been carried out" if was_applied else "is sent again"
+                        waited = time.monotonic() - disconnected_at
+                        self._warn("reconnected after %.1f s; the %r request %s", waited, op, outcome)
+                    if was_applied:
                         return last
                 if vector is not None:
                     self.buffer.copy_(vector)
@@ -344,16 +326,16 @@ class CentralClient:
                 self._disconnect()
             if not self._patient:
                 raise ServerLostError(
-                    f"worker {self._rank} lost the parameter server during a {do!r} request: the job cannot continue;"
+                    f"worker {self._rank} lost the parameter server during a {op!r} request: the job cannot continue;"
                     " resume it from its checkpoints"
                 )
-            lost = lost or time.monotonic()
-            self._warn("lost the connection to the parameter server during a %r request; reconnecting", do)
+            disconnected_at = disconnected_at or time.monotonic()
+            self._warn("lost the connection to the parameter server during a %r request; reconnecting", op)
 
     def _connect(self) -> dict[str, Any]:
-        """Connect to the server as soon as it runs; returns this worker's last request that it has carried out."""
+        """Wait for the server and connect. Returns the server's record of this worker's last applied request."""
         transport, wait = self._transport, _Wait(self._warn, "the server", self._interrupted)
-        me = {
+        handshake = {
             "member": transport.me,
             "dimension": transport.spec.dimension,
             "dtype": str(transport.spec.dtype).removeprefix("torch."),
@@ -364,11 +346,11 @@ class CentralClient:
         while True:
             wait.check()
             with contextlib.suppress(EOFError, OSError):
-                connected, key = self._address.connect()
-                self._channel = SocketChannel(connected)
-                while not self._channel.poll(_POLL_S):  # the server may be stopped
+                sock, key = self._address.connect()
+                self._channel = SocketChannel(sock)
+                while not self._channel.poll(_POLL_S):  # the server process may be suspended
                     wait.check()
-                self._channel.authenticate(key, me)
+                self._channel.authenticate(key, handshake)
                 return self._receive(wait)
             self._disconnect()
             time.sleep(_PAUSE_S)
@@ -387,13 +369,13 @@ class CentralClient:
         assert self._channel is not None
         while not self._channel.poll(_POLL_S):
             wait.check()
-        answer = self._channel.receive(self.buffer)
-        if "refused" in answer:
-            raise (UserError if answer["mistake"] else RuntimeError)(answer["refused"])
-        return answer
+        response = self._channel.receive(self.buffer)
+        if "refused" in response:
+            raise (UserError if response["mistake"] else RuntimeError)(response["refused"])
+        return response
 
     def _disconnect(self) -> None:
         if self._channel is not None:
-            self._channel.shut_down()  # processes that were forked meanwhile, such as data loaders, hold the socket too
+            self._channel.shut_down()  # close() is not enough, because forked DataLoader workers also hold the socket
             self._channel.close()
         self._channel = None

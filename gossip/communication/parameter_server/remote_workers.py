@@ -1,4 +1,4 @@
-"""Representatives of remote workers on the server's host."""
+"""Local proxies for remote workers on the parameter server's host."""
 
 from __future__ import annotations
 
@@ -14,17 +14,13 @@ from gosgd.gossip.communication.transports.vector_layout import VectorSpec, defa
 
 
 class RemoteWorker:
-    """Member on the server's host that represents a worker of another host.
+    """Proxy that makes a remote worker look like a local worker on the server's host.
 
-    Evaluation and progress display read its steps and weights like those of local workers. A restarted server creates
-    another member for the same worker, which counts the steps since then.
-
-    Args:
-        directory: of the job on this host.
-        vector: [D], like its weights.
+    Evaluation and the progress display read the worker's steps and weights from the proxy. A restarted server creates a
+    new proxy, which counts only the steps since then. `vector` only provides the size and dtype of the weights.
 
     Raises:
-        UserError: a worker of this host has the same rank, or shared memory is too small.
+        UserError: a worker on this host has the same rank, or shared memory is too small.
     """
 
     def __init__(self, directory: ShmDirectory, rank: int, vector: Tensor, fingerprint: int) -> None:
@@ -35,19 +31,19 @@ class RemoteWorker:
         self.me = self._member.me
 
     def update(self, steps: Sequence[int], finished: int) -> None:
-        """Take over what the worker reports.
+        """Mirror the status that the remote worker has reported.
 
         Args:
-            steps: its step count, its local steps, and the steps of the earlier job.
-            finished: a value of `StopReason`.
+            steps: (current step, local steps in this job, total steps before the job was resumed).
+            finished: a `StopReason` value.
         """
-        step, made, earlier = steps
-        # Earlier representatives of the worker have counted a part of these steps.
-        before = [self._member.status_of(member) for member in self.me.predecessors()]
+        step, local_steps, resumed_steps = steps
+        # Subtract the steps that previous proxies for this worker have already counted.
+        previous_statuses = [self._member.status_of(worker_id) for worker_id in self.me.predecessors()]
         status = self._member.status
         status.set_finish(finished)
-        status.set_steps(step, made - sum(one.process_steps for one in before))
-        status.set_earlier_steps(earlier - sum(one.earlier_steps for one in before))
+        status.set_steps(step, local_steps - sum(previous.process_steps for previous in previous_statuses))
+        status.set_earlier_steps(resumed_steps - sum(previous.earlier_steps for previous in previous_statuses))
 
     @cached_property
     def _publisher(self) -> Publisher | None:
@@ -60,7 +56,7 @@ class RemoteWorker:
         self._member.status.set_published_at(job_step)
 
     def leave(self, finished: bool) -> None:
-        """Mark the worker as gone if it has `finished`, otherwise as dead."""
+        """Close the proxy. The worker appears to have left cleanly if `finished`, and to have failed otherwise."""
         if finished:
             self._member.status.become_gone()
         self._member.close()

@@ -1,4 +1,4 @@
-"""Server of the central variable: one thread for each connection, one lock for all moves."""
+"""The parameter server. Each connection has its own thread, and one lock serializes all updates."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ _log = logging.getLogger("gosgd")
 START_S = 120.0
 REPORT_S = 5.0
 GRACE_S, CUT_GRACE_S = 5.0, 60.0
-"""Time in which a worker of another host can connect again before it counts as lost: after its host has closed the
-connection, as happens when the worker dies, and after the link was cut."""
+"""How long a remote worker may take to reconnect before it counts as failed. The first value applies when its host
+closed the connection, as after a crash, and the second after a network outage."""
 _POLL_S = 0.1
 _REFUSED_S = 0.5
 _HANDSHAKES = 64
@@ -45,15 +45,14 @@ _MEASURED = ("elastic", "flush", "fetch", "peek", "leave")
 
 @dataclass
 class _Client:
-    """A worker that is connected, or that may connect again.
+    """Server-side state of a worker that is connected or may reconnect.
 
     Attributes:
-        model: elements of its weight vector, and the fingerprint of its model.
-        buffer: [D], in which vectors are handed over.
-        channel: its newest connection.
-        expires: time after which it counts as lost; infinity while it is connected.
-        offer: initial value that it proposes for w~.
-        remote: represents it on this host, if it runs on another.
+        model: (number of elements, model fingerprint).
+        buffer: transfer buffer for request and response vectors, shape [D].
+        expires: deadline for reconnecting, or infinity while the worker is connected.
+        offer: the worker's proposal for the initial central weights.
+        remote: local proxy, if the worker runs on another host.
     """
 
     member: WorkerId
@@ -66,16 +65,16 @@ class _Client:
 
 
 class Server:
-    """Serves the central variable until every worker has left.
+    """Serves the central weights until every worker has left.
 
     Args:
-        directory: of the job. If an earlier server was killed, this one continues from the state in it.
-        restarts: whether lost workers are restarted, so that the server waits for them.
+        directory: the job's shared-memory directory. A restarted server resumes from the state stored there.
+        restarts: whether failed workers are restarted, in which case the server waits for them.
         report: called with the version and the metrics every few seconds, and at the end.
-        start_s: time that the first workers wait for the others.
-        folder: of snapshots on disk; None for none.
-        listener: socket for workers of other hosts.
-        key: of the job; by default a new one, which the workers of this host read from the job directory.
+        start_s: timeout for all initial workers to join.
+        folder: directory for on-disk snapshots, or None to disable them.
+        listener: listening socket for remote workers.
+        key: authentication key. Defaults to a random key, which local workers read from `directory`.
     """
 
     def __init__(
@@ -94,33 +93,29 @@ class Server:
         self._lock = threading.Condition()
         self._clients: dict[int, _Client] = {}
         self._lost: set[int] = set()
-        # Strangers on the network must not keep out the workers of this host.
+        # Separate limits, so that unauthenticated network clients cannot lock out local workers.
         self._handshakes = {remote: threading.BoundedSemaphore(_HANDSHAKES) for remote in (False, True)}
         self._requests: list[tuple[str, int, float, float]] = []
         self._reported = time.monotonic()
-        self._simulated_seconds: float | None = None  # of the last request
+        self._simulated_seconds: float | None = None  # simulated time of the last request
         self._ending = self._refusing = False
-        self._job_step = 0  # of the snapshot that w~ started with
+        self._job_step = 0  # global step of the snapshot that the server resumed from
         self._snapshot_s, self._saved_at, self._saved = 0.0, time.monotonic(), -1
         self._saving: threading.Thread | None = None
         self._variable = CentralVariable.open(directory.tensors / protocol.VARIABLE, directory.capacity)
         if self._variable is not None:
             _log.warning("parameter server: restarted, continuing after %d updates", self._variable.moves)
         self._key = key or secrets.token_bytes(32)
-        write_atomically(directory.path / protocol.KEY, lambda draft: draft.write_bytes(self._key), flush=False)
+        write_atomically(directory.path / protocol.KEY, lambda temp_path: temp_path.write_bytes(self._key), flush=False)
         local = protocol.listen(directory.path / protocol.SOCKET)
         self._listeners = [local] if listener is None else [local, listener]
 
     def end(self) -> None:
-        """End as soon as no worker is connected; may be called by a signal handler."""
+        """Shut down as soon as no worker is connected. Safe to call from a signal handler."""
         self._ending = True
 
     def run(self, parent: int | None = None) -> None:
-        """Serve until the end.
-
-        Args:
-            parent: pipe that closes when the parent process dies.
-        """
+        """Serve until shutdown. `parent` is the descriptor of a pipe that closes when the parent process dies."""
         try:
             while not self._finished():
                 for ready in wait([*self._listeners, *([] if parent is None else [parent])], _POLL_S):
@@ -132,10 +127,10 @@ class Server:
                     self._report_requests()
                 due = 0 < self._snapshot_s <= time.monotonic() - self._saved_at
                 if due and (self._saving is None or not self._saving.is_alive()):
-                    # In the background: meanwhile workers can connect.
+                    # Save in a background thread, so that the server keeps accepting connections.
                     self._saving = threading.Thread(target=self._save, name="gosgd-snapshot", daemon=True)
                     self._saving.start()
-            with contextlib.suppress(FileNotFoundError):  # the job directory may have been removed
+            with contextlib.suppress(FileNotFoundError):  # the shared-memory directory may have been removed
                 (self._directory.path / protocol.FINISHED).touch(mode=0o600)
         finally:
             for listener in self._listeners:
@@ -148,7 +143,7 @@ class Server:
     def _accept(self, listener: socket.socket) -> None:
         try:
             channel = SocketChannel(listener.accept()[0])
-        except OSError as error:  # too many open files: workers wait in the listener's queue
+        except OSError as error:  # out of file descriptors; workers wait in the listen backlog
             if not self._refusing:
                 _log.warning("parameter server: no worker can connect: %s", error)
             self._refusing = True
@@ -169,20 +164,23 @@ class Server:
                 return
             version = self._variable.version
             workers = sum(not self._variable.left[rank] for rank in self._clients)
-        waited = {rank: [waited for _, one, waited, _ in requests if one == rank] for _, rank, _, _ in requests}
-        figures = {
-            "per_second": {do: count / elapsed for do, count in sorted(Counter(do for do, *_ in requests).items())},
+        waited = {
+            rank: [waited for _, request_rank, waited, _ in requests if request_rank == rank]
+            for _, rank, _, _ in requests
+        }
+        metrics = {
+            "per_second": {op: count / elapsed for op, count in sorted(Counter(op for op, *_ in requests).items())},
             "waiting_s": {str(rank): {"mean": sum(w) / len(w), "max": max(w)} for rank, w in sorted(waited.items())},
             "busy": sum(busy for *_, busy in requests) / elapsed,
             "version": version,
             "workers": workers,
         }
         if self._simulated_seconds is not None:
-            figures["simulated_seconds"] = self._simulated_seconds
-        self._report(version, figures)
+            metrics["simulated_seconds"] = self._simulated_seconds
+        self._report(version, metrics)
 
     def _save(self) -> None:
-        """Write a snapshot to disk if w~ has changed since the last one."""
+        """Write a snapshot to disk if the central weights' version has changed since the last snapshot."""
         self._saved_at = time.monotonic()
         with self._lock:
             if self._folder is None or self._variable is None or self._variable.version == self._saved:
@@ -192,7 +190,7 @@ class Server:
         self._saved = snapshot.version
         snapshots.write(self._folder, snapshot)
 
-    # ---- members of the job
+    # ---- membership
 
     def _finished(self) -> bool:
         """Whether no worker is connected and none is expected."""
@@ -221,7 +219,7 @@ class Server:
         return {*(rank for rank in expected if not self._directory.given_up(rank)), *self._clients}
 
     def _gone(self, rank: int) -> bool:
-        """Whether a worker has left, perhaps while it could not reach this server, or is lost and not restarted."""
+        """Return whether a worker has left (even without notifying the server), or has failed permanently."""
         if self._variable is not None and self._variable.left[rank] == 1:
             return True
         count = self._members.generations()[rank]
@@ -229,7 +227,7 @@ class Server:
             return True
         return rank in self._lost and (self._ending or not self._restarts)
 
-    # ---- connections, each served by a thread of its own
+    # ---- per-connection threads
 
     def _serve(self, channel: SocketChannel) -> None:
         try:
@@ -248,41 +246,41 @@ class Server:
             client = self._register(channel, hello)
             while True:
                 message = channel.receive(client.buffer)
-                if answer := self._answer(client, message):
-                    channel.send(answer, client.buffer if message["do"] in protocol.ANSWERED_WITH_VECTOR else None)
+                if response := self._answer(client, message):
+                    channel.send(response, client.buffer if message["do"] in protocol.ANSWERED_WITH_VECTOR else None)
         except (EOFError, ConnectionError):
             grace_s = GRACE_S
         except OSError as error:
             grace_s = CUT_GRACE_S
             _log.warning("parameter server: lost a connection: %s", error)
         except Exception as error:
-            mistake = isinstance(error, UserError)
-            _log.warning("parameter server: rejected a worker: %s", error, exc_info=not mistake)
+            is_user_error = isinstance(error, UserError)
+            _log.warning("parameter server: rejected a worker: %s", error, exc_info=not is_user_error)
             with contextlib.suppress(OSError):
-                channel.send({"refused": str(error) or repr(error), "mistake": mistake})
+                channel.send({"refused": str(error) or repr(error), "mistake": is_user_error})
         with self._lock:
             for client in self._clients.values():
                 if client.channel is channel:
-                    away = channel.remote and not self._gone(client.member.rank)
-                    client.expires = time.monotonic() + (grace_s if away else 0.0)
+                    may_reconnect = channel.remote and not self._gone(client.member.rank)
+                    client.expires = time.monotonic() + (grace_s if may_reconnect else 0.0)
             channel.close()
             self._lock.notify_all()
 
     def _register(self, channel: SocketChannel, hello: dict[str, Any]) -> _Client:
-        """Register a connection, and tell the worker the number of its last request that was carried out."""
-        me, model = WorkerId(*hello["member"]), (hello["dimension"], hello["fingerprint"])
-        rank = me.rank
+        """Register a connection, and send the worker the id of its last applied request."""
+        worker_id, model = WorkerId(*hello["member"]), (hello["dimension"], hello["fingerprint"])
+        rank = worker_id.rank
         with self._lock:
-            self._check(me, model)
+            self._check(worker_id, model)
             while (client := self._clients.get(rank)) is not None and client.expires == math.inf:
-                client.channel.shut_down()  # its thread finishes the request that it has begun
+                client.channel.shut_down()  # the old connection's thread first finishes its current request
                 self._lock.wait()
-            if client is not None and client.member != me:
+            if client is not None and client.member != worker_id:
                 self._remove(client)
                 client = None
             if client is None:
                 path, dtype = self._directory.tensors / protocol.buffer(rank), getattr(torch, hello["dtype"])
-                client = _Client(me, model, map_vector(path, model[0], dtype), channel)
+                client = _Client(worker_id, model, map_vector(path, model[0], dtype), channel)
                 if channel.remote:
                     client.remote = RemoteWorker(self._directory, rank, client.buffer, model[1])
             client.channel, client.expires, self._clients[rank] = channel, math.inf, client
@@ -290,27 +288,23 @@ class Server:
             self._snapshot_s = hello["snapshot_s"]
             request, number = (0, 0) if self._variable is None else self._variable.last(rank)
             version = 0 if self._variable is None else self._variable.version
-        made = 0 < request == hello["request"]  # but its answer was lost: the buffer still holds the vector
-        channel.send({"request": request, "number": number, "version": version}, client.buffer if made else None)
+        was_applied = 0 < request == hello["request"]  # the response was lost, but its vector is still in the buffer
+        channel.send({"request": request, "number": number, "version": version}, client.buffer if was_applied else None)
         return client
 
-    def _check(self, me: WorkerId, model: tuple[int, int]) -> None:
-        """Check that a worker belongs to the job.
-
-        Raises:
-            UserError: it has another model, or another process has taken its place.
-        """
-        rank, known = me.rank, self._clients.get(me.rank)
+    def _check(self, worker_id: WorkerId, model: tuple[int, int]) -> None:
+        """Raise `UserError` if a worker has an invalid rank or a different model, or has been replaced."""
+        rank, existing = worker_id.rank, self._clients.get(worker_id.rank)
         if not 0 <= rank < self._directory.capacity:
             raise UserError(
                 f"got a connection from worker {rank}, expected a rank from 0 to {self._directory.capacity - 1}"
             )
-        if known is not None and me < known.member:
+        if existing is not None and worker_id < existing.member:
             raise UserError(
-                f"rejected a stale connection: process {me.generation} of worker {rank} has been replaced by process"
-                f" {known.member.generation} after a restart"
+                f"rejected a stale connection: process {worker_id.generation} of worker {rank} has been replaced by"
+                f" process {existing.member.generation} after a restart"
             )
-        others = [client.model for client in self._clients.values() if client is not known]
+        others = [client.model for client in self._clients.values() if client is not existing]
         if any(other != model for other in (others if self._variable is None else [self._variable.model])):
             raise UserError(
                 f"got a different model on worker {rank}, expected the same model on every worker (names, shapes,"
@@ -318,38 +312,42 @@ class Server:
             )
 
     def _answer(self, client: _Client, message: dict[str, Any]) -> dict[str, Any]:
-        """Carry out a request; returns the answer, empty if none is expected."""
-        arrived, do, rank = time.monotonic(), message["do"], client.member.rank
-        if do == "publish" and client.remote is not None:  # without the lock, so that no move waits for this copy
+        """Handle a request and return the response, which is empty for one-way requests."""
+        arrival_time, op, rank = time.monotonic(), message["do"], client.member.rank
+        if op == "publish" and client.remote is not None:  # outside the lock, so that this copy blocks no update
             client.remote.update(message["steps"], message["finished"])
             client.remote.publish(client.buffer, message["step"], message["job_step"])
             return {}
         with self._lock:
             start_time = time.monotonic()
-            if do == "join":
+            if op == "join":
                 self._wait_for_others(client, message)
             elif client.remote is not None:
                 client.remote.update(message["steps"], message["finished"])
-            answer = self._carry_out(client, do, message)
-            if do in _MEASURED:
-                self._requests.append((do, rank, start_time - arrived, time.monotonic() - start_time))
+            response = self._carry_out(client, op, message)
+            if op in _MEASURED:
+                self._requests.append((op, rank, start_time - arrival_time, time.monotonic() - start_time))
                 self._simulated_seconds = message.get("simulated_seconds")
-            if client.remote is not None and answer:
-                answer["others"] = self._steps(one for one in self._members.all_members() if one.rank != rank)
-                answer["phase"] = self._members.phase()
-        return answer
+            if client.remote is not None and response:
+                response["others"] = self._steps(
+                    worker_id for worker_id in self._members.all_members() if worker_id.rank != rank
+                )
+                response["phase"] = self._members.phase()
+        return response
 
-    def _carry_out(self, client: _Client, do: str, message: dict[str, Any]) -> dict[str, Any]:
+    def _carry_out(self, client: _Client, op: str, message: dict[str, Any]) -> dict[str, Any]:
         rank, buffer, variable = client.member.rank, client.buffer, self._variable
-        assert variable is not None, f"got {do!r} before 'join'"
-        number, answer = 0, dict[str, Any]()
-        match do:
+        assert variable is not None, f"got {op!r} before 'join'"
+        number, response = 0, dict[str, Any]()
+        match op:
             case "join":
                 variable.left[rank] = 0
                 buffer.copy_(variable.vector)
-                me = client.member if client.remote is None else client.remote.me
-                answer["job_step"] = self._job_step
-                answer["before"] = self._steps(WorkerId(rank, age) for age in range(me.generation))
+                worker_id = client.member if client.remote is None else client.remote.me
+                response["job_step"] = self._job_step
+                response["before"] = self._steps(
+                    WorkerId(rank, generation) for generation in range(worker_id.generation)
+                )
             case "elastic":
                 number = variable.elastic(buffer, message["alpha"], rank, message["request"])
             case "flush":
@@ -359,28 +357,28 @@ class Server:
             case "peek":
                 buffer.copy_(variable.vector)
             case "leave":
-                answer["last"] = all(map(self._gone, self._ranks() - {rank}))
-                if not (answer["last"] or message["only_last"]):  # the last one leaves when it disconnects
+                response["last"] = all(map(self._gone, self._ranks() - {rank}))
+                if not (response["last"] or message["only_last"]):  # the last worker leaves when it disconnects
                     variable.left[rank] = 1
             case "bye":
                 variable.left[rank] = 1
                 return {}
             case _:
                 raise UserError(
-                    f"the parameter server got the unknown request {do!r}; use the same gosgd version on all hosts"
+                    f"the parameter server got the unknown request {op!r}; use the same gosgd version on all hosts"
                 )
-        return answer | {"number": number, "version": variable.version}
+        return response | {"number": number, "version": variable.version}
 
-    def _steps(self, members: Iterable[WorkerId]) -> list[int]:
-        """Return the largest step count, the local steps made in this job, and those of the job that it continues."""
-        statuses = [self._members.status_of(member) for member in members]
+    def _steps(self, worker_ids: Iterable[WorkerId]) -> list[int]:
+        """Return [highest current step, total local steps in this job, total steps before the job was resumed]."""
+        statuses = [self._members.status_of(worker_id) for worker_id in worker_ids]
         step = max((status.step for status in statuses), default=0)
-        made = sum(status.process_steps for status in statuses)
+        local_steps = sum(status.process_steps for status in statuses)
         earlier = max((status.earlier_steps for status in statuses), default=0)
-        return [step, made, earlier]
+        return [step, local_steps, earlier]
 
     def _wait_for_others(self, client: _Client, message: dict[str, Any]) -> None:
-        """Wait for all founders, or until the time limit; then w~ starts with the newest vector."""
+        """Wait for all initial workers or a timeout, then initialize the central weights from the newest version."""
         client.offer = Snapshot(client.buffer, message["parameters"], message["version"], client.model[1])
         while self._variable is None:
             offers = {rank: other.offer for rank, other in self._clients.items() if other.offer is not None}
@@ -392,13 +390,13 @@ class Server:
                 continue
             if missing:
                 _log.warning("parameter server: starting without workers %s, which have not started", sorted(missing))
-                self._lost |= missing - {*self._clients}  # until they connect; others still send their vector
+                self._lost |= missing - {*self._clients}  # connected workers may still be uploading their weights
             rank, start = max(offers.items(), key=lambda offer: (offer[1].version, -offer[0]))
-            whose = f"worker {rank}'s vector"
-            kept = None if self._folder is None else snapshots.newest(self._folder, *client.model)
-            if kept is not None and kept.version > start.version:
-                start, whose, self._job_step = kept, "the newest snapshot", kept.job_step
+            source = f"worker {rank}'s vector"
+            saved_snapshot = None if self._folder is None else snapshots.newest(self._folder, *client.model)
+            if saved_snapshot is not None and saved_snapshot.version > start.version:
+                start, source, self._job_step = saved_snapshot, "the newest snapshot", saved_snapshot.job_step
             path = self._directory.tensors / protocol.VARIABLE
             self._variable = CentralVariable.create(path, start, self._directory.capacity)
-            _log.info("parameter server: starting with %s, version %d", whose, start.version)
+            _log.info("parameter server: starting with %s, version %d", source, start.version)
             self._lock.notify_all()

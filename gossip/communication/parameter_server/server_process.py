@@ -1,6 +1,6 @@
-"""Server process of the central variable. Its arguments are `JOB_DIRECTORY [SNAPSHOTS]`.
+"""Entry point of the parameter server process. Its arguments are `SHM_DIRECTORY [SNAPSHOT_DIRECTORY]`.
 
-`gosgd train` starts and restarts it; in other programs worker 0 does.
+`gosgd train` starts and restarts the server. Without that launcher, worker 0 does.
 """
 
 from __future__ import annotations
@@ -33,35 +33,34 @@ _SETTLED_S = 60.0
 _POLL_S = 0.05
 _LOCK = "central.lock"
 _LISTENER = "GOSGD_CENTRAL_LISTENER"
-"""Environment variable with the descriptor of the socket for workers of other hosts."""
+"""Environment variable that passes the file descriptor of the listening socket for remote workers."""
 
 _processes: list[subprocess.Popen[bytes]] = []
-"""Servers that this process has started; each ends with its job."""
+"""Server processes started by this process. Each exits when its job ends."""
 
 
 @atexit.register
 def _reap_servers() -> None:
-    """Reap the servers that have ended; otherwise Python warns that they are still running."""
+    """Reap exited servers, because Python would otherwise warn that they are still running."""
     for process in _processes:
         if process.poll() is not None:
-            process.communicate()  # closes its pipe
+            process.communicate()  # closes the stdin pipe
 
 
 def serve(
     job: str, supervised: bool, folder: Path | None = None, report: Callable[[int, dict[str, Any]], None] | None = None
 ) -> None:
-    """Serve the central variable until the workers have left, or after a signal until none is connected.
+    """Run the parameter server until all workers have left or, after a stop signal, have disconnected.
 
     Args:
-        supervised: whether a launcher restarts lost workers and ends this process; otherwise the end of standard input
-            ends it.
-        folder: of snapshots.
-        report: called with metrics.
+        supervised: whether a launcher restarts failed workers and stops the server. If False, EOF on stdin stops it.
+        folder: directory for on-disk snapshots.
+        report: callback for the server's metrics.
     """
     directory = ShmDirectory.open(job)
-    # The launcher and torchrun give each process one thread, with which a move of a large vector takes seconds.
+    # The launcher and torchrun limit each process to one thread, so updating a large model would take seconds.
     torch.set_num_threads(max(torch.get_num_threads(), usable_processors() // (directory.founders + 1)))
-    while not try_lock(directory.path / _LOCK):  # another server still runs
+    while not try_lock(directory.path / _LOCK):  # the previous server is still running
         time.sleep(_POLL_S)
     if (directory.path / protocol.FINISHED).exists():
         return
@@ -74,33 +73,33 @@ def serve(
 
 
 def listen(hosts: Hosts) -> socket.socket:
-    """A socket for workers of other hosts, whose address is written to the store.
+    """Open a listening socket for remote workers, and publish its address in the store.
 
-    It accepts connections on the interface of MASTER_ADDR, or on all if that cannot be determined.
+    The socket binds to the interface of MASTER_ADDR, or to all interfaces if that cannot be determined.
     """
     name = os.environ.get("MASTER_ADDR", "127.0.0.1")
     try:
-        family, _, _, _, where = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)[0]
-        here = str(where[0])
-        if (here == "::1" or here.startswith("127.")) and here != name:  # a host's name is often its loopback interface
+        family, _, _, _, sockaddr = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)[0]
+        ip = str(sockaddr[0])
+        if (ip == "::1" or ip.startswith("127.")) and ip != name:  # hostnames often resolve to loopback
             raise OSError
-        listener = socket.create_server((here, 0), family=family, backlog=128)
+        listener = socket.create_server((ip, 0), family=family, backlog=128)
     except OSError:
-        both = socket.has_dualstack_ipv6()
-        family = socket.AF_INET6 if both else socket.AF_INET
-        listener = socket.create_server(("", 0), family=family, backlog=128, dualstack_ipv6=both)
+        dual_stack = socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if dual_stack else socket.AF_INET
+        listener = socket.create_server(("", 0), family=family, backlog=128, dualstack_ipv6=dual_stack)
     hosts.put(protocol.ADDRESS, [name, listener.getsockname()[1]])
     return listener
 
 
 class ServerProcess:
-    """The server process of a job without a launcher: worker 0 starts it now, and restarts it if it dies.
+    """Lets worker 0 start the parameter server and restart it after a failure, in jobs without a launcher.
 
     Args:
-        command: arguments of the interpreter, before the job directory and the folder.
-        folder: of snapshots.
-        restarts: maximum number in a row; a server that has run for a minute resets the count.
-        hosts: of the job, if there are several.
+        command: Python interpreter arguments. The shared-memory directory and `folder` are appended.
+        folder: directory for on-disk snapshots.
+        restarts: maximum number of consecutive restarts. The count resets once a server has run for a minute.
+        hosts: the job's hosts, or None for a single-host job.
     """
 
     def __init__(
@@ -116,14 +115,14 @@ class ServerProcess:
         self.alive()
 
     def alive(self) -> bool:
-        """Whether a server runs; starts one if none does and restarts are left."""
+        """Start the server if it is not running. Returns False once the restart limit is exceeded."""
         if self._process is None:
-            if is_held(self._job.path / _LOCK):  # started by an earlier process of this worker, for other hosts
+            if is_held(self._job.path / _LOCK):  # a server from before this worker's restart still serves other hosts
                 return True
             if self._hosts is not None:
                 self._listener = listen(self._hosts)
                 self._environment[_LISTENER] = str(self._listener.fileno())
-            (self._job.path / protocol.FINISHED).unlink(missing_ok=True)  # all workers were lost, and w~ is still there
+            (self._job.path / protocol.FINISHED).unlink(missing_ok=True)  # the central weights outlive failed workers
         elif (code := self._process.poll()) is None:
             return True
         else:
@@ -136,7 +135,7 @@ class ServerProcess:
         self._process = subprocess.Popen(
             self._command,
             stdin=subprocess.PIPE,
-            start_new_session=True,  # Ctrl-C is for the workers; the server ends after them
+            start_new_session=True,  # shield the server from Ctrl-C, because it must outlive the workers
             env=self._environment,
             pass_fds=[] if self._listener is None else [self._listener.fileno()],
         )

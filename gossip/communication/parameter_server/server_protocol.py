@@ -1,9 +1,9 @@
-"""Connections between workers and the server of the central variable: addresses, authentication, messages.
+"""Wire protocol between workers and the parameter server: addresses, authentication and messages.
 
-A message is a JSON object. On one host vectors are handed over in shared memory; between hosts they follow the message.
+A message is a JSON object. Vectors are passed in shared memory within a host, and follow the message between hosts.
 
-Requests are numbered. The server stores the number of each worker's last request together with w~, in one step. A
-worker that connects again receives this number, and repeats its request only if the move was not made.
+Requests are numbered. The server commits each worker's last request id atomically with the central weights. A
+reconnecting worker receives this id, and resends its request only if the request was not applied.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from torch import Tensor
 from gosgd.utils.errors import UserError
 
 SOCKET, KEY, VARIABLE, FINISHED = "central.socket", "central.key", "central.variable", "central.finished"
-"""Files in the job directory: for connections of local workers, with their key, with w~, and at the end of the job."""
+"""Files in the shared-memory directory: Unix socket, authentication key, central weights and end-of-job marker."""
 ADDRESS = "central"
-"""Record in the store with the server's address for workers of other hosts."""
+"""Store key under which remote workers find the server's address."""
 ANSWERED_WITH_VECTOR = ("join", "elastic", "fetch", "peek")
-_LONGEST_PATH = 107  # bytes of a Unix socket's path
+_LONGEST_PATH = 107  # maximum length of a Unix socket path, in bytes
 _LONGEST_MESSAGE = 1 << 16
 HANDSHAKE_S = 10.0
 _ANY_JOB = "gosgd-" + "0" * 24
-# Keepalive probes detect a cut connection within 10 s.
+# Keepalive probes detect a broken connection within 10 s.
 _SOCKET_OPTIONS = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 3),
@@ -45,37 +45,27 @@ _SOCKET_OPTIONS = (
 
 
 class ServerLostError(RuntimeError):
-    """The central variable has no server, and none will start again."""
+    """The parameter server is down and will not be restarted."""
 
 
 class SocketChannel:
-    """One end of a connection, used by one thread at a time.
+    """One end of a worker-server connection. Takes ownership of the socket, and is used by one thread at a time."""
 
-    Args:
-        connected: the socket; closed with this object.
-
-    Attributes:
-        remote: whether the other end is on another host.
-    """
-
-    def __init__(self, connected: socket.socket) -> None:
-        connected.settimeout(None)
-        self.remote = connected.family != socket.AF_UNIX
+    def __init__(self, sock: socket.socket) -> None:
+        sock.settimeout(None)
+        self.remote = sock.family != socket.AF_UNIX
         for option in _SOCKET_OPTIONS if self.remote else ():
-            connected.setsockopt(*option)
-        self._connection = Connection(connected.detach())
+            sock.setsockopt(*option)
+        self._connection = Connection(sock.detach())
 
     def authenticate_worker(self, key: bytes) -> dict[str, Any]:
-        """Verify that the worker at the other end has the job's key, and prove the same to it.
-
-        Returns:
-            Its first message.
+        """Perform the server side of mutual authentication, and return the worker's first message.
 
         Raises:
-            AuthenticationError: the worker has another key.
-            OSError: it did not answer in time.
+            AuthenticationError: the worker has a different key.
+            OSError: the handshake timed out.
         """
-        timer = threading.Timer(HANDSHAKE_S, self.shut_down)  # of the whole handshake, however slowly bytes arrive
+        timer = threading.Timer(HANDSHAKE_S, self.shut_down)  # bounds the whole handshake, even if bytes trickle in
         timer.daemon = True
         timer.start()
         try:
@@ -86,11 +76,7 @@ class SocketChannel:
             timer.cancel()
 
     def authenticate(self, key: bytes, message: dict[str, Any]) -> None:
-        """The worker's part of `authenticate_worker`.
-
-        Raises:
-            UserError: the server has another key.
-        """
+        """Perform the worker side of mutual authentication, then send `message`. A key mismatch raises `UserError`."""
         try:
             answer_challenge(self._connection, key)
             deliver_challenge(self._connection, key)
@@ -101,54 +87,53 @@ class SocketChannel:
         self.send(message)
 
     def send(self, message: Mapping[str, Any], vector: Tensor | None = None) -> None:
-        """Send a message, and `vector` [D] where the other end does not share its memory."""
-        rest = _bytes(vector) if vector is not None and self.remote else memoryview(b"")
-        self._connection.send_bytes(json.dumps({**message, "bytes": len(rest)}).encode())
-        while rest:
-            rest = rest[os.write(self._connection.fileno(), rest) :]
+        """Send a message. `vector` is sent only to a remote peer, because a local peer reads it from shared memory."""
+        remaining = _bytes(vector) if vector is not None and self.remote else memoryview(b"")
+        self._connection.send_bytes(json.dumps({**message, "bytes": len(remaining)}).encode())
+        while remaining:
+            remaining = remaining[os.write(self._connection.fileno(), remaining) :]
 
     def receive(self, vector: Tensor | None = None) -> dict[str, Any]:
-        """Receive a message; a vector that follows it is written to `vector` [D].
+        """Receive a message, and read its tensor payload, if any, into `vector`.
 
         Raises:
             EOFError: the other end has closed the connection.
             OSError: the connection is lost, or the message is too long.
-            UserError: it is not a message, or its vector does not fit.
+            UserError: the message is malformed, or its payload has the wrong size.
         """
         message = json.loads(self._connection.recv_bytes(_LONGEST_MESSAGE))
-        place = memoryview(b"") if vector is None else _bytes(vector)
-        if not isinstance(message, dict) or message.get("bytes") not in (0, len(place)):
+        destination = memoryview(b"") if vector is None else _bytes(vector)
+        if not isinstance(message, dict) or message.get("bytes") not in (0, len(destination)):
             raise UserError(
                 f"invalid parameter server message {str(message)[:100]}: expected either no vector or a vector of"
-                f" {len(place):,} bytes"
+                f" {len(destination):,} bytes"
             )
-        rest = place[: message.pop("bytes")]
-        while rest:
-            count = os.readv(self._connection.fileno(), [rest])
+        remaining = destination[: message.pop("bytes")]
+        while remaining:
+            count = os.readv(self._connection.fileno(), [remaining])
             if not count:
                 raise EOFError("the connection was closed in the middle of a vector")
-            rest = rest[count:]
+            remaining = remaining[count:]
         return message
 
     def poll(self, timeout_s: float = 0.0) -> bool:
-        """Whether a message, or the end of the connection, arrives within this time."""
+        """Return whether a message or EOF arrives within the timeout."""
         return self._connection.poll(timeout_s)
 
     def shut_down(self) -> None:
         """Interrupt the thread that uses this connection."""
         with (
-            contextlib.suppress(OSError),  # it has ended by itself
-            socket.socket(fileno=os.dup(self._connection.fileno())) as connected,
+            contextlib.suppress(OSError),  # the connection is already closed
+            socket.socket(fileno=os.dup(self._connection.fileno())) as sock,
         ):
-            connected.shutdown(socket.SHUT_RDWR)
+            sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        """Close the connection."""
         self._connection.close()
 
 
 def buffer(rank: int) -> str:
-    """File in the job directory in which a worker and the server hand over vectors."""
+    """Return the name of the shared-memory file through which a worker and the server pass vectors."""
     return f"central-{rank}.buffer"
 
 
@@ -157,7 +142,7 @@ def _bytes(vector: Tensor) -> memoryview:
 
 
 def listen(path: Path) -> socket.socket:
-    """A socket for workers of this host, which only their user can reach."""
+    """Open a Unix socket for local workers, accessible only to the current user."""
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(path))
@@ -167,11 +152,7 @@ def listen(path: Path) -> socket.socket:
 
 
 def check_socket_path(root: Path) -> None:
-    """Check that the path of a socket in a job directory under `root` is not too long.
-
-    Raises:
-        UserError: it is.
-    """
+    """Raise `UserError` if a job's socket under `root` would exceed the length limit for Unix socket paths."""
     length = len(os.fsencode(root / _ANY_JOB / SOCKET))
     if length > _LONGEST_PATH:
         raise UserError(

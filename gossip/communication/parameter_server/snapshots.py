@@ -1,7 +1,7 @@
-"""Snapshots of the central variable on disk, from which a later job can continue.
+"""On-disk snapshots of the central weights, for resuming a job.
 
-Each is one file, `version-V.safetensors`, with a checksum; the newest two are kept. V is the number of moves, not the
-version of the format. Format 1 has one file for each part of the vector, in the folders `part-I-of-N`.
+A snapshot is a checksummed file, `version-V.safetensors`, where V counts mixing operations (it is not the format
+version). The newest two are kept. Format 1 splits the vector across one file per `part-I-of-N` directory.
 """
 
 from __future__ import annotations
@@ -34,26 +34,22 @@ def write(folder: Path, snapshot: Snapshot) -> None:
     metadata = {name: str(value) for name, value in snapshot._asdict().items() if name != "vector"}
     metadata |= {"format": SNAPSHOT.label, "checksum": _checksum(snapshot.vector)}
     path = folder / f"version-{snapshot.version:012d}.safetensors"
-    for draft in folder.glob(".version-*"):  # left by a server that was killed while writing; only one server runs
-        draft.unlink(missing_ok=True)
+    for temp_path in folder.glob(".version-*"):  # left by a server that was killed while writing; only one server runs
+        temp_path.unlink(missing_ok=True)
     try:
-        write_atomically(path, lambda draft: save_file({"vector": snapshot.vector}, str(draft), metadata))
+        write_atomically(path, lambda temp_path: save_file({"vector": snapshot.vector}, str(temp_path), metadata))
     except (OSError, SafetensorError) as error:
         _log.warning("parameter server: could not write the snapshot after %d updates: %s", snapshot.version, error)
         return
-    # By age, not by version: a job may have continued from an earlier version. The new file stays even if the clock
-    # was set back since the others were written.
+    # Prune by modification time rather than version, because a job may have resumed from an older version. Always keep
+    # the new file, in case the system clock was set back.
     others = [other for _, other in _found(folder) if other != path]
     for old in sorted(others, key=lambda other: other.stat().st_mtime_ns)[: 1 - KEPT]:
         old.unlink(missing_ok=True)
 
 
 def check_versions(folder: Path) -> None:
-    """Check that no later release has written a snapshot in this folder.
-
-    Raises:
-        NewerFormatError: a snapshot has a newer format.
-    """
+    """Raise `NewerFormatError` if a newer gosgd release wrote any snapshot in this directory."""
     for path in sorted(folder.glob("**/version-*.safetensors")):
         try:
             with safe_open(path, framework="pt") as file:
@@ -65,26 +61,26 @@ def check_versions(folder: Path) -> None:
 
 
 def newest(folder: Path, dimension: int, fingerprint: int) -> Snapshot | None:
-    """The newest snapshot of this model; None if there is none. Damaged files are logged and skipped.
+    """Load the newest snapshot of this model, or return None. Corrupt files are logged and skipped.
 
     Raises:
-        NewerFormatError: a snapshot has a newer format. Even if it is not the newest one, `write` would remove it.
+        NewerFormatError: any snapshot has a newer format. Ignoring that file would let `write` delete it.
     """
     check_versions(folder)
-    if _found(folder):  # a later job has written them than any of format 1, even if it has counted fewer moves
+    if _found(folder):  # single-file snapshots are more recent than format 1, even if their version is lower
         return _newest_file(folder, dimension, fingerprint)
-    found = []
+    candidates = []
     for path in sorted(folder.glob("part-*")):
         if match := _FIRST_PART.fullmatch(path.name):
-            found.append(_joined_parts(folder, int(match[1]), dimension, fingerprint))
-    return max(filter(None, found), key=lambda snapshot: snapshot.version, default=None)
+            candidates.append(_joined_parts(folder, int(match[1]), dimension, fingerprint))
+    return max(filter(None, candidates), key=lambda snapshot: snapshot.version, default=None)
 
 
-def _joined_parts(folder: Path, count: int, dimension: int, fingerprint: int) -> Snapshot | None:
-    """The snapshot of format 1 that consists of the newest file of each part. It is as old as its oldest part."""
+def _joined_parts(folder: Path, count: int, numel: int, fingerprint: int) -> Snapshot | None:
+    """Assemble a format 1 snapshot from the newest file of each part. The oldest part determines its version."""
     parts = []
     for index in range(count):
-        part = _newest_file(folder / f"part-{index}-of-{count}", dimension, fingerprint)
+        part = _newest_file(folder / f"part-{index}-of-{count}", numel, fingerprint)
         if part is None:
             _log.warning(
                 "skipping the parameter server snapshot in %s: part %d of %d is missing or unusable",
@@ -99,15 +95,15 @@ def _joined_parts(folder: Path, count: int, dimension: int, fingerprint: int) ->
     return Snapshot(vector, parameters, min(part.version for part in parts), fingerprint)
 
 
-def _newest_file(folder: Path, dimension: int, fingerprint: int) -> Snapshot | None:
+def _newest_file(folder: Path, numel: int, fingerprint: int) -> Snapshot | None:
     for version, path in _found(folder):
         try:
-            snapshot, whole_dimension = _read(path)
-            if (whole_dimension, snapshot.fingerprint) != (dimension, fingerprint):
+            snapshot, total_numel = _read(path)
+            if (total_numel, snapshot.fingerprint) != (numel, fingerprint):
                 raise UserError("the snapshot belongs to a different model")
             if snapshot.version != version:
                 raise UserError(f"it holds version {snapshot.version}")
-        except Exception as error:  # damaged bytes cause errors of any kind
+        except Exception as error:  # a corrupt file can raise any exception type
             _log.warning("snapshot %s is skipped: %s", path, str(error).partition("\n")[0])
             continue
         return snapshot
@@ -115,7 +111,7 @@ def _newest_file(folder: Path, dimension: int, fingerprint: int) -> Snapshot | N
 
 
 def _read(path: Path) -> tuple[Snapshot, int]:
-    """The content of a file, and the length of the whole vector, of which format 1 may hold a part."""
+    """Return a file's snapshot and the full model's element count, since a format 1 file may hold only a part."""
     with safe_open(path, framework="pt") as file:
         metadata: dict[str, Any] = file.metadata() or {}
         format_version = SNAPSHOT.check_label(path, metadata.get("format"))
@@ -123,14 +119,14 @@ def _read(path: Path) -> tuple[Snapshot, int]:
     if metadata.get("checksum") != _checksum(vector):
         raise UserError("its checksum is wrong")
     if format_version == 1:
-        dimension, fingerprint = json.loads(metadata["model"])
-        return Snapshot(vector, int(metadata["weights"]), int(metadata["version"]), fingerprint), dimension
+        numel, fingerprint = json.loads(metadata["model"])
+        return Snapshot(vector, int(metadata["weights"]), int(metadata["version"]), fingerprint), numel
     numbers = (int(metadata.get(name, 0)) for name in ("parameters", "version", "fingerprint", "job_step"))
     return Snapshot(vector, *numbers), len(vector)
 
 
 def _found(folder: Path) -> list[tuple[int, Path]]:
-    """(version, path), the newest first."""
+    """Return (version, path) for each snapshot file, highest version first."""
     if not folder.is_dir():
         return []
     matches = [(_NAME.fullmatch(path.name), path) for path in folder.iterdir()]

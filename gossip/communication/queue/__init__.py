@@ -1,1 +1,1 @@
-"""Message queue of GoSGD: protocol, mass, choice of peers, joining and leaving."""
+"""Building blocks for asynchronous messaging: peer tracking, push-sum mass, weight copies and byte channels."""

@@ -1,10 +1,10 @@
-"""Channels: records of any length from one worker to another, each delivered once and in order, without waiting.
+"""Non-blocking channels that deliver variable-length records between workers, in order and exactly once.
 
-A channel uses the lanes and slots of the message queue (protocol.py). Its bytes are cut into *fragments* of at most one
-slot, which take the lanes in turn. Each lane holds one unread fragment. The receiver copies a fragment before it
-acknowledges it, and puts fragments that have overtaken each other back in order.
+A channel uses the same mailboxes and slots as GoSGD's message queue. The byte stream is split into fragments of at most
+one slot, which are assigned to the mailboxes round-robin. Each mailbox holds one unread fragment. The receiver copies a
+fragment before acknowledging it, and reorders fragments that arrive out of order.
 
-If the sender ends, the receiver has the first records of the channel, and never a part of one.
+If the sender exits, the receiver gets a prefix of the records, and never a partial record.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from gosgd.gossip.communication.transports.base import Slot, Transport
 from gosgd.gossip.communication.transports.vector_layout import with_length
 
 Bytes = Any
-"""Any object with the buffer protocol and one dimension of bytes."""
+"""Any one-dimensional byte array that supports the buffer protocol."""
 _LENGTH = struct.Struct("<Q")
 _TIMED_FRAGMENTS = 9
 
@@ -39,16 +39,16 @@ class _Unread(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Channel(KnownPeer):
-    """Another worker, and the two channels between it and this one.
+    """State of the bidirectional channel to one peer.
 
     Attributes:
-        unsent: bytes that are not in a slot yet, each with the event after which they are complete.
-        offset: number of bytes at the beginning of `unsent` that have been sent.
-        fragments_sent, fragments_received: numbers so far. The second does not include `early`.
-        unread: the fragments that the peer has not acknowledged, by lane.
-        early: fragments that have arrived before an earlier one, by number.
-        received: bytes that have arrived in order and are no whole record yet.
-        seconds_per_byte: at which recent fragments from another host have arrived.
+        unsent: buffers not yet copied into a slot, each with the GPU event that marks its data as ready.
+        offset: number of bytes already sent from the first buffer in `unsent`.
+        fragments_received: number of fragments received in order, which excludes `early`.
+        unread: unacknowledged fragments, by mailbox.
+        early: fragments that arrived out of order, by fragment number.
+        received: reassembled bytes that do not form a complete record yet.
+        seconds_per_byte: inverse throughput of recent fragments, if the peer is remote.
     """
 
     unsent: deque[tuple[Bytes, Event | None]] = field(default_factory=deque)
@@ -66,25 +66,21 @@ class Channel(KnownPeer):
         return not self.unsent and not self.unread
 
     def has_read(self, fragments: int) -> bool:
-        """Return whether the peer has acknowledged the first fragments, which have been sent."""
+        """Return whether the peer has acknowledged the first `fragments` fragments, which must already be sent."""
         return all(fragment.number >= fragments for fragment in self.unread.values())
 
     def send(self, parts: Sequence[Bytes], ready: Event | None = None) -> None:
-        """Append a record that consists of `parts`. They are not copied now, and must not change after `ready`."""
+        """Enqueue `parts` as one record. They are copied lazily, so they must not change after the `ready` event."""
         self.unsent.append((_LENGTH.pack(sum(map(len, parts))), ready))
         self.unsent.extend((part, None) for part in parts)
 
 
 class Channels(Peers[Channel]):
-    """One worker's end of the channels between it and all others.
+    """A worker's channels to all of its peers.
 
     Args:
-        slot_bytes: size of a slot.
-        deliver: is called with the sender and each record that has arrived.
-        timed_bytes: size from which a fragment says how fast the link is. Smaller ones only show its latency.
-
-    Attributes:
-        sent_bytes, received_bytes: of all fragments so far.
+        deliver: called with the sender and the record whenever a complete record arrives.
+        timed_bytes: minimum fragment size for bandwidth measurements, since latency dominates smaller fragments.
     """
 
     def __init__(
@@ -96,8 +92,8 @@ class Channels(Peers[Channel]):
         self._timed_bytes = timed_bytes
         self._writer = MailboxWriter(transport.words, self._mailboxes)
         self._fence = load_fence()
-        own_lanes = (self._mailboxes.of(transport.me.rank, mailbox) for mailbox in range(transport.blocks))
-        self._inboxes = [*map(control_block.announcement, own_lanes)]
+        inbox_indices = (self._mailboxes.of(transport.me.rank, mailbox) for mailbox in range(transport.blocks))
+        self._inboxes = [*map(control_block.announcement, inbox_indices)]
         self._undiscarded = transport.ended_predecessors()
         self.sent_bytes = 0
         self.received_bytes = 0
@@ -105,9 +101,9 @@ class Channels(Peers[Channel]):
     # ---- sending
 
     def flush(self, peer: Channel) -> None:
-        """Announce as many fragments to a peer as its lanes and the free slots allow."""
+        """Send as many fragments to a peer as the free mailboxes and slots allow."""
         while peer.unsent:
-            earlier, mailbox = divmod(peer.fragments_sent, self.transport.blocks)
+            previous_sequence, mailbox = divmod(peer.fragments_sent, self.transport.blocks)
             if mailbox in peer.unread or not _is_ready(peer.unsent[0][1]):
                 return
             slot = self._free_slot()
@@ -121,10 +117,10 @@ class Channels(Peers[Channel]):
             peer.unread[mailbox] = _Unread(peer.fragments_sent, slot)
             peer.fragments_sent += 1
             self.sent_bytes += length
-            self._writer.announce(peer.member, mailbox, earlier + 1, Details(length, 0, location), 0)
+            self._writer.announce(peer.member, mailbox, previous_sequence + 1, Details(length, 0, location), 0)
 
     def _free_slot(self) -> int | None:
-        """Return a slot without an unread fragment. If there is none, one is added for a later call."""
+        """Return the index of a free slot. If all are in use, start allocating another slot and return None."""
         occupied = {fragment.slot for peer in self.peers for fragment in peer.unread.values()}
         slot = next((slot for slot in range(self.transport.slots()) if slot not in occupied), None)
         if slot is None:
@@ -133,12 +129,12 @@ class Channels(Peers[Channel]):
 
     def _take_fragment(self, peer: Channel) -> list[memoryview]:
         parts = []
-        room = self._slot_bytes
-        while room and peer.unsent and _is_ready(peer.unsent[0][1]):
+        free_bytes = self._slot_bytes
+        while free_bytes and peer.unsent and _is_ready(peer.unsent[0][1]):
             data = peer.unsent[0][0]
-            part = memoryview(data)[peer.offset : peer.offset + room]
+            part = memoryview(data)[peer.offset : peer.offset + free_bytes]
             parts.append(part)
-            room -= len(part)
+            free_bytes -= len(part)
             peer.offset += len(part)
             if peer.offset == len(data):
                 peer.unsent.popleft()
@@ -155,7 +151,7 @@ class Channels(Peers[Channel]):
     # ---- receiving
 
     def poll(self) -> None:
-        """Deliver the records that have arrived, and free the slots of acknowledged fragments. This never waits."""
+        """Deliver received records and free the slots of acknowledged fragments, without blocking."""
         for peer in self.peers:
             if peer.valid and self.transport.readable(peer.member):
                 self._receive(peer)
@@ -186,44 +182,44 @@ class Channels(Peers[Channel]):
             self._deliver(peer, record)
 
     def _receive_fragment(self, peer: Channel, mailbox: int, announcement: Announcement) -> None:
-        me = self.transport.me
-        if announcement.generation != me.generation:
+        worker_id = self.transport.me
+        if announcement.generation != worker_id.generation:
             return
         self._fence()
         sequence = announcement.sequence
-        details = peer.mailboxes.details(me.rank, mailbox, sequence)
+        details = peer.mailboxes.details(worker_id.rank, mailbox, sequence)
         length = details.shares
         try:
             slot = self.transport.slot(peer.member, details.location)
-        except FileNotFoundError:  # the sender has ended, and another worker has freed its slots
+        except FileNotFoundError:  # the sender has exited, and another worker has freed its slots
             return
         peer.early[(sequence - 1) * self.transport.blocks + mailbox] = self._read(slot, length)
         self.received_bytes += length
-        if length >= self._timed_bytes and (seconds := peer.mailboxes.transfer_s(me.rank, mailbox)):
+        if length >= self._timed_bytes and (seconds := peer.mailboxes.transfer_s(worker_id.rank, mailbox)):
             peer.seconds_per_byte.append(seconds / length)
         self._writer.acknowledge(peer.member, mailbox, sequence, 0, sequence)
 
     def _read(self, slot: Slot, length: int) -> bytes:
         return bytes(slot.numpy().data[:length])
 
-    # ---- workers that have ended
+    # ---- exited workers
 
     def remove_dead(self) -> list[WorkerId]:
-        """Remove the peers that have left or are proven dead, after reading their last fragments, and return them."""
-        gone = [peer for peer in self.peers if self._gone(peer)]
-        for peer in gone:
+        """Remove and return the peers that have left or died, after reading their last fragments."""
+        exited = [peer for peer in self.peers if self._gone(peer)]
+        for peer in exited:
             if peer.valid:
                 self._receive(peer)
             self._undiscarded.append(peer.member)
-        if gone:
-            self._set_peers([peer for peer in self.peers if peer not in gone])
+        if exited:
+            self._set_peers([peer for peer in self.peers if peer not in exited])
         while self._undiscarded:
             self.transport.discard(self._undiscarded.pop())
-        return [peer.member for peer in gone]
+        return [peer.member for peer in exited]
 
 
 def seconds_per_byte(peers: Iterable[Channel]) -> float:
-    """Return how slowly bytes have lately arrived from the slowest of some peers. It is 0 within a host."""
+    """Return the slowest peer's median transfer time per byte, or 0 if all peers are on this host."""
     return max((statistics.median(peer.seconds_per_byte) for peer in peers if peer.seconds_per_byte), default=0.0)
 
 

@@ -1,9 +1,8 @@
 """Callbacks that run in order once the GPU has completed the work before them.
 
-On a GPU a call only enqueues a copy or a merge, and the host does not wait for it. A callback stores the control words
-once the GPU has completed the operation. Callbacks run in the order of the operations. So the control words pass
-through the same states as on a CPU, only later: mass that a merge brings is never passed on before the message is
-acknowledged.
+On a GPU, copies and merges are only enqueued, and the host does not wait for them. A callback updates the control block
+once the operation completes. Callbacks run in submission order, so the control block goes through the same states as on
+a CPU, only later. In particular, mass received in a merge is never forwarded before that message is acknowledged.
 """
 
 from __future__ import annotations
@@ -15,10 +14,10 @@ from torch import Event
 
 
 class CompletionQueue:
-    """Events and the callbacks that wait for them, oldest first.
+    """FIFO queue of GPU events and their completion callbacks.
 
     Args:
-        blocking: whether to wait for each event at once, so that the speed of the GPU has no effect on the order.
+        blocking: synchronize on each event immediately, so that GPU timing cannot affect the message order.
     """
 
     def __init__(self, blocking: bool = False) -> None:
@@ -26,7 +25,7 @@ class CompletionQueue:
         self.waiting: deque[tuple[Event | None, Callable[[], None]]] = deque()
 
     def add(self, event: Event | None, callback: Callable[[], None]) -> None:
-        """Call `callback` after an event and after all earlier callbacks; at once if there is nothing to wait for."""
+        """Run `callback` after `event` and all earlier callbacks, or immediately if nothing is pending."""
         if event is None and not self.waiting:
             callback()
         else:
@@ -35,7 +34,7 @@ class CompletionQueue:
                 self.finish()
 
     def run_completed(self) -> None:
-        """Run the callbacks whose events the device has reached; never waits."""
+        """Run the callbacks whose events have completed, without blocking."""
         while self.waiting and ((event := self.waiting[0][0]) is None or event.query()):
             self.waiting.popleft()[1]()
 

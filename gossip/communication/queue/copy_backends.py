@@ -1,8 +1,8 @@
-"""Copies and merges on the device of the weights: immediate on the CPU, on streams of a GPU.
+"""Device backends for message copies: synchronous on the CPU, and asynchronous on GPU streams.
 
-On a GPU a message takes four steps. The sender copies the snapshot on a separate stream, after all earlier work on the
-weights, and announces the message when the copy has completed. The receiver merges it on the compute stream, and
-acknowledges it when the merge has completed. The host waits for none of these steps.
+On a GPU, the sender copies its weights on a side stream, after all earlier work on them, and announces the message once
+the copy completes. The receiver merges the message on the compute stream, and acknowledges it once the merge completes.
+The host never blocks on any of these stages.
 """
 
 from __future__ import annotations
@@ -21,77 +21,73 @@ from gosgd.gossip.communication.transports.cuda_driver import Driver, DriverErro
 
 _log = logging.getLogger("gosgd")
 TRANSIT_STEPS = 3
-"""Steps from a push between GPUs until the sender knows of the merge: one each for the copy, the receiver's next
-update, and the merge."""
+"""Round-trip time of a GPU message in steps: one each for the copy, the receiver's next update, and the merge."""
 _SNAPSHOTS, _MESSAGES = 1, 2
-"""Numbers of the streams for snapshots of the weights, and for messages from host memory."""
+"""Indices of the side streams for outgoing weight copies and for incoming host-to-device copies."""
 _CPU_PIECE = 1 << 16
-"""With pieces of this many elements, all passes but the first read from the cache of a core."""
+"""CPU chunk size in elements, small enough that a chunk stays in the core's cache between passes."""
 _GPU_PIECE = 1 << 21
-"""On a GPU, smaller pieces need more kernels, and larger ones more memory."""
+"""GPU chunk size in elements. Smaller chunks need more kernel launches, and larger chunks need more memory."""
 
 
 def piece_size(vector: Tensor) -> int:
-    """Number of elements of a vector that a conversion processes at a time."""
+    """Return the chunk size, in elements, for dtype conversion and quantization of a vector."""
     return min(len(vector), _CPU_PIECE if vector.device.type == "cpu" else _GPU_PIECE)
 
 
 class CopyBackend:
-    """Copies weights on their device. This one is for the CPU: every copy is complete when the call returns."""
+    """Copies weights to and from message buffers. This base class is the synchronous CPU implementation."""
 
     asynchronous = False
-    """Whether the device executes a request later, while the host goes on."""
+    """Whether operations run asynchronously with respect to the host."""
 
     def snapshot(self, slot: Tensor, vector: Tensor, parameters: int) -> Event | None:
-        """Copy weights into a slot of the same length, as they are after all work requested before.
+        """Copy the weights into a slot of the same length, after all previously enqueued work.
 
         Args:
-            parameters: number of elements that only an optimizer or a merge changes; the forward pass may change the
-                others (statistics of batch normalization).
+            parameters: number of leading elements that only the optimizer or a merge modifies. The rest are buffers,
+                such as BatchNorm statistics, which the forward pass may modify.
 
         Returns:
-            The event after the copy; None if it is complete.
+            The completion event, or None if the copy has already completed.
         """
         slot.copy_(vector)
         return None
 
     def compute_into(self, slot: Tensor, compute: Callable[[Tensor], None]) -> Event | None:
-        """Fill a slot with a message that is computed from the weights, before any later work changes them.
+        """Compute a message from the weights and store it in a slot, before later work can modify the weights.
 
         Args:
-            compute: writes the message into a tensor like the slot, which is on the device of the weights.
+            compute: writes the message into a tensor that is shaped like the slot and is on the weights' device.
 
         Returns:
-            The event after which the slot is filled; None if it is.
+            The completion event, or None if the slot is already filled.
         """
         compute(slot)
         return None
 
     def fetch(self, slot: Tensor) -> Tensor:
-        """The content of a slot on the device of the weights; valid until the next call."""
+        """Return a slot's contents on the weights' device. The result is valid until the next call."""
         return slot
 
     def record(self) -> Event | None:
-        """The event after all work requested so far; None if it is complete."""
+        """Record an event after all work enqueued so far. Returns None on a synchronous backend."""
         return None
 
     def protect_snapshot(self) -> None:
-        """Let all later work wait until the snapshot is complete; called before the weights change."""
+        """Make later work wait for the pending weight copy. Call this before modifying the weights."""
 
     def end_step(self) -> None:
-        """Mark the end of a step, after its update and its messages."""
+        """Mark the end of a step, after the optimizer update and the message operations."""
 
     def wait_for_last_step(self) -> None:
-        """Wait until the device has reached the last `end_step`. Call it when the next step has been requested."""
+        """Block until the device reaches the last `end_step`. Call this after enqueuing the next step."""
 
 
 class PageLocks:
-    """Page-locks host memory that a GPU copies to or from, so that it does so without the processor.
+    """Pins host memory, so that copies to and from the GPU are asynchronous.
 
-    Locking takes up to a second per gigabyte, so threads do it; until then copies block the host.
-
-    Args:
-        device: the GPU.
+    Pinning takes up to a second per gigabyte, so it runs in background threads. Until then, copies block the host.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -101,28 +97,28 @@ class PageLocks:
         self._failed = False
 
     def request(self, tensor: Tensor) -> None:
-        """Lock the memory of a tensor soon, until it is released."""
+        """Pin a tensor's storage in the background. It stays pinned until the tensor is freed."""
         start = tensor.untyped_storage().data_ptr()
         if start not in self._known:
             self._known.add(start)
-            whole = tensor if tensor._base is None else tensor._base
-            threading.Thread(target=self._lock, args=(whole, start), name="gosgd-page-lock", daemon=True).start()
+            base = tensor if tensor._base is None else tensor._base
+            threading.Thread(target=self._lock, args=(base, start), name="gosgd-page-lock", daemon=True).start()
 
-    def _lock(self, whole: Tensor, start: int) -> None:
+    def _lock(self, base: Tensor, start: int) -> None:
         try:
-            locked = self._register(start, whole.untyped_storage().nbytes())
+            locked = self._register(start, base.untyped_storage().nbytes())
         except DriverError as error:
             if not self._failed:
                 self._failed = True
                 _log.warning("host memory cannot be pinned, so message copies will block the CPU: %s", error)
             return
-        # Other memory may be mapped at the same address later.
-        weakref.finalize(whole, self._unlock, start, locked).atexit = False
+        # Unpin when the tensor is freed, because its address may be reused.
+        weakref.finalize(base, self._unlock, start, locked).atexit = False
 
     def _unlock(self, start: int, locked: bool) -> None:
         self._known.discard(start)
         if locked:
-            with contextlib.suppress(DriverError):  # the context may be gone at the end of the process
+            with contextlib.suppress(DriverError):  # the CUDA context may already be destroyed at exit
                 self._unregister(start)
 
     def _register(self, start: int, size: int) -> bool:
@@ -136,11 +132,7 @@ class PageLocks:
 
 
 class Streams:
-    """The stream that computes (number 0) and two for copies.
-
-    Args:
-        device: the GPU, or another accelerator.
-    """
+    """An accelerator's compute stream (index 0) and two side streams for copies (indices 1 and 2)."""
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
@@ -148,11 +140,7 @@ class Streams:
         self._sides: list[Any] = [torch.Stream(device), torch.Stream(device)]
 
     def copy(self, to: Tensor, of: Tensor, aside: int = 0) -> None:
-        """Request a copy.
-
-        Args:
-            aside: number of the stream.
-        """
+        """Enqueue a non-blocking copy on the stream with index `aside`."""
         for tensor in (to, of):
             if tensor.device.type == "cpu":
                 self._page_locks.request(tensor)
@@ -160,13 +148,12 @@ class Streams:
             to.copy_(of, non_blocking=True)
 
     def record(self, aside: int = 0) -> Event:
-        """An event after the work requested on a stream so far."""
         event = Event(self.device)
         event.record(self._stream(aside))
         return event
 
     def wait(self, event: Event, aside: int = 0) -> None:
-        """Let a stream, not the host, wait for an event."""
+        """Make a stream wait for an event, without blocking the host."""
         self._stream(aside).wait_event(event)
 
     def _stream(self, aside: int) -> Any:
@@ -174,7 +161,7 @@ class Streams:
 
 
 class GpuBackend(CopyBackend):
-    """Copies that a GPU makes later, in the order of the requests."""
+    """Copy backend that enqueues asynchronous copies on GPU streams."""
 
     asynchronous = True
 
@@ -187,7 +174,7 @@ class GpuBackend(CopyBackend):
         self._last_step: list[Event] = []
 
     def snapshot(self, slot: Tensor, vector: Tensor, parameters: int) -> Event | None:
-        """Copy the weights on their stream, and before it what the forward pass changes on the one that computes."""
+        """Copy parameters on a side stream, but buffers on the compute stream, since the forward pass changes them."""
         streams = self._streams
         if parameters < len(vector):
             streams.copy(slot[parameters:], vector[parameters:])
@@ -197,11 +184,11 @@ class GpuBackend(CopyBackend):
         return self._copying
 
     def compute_into(self, slot: Tensor, compute: Callable[[Tensor], None]) -> Event | None:
-        """Compute the message on the stream that computes. If the slot is in host memory, copy it there aside."""
+        """Build the message on the compute stream. If the slot is in host memory, transfer it on a side stream."""
         if slot.device == self._streams.device:
             compute(slot)
             return self._streams.record()
-        self.protect_snapshot()  # the last message may still be copied from the buffer
+        self.protect_snapshot()  # the previous transfer may still be reading the staging buffer
         if self._outgoing is None or len(self._outgoing) < slot.nbytes:
             self._outgoing = self._allocate(slot.nbytes)
         message = self._outgoing[: slot.nbytes].view(slot.dtype)
@@ -212,13 +199,13 @@ class GpuBackend(CopyBackend):
         return torch.empty(nbytes, dtype=torch.uint8, device=self._streams.device)
 
     def fetch(self, slot: Tensor) -> Tensor:
-        """The slot itself if it is in GPU memory, otherwise a copy, which does not delay earlier steps."""
+        """Return the slot if it is on the GPU. Otherwise upload it on a side stream, overlapping earlier kernels."""
         if slot.device == self._streams.device:
             return slot
         if self._incoming is None or len(self._incoming) < slot.nbytes:
             self._incoming = self._allocate(slot.nbytes)
             self._merged = self._streams.record()
-        if self._merged is not None:  # until then earlier work may use the buffer
+        if self._merged is not None:  # the previous merge may still be reading the staging buffer
             self._streams.wait(self._merged, aside=_MESSAGES)
         message = self._incoming[: slot.nbytes].view(slot.dtype)
         self._streams.copy(message, slot, aside=_MESSAGES)
@@ -226,30 +213,25 @@ class GpuBackend(CopyBackend):
         return message
 
     def record(self) -> Event | None:
-        """An event on the stream that computes."""
         self._merged = self._streams.record()
         return self._merged
 
     def protect_snapshot(self) -> None:
-        """Let the stream that computes wait for the snapshot."""
         if self._copying is not None:
             self._streams.wait(self._copying)
             self._copying = None
 
     def end_step(self) -> None:
-        """Remember the events after the computations and the snapshots of this step."""
         self._last_step = [self._streams.record(), self._streams.record(aside=_SNAPSHOTS)]
 
     def wait_for_last_step(self) -> None:
-        """Wait for the GPU, which keeps the work of one step.
+        """Keep the host at most one step ahead of the GPU.
 
-        Otherwise the host would request up to a thousand kernels in advance, and a message would be complete only
-        behind them, first here and then at its receiver.
+        Otherwise up to a thousand kernels would queue up, delaying every message on both the sender and the receiver.
         """
         while self._last_step:
             self._last_step.pop().synchronize()
 
 
 def backend_for(vector: Tensor) -> CopyBackend:
-    """The backend for the device of a vector."""
     return CopyBackend() if vector.device.type == "cpu" else GpuBackend(Streams(vector.device))

@@ -21,11 +21,11 @@ from gosgd.gossip.weights.optimizer_hooks import before_step
 from gosgd.utils.compile_with_fallback import PAYS_OFF, CompiledWithFallback
 
 _OBSERVATION_STEPS = 10
-"""Steps between two measurements of the distance to a message, which cost as much as the merge in a small model."""
+"""Steps between consensus error measurements. For a small model, a measurement costs as much as the merge."""
 _SMALL = 1 << 22
-"""Below this many weights, the call of a compiled copy takes longer than a second pass over them."""
+"""Below this many elements, the compiled copy's call overhead exceeds the cost of a second pass over the weights."""
 _ROW = 1024
-"""Elements that the fused copy reads twice, the second time from the first cache."""
+"""Row length for the fused copy, which reads each row twice and should find it in the L1 cache the second time."""
 _LARGEST = torch.finfo(torch.float16).max
 
 
@@ -36,10 +36,10 @@ def _copy_and_square(weights: Tensor, slot: Tensor) -> Tensor:
 
 
 def _fused_copy_and_square(weights: Tensor, slot: Tensor) -> Tensor:
-    """Copy weights [rows, _ROW] and return the sum of the squares in each row; in one pass, if it is compiled."""
+    """Copy 2-D weights and return each row's sum of squares. When compiled, this takes a single pass."""
     torch._check(weights.shape[1] == _ROW)  # type: ignore[no-untyped-call]
     squares = weights.square().sum(1, keepdim=True)
-    # The compiler fuses the two loops only if the copy depends on the sum. No message with a NaN is sent.
+    # Inductor fuses the loops only if the copy depends on the sum. This is safe because NaN messages are never sent.
     slot.copy_(torch.where(squares.isnan(), squares, weights))
     return squares
 
@@ -48,15 +48,15 @@ class WeightCopier:
     """Writes the weights into slots and merges slots into the weights.
 
     Args:
-        seed: of the sample that the consensus error is estimated from.
-        backend: of the device of the weights; found automatically by default.
-        parts: the elements of every block of the weights; one block by default.
-        worker: identifies this worker, so that its rounding is independent of that of the others.
+        seed: random seed for consensus error sampling and for stochastic quantization.
+        backend: defaults to the copy backend for the weights' device.
+        parts: slice of the flat vector for each weight block. Defaults to a single block.
+        worker: worker id that is mixed into the seed, so that quantization noise is independent across workers.
         compile_after: see `CompiledWithFallback`.
 
     Attributes:
-        timer: measures writes and merges, if it is set.
-        can_measure: whether `write_and_measure` is available, as it is on a CPU.
+        timer: if set, times the writes and merges.
+        can_measure: whether `write_and_measure` is supported, which requires weights on the CPU.
     """
 
     def __init__(
@@ -84,17 +84,17 @@ class WeightCopier:
         self._staleness_sum = self._staleness_max = self._merged = 0
 
     def overlap(self, optimizer: Optimizer) -> RemovableHandle:
-        """Let copies continue until the optimizer changes the weights; returns the handle of its hook."""
+        """Let weight copies overlap with computation until the next optimizer step. Returns the hook's handle."""
         self._overlaps = True
         return before_step(optimizer, lambda *_: self._protect_snapshots())
 
     def _protect_snapshots(self) -> None:
-        """Let all later work wait until the snapshots are complete."""
+        """Make later GPU work wait for all pending weight copies."""
         self.backend.protect_snapshot()
         self._copying.clear()
 
     def write(self, slot: Tensor, block: int = 0) -> Event | None:
-        """Copy a block of the weights into a slot; returns the event after the copy, None if it is complete."""
+        """Copy a weight block into a slot. Returns the completion event, or None if the copy is already done."""
         if self.timer is None:
             return self._write(slot, block)
         return self.timer.run(Operation.WRITE, partial(self._write, slot, block))
@@ -135,18 +135,17 @@ class WeightCopier:
         message.tail.copy_(tail)
 
     def merge(self, slot: Tensor, weight: float, steps: int, block: int = 0, overwrite: bool = False) -> Event | None:
-        """w <- (1 - weight) w + weight slot.
+        """Merge a received block into the local weights: w <- (1 - weight) * w + weight * slot.
 
         Args:
-            slot: with a block of the weights.
-            weight: in (0, 1].
-            steps: local steps that the weights have made.
-            overwrite: w <- slot instead, for a caller that has copied w and merges by itself.
+            weight: mixing coefficient in (0, 1].
+            steps: the current local step.
+            overwrite: replace w with the message instead, for callers that saved w and do their own merge.
 
         Returns:
-            The event after the merge; None if it is complete.
+            The completion event, or None if the merge has already completed.
         """
-        if block in self._copying:  # snapshots of other blocks may go on
+        if block in self._copying:  # pending copies of other blocks do not conflict with this merge
             self._protect_snapshots()
         if self.timer is None:
             return self._merge(slot, weight, steps, block, overwrite)
@@ -177,39 +176,39 @@ class WeightCopier:
 
     def _merge_floats(self, slot: Tensor, weight: float, block: int, observe: bool) -> None:
         vector, parameters = self._blocks[block], self._parameters[block]
-        theirs = slot[: len(vector)]
+        received = slot[: len(vector)]
         if observe:
-            self._estimates[block].observe(vector[:parameters], theirs[:parameters])
-        if theirs.dtype == vector.dtype:
-            _move(vector, theirs, weight)
+            self._estimates[block].observe(vector[:parameters], received[:parameters])
+        if received.dtype == vector.dtype:
+            _move(vector, received, weight)
             return
-        for mine, rounded in self._pieces(vector[:parameters], theirs[:parameters]):
-            _move(mine, self._widened(rounded), weight)
-        for mine, rounded in self._pieces(vector[parameters:], theirs[parameters:]):
-            # Buffers that are equal on all workers must not be changed by the rounding of messages.
-            same = (mine.to(rounded.dtype) == rounded) & rounded.isfinite()
-            _move(mine, torch.where(same, mine, self._widened(rounded)), weight)
+        for local, quantized in self._pieces(vector[:parameters], received[:parameters]):
+            _move(local, self._widened(quantized), weight)
+        for local, quantized in self._pieces(vector[parameters:], received[parameters:]):
+            # Quantization error must not alter buffers that are identical on all workers.
+            same = (local.to(quantized.dtype) == quantized) & quantized.isfinite()
+            _move(local, torch.where(same, local, self._widened(quantized)), weight)
 
     @cached_property
     def _scratch(self) -> Tensor:
         return self._blocks[0].new_empty(piece_size(self._blocks[0]))
 
-    def _pieces(self, vector: Tensor, theirs: Tensor) -> Iterable[tuple[Tensor, Tensor]]:
-        """Both vectors, in pieces that fit into the scratch memory."""
+    def _pieces(self, vector: Tensor, received: Tensor) -> Iterable[tuple[Tensor, Tensor]]:
+        """Split both vectors into matching chunks that fit in the scratch buffer."""
         size = len(self._scratch)
-        return zip(torch.split(vector, size), torch.split(theirs, size), strict=True) if len(vector) else ()
+        return zip(torch.split(vector, size), torch.split(received, size), strict=True) if len(vector) else ()
 
-    def _widened(self, piece: Tensor) -> Tensor:
-        """A piece of a 16-bit message in the precision of the weights; valid until the next call.
+    def _widened(self, chunk: Tensor) -> Tensor:
+        """Upcast a chunk of a 16-bit message to the weights' dtype. The result is valid until the next call.
 
-        Numbers above the range of float16, such as variances of batch normalization, arrive as infinities, which no
-        average would remove. They are replaced by the largest number of float16.
+        Values that overflow float16, such as BatchNorm variances, arrive as infinities and would never average out, so
+        they are clamped to the float16 range.
         """
-        wide = self._scratch[: piece.shape[0]].copy_(piece)
-        return wide.clamp_(-_LARGEST, _LARGEST) if piece.dtype == torch.float16 else wide
+        upcast = self._scratch[: chunk.shape[0]].copy_(chunk)
+        return upcast.clamp_(-_LARGEST, _LARGEST) if chunk.dtype == torch.float16 else upcast
 
     def consensus_error(self, workers: int) -> float | None:
-        """Estimate of the consensus error of M workers; None before there is one for every block."""
+        """Return the estimated consensus error, or None until every weight block has an estimate."""
         errors = [estimate.error(workers) for estimate in self._estimates]
         return None if None in errors else sum(error for error in errors if error is not None)
 
@@ -225,15 +224,15 @@ class WeightCopier:
         self._merged += 1
 
     def staleness(self) -> tuple[float | None, int | None]:
-        """Mean and largest number of steps between a message and its merge, since the last call."""
-        found = (self._staleness_sum / self._merged, self._staleness_max) if self._merged else (None, None)
+        """Return the mean and maximum message staleness in steps since the last call, and reset the statistics."""
+        stats = (self._staleness_sum / self._merged, self._staleness_max) if self._merged else (None, None)
         self._staleness_sum = self._staleness_max = self._merged = 0
-        return found
+        return stats
 
 
-def _move(mine: Tensor, theirs: Tensor, weight: float) -> None:
-    """mine <- (1 - weight) mine + weight theirs. With a weight of 1, `mine` need not be finite."""
+def _move(local: Tensor, received: Tensor, weight: float) -> None:
+    """Interpolate `local` towards `received` in place. A weight of 1 copies, which also overwrites NaN and inf."""
     if weight == 1.0:
-        mine.copy_(theirs)
+        local.copy_(received)
     else:
-        mine.lerp_(theirs, weight)
+        local.lerp_(received, weight)

@@ -1,4 +1,4 @@
-"""Measurement of the time that a GPU needs for a message, which the training thread only requests."""
+"""Measures the GPU time of message copies and merges, which run asynchronously to the training thread."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ _LONGEST_INTERVAL_STEPS = 256
 
 
 class Operation(Enum):
-    """What a worker does with one block of a message."""
+    """The timed operations: writing a weight block into a message, and merging a received block."""
 
     WRITE = auto()
     MERGE = auto()
 
 
 class StepTimes(NamedTuple):
-    """Seconds of one step that belong to neither the host's exchange nor the local step.
+    """Time within a step that counts as neither host-side communication nor training computation.
 
     Attributes:
-        waited_s: the host has waited for earlier kernels, in order to time an operation.
-        merging_s: the GPU has merged messages.
+        waited_s: time the host spent waiting for earlier kernels before it could time an operation.
+        merging_s: GPU time spent merging messages.
     """
 
     waited_s: float
@@ -37,13 +37,10 @@ class StepTimes(NamedTuple):
 
 
 class DeviceTimer:
-    """Times the real writes and merges of some steps.
+    """Times the actual message writes and merges on a sample of steps.
 
-    A trial with the worker's own slot would not do, because a merge may read another GPU over a much slower bus. The
-    host waits for each timed operation, and the GPU then runs out of work for a moment. So the intervals grow.
-
-    Args:
-        blocks: number of blocks of a message.
+    A local benchmark would be misleading, because a merge may read from another GPU over a much slower bus. Each
+    measurement synchronizes and briefly leaves the GPU idle, so measurements become less frequent over time.
     """
 
     def __init__(self, backend: CopyBackend, blocks: int) -> None:
@@ -59,31 +56,31 @@ class DeviceTimer:
 
     @property
     def message_s(self) -> float:
-        """Time to write all blocks and to merge them, as far as it is known."""
+        """Estimated time to write and merge all blocks of one message. Unmeasured operations count as 0."""
         return self._blocks * sum(map(self._seconds, Operation))
 
     def _seconds(self, operation: Operation) -> float:
         times = self._times[operation]
-        return median_low(times) if times else 0.0  # low, because the first call of a kernel has to load it
+        return median_low(times) if times else 0.0  # the low median ignores a kernel's slow first launch
 
     def run(self, operation: Operation, request: Callable[[], Event | None]) -> Event | None:
-        """Request an operation and return its event. If a measurement is due, wait for it."""
+        """Enqueue an operation and return its event. If a measurement is due, also synchronize and time it."""
         if operation is Operation.MERGE:
             self._merges += 1
         if operation not in self._due:
             return request()
-        called = time.perf_counter()
+        call_time = time.perf_counter()
         _wait_for(self._backend.record())
         start_time = time.perf_counter()
         event = request()
         _wait_for(event)
         self._times[operation].append(time.perf_counter() - start_time)
         self._timed.add(operation)
-        self._waited_s += start_time - called
+        self._waited_s += start_time - call_time
         return event
 
     def end_step(self) -> StepTimes:
-        """Count a step, and return its times."""
+        """Return and reset this step's timings, and advance the measurement schedule."""
         times = StepTimes(self._waited_s, self._merges * self._seconds(Operation.MERGE))
         self._waited_s = 0.0
         self._merges = 0

@@ -1,4 +1,4 @@
-"""Decides which asynchronous worker starts the job again when no peer has weights to send."""
+"""Elects the worker that restarts asynchronous training when no peer has weights to send."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.queue.peers import Peers
 
 PATIENCE_S = 10.0
-"""Timeout after which a diverged worker returns to its script without weights, because peers may wait for it there."""
+"""How long a diverged worker waits for new weights. The wait is bounded because peers may block on it in user code."""
 
 
 class JobOverError(RuntimeError):
-    """A worker joined after the last one had left with the consensus model."""
+    """A worker tried to join after the last worker had left with the consensus model."""
 
 
 def weights_are_lost(queue: Peers[Any]) -> bool:
-    """Return whether all other workers are reachable and joining, too. Then none has weights, and one must begin.
+    """Return whether all peers are reachable and also waiting for weights, so that one must restart training.
 
-    Workers that have been out of reach for long are ignored, because their host may never return.
+    Peers that have been unreachable for a long time are ignored, because their host may never return.
     """
     if queue.joining.awaits_members():
         return False
@@ -27,14 +27,14 @@ def weights_are_lost(queue: Peers[Any]) -> bool:
 
 
 def must_begin(queue: Peers[Any]) -> bool:
-    """Return whether this joining worker must begin: it is the lowest with initial mass, or the lowest of all.
+    """Return whether this worker must restart training. Workers with initial mass come first, then the lowest rank.
 
-    Two may begin if one has just appeared. This is harmless, because both continue from the same published weights.
+    A race with a new worker may elect two. This is harmless, because both resume from the same published weights.
     """
-    own = _order_of_beginning(queue.transport.me, queue.status)
-    return all(own < _order_of_beginning(peer.member, peer.status) for peer in queue.expected())
+    priority = _order_of_beginning(queue.transport.me, queue.status)
+    return all(priority < _order_of_beginning(peer.member, peer.status) for peer in queue.expected())
 
 
-def _order_of_beginning(member: WorkerId, status: WorkerStatus) -> tuple[bool, WorkerId]:
+def _order_of_beginning(worker_id: WorkerId, status: WorkerStatus) -> tuple[bool, WorkerId]:
     without_mass = status.initial_mass == 0
-    return without_mass, member
+    return without_mass, worker_id

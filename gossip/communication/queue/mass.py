@@ -1,7 +1,7 @@
-"""Mass of workers and messages as integer shares.
+"""Fixed-point arithmetic for mass, the push-sum weight of workers and messages.
 
-Shares are integers out of `TOTAL`; lambda in a formula is shares / TOTAL. Every transfer conserves them exactly, while
-the total of floating-point masses would drift.
+Mass is counted in integer units, and lambda in formulas is units / `TOTAL`. Integers are conserved exactly by every
+transfer, whereas a floating-point total would drift.
 """
 
 from __future__ import annotations
@@ -10,62 +10,46 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 TOTAL = 1 << 62
-"""Shares in a whole job: lambda = 1."""
+"""Total mass units in a job, which corresponds to a push-sum weight of 1."""
 SCANT, MINT = 1 << 20, 1 << 36
-"""A worker with fewer than SCANT shares adds MINT: every death loses mass, and a worker with one share could send none.
-The amount is too small to change an average in which others still hold mass; see `shares_to_mint`."""
+"""A worker whose mass falls below `SCANT` creates up to `MINT` new units, because failures destroy mass
+and a single unit cannot be split. The amount is negligible while peers still hold mass; see `shares_to_mint`."""
 LIMIT = TOTAL + TOTAL // 16
-"""The most shares that one worker can hold."""
+"""Upper bound on the mass that one worker can hold."""
 
 
 def share_out(workers: int) -> list[int]:
-    """Initial shares of each worker: lambda_m = 1/M; the first ones get the remainder.
-
-    Args:
-        workers: M, at least 1.
-
-    Raises:
-        ValueError: `workers` is below 1.
-    """
+    """Split the total mass evenly among the initial workers. The lowest ranks get the remainder."""
     if workers < 1:
         raise ValueError(f"got {workers} workers, expected at least 1")
-    each, rest = divmod(TOTAL, workers)
-    return [each + (worker < rest) for worker in range(workers)]
+    per_worker, remainder = divmod(TOTAL, workers)
+    return [per_worker + (worker < remainder) for worker in range(workers)]
 
 
-def split(shares: int, parts: int = 2) -> tuple[int, int]:
-    """(kept, sent) of a push of one of `parts` equal parts; together they are exactly `shares`.
+def split(mass_units: int, parts: int = 2) -> tuple[int, int]:
+    """Split a mass exactly into (kept, sent), where the sent fraction is 1 / `parts`.
 
-    Two parts are lambda_s <- lambda_s / 2 (thesis alg. 4). The remainder stays with the sender, so a worker with one
-    share sends nothing.
+    The default halves the mass (thesis alg. 4). The sender keeps the remainder, so a single unit is never sent.
     """
-    assert shares >= 0
-    sent = shares // parts
-    return shares - sent, sent
+    assert mass_units >= 0
+    sent = mass_units // parts
+    return mass_units - sent, sent
 
 
 def shares_to_mint(others: Iterable[int]) -> int:
-    """Shares that a worker with fewer than SCANT adds.
+    """Return how much new mass a nearly depleted worker creates, given the masses of its peers.
 
-    After hundreds of deaths all workers hold little. Then it adds no more than another one holds: with MINT, its
-    weights would replace those of all others.
-
-    Args:
-        others: shares that the other workers hold.
+    After hundreds of failures, every worker has little mass. The amount is then capped at the largest peer mass,
+    because a much heavier worker would overwrite all other workers' weights.
     """
-    most = max(others, default=0)
-    return min(MINT, max(SCANT, most)) if most else MINT
+    max_peer_mass = max(others, default=0)
+    return min(MINT, max(SCANT, max_peer_mass)) if max_peer_mass else MINT
 
 
 def merge_weight(own: int, incoming: int) -> float:
-    """The weight of an incoming message in w_r <- (lambda_r w_r + lambda w) / (lambda_r + lambda).
+    """Return a message's mixing coefficient in (0, 1], given the receiver's mass and the message's mass.
 
-    Args:
-        own: the receiver's shares before the merge.
-        incoming: the message's shares, at least 1.
-
-    Returns:
-        lambda / (lambda_r + lambda) in (0, 1]; exactly 1 for a receiver without mass, whose weights are replaced.
+    The result is exactly 1 for a receiver without mass, so the message replaces its weights.
     """
     assert own >= 0 and incoming > 0
     return incoming / (own + incoming)
@@ -73,13 +57,13 @@ def merge_weight(own: int, incoming: int) -> float:
 
 @dataclass(frozen=True)
 class Ledger:
-    """Distribution of all shares of a job at one instant.
+    """Breakdown of a job's push-sum mass at one instant, in mass units.
 
     Attributes:
-        held: shares of the living workers, by (rank, generation).
-        in_flight: shares of messages that a living worker will still read or take back.
-        lost: shares of dead workers and of messages between them.
-        minted: shares that workers added because they held almost none.
+        held: mass of each live worker, by (rank, generation).
+        in_flight: mass of messages that a live worker will still read or reclaim.
+        lost: mass of dead workers and of messages between them.
+        minted: mass that workers created because they had almost run out.
     """
 
     held: dict[tuple[int, int], int]
@@ -89,10 +73,10 @@ class Ledger:
 
     @property
     def total(self) -> int:
-        """Held, in-flight and lost shares less the minted ones; `TOTAL` in every reachable state."""
+        """Accounted mass, excluding newly created mass. The protocol guarantees that this equals `TOTAL`."""
         return sum(self.held.values()) + self.in_flight + self.lost - self.minted
 
     @property
     def balanced(self) -> bool:
-        """Whether the integers add up exactly."""
+        """Whether mass is exactly conserved."""
         return self.total == TOTAL

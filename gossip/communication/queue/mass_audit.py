@@ -1,8 +1,7 @@
-"""Ledger of a job's mass, computed from the control words of all workers.
+"""Checks that push-sum mass is conserved, using the control blocks of all workers.
 
-What a worker holds is not stored anywhere. It is its initial shares, plus those it minted, plus what its
-acknowledgements say it received, less what its announcements say it sent. Each of these changes with one store, so
-the sum is right at every instant. The ledger covers all blocks of the weights.
+A worker's mass is derived as initial + created + received (from its acknowledgements) - sent (from its announcements).
+Each term changes with one atomic store, so the sum is correct at every instant. The audit covers all weight blocks.
 """
 
 from __future__ import annotations
@@ -23,19 +22,19 @@ from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.queue.mass import LIMIT, MINT, Ledger, share_out
 
 _MOST_MINTED_UNSEEN = 1024 * MINT
-"""Shares that members whose words are missing may have minted and passed on."""
+"""Upper bound on the mass that workers with missing control blocks may have created and sent."""
 _Route = tuple[int, int, int]
-"""Rank of a sender, rank of a receiver, and block."""
+"""(sender rank, receiver rank, weight block)."""
 
 
 class _Sent(NamedTuple):
-    """What a member has sent in one lane.
+    """Summary of the mass that a worker has sent through one mailbox.
 
     Attributes:
-        shares: of all messages, except those that it has taken back.
-        unread: shares of the last message if its receiver has not acknowledged it, otherwise 0.
-        receiver: of the last message.
-        given_up: whether the member has given up the last message.
+        shares: total mass of all messages, except reclaimed messages.
+        unread: mass of the last message if it is unacknowledged, otherwise 0.
+        receiver: recipient of the last message.
+        given_up: whether the last message was written off as lost.
     """
 
     shares: int
@@ -45,7 +44,7 @@ class _Sent(NamedTuple):
 
 
 class _Transfers(NamedTuple):
-    """The words of a member that change whenever its mass changes."""
+    """The control block fields that change whenever a worker's mass changes."""
 
     initial: int
     minted: int
@@ -53,7 +52,7 @@ class _Transfers(NamedTuple):
     acknowledgements: ControlBlock
 
 
-def _always(one: WorkerId, other: WorkerId) -> bool:
+def _always(worker_id: WorkerId, other: WorkerId) -> bool:
     return True
 
 
@@ -66,149 +65,162 @@ def balance(
     blocks: int = 1,
     unknown: Container[int] = (),
 ) -> Ledger:
-    """Return the ledger of a consistent set of words.
+    """Compute the mass ledger from a consistent snapshot of the control blocks.
 
     Args:
-        words: control words of all workers, including ended ones.
-        alive: workers that still run.
-        founders: number of workers that share the initial mass. The shares of a founder that has not recorded them,
-            because it has not started or died too early, count as lost.
-        same_host: returns whether two workers are on one host. A dead worker's message to another host is lost, and so
-            is a message whose receiver died with its host before it acknowledged it.
-        blocks: number of blocks that the weights are split into.
-        unknown: ranks that have had members whose words are missing. What the known members have sent to these ranks
-            and not got back counts as lost. The ledger does not balance if they have got more than these ranks can
-            have had.
+        words: control blocks of all workers, including exited workers.
+        founders: number of initial workers. An initial worker's mass counts as lost if the worker has not recorded it,
+            because it has not started or died too early.
+        same_host: returns whether two workers share a host. A message between hosts is lost if its sender dies, or if
+            the receiver's host fails before the acknowledgement.
+        unknown: ranks with missing control blocks. The net mass sent to these ranks counts as lost. The ledger does not
+            balance if more mass came from these ranks than they could have held.
     """
     mailboxes = MailboxLayout(capacity, blocks)
-    readers = {member: MailboxReader(own, mailboxes) for member, own in words.items()}
+    readers = {worker_id: MailboxReader(control_words, mailboxes) for worker_id, control_words in words.items()}
     held: dict[tuple[int, int], int] = {}
     in_flight = 0
     minted = 0
     lost = 0
-    # Shares that were sent, but are neither received nor unread. Later messages have overwritten their traces.
+    # Mass that was sent but is neither received nor pending, because later messages overwrote its announcement.
     missing: Counter[_Route] = Counter()
-    # The most shares that lost messages can explain. If more are missing, the ledger must not balance.
-    explained: Counter[_Route] = Counter()
-    for member, reader in readers.items():
-        status = WorkerStatus(words[member])
+    # Upper bound on the mass of lost messages. If more mass is missing, the audit must fail.
+    max_lost: Counter[_Route] = Counter()
+    for worker_id, reader in readers.items():
+        status = WorkerStatus(words[worker_id])
         minted += status.minted_mass
         amount = status.initial_mass + status.minted_mass
         for rank, block in {*reader.announced(), *reader.acknowledged()}:
             received = reader.received_shares(rank, block)
-            sent = _sent(readers, member, rank, block)
+            sent = _sent(readers, worker_id, rank, block)
             if rank in unknown and sent.receiver not in readers:
-                sent = sent._replace(unread=0)  # it may have been read
+                sent = sent._replace(unread=0)  # the unknown receiver may have read the message
             amount += received - sent.shares
-            route = (member.rank, rank, block)
-            missing[rank, member.rank, block] -= received
+            route = (worker_id.rank, rank, block)
+            missing[rank, worker_id.rank, block] -= received
             missing[route] += sent.shares - sent.unread
-            explained[route] += reader.given_up_shares(rank, block)
-            local = same_host(member, sent.receiver)
-            if member not in alive and not sent.unread and not local:
+            max_lost[route] += reader.given_up_shares(rank, block)
+            local = same_host(worker_id, sent.receiver)
+            if worker_id not in alive and not sent.unread and not local:
                 # Either of the last two messages may have been lost on its way to the other host.
-                explained[route] += sum(reader.details(rank, block, sequence).shares for sequence in (0, 1))
-            recoverable = member in alive or (sent.receiver in alive and local)
+                max_lost[route] += sum(reader.details(rank, block, sequence).shares for sequence in (0, 1))
+            recoverable = worker_id in alive or (sent.receiver in alive and local)
             if recoverable and not sent.given_up:
                 in_flight += sent.unread
             else:
                 lost += sent.unread
-        if member in alive:
-            held[member] = amount & MASK
+        if worker_id in alive:
+            held[worker_id] = amount & MASK
         else:
             lost += amount & MASK
-    with_unknown = _unclaimed(words, founders)
-    for route, shares in missing.items():
+    untracked_mass = _unclaimed(words, founders)
+    for route, mass_units in missing.items():
         if route[0] in unknown or route[1] in unknown:
-            with_unknown += shares
-        elif shares & MASK <= explained[route]:
-            lost += shares & MASK
-    if with_unknown & MASK <= LIMIT:
-        lost += with_unknown & MASK
-    elif -with_unknown & MASK <= _MOST_MINTED_UNSEEN:
-        minted += -with_unknown & MASK
+            untracked_mass += mass_units
+        elif mass_units & MASK <= max_lost[route]:
+            lost += mass_units & MASK
+    if untracked_mass & MASK <= LIMIT:
+        lost += untracked_mass & MASK
+    elif -untracked_mass & MASK <= _MOST_MINTED_UNSEEN:
+        minted += -untracked_mass & MASK
     return Ledger(held, in_flight, lost, minted)
 
 
-def _unclaimed(words: Mapping[WorkerId, ControlBlock], founders: int) -> int:
-    """Return the initial shares that their founders have not recorded."""
+def _unclaimed(control_blocks: Mapping[WorkerId, ControlBlock], initial_workers: int) -> int:
+    """Return the mass assigned to initial workers that have not recorded it in their control blocks."""
     unclaimed = 0
-    for rank, shares in enumerate(share_out(founders)):
-        founder = words.get(WorkerId(rank, 0))
-        if founder is None or not WorkerStatus(founder).initial_mass:
-            unclaimed += shares
+    for rank, mass_units in enumerate(share_out(initial_workers)):
+        control_words = control_blocks.get(WorkerId(rank, 0))
+        if control_words is None or not WorkerStatus(control_words).initial_mass:
+            unclaimed += mass_units
     return unclaimed
 
 
-def _sent(readers: Mapping[WorkerId, MailboxReader], member: WorkerId, rank: int, block: int) -> _Sent:
-    """Return what a member has sent to a rank."""
-    own = readers[member]
-    announcement = own.announcement(rank, block)
+def _sent(readers: Mapping[WorkerId, MailboxReader], worker_id: WorkerId, rank: int, block: int) -> _Sent:
+    reader = readers[worker_id]
+    announcement = reader.announcement(rank, block)
     sequence = announcement.sequence
     if sequence == 0:
-        return _Sent(0, 0, member)
-    total = own.sent_shares(rank, block, sequence)
-    last = own.details(rank, block, sequence).shares
+        return _Sent(0, 0, worker_id)
+    total = reader.sent_shares(rank, block, sequence)
+    last = reader.details(rank, block, sequence).shares
     if announcement.taken_back:
-        return _Sent(total - last, 0, member)
+        return _Sent(total - last, 0, worker_id)
     receiver = WorkerId(rank, announcement.generation)
-    # A later acknowledgement counts, too: the messages of a successor are read after those of the sender.
-    read = receiver in readers and readers[receiver].has_acknowledged(member, block, sequence)
+    # Acknowledging a restarted sender also counts, because the previous process's messages are always read first.
+    read = receiver in readers and readers[receiver].has_acknowledged(worker_id, block, sequence)
     return _Sent(total, 0 if read else last, receiver, announcement.given_up)
 
 
 def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float = math.inf) -> Ledger:
-    """Return the ledger of a running job, from a snapshot that no transfer of mass interrupted.
+    """Compute the mass ledger of a running job from a consistent, lock-free snapshot.
 
-    The words by which mass changes hands are read, then all words are copied, then the first are read again. If they
-    are unchanged, the details and totals that they select have not changed either. The words of ended workers are not
-    copied, because they cannot change; with hundreds of those, mass would move during every copy.
+    As with a seqlock, the announcements and acknowledgements are read before and after copying the control blocks, and
+    the copy is retried if they differ. Exited workers' control blocks are immutable and are not copied, because copying
+    hundreds of them would take so long that every attempt would fail.
 
     Raises:
-        TimeoutError: mass changed hands during each of `attempts` copies, or of those made in `timeout_s` seconds.
+        TimeoutError: no consistent snapshot was obtained within `attempts` tries or `timeout_s` seconds.
     """
     fence = load_fence()
     size = control_block.size(job.capacity * job.blocks)
-    ended = {member: job.open(member) for member in job.all_members() if job.dead(member) and job.words_known(member)}
+    ended = {
+        worker_id: job.open(worker_id)
+        for worker_id in job.all_members()
+        if job.dead(worker_id) and job.words_known(worker_id)
+    }
     before = _transfers(job, ended)
     deadline = time.monotonic() + timeout_s
-    made = 0
-    while made == 0 or (made < attempts and time.monotonic() < deadline):
-        made += 1
+    num_attempts = 0
+    while num_attempts == 0 or (num_attempts < attempts and time.monotonic() < deadline):
+        num_attempts += 1
         fence()
-        words = {member: _copy(job.open(member), range(size)) for member in before}
+        control_blocks = {worker_id: _copy(job.open(worker_id), range(size)) for worker_id in before}
         fence()
         after = _transfers(job, ended)
         if after == before:
-            alive = {member for member, own in words.items() if not WorkerStatus(own).gone and not job.dead(member)}
-            words |= ended
-            # The mass of the last worker is in the final model, even if that worker has ended on its host.
-            alive |= {member for member, own in words.items() if WorkerStatus(own).final_model == FinalModel.HELD}
+            alive = {
+                worker_id
+                for worker_id, control_words in control_blocks.items()
+                if not WorkerStatus(control_words).gone and not job.dead(worker_id)
+            }
+            control_blocks |= ended
+            # The worker with the final model counts as alive even after it exits, because its mass is not lost.
+            alive |= {
+                worker_id
+                for worker_id, control_words in control_blocks.items()
+                if WorkerStatus(control_words).final_model == FinalModel.HELD
+            }
             unknown = job.ranks_with_unknown_words()
-            return balance(words, alive, job.capacity, founders, job.same_host, job.blocks, unknown)
+            return balance(control_blocks, alive, job.capacity, founders, job.same_host, job.blocks, unknown)
         before = after
-    raise TimeoutError(f"could not read a consistent snapshot of the push-sum weights in {made} attempts; try again")
+    raise TimeoutError(
+        f"could not read a consistent snapshot of the push-sum weights in {num_attempts} attempts; try again"
+    )
 
 
-def _copy(words: ControlBlock, indices: range) -> ControlBlock:
-    """Copy some control words. Those in memory are copied in one call, because mass keeps moving meanwhile."""
-    if isinstance(words, memoryview):
-        return memoryview(words[indices.start : indices.stop : indices.step].tobytes()).cast("Q")
-    return [words[index] for index in indices]
+def _copy(control_words: ControlBlock, indices: range) -> ControlBlock:
+    """Copy part of a control block. A memoryview is copied in one call, to minimize races with mass transfers."""
+    if isinstance(control_words, memoryview):
+        return memoryview(control_words[indices.start : indices.stop : indices.step].tobytes()).cast("Q")
+    return [control_words[index] for index in indices]
 
 
 def _transfers(job: MemberTable, ended: Container[WorkerId]) -> dict[WorkerId, _Transfers]:
-    """Copy the words by which mass changes hands, for every member that is not in `ended`."""
+    """Copy the mass-related control block fields of every worker that is not in `ended`."""
     mailboxes = job.capacity * job.blocks
     first_acknowledgement = control_block.acknowledgement(mailboxes, 0)
     announcements = range(control_block.HEADER, first_acknowledgement, control_block.ANNOUNCEMENT_SIZE)
     acknowledgements = range(first_acknowledgement, control_block.size(mailboxes), control_block.ACKNOWLEDGEMENT_SIZE)
-    found = {}
-    for member in job.all_members():
-        if member not in ended and job.words_known(member):
-            own = job.open(member)
-            status = WorkerStatus(own)
-            found[member] = _Transfers(
-                status.initial_mass, status.minted_mass, _copy(own, announcements), _copy(own, acknowledgements)
+    fields = {}
+    for worker_id in job.all_members():
+        if worker_id not in ended and job.words_known(worker_id):
+            control_words = job.open(worker_id)
+            status = WorkerStatus(control_words)
+            fields[worker_id] = _Transfers(
+                status.initial_mass,
+                status.minted_mass,
+                _copy(control_words, announcements),
+                _copy(control_words, acknowledgements),
             )
-    return found
+    return fields

@@ -1,4 +1,4 @@
-"""Records of the message queue: message ids, unacknowledged messages, peers and counters."""
+"""Data types of the message queue: message ids, pending sends, per-peer state and counters."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gosgd.gossip.communication.transports.base import Slot
 
 
 class MessageId(NamedTuple):
-    """Identifies a message: the `sequence`-th with this block of the weights from its sender to the receiver's rank."""
+    """Identifies a message. `sequence` counts separately for each sender, receiver rank and weight block."""
 
     sender: WorkerId
     receiver: WorkerId
@@ -23,13 +23,11 @@ class MessageId(NamedTuple):
 
 
 Write = Callable[[Slot | None, MessageId], Event | None]
-"""Copies this worker's weights into a slot, unless an earlier message has them in its slot: then the slot is None.
-
-Returns the event that completes the copy, None if it is complete."""
+"""Callback that copies the local weights into a slot. The slot is None if an earlier message's copy is reused.
+Returns the completion event, or None if the copy is already done."""
 Merge = Callable[[Slot, float, int, MessageId], Event | None]
-"""Merges a slot into this worker's weights with a weight in (0, 1]; the number is the sender's step.
-
-Returns the event that completes the merge, None if it is complete."""
+"""Callback (slot, mixing coefficient in (0, 1], sender's step, message id) that merges a message into the weights.
+Returns the completion event, or None if the merge is already done."""
 
 
 @dataclass(slots=True)
@@ -37,10 +35,10 @@ class PendingSend:
     """A message that its receiver has not acknowledged.
 
     Attributes:
-        slot: index of the slot that holds it.
-        location: the SLOT control word: index of the slot and format of the vector.
-        shares: its mass.
-        step: the sender's step when it was sent.
+        slot: index of the message buffer.
+        location: the SLOT word, which encodes the slot index and the wire format.
+        shares: push-sum weight of the message, in mass units.
+        step: the sender's step at send time.
     """
 
     id: MessageId
@@ -51,18 +49,18 @@ class PendingSend:
 
 
 Copies = dict[int, PendingSend]
-"""Messages whose slots contain the current weights, by block."""
+"""Maps a weight block to a pending message whose slot still holds the current weights and can be reused."""
 
 
 @dataclass(slots=True, eq=False)
 class Peer(KnownPeer):
-    """Another worker of the job, and the state of the two queues between it and this one.
+    """Per-peer state of the message queue.
 
     Attributes:
-        pending: the messages to it that it has not acknowledged, by block.
-        slot_lost: whether the slot of its last message was lost before its process had ended, as at a normal exit.
-        next_block: the block with which to continue if it is joining, so that every block gets a slot in turn.
-        net_sent: shares that this worker has sent to it, minus those that it has received from it.
+        pending: unacknowledged messages to the peer, by weight block.
+        slot_lost: whether the peer's last message buffer vanished before its process exited, as in a normal shutdown.
+        next_block: next weight block to send while the peer is joining, so that blocks get slots round-robin.
+        net_sent: mass sent to the peer minus mass received from the peer.
     """
 
     pending: dict[int, PendingSend] = field(default_factory=dict)
@@ -73,7 +71,7 @@ class Peer(KnownPeer):
 
 @dataclass(slots=True)
 class Counters:
-    """Numbers of messages since the start of a worker; of weights that are sent in blocks, the first block counts."""
+    """Message counts since the worker started. If weights are sent in blocks, only the first block is counted."""
 
     sent: int = 0
     received: int = 0
@@ -85,5 +83,5 @@ class Counters:
 
     @property
     def skipped(self) -> int:
-        """Pushes that were skipped because earlier messages were unread, in the same lane or in all slots."""
+        """Number of sends skipped because the peer's mailbox or all slots still held unread messages."""
         return self.skipped_unread + self.skipped_no_slot

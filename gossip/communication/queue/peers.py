@@ -1,4 +1,4 @@
-"""The other workers of a job as one worker knows them: who has appeared, who is in reach, and who has ended."""
+"""Tracks which of a worker's peers have joined, are reachable, or have exited."""
 
 from __future__ import annotations
 
@@ -17,19 +17,17 @@ from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 _CHECK_S = 0.1
-"""Time between two searches for dead peers, which need a system call for each peer."""
+"""Interval between checks for dead peers. Each check costs one system call per peer."""
 
 
 @dataclass(slots=True, eq=False)
 class KnownPeer:
-    """Another worker of the job.
+    """A worker's view of one peer.
 
     Attributes:
-        words: its control words.
-        status: its state, steps and mass.
-        mailboxes: its announcements and acknowledgements.
-        seen: the last announcement in every lane that was handled.
-        valid: False if it has another model, or after an invalid announcement; then it is neither read nor chosen.
+        words: the peer's control block.
+        seen: the last processed announcement in each mailbox.
+        valid: False if the peer has a different model or sent an invalid announcement. Invalid peers are ignored.
     """
 
     member: WorkerId
@@ -40,7 +38,6 @@ class KnownPeer:
     valid: bool = field(default=True, kw_only=True)
 
     def state(self) -> int:
-        """Return the peer's `State`."""
         return self.status.state
 
 
@@ -48,13 +45,11 @@ PeerType = TypeVar("PeerType", bound=KnownPeer)
 
 
 class Peers(ABC, Generic[PeerType]):
-    """Keeps the list of the other workers. A subclass adds what is sent to them.
+    """Maintains the list of peers. Subclasses implement the messaging.
 
     Attributes:
-        peers: the other workers, except for removed ones.
-        peer_statuses: the status of each of them.
-        joining: says from whom a worker gets its first weights.
-        checked_at: time of the last search for dead peers, on the monotonic clock.
+        joining: policy that decides which peer sends weights to a joining worker.
+        checked_at: `time.monotonic()` of the last check for dead peers.
     """
 
     def __init__(self, transport: Transport, peer_type: type[PeerType]) -> None:
@@ -69,23 +64,25 @@ class Peers(ABC, Generic[PeerType]):
         self._known_generations = [0] * transport.capacity
 
     def discover(self) -> None:
-        """Add workers that have appeared since the last call, even dead ones, because they may have sent messages.
+        """Add the workers that joined since the last call, including dead workers, which may have sent messages.
 
-        A newer process with a rank proves the death of the older one. The older one is removed before anything is sent
-        to the newer, because this worker announces messages to both in the same control word.
+        A new process for a rank implies that its predecessor is dead. The predecessor is removed before anything is
+        sent to the new process, because both use the same mailbox.
 
         Raises:
-            UserError: this worker has no weights yet, and another one runs another model.
+            UserError: a peer has a different model, and this worker is not active yet.
         """
         counts = [*self.transport.generations()]
         if counts == self._known_generations:
             return
         newest = []
         for rank, count in enumerate(counts):
-            known = self._known_generations[rank]
-            if rank != self.transport.me.rank and count > known:
-                members = self.transport.members_of(rank, count)
-                *outdated, last = [self._peer(member) for member in members if member.generation >= known]
+            known_generations = self._known_generations[rank]
+            if rank != self.transport.me.rank and count > known_generations:
+                worker_ids = self.transport.members_of(rank, count)
+                *outdated, last = [
+                    self._peer(worker_id) for worker_id in worker_ids if worker_id.generation >= known_generations
+                ]
                 if outdated:
                     self._set_peers(self.peers + outdated)
                 newest.append(last)
@@ -97,41 +94,42 @@ class Peers(ABC, Generic[PeerType]):
         self.peers = peers
         self.peer_statuses = [peer.status for peer in peers]
 
-    def _peer(self, member: WorkerId) -> PeerType:
-        words = self.transport.open(member)
+    def _peer(self, worker_id: WorkerId) -> PeerType:
+        control_block = self.transport.open(worker_id)
         seen = [0] * self.transport.blocks
-        peer = self._peer_type(member, words, WorkerStatus(words), MailboxReader(words, self._mailboxes), seen)
+        peer = self._peer_type(
+            worker_id, control_block, WorkerStatus(control_block), MailboxReader(control_block, self._mailboxes), seen
+        )
         try:
-            self.transport.check(member)
+            self.transport.check(worker_id)
         except UserError as error:
             if self.status.state < State.ACTIVE:
                 raise
-            peer.valid = False  # the new worker has to end, not those that train already
-            _log.warning("worker %d: ignored: %s", member.rank, error)
-        self.transport.map_slots(member)
+            peer.valid = False  # a model mismatch should stop the new worker, not the running job
+            _log.warning("worker %d: ignored: %s", worker_id.rank, error)
+        self.transport.map_slots(worker_id)
         return peer
 
     def reachable(self) -> list[PeerType]:
-        """Return the reachable peers whose announcements have been valid."""
+        """Return the peers that are reachable and valid."""
         if self.transport.reaches_all:
             return [peer for peer in self.peers if peer.valid]
         reachable = self.transport.reachable
         return [peer for peer in self.peers if peer.valid and reachable(peer.member)]
 
     def reachable_statuses(self) -> list[WorkerStatus]:
-        """Return the status of each peer in `reachable`."""
         if self.transport.reaches_all:
             return [peer.status for peer in self.peers if peer.valid]
         return [peer.status for peer in self.reachable()]
 
     def expected(self) -> list[PeerType]:
-        """Return the peers that a leaving worker waits for: all that have not been out of reach for long."""
+        """Return the peers that a leaving worker waits for, which excludes long-unreachable peers."""
         if self.transport.reaches_all:
             return [*self.peers]
         return [peer for peer in self.peers if not self.transport.long_unreachable(peer.member)]
 
     def check_members(self, now: float) -> None:
-        """From time to time, check that this worker is still a member of the job, and remove peers that have ended."""
+        """Periodically check that this worker still belongs to the job, and remove exited peers."""
         # Simulated workers take turns, so the wall-clock time between a worker's steps grows with their number.
         slowdown = max(1.0, len(self.peers) / 4) if self.transport.clock.simulated else 1.0
         if now - self.checked_at > _CHECK_S * slowdown:
@@ -141,11 +139,11 @@ class Peers(ABC, Generic[PeerType]):
 
     @abstractmethod
     def remove_dead(self) -> list[WorkerId]:
-        """Remove the peers that have left or are proven dead, and return them."""
+        """Remove and return the peers that have left or have definitely died."""
 
     def _gone(self, peer: PeerType) -> bool:
         replaced = self._known_generations[peer.member.rank] > peer.member.generation + 1
         return replaced or (self.transport.reachable(peer.member) and self._ended(peer.member))
 
-    def _ended(self, member: WorkerId) -> bool:
-        return self.transport.status_of(member).gone or self.transport.dead(member)
+    def _ended(self, worker_id: WorkerId) -> bool:
+        return self.transport.status_of(worker_id).gone or self.transport.dead(worker_id)

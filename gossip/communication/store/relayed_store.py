@@ -1,7 +1,7 @@
-"""The store of supervised workers in a job on several hosts: files that their supervisors pass on to each other.
+"""File-backed store for the workers of a multi-host job. Each host's supervisor relays the files to the other hosts.
 
-Only supervisors connect to torch's store. So no worker waits for it, a worker can be restarted while it is lost, and a
-store that has been lost can be filled again from the files.
+Only supervisors connect to the `TCPStore`. As a result, workers never block on it, workers can restart while it is
+down, and its contents can be restored from the files.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ _POLL_S = 0.01
 
 
 class RelayedStore(Store):
-    """The operations of torch's `Store` that `Hosts` uses, on files in a job directory.
+    """Implements the subset of torch's `Store` that `Hosts` uses, backed by files in the shared-memory directory.
 
-    Each key must have one writer at a time. A file is replaced as a whole, so its writer may be killed at any time.
+    Each key must have one writer at a time. Writes are atomic, so a writer may be killed at any point.
     """
 
     def __init__(self, directory: ShmDirectory) -> None:
@@ -40,36 +40,30 @@ class RelayedStore(Store):
         self._others = directory.path / _OTHERS
         self._delivered: Mapping[str, str] = {}
 
-    # ---- for workers
+    # ---- called by workers
 
     def set(self, key: str, value: str) -> None:
-        """Write a value, which the supervisor passes on to the other hosts."""
+        """Write a value, which the supervisor relays to the other hosts."""
         _write(self._own, key, value)
 
     def get(self, key: str) -> bytes:
-        """Return a value of this host or, without one, of another host. It is empty if there is none."""
+        """Return a key's value, preferring local over relayed records. Returns empty bytes for a missing key."""
         for folder in (self._own, self._others):
             with contextlib.suppress(FileNotFoundError):
                 return _file(folder, key).read_bytes()
         return b""
 
     def add(self, key: str, value: int) -> int:
-        """Add to a counter, and return its new value."""
         total = int(self.get(key) or 0) + value
         if value:
             self.set(key, str(total))
         return total
 
     def check(self, keys: list[str]) -> bool:
-        """Return whether all keys have values."""
         return all(self.get(key) for key in keys)
 
     def wait(self, keys: list[str], timeout: timedelta = timedelta(0)) -> None:
-        """Wait until all keys have values.
-
-        Raises:
-            DistStoreError: the time is over.
-        """
+        """Block until all keys have values. Raises `DistStoreError` on timeout."""
         deadline = time.monotonic() + timeout.total_seconds()
         while not self.check(keys):
             if time.monotonic() > deadline:
@@ -77,13 +71,13 @@ class RelayedStore(Store):
             time.sleep(_POLL_S)
 
     def clone(self) -> RelayedStore:
-        """Return this store, which threads can share."""
+        """Return `self`, because threads can share this store."""
         return self
 
-    # ---- for the supervisor
+    # ---- called by the supervisor
 
     def own_records(self) -> dict[str, str]:
-        """Return all that the workers of this host have written."""
+        """Return all records written by workers on this host."""
         records = {}
         for path in self._own.glob("[!.]*"):
             with contextlib.suppress(FileNotFoundError):  # the job has ended
@@ -91,7 +85,7 @@ class RelayedStore(Store):
         return records
 
     def deliver(self, records: Mapping[str, str]) -> None:
-        """Replace the records of the other hosts."""
+        """Replace the local copy of the other hosts' records."""
         for key in self._delivered.keys() - records.keys():
             _file(self._others, key).unlink(missing_ok=True)
         for key, value in records.items():
@@ -112,12 +106,12 @@ def _write(folder: Path, key: str, value: str) -> None:
 
 @dataclass(frozen=True)
 class HostFile:
-    """What a supervisor tells its workers about their host, in a file of the job directory.
+    """Host settings that a supervisor passes to its workers through a file in the shared-memory directory.
 
     Attributes:
-        key: of the job, as hexadecimal digits.
-        ranks: of the workers of this host.
-        generations: for each of these ranks, the generation of its first member on this host.
+        key: the job's signing key, hex-encoded.
+        ranks: ranks of the workers on this host.
+        generations: the first generation to use on this host for each of these ranks.
         elastic, interface: see `Hosts`.
     """
 
@@ -128,7 +122,7 @@ class HostFile:
     interface: str | None
 
     def write(self, directory: ShmDirectory) -> None:
-        """Write the file, before the workers start."""
+        """Write the settings file. Call this before starting the workers."""
         _write(directory.path, _HOST, json.dumps(asdict(self)))
 
 
@@ -136,8 +130,8 @@ def supervised_hosts(directory: ShmDirectory, rank: int, shard: int) -> Hosts | 
     """Return the hosts of a supervised worker's job, or None if the job runs on this host alone.
 
     Args:
-        directory: of the job, for all shards.
-        shard: number of this process in its worker. The processes with the same number exchange with each other.
+        directory: the job's top-level shared-memory directory.
+        shard: index of this process within a multi-GPU worker. Processes with the same index exchange weights.
     """
     try:
         host = HostFile(**json.loads((directory.path / _HOST).read_text()))

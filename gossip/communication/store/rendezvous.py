@@ -1,7 +1,7 @@
-"""Rendezvous of the workers of a job through torchrun's store.
+"""Worker rendezvous through torchrun's store.
 
-Which workers share a host is found automatically. Rank 0 chooses an unguessable name for the job directories; workers
-that see the same directory of that name are on the same host.
+Co-located workers are detected automatically. Rank 0 picks an unguessable name for the shared-memory directory, and
+workers that see the same directory under that name are on the same host.
 """
 
 from __future__ import annotations
@@ -25,28 +25,26 @@ from gosgd.gossip.communication.store.signed_records import Records
 from gosgd.utils.errors import UserError
 
 _RUNNING = "gosgd/open"
-"""Store key, followed by the number of the exchange in the program, that holds the key prefix of the running job: a
-restarted worker joins it."""
+"""Store key (suffixed with the exchange's index) under which restarted workers find the running job's key prefix."""
 _SIOCGIFADDR = 0x8915
 _ELSEWHERE = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
-"""Addresses in other networks, which nobody has: they are reserved for documentation."""
+"""Unassigned addresses (reserved for documentation) that are used to look up the default route."""
 PATIENCE_S = 300.0
-"""Time that workers wait for each other at the start."""
+"""Timeout for all workers to arrive at the start-up rendezvous."""
 
 
 @dataclass(frozen=True)
 class Hosts:
-    """The hosts of a job, and signed values that they exchange through torchrun's store.
+    """A job's host topology, with access to the signed values that hosts exchange through the store.
 
     Attributes:
-        store: shared by all workers.
-        key: of the job, see `gosgd.gossip.communication.store.signed_records`.
-        prefix: of the job's keys in the store.
-        ranks: of the workers that started on each host.
-        local_ranks: ranks of the workers that started on this host.
-        elastic: whether hosts join and leave while the job runs, each with a run directory of its own. Then every host
-            evaluates, and one worker of every host ends with the consensus model.
-        interface: the only network interface that carries weights; with None, UCX uses all interfaces.
+        key: the job's signing key; see `gosgd.gossip.communication.store.signed_records`.
+        prefix: prefix of the job's store keys.
+        ranks: initial ranks on each host.
+        local_ranks: initial ranks on this host.
+        elastic: whether hosts may join and leave during training. If so, each host has its own run directory, runs its
+            own evaluations, and has one worker that receives the final consensus model.
+        interface: network interface for weight transfers. If None, UCX uses all interfaces.
     """
 
     store: Store
@@ -62,11 +60,7 @@ class Hosts:
         Records(self.store, self.key).put(f"{self.prefix}/{name}", value)
 
     def get(self, name: str, timeout_s: float) -> Any:
-        """Wait for a value of another host.
-
-        Raises:
-            TimeoutError: no host has written it.
-        """
+        """Wait for a value written by any host, and return it. Raises `TimeoutError` if it does not arrive."""
         return Records(self.store, self.key).get(f"{self.prefix}/{name}", timeout_s)
 
     def leaders(self) -> list[int]:
@@ -74,28 +68,24 @@ class Hosts:
         return [min(ranks) for ranks in self.ranks]
 
     def next_generation(self, rank: int) -> int:
-        """Register the calling process as the next member on `rank`; returns its generation.
-
-        From now on restarted workers find this job.
-        """
-        earlier = int(self.store.add(f"{self.prefix}/lives/{rank}", 1)) - 1
+        """Allocate this process's generation for `rank`, and mark the job as running so that restarts can rejoin."""
+        generation = int(self.store.add(f"{self.prefix}/lives/{rank}", 1)) - 1
         self.mark_running()
-        return earlier
+        return generation
 
     def mark_running(self) -> None:
-        """Let workers that torchrun restarts find this job."""
+        """Publish the job's key prefix, so that workers restarted by torchrun can rejoin."""
         Records(self.store, self.key).put(_running(self.prefix), self.prefix)
 
     def skip_generations(self, rank: int, first: int) -> None:
-        """Give the next member on `rank` at least the generation `first`, because other hosts have used the rank."""
+        """Advance a rank's generation counter to at least `first`, skipping generations used on other hosts."""
         self.store.add(f"{self.prefix}/lives/{rank}", max(0, first - self.generation_count(rank)))
 
     def generation_count(self, rank: int) -> int:
-        """Number of members that there have been on a rank so far."""
+        """Return the number of processes that have held a rank so far."""
         return int(self.store.add(f"{self.prefix}/lives/{rank}", 0))
 
     def has(self, name: str) -> bool:
-        """Whether a value has been written."""
         return bool(self.store.check([f"{self.prefix}/{name}"]))
 
 
@@ -103,12 +93,10 @@ def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: in
     """Wait for all workers and group them by host.
 
     Args:
-        store: shared by all workers.
-        attempt: key prefix for this start of the workers; its last part is the number of the exchange in the program.
-        workers: M.
+        attempt: store key prefix for this launch attempt. Its last component is the exchange's index in the program.
 
     Raises:
-        TimeoutError: a worker is missing or has another secret.
+        TimeoutError: a worker is missing or uses a different secret.
     """
     records = Records(store, key)
     prefix = attempt
@@ -120,7 +108,7 @@ def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: in
     try:
         token = records.get(f"{prefix}/directory", PATIENCE_S)
     except TimeoutError:
-        store.set(name, "")  # an invalid record ends the wait of the other workers, too
+        store.set(name, "")  # an invalid record makes the other workers stop waiting too
         raise
     directory = ShmDirectory.find_or_create(token, workers, workers)
     records.put(name, directory.host())
@@ -130,8 +118,8 @@ def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: in
         directory.release()
         raise
     groups = [[other for other in range(workers) if hosts[other] == host] for host in dict.fromkeys(hosts)]
-    here = next(group for group in groups if rank in group)
-    return directory, Hosts(store, key, prefix, groups, here)
+    local_ranks = next(group for group in groups if rank in group)
+    return directory, Hosts(store, key, prefix, groups, local_ranks)
 
 
 def _running(prefix: str) -> str:
@@ -139,56 +127,56 @@ def _running(prefix: str) -> str:
 
 
 def interface(address: str) -> str | None:
-    """The network interface that leads to an address; None if it is unknown."""
+    """Return the network interface that routes to an address, or None if it is unknown."""
     return _interfaces().get(_own_address_towards(address) or "")
 
 
 def listening_address(hosts: Hosts) -> str:
-    """Return the address of this host on the job's interface, or else the one that leads to MASTER_ADDR.
+    """Return this host's IP address on the job's interface, or else on the route to MASTER_ADDR.
 
     Raises:
-        UserError: there is none.
+        UserError: MASTER_ADDR cannot be resolved or has no route.
     """
     for address, name in _interfaces().items():
-        if name == hosts.interface and not address.startswith("fe80:"):  # only valid with the name of an interface
+        if name == hosts.interface and not address.startswith("fe80:"):  # link-local IPv6 needs a scope id
             return address
     master = os.environ.get("MASTER_ADDR", "127.0.0.1")
-    mine = _own_address_towards(master)
-    if mine is None:
+    local_ip = _own_address_towards(master)
+    if local_ip is None:
         raise UserError(
             f"got MASTER_ADDR={master}, which this host cannot resolve or has no route to; set it to an IP address of"
             " the first host that all hosts can reach"
         )
-    return mine
+    return local_ip
 
 
 def _own_address_towards(address: str) -> str | None:
-    for family, elsewhere in _ELSEWHERE.items():
+    for family, probe_address in _ELSEWHERE.items():
         with contextlib.suppress(OSError):
-            mine = _source(family, address)
-            if ipaddress.ip_address(mine).is_loopback and not address.startswith(("127.", "::1")):
-                mine = _source(family, elsewhere)  # a name of this host, which only here is the loopback interface
-            return mine
+            local_ip = _source(family, address)
+            if ipaddress.ip_address(local_ip).is_loopback and not address.startswith(("127.", "::1")):
+                local_ip = _source(family, probe_address)  # our hostname resolved to loopback, so use the default route
+            return local_ip
     return None
 
 
 def _source(family: int, address: str) -> str:
-    """The address of this host from which it connects to another one."""
+    """Return the local IP address that the kernel would use to reach `address`."""
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((address, 9))  # connecting a datagram socket sends nothing
         return str(probe.getsockname()[0])
 
 
 def _interfaces() -> dict[str, str]:
-    """The interface of each address of this host; of several IPv4 addresses of an interface only the first."""
-    found = {}
+    """Map this host's IP addresses to interface names. Only each interface's primary IPv4 address is included."""
+    interface_by_ip = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             with contextlib.suppress(OSError):
-                answer = fcntl.ioctl(probe.fileno(), _SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
-                found[socket.inet_ntoa(answer[20:24])] = name
+                response = fcntl.ioctl(probe.fileno(), _SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
+                interface_by_ip[socket.inet_ntoa(response[20:24])] = name
     with contextlib.suppress(OSError):  # no IPv6
         for line in Path("/proc/net/if_inet6").read_text().splitlines():
             address, *_, name = line.split()
-            found[str(ipaddress.ip_address(bytes.fromhex(address)))] = name
-    return found
+            interface_by_ip[str(ipaddress.ip_address(bytes.fromhex(address)))] = name
+    return interface_by_ip

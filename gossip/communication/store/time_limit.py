@@ -1,4 +1,4 @@
-"""A time limit for calls that have none, such as a lookup of a name and most operations of torch's `TCPStore`."""
+"""Adds a timeout to blocking calls that lack one, such as DNS lookups and most `TCPStore` operations."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ Result = TypeVar("Result")
 
 
 def call_within(seconds: float, call: Callable[[], Result], error: Exception) -> Result:
-    """Return the result of a call, or raise `error` if it takes longer. The call is then left behind in its thread."""
-    outcome: futures.Future[Result] = futures.Future()
+    """Return `call()`, or raise `error` on timeout. A timed-out call keeps running in a daemon thread."""
+    future: futures.Future[Result] = futures.Future()
 
     def run() -> None:
         try:
-            outcome.set_result(call())
+            future.set_result(call())
         except BaseException as raised:
-            outcome.set_exception(raised)
+            future.set_exception(raised)
 
     threading.Thread(target=run, name="gosgd-store", daemon=True).start()
-    if not futures.wait([outcome], seconds).done:
+    if not futures.wait([future], seconds).done:
         raise error
-    return outcome.result()
+    return future.result()

@@ -1,1 +1,1 @@
-"""Storage of control words and message slots in shared memory, GPU memory and on other hosts."""
+"""Transports that share control blocks and message buffers through shared memory, CUDA IPC or the network."""

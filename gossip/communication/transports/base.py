@@ -1,8 +1,7 @@
 """Interface between a worker and the memory that workers share.
 
-A transport provides control words, slots for messages, memory for published weights, and proof that a worker's process
-has ended. It knows nothing of mass, announcements or who gets weights from whom. `SharedMemory` implements it for one
-host, and `MultiHost` for several hosts.
+A transport provides control blocks, message buffers (slots), memory for published weights, and failure detection. It is
+independent of the gossip protocol. `SharedMemory` implements it for one host, and `MultiHost` for several hosts.
 """
 
 from __future__ import annotations
@@ -23,27 +22,27 @@ from gosgd.gossip.communication.membership.status import OwnStatus
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 Slot = Any
-"""Memory for one block of a weight vector. It is a tensor in real transports, and the protocol never looks into it."""
+"""Message buffer for one weight block. It is a tensor in real transports, but is opaque to the protocol."""
 
 
 class SlotLostError(LookupError):
-    """A message was lost with the process that sent it."""
+    """A message buffer is no longer accessible, because its sender has exited."""
 
 
 class ReplacedError(RuntimeError):
-    """The job has given the rank of this member to a newer one, while this member could not be reached."""
+    """This worker's rank was reassigned to a new process while the worker was unreachable."""
 
 
 class Transport(MemberTable):
-    """One member's access to the memory of a job.
+    """A worker's access to the job's shared state and message buffers.
 
-    The methods that have a default describe a transport within one host, with messages in host memory.
+    The default implementations assume a single host and messages in host memory.
 
     Attributes:
-        words: control words of this member. No other member writes them.
+        words: this worker's control block, which no other worker writes.
         spec: size and format of the weight vectors.
-        directory: the job directory on this host.
-        reaches_all: whether `reachable` is always true, so that a caller need not ask for each member.
+        directory: the job's shared-memory directory on this host.
+        reaches_all: whether `reachable` is always True, which lets callers skip per-peer checks.
         clock: decides when messages arrive if time is simulated.
     """
 
@@ -54,81 +53,76 @@ class Transport(MemberTable):
     reaches_all = False
     clock: Clock = WALL_CLOCK
 
-    # ---- this member
+    # ---- this worker
 
     @cached_property
     def status(self) -> OwnStatus:
-        """The status of this member."""
         return OwnStatus(self.words, self.blocks)
 
     @abstractmethod
     def appear(self) -> None:
-        """Make this member visible to the others. Its control words must be complete."""
+        """Make this worker visible to its peers. Its control block must be fully initialized."""
 
     def ended_predecessors(self) -> list[WorkerId]:
-        """Return the earlier members of this rank whose slots this member has to free, because no peer may be here."""
+        """Return this rank's previous processes whose slots this worker must free, as it may have no local peer."""
         return []
 
     @abstractmethod
     def close(self) -> None:
-        """Release all mappings. This member's memory stays while its messages are unread."""
+        """Release all mappings. This worker's message buffers persist until they have been read."""
 
-    # ---- other members
+    # ---- peers
 
     def check(self, member: WorkerId) -> None:
-        """Check that a living member runs the same model.
-
-        Raises:
-            UserError: the models differ.
-        """
+        """Raise `UserError` if a live peer is training a different model."""
 
     def is_local(self, member: WorkerId) -> bool:
-        """Return whether a member is on this host."""
+        """Return whether a worker is on this host."""
         return True
 
     def has_ended(self, member: WorkerId) -> bool:
-        """Return whether a member has ended or has been replaced. Unlike `dead`, this is False for an unknown one."""
+        """Return whether a worker has exited or been replaced. Unlike `dead`, this is False for unknown workers."""
         return self.dead(member)
 
     def readable(self, member: WorkerId) -> bool:
-        """Return whether the messages that a member has announced to this one can be read now."""
+        """Return whether pending messages from a peer can be read now."""
         return self.reachable(member)
 
     def long_unreachable(self, member: WorkerId) -> bool:
-        """Return whether a member has been out of reach for so long that leaving members no longer wait for it."""
+        """Return whether a peer has been unreachable for so long that leaving workers stop waiting for it."""
         return False
 
     def acknowledgements_known(self, member: WorkerId) -> bool:
-        """Return whether all acknowledgements of an ended member are known. Only then can messages be taken back."""
+        """Return whether an exited peer's final acknowledgements are known, so unread messages can be reclaimed."""
         return True
 
     def auditable(self) -> bool:
-        """Return whether all control words of all members are known, so that the mass can be audited."""
+        """Return whether every worker's complete control block is available, as the mass audit requires."""
         return True
 
     def link_throughput(self) -> float | None:
-        """Return the bytes per second at which recent messages from other hosts have arrived, or None without any."""
+        """Return the throughput of recent messages from other hosts in bytes per second, or None if none arrived."""
         return None
 
-    # ---- notes: a short text of each member. A transport that is used for messages only need not implement them.
+    # ---- notes: short membership messages, one per worker. Optional for transports that only carry weights.
 
     def post_note(self, text: str) -> None:
-        """Replace the note of this member."""
+        """Publish a membership message to all peers, replacing this worker's previous message."""
         raise NotImplementedError(f"{type(self).__name__} does not support membership messages")
 
     def note_of(self, member: WorkerId) -> str:
-        """Return the newest known note of a member or of its successor, or an empty text."""
+        """Return the latest membership message from a worker or its restarted successor, or an empty string."""
         raise NotImplementedError(f"{type(self).__name__} does not support membership messages")
 
-    # ---- slots for messages
+    # ---- slots (message buffers)
 
     @property
     def in_gpu_memory(self) -> bool:
-        """Whether this member's messages lie in GPU memory. The value is final when `reserve` has returned."""
+        """Whether this worker's message buffers are in GPU memory. The value is fixed once `reserve` returns."""
         return False
 
     def describe_slots(self, device: torch.device) -> str:
-        """Describe the memory that stores the messages of weights on a device. The text is empty without messages."""
+        """Describe where message buffers are stored for weights on `device`. Returns "" if there are no buffers."""
         if not self.spec.slots:
             return ""
         if self.in_gpu_memory:
@@ -136,50 +130,50 @@ class Transport(MemberTable):
         return "shared memory" if device.type == "cpu" else "host memory"
 
     def leave_room(self, elements: int) -> None:
-        """Let `reserve` leave GPU memory for this many elements of the weights' type, which are allocated later."""
+        """Make `reserve` keep enough GPU memory free for a later allocation of `elements` weight elements."""
 
     def reserve(self) -> None:
-        """Allocate this member's slots if it has none. Founders call this when all others have appeared."""
+        """Allocate this worker's slots if it has none. Initial workers call this once all peers have joined."""
 
     @abstractmethod
     def slots(self) -> int:
-        """Return the number of slots of this member."""
+        """Return the number of message buffers that this worker has allocated."""
 
     @abstractmethod
     def grow(self) -> None:
-        """Start to add a slot in the background, unless one is being added."""
+        """Allocate another slot in the background, unless an allocation is already in progress."""
 
     def map_slots(self, member: WorkerId) -> None:
-        """Prepare for the messages of a new member."""
+        """Map a new peer's message buffers before its first message arrives."""
 
     def slot_word(self, slot: int, exact: bool, receiver: WorkerId) -> int | None:
-        """Return the SLOT word that announces a message, or None if the receiver cannot read this slot yet.
+        """Encode a message's location and format as a SLOT word. Returns None if the receiver cannot read it yet.
 
         Args:
-            exact: whether the weights must not be rounded.
+            exact: send the weights at full precision, without quantization.
         """
         return slot
 
     @abstractmethod
     def slot(self, member: WorkerId, word: int) -> Slot:
-        """Return the slot of a member that a SLOT word describes.
+        """Return the worker's message buffer that a SLOT word refers to.
 
         Raises:
-            SlotLostError: its memory ended with the member.
+            SlotLostError: the buffer was freed when its owner exited.
         """
 
     @abstractmethod
     def discard(self, member: WorkerId) -> None:
-        """Free the slots of a member whose messages have all been read. A second call changes nothing."""
+        """Free the slots of a worker whose messages have all been read. This is idempotent."""
 
-    # ---- whole weight vectors
+    # ---- published weights
 
     def publication(self, member: WorkerId, create: bool = False) -> Tensor:
-        """Return the memory for the blocks that a member has published last, with shape [blocks + 1, block_size].
+        """Return the ring buffer of a worker's published weights, shape [blocks + 1, block_size].
 
-        A transport that is used for messages only need not implement this.
+        This is optional for transports that only carry messages.
 
         Raises:
-            FileNotFoundError: the member has published nothing, or nothing has arrived from its host yet.
+            FileNotFoundError: the worker has published nothing, or nothing has arrived from its host yet.
         """
         raise NotImplementedError(f"{type(self).__name__} has no memory for published weights")

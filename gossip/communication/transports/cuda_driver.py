@@ -1,7 +1,7 @@
-"""Calls of the CUDA driver through ctypes, in the context that torch uses.
+"""ctypes bindings for the CUDA driver API, using torch's CUDA context.
 
-The driver reports an error to its caller only. The CUDA runtime, which torch uses, also keeps the error, and torch
-raises it at the next kernel.
+The driver API only returns an error to its caller. The runtime API would also store the error, and torch would raise it
+at the next kernel launch.
 """
 
 from __future__ import annotations
@@ -15,25 +15,18 @@ import torch
 
 _ALREADY_LOCKED = 712
 _PORTABLE = 1
-"""Memory is page-locked for all contexts, not only for the current one."""
+"""CU_MEMHOSTREGISTER_PORTABLE: pin the memory for all CUDA contexts, not only the current context."""
 
 
 class DriverError(OSError):
-    """The driver refused a call; `errno` is its error number, if it gave one."""
+    """A CUDA driver call failed. `errno` is the `CUresult` code, if there is one."""
 
 
 class Driver:
-    """The CUDA driver and torch's context of one GPU. Several threads may use it at once.
-
-    Args:
-        device: the GPU.
-
-    Raises:
-        DriverError: there is no CUDA driver.
-    """
+    """Thread-safe access to the CUDA driver for one GPU. Raises `DriverError` if the driver is unavailable."""
 
     def __init__(self, device: torch.device) -> None:
-        number, self._context = ctypes.c_int(), ctypes.c_void_p()
+        cu_device, self._context = ctypes.c_int(), ctypes.c_void_p()
         if device.type != "cuda":
             raise DriverError(f"no CUDA device: {device}")
         try:
@@ -41,12 +34,12 @@ class Driver:
         except OSError as error:
             raise DriverError(f"no CUDA driver: {error}") from None
         self.call("cuInit", ctypes.c_uint(0))
-        self.call("cuDeviceGet", ctypes.byref(number), ctypes.c_int(device.index or 0))
-        self.call("cuDevicePrimaryCtxRetain", ctypes.byref(self._context), number)
+        self.call("cuDeviceGet", ctypes.byref(cu_device), ctypes.c_int(device.index or 0))
+        self.call("cuDevicePrimaryCtxRetain", ctypes.byref(self._context), cu_device)
 
     @contextlib.contextmanager
     def current(self) -> Iterator[None]:
-        """Use torch's context of this GPU in the calling thread."""
+        """Temporarily make this GPU's primary context, which torch uses, current in the calling thread."""
         self.call("cuCtxPushCurrent_v2", self._context)
         try:
             yield
@@ -54,18 +47,14 @@ class Driver:
             self.call("cuCtxPopCurrent_v2", ctypes.byref(ctypes.c_void_p()))
 
     def bind(self) -> None:
-        """Select torch's context of this GPU for the rest of the calling thread.
+        """Make this GPU's primary context current for the lifetime of the calling thread.
 
-        `torch.cuda.set_device` does not: it takes GPU 0 as selected in a new thread, which has no context yet.
+        `torch.cuda.set_device(0)` is not enough: it is a no-op in a new thread, although that thread has no context.
         """
         self.call("cuCtxSetCurrent", self._context)
 
     def call(self, name: str, *arguments: Any) -> None:
-        """Call a function of the driver.
-
-        Raises:
-            DriverError: the function failed, or this driver does not have it.
-        """
+        """Call a driver function. Raises `DriverError` if it fails or is missing from this driver version."""
         try:
             result = getattr(self.library, name)(*arguments)
         except AttributeError as error:
@@ -76,10 +65,9 @@ class Driver:
             raise DriverError(result, f"{name}: {(text.value or b'unknown').decode()}")
 
     def lock(self, address: int, size: int) -> bool:
-        """Page-lock host memory, so that the GPU copies it without the processor.
+        """Pin host memory for asynchronous GPU copies.
 
-        Returns:
-            Whether the caller has to unlock it: not if another library, such as UCX, had locked it before.
+        Returns False if another library, such as UCX, has already pinned it. The caller must not unpin it then.
         """
         try:
             with self.current():
@@ -93,6 +81,6 @@ class Driver:
         return True
 
     def unlock(self, address: int) -> None:
-        """Undo `lock`."""
+        """Unpin host memory."""
         with self.current():
             self.call("cuMemHostUnregister", ctypes.c_void_p(address))

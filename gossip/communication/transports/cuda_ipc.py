@@ -1,7 +1,7 @@
-"""CUDA IPC: GPU memory that other processes of the host map.
+"""Shares GPU memory between the processes on a host with CUDA IPC.
 
-The driver is called directly. Memory exported by torch is counted in shared files that a killed process leaves behind,
-cannot be exported from expandable segments in some versions, and ends with other tensors of the same block.
+The driver is called directly, because torch's IPC leaks reference-count files when a process is killed, cannot export
+expandable segments in some versions, and ties a tensor's lifetime to other tensors in the same allocator block.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _LAZY_PEER_ACCESS = 1
 _CUDA, _CPU = 2, 1  # device types in DLPack
 _DTYPES = {torch.float32: (2, 32), torch.float64: (2, 64), torch.float16: (2, 16), torch.bfloat16: (4, 16)}
 _BLOCK = 1 << 21
-"""Bytes of the blocks that the driver allocates and exports; smaller memory may share a block with other data."""
+"""The driver's allocation and export granularity. A smaller allocation may share its block with unrelated data."""
 
 _is_allowed = True
 
@@ -32,23 +32,16 @@ class _Handle(ctypes.Structure):
 
 
 class CudaIpc:
-    """Allocates memory of one GPU that other processes can map, and maps theirs.
-
-    Args:
-        device: the GPU.
-
-    Raises:
-        DriverError: there is no CUDA driver.
-    """
+    """Allocates shareable GPU memory and maps other processes' memory. Raises `DriverError` without a CUDA driver."""
 
     def __init__(self, device: torch.device) -> None:
         self.device, self._driver = device, Driver(device)
 
     def make(self, elements: int, dtype: torch.dtype) -> tuple[Tensor, bytes]:
-        """A vector outside torch's memory pool, and the handle by which other processes map it.
+        """Allocate a 1-D tensor outside torch's caching allocator, and return it with its IPC handle.
 
         Raises:
-            DriverError: there is too little memory.
+            DriverError: the GPU is out of memory.
         """
         pointer, handle = ctypes.c_uint64(), _Handle()
         size = -(-elements * dtype.itemsize // _BLOCK) * _BLOCK
@@ -57,8 +50,8 @@ class CudaIpc:
                 self._driver.call("cuMemAlloc_v2", ctypes.byref(pointer), ctypes.c_size_t(size))
             except DriverError:
                 if threading.current_thread() is not threading.main_thread():
-                    raise  # a slot is added during training, which needs the memory that torch keeps
-                # torch keeps freed memory, such as that of the weights before they were flattened
+                    raise  # background allocations happen during training, which needs torch's cached memory
+                # Retry after releasing cached blocks, such as the parameters' storage from before flattening.
                 torch.cuda.empty_cache()
                 self._driver.call("cuMemAlloc_v2", ctypes.byref(pointer), ctypes.c_size_t(size))
             try:
@@ -69,36 +62,35 @@ class CudaIpc:
         return as_tensor(pointer.value, elements, dtype, self.device), bytes(handle)
 
     def free(self, vector: Tensor) -> None:
-        """Free a vector from `make`, which no process may map any more."""
+        """Free a tensor allocated by `make`. No other process may still have it mapped."""
         with self._driver.current():
             self._driver.call("cuMemFree_v2", ctypes.c_uint64(vector.data_ptr()))
 
     def map(self, handle: bytes, elements: int, dtype: torch.dtype) -> Tensor:
-        """A vector of another process, on this or another GPU; kernels of this GPU read it like their own memory.
+        """Map another process's tensor, which may be on another GPU, so that local kernels can read it directly.
 
         Raises:
-            DriverError: this GPU cannot reach it, or its process has ended.
+            DriverError: peer access is unavailable, or the owning process has exited.
         """
         pointer = ctypes.c_uint64()
         with self._driver.current():
-            given, flags = _Handle.from_buffer_copy(handle), ctypes.c_uint(_LAZY_PEER_ACCESS)
-            self._driver.call("cuIpcOpenMemHandle_v2", ctypes.byref(pointer), given, flags)
+            ipc_handle, flags = _Handle.from_buffer_copy(handle), ctypes.c_uint(_LAZY_PEER_ACCESS)
+            self._driver.call("cuIpcOpenMemHandle_v2", ctypes.byref(pointer), ipc_handle, flags)
         return as_tensor(pointer.value, elements, dtype, self.device)
 
     def unmap(self, vector: Tensor) -> None:
-        """Release a vector from `map`."""
         with self._driver.current():
             self._driver.call("cuIpcCloseMemHandle", ctypes.c_uint64(vector.data_ptr()))
 
 
 def use_host_memory() -> None:
-    """Let all later exchanges of this process store their messages in host memory, whatever their options are."""
+    """Disable CUDA IPC for all exchanges that this process creates from now on, overriding their options."""
     global _is_allowed
     _is_allowed = False
 
 
 def ipc_of(vector: Tensor) -> CudaIpc | None:
-    """CUDA IPC of the GPU that a vector is on; None on other devices and, with a log entry, without a CUDA driver."""
+    """Return a `CudaIpc` for the tensor's GPU, or None if it is not on CUDA or IPC is disabled or unavailable."""
     if vector.device.type != "cuda" or not _is_allowed:
         return None
     try:
@@ -118,7 +110,7 @@ class _DataType(ctypes.Structure):
 
 
 class _ManagedTensor(ctypes.Structure):
-    """DLPack's DLManagedTensor, followed by the shape of a vector."""
+    """DLPack's DLManagedTensor, with an extra field that stores the 1-D shape."""
 
     _fields_ = (
         ("data", ctypes.c_void_p),
@@ -136,10 +128,9 @@ class _ManagedTensor(ctypes.Structure):
 
 
 def as_tensor(pointer: int, elements: int, dtype: torch.dtype, device: torch.device) -> Tensor:
-    """Memory at an address as a vector; the memory must outlive the tensor.
+    """Wrap a raw pointer as a 1-D tensor without copying. The memory must outlive the tensor.
 
-    Memory of a peer is given the device of the kernels that read it, because torch refuses to compute with tensors on
-    two devices.
+    For memory on a peer GPU, pass the local device, because torch rejects operations that mix devices.
     """
     managed = _ManagedTensor()
     managed.data = pointer
@@ -147,9 +138,9 @@ def as_tensor(pointer: int, elements: int, dtype: torch.dtype, device: torch.dev
     managed.ndim, managed.length = 1, elements
     managed.dtype = _DataType(*_DTYPES[dtype], 1)
     managed.shape = ctypes.addressof(managed) + _ManagedTensor.length.offset
-    # torch reads the structure again when it frees the tensor, which may be after the last reference in Python.
+    # Leak the struct on purpose: torch reads it when freeing the tensor, possibly after Python has dropped it.
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(managed))
-    new = ctypes.pythonapi.PyCapsule_New
-    new.restype, new.argtypes = ctypes.py_object, [ctypes.c_void_p, ctypes.c_char_p, ctypes.c_void_p]
-    tensor: Tensor = torch.utils.dlpack.from_dlpack(new(ctypes.addressof(managed), b"dltensor", None))
+    new_capsule = ctypes.pythonapi.PyCapsule_New
+    new_capsule.restype, new_capsule.argtypes = ctypes.py_object, [ctypes.c_void_p, ctypes.c_char_p, ctypes.c_void_p]
+    tensor: Tensor = torch.utils.dlpack.from_dlpack(new_capsule(ctypes.addressof(managed), b"dltensor", None))
     return tensor

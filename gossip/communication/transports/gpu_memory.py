@@ -1,7 +1,7 @@
-"""Message slots in GPU memory that the other workers of the host map.
+"""Message buffers (slots) in GPU memory, shared between the workers on a host with CUDA IPC.
 
-For each slot the job directory has a private file with the handle by which others map it. Before GPU memory is used,
-workers check that they read each other's data correctly: some machines map peer memory and return wrong data.
+Each slot's IPC handle is stored in a private file in the shared-memory directory. Workers first verify peer access with
+a test pattern, because some machines map peer memory successfully but return wrong data.
 """
 
 from __future__ import annotations
@@ -24,20 +24,17 @@ from gosgd.utils.atomic_files import write_atomically
 
 _log = logging.getLogger("gosgd")
 _PATTERN = 1 << 19
-"""Elements of the pattern: one block of 2 MiB, the unit in which the driver maps memory."""
+"""The test pattern fills 2 MiB, the granularity at which the driver maps memory."""
 
 _retired: list[tuple[Path, CudaIpc, list[Tensor]]] = []
-"""Memory of closed transports, by job directory; it must not be freed while another worker maps it."""
+"""GPU memory of closed transports. Freeing is deferred while other workers of the same job may have it mapped."""
 
 
 class GpuSlots(SlotStorage):
-    """Slots in the GPU memory of their workers.
-
-    Args:
-        ipc: shares memory of this worker's GPU.
+    """Message buffers stored in the sender's GPU memory.
 
     Attributes:
-        spare: elements of the weights' type for which `reserve` leaves room.
+        spare: GPU memory that `reserve` must keep free, in weight elements.
     """
 
     suffix = "ipc"
@@ -50,29 +47,25 @@ class GpuSlots(SlotStorage):
         free_retired()
 
     def allocate(self, elements: int, dtype: torch.dtype) -> tuple[Tensor, bytes]:
-        """Memory besides the slots, and the handle by which others map it.
-
-        Raises:
-            DriverError: there is no room for it.
-        """
+        """Allocate an extra shareable tensor and return it with its IPC handle. Raises `DriverError` on OOM."""
         vector, handle = self._ipc.make(elements, dtype)
         self._further.append(vector)
         return vector, handle
 
     def verify(self) -> bool:
-        """Whether this worker reads correct data from the GPU memory of all workers that have appeared.
+        """Return whether this worker can correctly read the GPU memory of all local workers started so far.
 
-        Each worker writes a pattern before it reads those of the others. So of two workers that start at the same time
-        at least one reads the other's.
+        Each worker writes its test pattern before reading its peers' patterns. So if two workers start concurrently,
+        at least one of them checks the other.
         """
         try:
             pattern, handle = self.allocate(_PATTERN, torch.float32)
             expected = _pattern(self._worker_id).to(pattern.device)
             pattern.copy_(expected)
             written = torch.equal(pattern, expected)  # this also waits for the GPU
-            own = self._members.file(self._worker_id, "pattern")
-            self._publish(own, handle)
-            return written and all(map(self._reads, sorted({*own.parent.glob("*.pattern")} - {own})))
+            pattern_file = self._members.file(self._worker_id, "pattern")
+            self._publish(pattern_file, handle)
+            return written and all(map(self._reads, sorted({*pattern_file.parent.glob("*.pattern")} - {pattern_file})))
         except DriverError as error:
             _log.warning(
                 "worker %d: cannot share GPU memory with other workers (CUDA IPC), so messages go through host"
@@ -83,27 +76,27 @@ class GpuSlots(SlotStorage):
             return False
 
     def _reads(self, path: Path) -> bool:
-        """Whether the pattern of another worker is read correctly; also True if that worker has ended."""
+        """Return whether a peer's test pattern reads back correctly. Errors are ignored if the peer has exited."""
         rank, generation = path.stem.split("-")
-        member, reason = WorkerId(int(rank), int(generation)), "the data read back differs from the data written"
+        worker_id, reason = WorkerId(int(rank), int(generation)), "the data read back differs from the data written"
         try:
-            theirs = self._ipc.map(bytes.fromhex(path.read_text()), _PATTERN, torch.float32)
-            correct = torch.equal(theirs, _pattern(member).to(theirs.device))
-            self._ipc.unmap(theirs)
+            peer_pattern = self._ipc.map(bytes.fromhex(path.read_text()), _PATTERN, torch.float32)
+            correct = torch.equal(peer_pattern, _pattern(worker_id).to(peer_pattern.device))
+            self._ipc.unmap(peer_pattern)
         except OSError as error:
             correct, reason = False, str(error)
-        if correct or self._members.dead(member):
+        if correct or self._members.dead(worker_id):
             return True
         _log.warning(
             "worker %d: cannot read the GPU memory of worker %d, messages go through host memory: %s",
             self._worker_id.rank,
-            member.rank,
+            worker_id.rank,
             reason,
         )
         return False
 
     def reserve(self, count: int) -> None:
-        """Add `count` slots; the number is halved until there is room, if necessary down to 0."""
+        """Allocate `count` slots. On out-of-memory errors, halve the count until it fits, possibly down to 0."""
         try:
             placeholder = self._ipc.make(self.spare, self._spec.dtype)[0] if self.spare else None
         except DriverError as error:
@@ -113,10 +106,10 @@ class GpuSlots(SlotStorage):
                 error,
             )
             return
-        made: list[tuple[Tensor, bytes]] = []
-        while len(made) < count:
+        allocated: list[tuple[Tensor, bytes]] = []
+        while len(allocated) < count:
             try:
-                made.append(self._ipc.make(self._spec.block_size, self._spec.dtype))
+                allocated.append(self._ipc.make(self._spec.block_size, self._spec.dtype))
             except DriverError as error:
                 count //= 2
                 _log.warning(
@@ -125,15 +118,14 @@ class GpuSlots(SlotStorage):
                     count,
                     error,
                 )
-                while len(made) > count:
-                    self._ipc.free(made.pop()[0])
+                while len(allocated) > count:
+                    self._ipc.free(allocated.pop()[0])
         if placeholder is not None:
             self._ipc.free(placeholder)
-        for slot, handle in made:
+        for slot, handle in allocated:
             self._append(slot, handle)
 
     def add(self) -> None:
-        """Allocate one more slot."""
         self._append(*self._ipc.make(self._spec.block_size, self._spec.dtype))
 
     def _append(self, slot: Tensor, handle: bytes) -> None:
@@ -141,31 +133,31 @@ class GpuSlots(SlotStorage):
         self._publish(self._file(self._worker_id, self.count), handle)
         self.count += 1
 
-    def map_all(self, member: WorkerId) -> None:
-        """Map all slots of a worker now: a mapping outlives the worker, a handle does not."""
-        for path in self._members.directory.path.glob(f"{member.rank}-{member.generation}.{self.suffix}-*"):
-            with contextlib.suppress(OSError):  # a worker that has just ended
-                self.open(member, int(path.name.rpartition("-")[2]))
+    def map_all(self, worker_id: WorkerId) -> None:
+        """Map all of a peer's slots eagerly, because a mapping survives the peer's exit but an IPC handle does not."""
+        for path in self._members.directory.path.glob(f"{worker_id.rank}-{worker_id.generation}.{self.suffix}-*"):
+            with contextlib.suppress(OSError):  # the peer may have just exited
+                self.open(worker_id, int(path.name.rpartition("-")[2]))
 
     def _publish(self, path: Path, handle: bytes) -> None:
-        write_atomically(path, lambda draft: draft.write_text(handle.hex()), flush=False)
+        write_atomically(path, lambda temp_path: temp_path.write_text(handle.hex()), flush=False)
 
     def _map(self, path: Path) -> Tensor:
         return self._ipc.map(bytes.fromhex(path.read_text()), self._spec.block_size, self._spec.dtype)
 
     def _unmap(self, slot: Tensor) -> None:
-        with contextlib.suppress(DriverError):  # the context may be gone at the end of the process
+        with contextlib.suppress(DriverError):  # the CUDA context may already be destroyed at exit
             self._ipc.unmap(slot)
 
     def close(self) -> None:
-        """Release the slots of other workers; this worker's memory is freed when no process can map it any more."""
-        own = self.own()
+        """Unmap the peers' slots. This worker's memory is freed later, once no process can map it."""
+        local_slots = self.own()
         super().close()
-        _retired.append((self._members.directory.path, self._ipc, [*own, *self._further]))
+        _retired.append((self._members.directory.path, self._ipc, [*local_slots, *self._further]))
 
 
 def free_retired() -> None:
-    """Free the GPU memory of closed transports whose jobs have no living worker."""
+    """Free the GPU memory of closed transports whose jobs have no live workers left."""
     closed = [*_retired]
     _retired.clear()
     for directory, ipc, memory in closed:
@@ -176,6 +168,6 @@ def free_retired() -> None:
                 ipc.free(vector)
 
 
-def _pattern(member: WorkerId) -> Tensor:
-    """Numbers that float32 represents exactly, different for every member."""
-    return ((torch.arange(_PATTERN, device="cpu") * 40503 + 97 * member.rank + member.generation) % 65521).float()
+def _pattern(worker_id: WorkerId) -> Tensor:
+    """Return a worker-specific test pattern of integers that float32 represents exactly."""
+    return ((torch.arange(_PATTERN, device="cpu") * 40503 + 97 * worker_id.rank + worker_id.generation) % 65521).float()

@@ -1,4 +1,4 @@
-"""Rules by which a member gets its first weights. These are for one host; remote/host_joining.py has the others."""
+"""Policy for how a joining worker obtains weights. See remote/host_joining.py for the multi-host policy."""
 
 from __future__ import annotations
 
@@ -10,35 +10,35 @@ from gosgd.gossip.communication.membership.member import WorkerId
 
 
 class JoinPolicy:
-    """Joining on one host, where every member sees all others at once, and can read their memory."""
+    """Single-host join policy: every worker sees all peers immediately and can read their memory."""
 
     def check_membership(self) -> None:
-        """Check that this member is a part of the job.
+        """Check that this worker still belongs to the job.
 
         Raises:
-            ReplacedError: its rank has a newer member.
-            UserError: it joins from a new host, and no member of another host answers.
+            ReplacedError: the worker's rank has been reassigned.
+            UserError: the worker is joining from a new host, and no remote peer responds.
         """
 
     def awaits_members(self) -> bool:
-        """Return whether members of other hosts are known to exist, and may still answer for the first time."""
+        """Return whether any known remote peer has not responded yet, but still might."""
         return False
 
     def may_begin_with_own_weights(self) -> bool:
-        """Return whether this member may begin the job again with its own weights if nobody has any."""
+        """Return whether this worker may restart training from its local weights if no peer has any."""
         return True
 
     def may_send_first_weights(self, member: WorkerId) -> bool:
-        """Return whether a joining member accepts this one as the source of its weights."""
+        """Return whether this worker may send its weights to the given joining worker."""
         return True
 
     def offer_initial(self, weights: Tensor) -> None:
-        """Let other hosts read the initial weights of the founders."""
+        """Make the job's initial weights readable by other hosts."""
 
     def fetch_initial(self, place: Callable[[], Tensor], arrived: Callable[[], None]) -> None:
-        """Begin to read the initial weights of the founders from another host, if there is one.
+        """Start downloading the job's initial weights from another host, if there is one.
 
         Args:
-            place: allocates memory for the weights.
-            arrived: is called by another thread when they are complete.
+            place: allocates the destination tensor.
+            arrived: called from another thread when the download completes.
         """

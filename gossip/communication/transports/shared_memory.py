@@ -1,4 +1,4 @@
-"""Transport between the workers of one host, through files that all of them map."""
+"""Single-host transport based on memory-mapped files."""
 
 from __future__ import annotations
 
@@ -28,17 +28,16 @@ _log = logging.getLogger("gosgd")
 
 
 class SharedMemory(JobMembers, Transport):
-    """Control words, slots and published snapshots of one worker, and access to those of the others.
+    """Owns a worker's control block, message buffers and published weights, and maps those of its local peers.
 
-    Messages lie in GPU memory if every worker of the host reads every other's correctly, otherwise in host memory.
+    Messages are stored in GPU memory if peer access works between all local workers, and in host memory otherwise.
 
     Args:
-        rank: of this worker; the process becomes the rank's next generation.
-        generation: lowest generation that this process may become.
-        ipc: shares memory of this worker's GPU; None keeps messages in host memory.
+        generation: lower bound for this process's generation. The rank's next unused generation is claimed.
+        ipc: allocates shareable GPU memory. If None, messages use host memory.
 
     Raises:
-        UserError: the rank does not exist or a living process has it, or shared memory is too small.
+        UserError: the rank is out of range or already in use, or shared memory is too small.
     """
 
     def __init__(
@@ -73,7 +72,6 @@ class SharedMemory(JobMembers, Transport):
 
     @property
     def in_gpu_memory(self) -> bool:
-        """Whether this worker's messages lie in GPU memory. The value is final when `reserve` has returned."""
         return self._storage is self._gpu
 
     @property
@@ -81,35 +79,32 @@ class SharedMemory(JobMembers, Transport):
         return self._gpu if self._gpu is not None and self._gpu.count else self._host
 
     def leave_room(self, elements: int) -> None:
-        """Let `reserve` leave GPU memory for this many elements of the weights' type."""
         if self._gpu is not None:
             self._gpu.spare = elements
 
     def reserve(self) -> None:
-        """Allocate this worker's slots if it has none; founders call this when all others have appeared."""
         if self._storage.count:
             return
-        if self._gpu is not None and all(self.status_of(one).reads_gpu for one in self._living()):
+        if self._gpu is not None and all(self.status_of(worker_id).reads_gpu for worker_id in self._living()):
             self._gpu.reserve(self.spec.slots)
         while self._storage.count < self.spec.slots and self._storage is self._host:
             self._host.add()
 
     def _living(self) -> list[WorkerId]:
-        return [self.me, *(member for member in self.members() if not self.dead(member))]
+        return [self.me, *(worker_id for worker_id in self.members() if not self.dead(worker_id))]
 
     def appear(self) -> None:
-        """Make this member visible to the others; its control words must be complete."""
         self._fence()
         self.board[self.me.rank] = self.me.generation + 1
 
     def _claim(self, rank: int, generation: int) -> WorkerId:
         while True:
-            member = WorkerId(rank, generation)
+            worker_id = WorkerId(rank, generation)
             try:
-                lock(self.file(member, "lock"))
-                return member
+                lock(self.file(worker_id, "lock"))
+                return worker_id
             except FileExistsError:
-                if not self.dead(member):
+                if not self.dead(worker_id):
                     raise UserError(
                         f"got rank {rank}, which a running process already uses; expected one process per rank, check"
                         " RANK"
@@ -117,47 +112,40 @@ class SharedMemory(JobMembers, Transport):
                 generation += 1
 
     def reachable(self, member: WorkerId) -> bool:
-        """Return whether no simulated partition lies between this worker and another; see `make_partition`."""
-        sides = self._sides
-        return sides is None or sides[member.rank] == sides[self.me.rank]
+        """Return False if a simulated network partition separates the peer from this worker; see `make_partition`."""
+        partition_ids = self._sides
+        return partition_ids is None or partition_ids[member.rank] == partition_ids[self.me.rank]
 
     def check(self, member: WorkerId) -> None:
-        """Check that a living member runs the same model.
-
-        Raises:
-            UserError: the models differ.
-        """
-        theirs = self.status_of(member).model
-        ours = ModelIdentity(self.spec.dimension, self.spec.fingerprint)
-        if theirs is not None and theirs != ours and not self.dead(member):
+        peer_model = self.status_of(member).model
+        model = ModelIdentity(self.spec.dimension, self.spec.fingerprint)
+        if peer_model is not None and peer_model != model and not self.dead(member):
             raise UserError(
-                f"got a different model on worker {member.rank} than on worker {self.me.rank} ({theirs.dimension:,}"
-                f" and {ours.dimension:,} elements), expected the same model on every worker (names, shapes, dtype,"
+                f"got a different model on worker {member.rank} than on worker {self.me.rank} ({peer_model.dimension:,}"
+                f" and {model.dimension:,} elements), expected the same model on every worker (names, shapes, dtype,"
                 " frozen values)"
             )
 
     def post_note(self, text: str) -> None:
-        """Replace the note of this member, and that of its predecessor."""
         write_text_in_job(self.directory.path / f"note-{self.me.rank}", text)
         self.status.add_note()
 
     def note_of(self, member: WorkerId) -> str:
-        """Return the newest note of a member or of its successor, or an empty text. An unchanged one is not read."""
-        edition = member.generation, self.status_of(member).notes
-        known, text = self._notes.get(member.rank, (None, ""))
-        if edition != known:
-            with contextlib.suppress(FileNotFoundError):  # it has posted none, or the job has ended
+        """Return a rank's latest membership message. The file is reread only if the message counter has changed."""
+        version = member.generation, self.status_of(member).notes
+        cached_version, text = self._notes.get(member.rank, (None, ""))
+        if version != cached_version:
+            with contextlib.suppress(FileNotFoundError):  # the worker has posted nothing, or the job has ended
                 text = (self.directory.path / f"note-{member.rank}").read_text()
-            self._notes[member.rank] = edition, text
+            self._notes[member.rank] = version, text
         return text
 
     def map_slots(self, member: WorkerId) -> None:
-        """Map a new worker's GPU memory before its first message arrives."""
         if self._gpu is not None:
             self._gpu.map_all(member)
 
     def slot_word(self, slot: int, exact: bool, receiver: WorkerId) -> int | None:
-        """Return the SLOT word for a message, or None while memory that the receiver can read is being allocated."""
+        """Encode a message's location, or return None while host buffers for this receiver are being allocated."""
         word = self.spec.encode(slot, exact)
         if self._storage is self._gpu and self.status_of(receiver).reads_gpu:
             return word | ON_GPU
@@ -167,10 +155,10 @@ class SharedMemory(JobMembers, Transport):
         return None
 
     def slot(self, member: WorkerId, word: int) -> Tensor:
-        """Return the message [block_size] that a SLOT word describes.
+        """Return the message that a SLOT word refers to, shape [block_size].
 
         Raises:
-            SlotLostError: it was in GPU memory that had not been mapped before its owner ended.
+            SlotLostError: the sender exited before its GPU memory was mapped.
         """
         index = word & SLOT_INDEX
         if not word & ON_GPU:
@@ -183,15 +171,13 @@ class SharedMemory(JobMembers, Transport):
             raise SlotLostError(str(error)) from error
 
     def slots(self) -> int:
-        """Return the number of slots of this member."""
         return self._storage.count
 
     def grow(self) -> None:
-        """Add a slot in the background."""
         self._add_slots(self._storage, self.slots() + 1, f"all {self.slots()} message buffers hold unread messages")
 
     def _add_slots(self, storage: SlotStorage, count: int, reason: str, planned: bool = False) -> None:
-        """Add slots in the background: reserving and touching memory takes far longer than a step."""
+        """Allocate slots in the background, because reserving and prefaulting memory takes far longer than a step."""
         with self._adding:
             self._begin_adding(storage, count, reason, planned)
 
@@ -219,37 +205,43 @@ class SharedMemory(JobMembers, Transport):
         _log.log(level, "worker %d: %s; allocating %d MB for more message buffers", self.me.rank, reason, megabytes)
         self._background = threading.Thread(target=add, name="gosgd-slots", daemon=True)
         self._background.start()
-        if self.clock.simulated:  # which pushes are skipped must not depend on the speed of a thread
+        if (
+            self.clock.simulated
+        ):  # keep simulations deterministic: thread timing must not decide which sends are skipped
             self._background.join()
 
     def publication(self, member: WorkerId, create: bool = False) -> Tensor:
-        """Return the memory for the blocks that a member has published last, with shape [blocks + 1, block_size].
+        """Map the ring buffer of a worker's published weights, shape [blocks + 1, block_size].
 
-        When a member creates its own, those of its predecessors are removed. The newest complete one stays if this
-        member has no weights yet: a job whose workers have all died continues from it.
+        `create` also deletes the snapshots of the rank's previous processes. If this worker has no weights yet, the
+        newest complete snapshot is kept, so that the job can recover even if all workers have failed.
         """
         if create:
-            self._remove_publications([one for one in self.members_with_file(member.rank, "published") if one < member])
+            self._remove_publications(
+                [worker_id for worker_id in self.members_with_file(member.rank, "published") if worker_id < member]
+            )
         shape = self.spec.blocks + 1, self.spec.block_size
         path = self.file(member, "published")
-        # An evaluation maps the file of every worker once for each block, and reads only this block.
+        # Readers skip prefaulting, because evaluation maps each file once per block and reads only that block.
         return map_tensor(path, math.prod(shape), self.spec.dtype, create, load=create).view(shape)
 
     def _remove_publications(self, outdated: list[WorkerId]) -> None:
-        complete = [one for one in outdated if self.open(one)[control_block.PUBLISHED] >= self.spec.blocks]
+        complete = [
+            worker_id for worker_id in outdated if self.open(worker_id)[control_block.PUBLISHED] >= self.spec.blocks
+        ]
         if complete and self.status.state < State.ACTIVE:
             outdated.remove(complete[-1])
         for member in outdated:
             self.file(member, "published").unlink(missing_ok=True)
 
     def discard(self, member: WorkerId) -> None:
-        """Remove a member's slots; mappings that are in use stay valid until they are released."""
+        """Delete a worker's slots. Existing mappings stay valid until they are released."""
         self._host.discard(member)
         if self._gpu is not None:
             self._gpu.discard(member)
 
     def close(self) -> None:
-        """Release all mappings, then the lock; after that this member counts as ended."""
+        """Release all mappings and then the liveness lock, after which peers consider this worker to have exited."""
         if self._background is not None:
             self._background.join()
         self._host.close()

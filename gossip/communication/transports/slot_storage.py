@@ -1,4 +1,4 @@
-"""Message slots of the workers on one host: files in the job directory that all of them map."""
+"""Storage for message buffers (slots), which the workers on a host share through memory-mapped files."""
 
 from __future__ import annotations
 
@@ -17,24 +17,13 @@ from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 
 def map_tensor(path: Path, elements: int, dtype: torch.dtype, create: bool = False, load: bool = True) -> Tensor:
-    """A file as a tensor that shares its memory; see `map_file`.
-
-    Raises:
-        UserError: the file system has no room for a new file.
-    """
+    """Memory-map a file as a 1-D tensor. See `map_file` for the arguments and errors."""
     mapped: Any = map_file(path, elements * dtype.itemsize, create, load)
     return torch.frombuffer(mapped, dtype=dtype)
 
 
 class SlotStorage(ABC):
-    """Slots in one kind of memory; each takes one message.
-
-    Args:
-        me: this worker, which owns the slots that it adds.
-
-    Attributes:
-        count: slots of this worker.
-    """
+    """Message buffers in either host or GPU memory. This worker owns `count` slots, each holding one message."""
 
     suffix: ClassVar[str]
 
@@ -45,18 +34,14 @@ class SlotStorage(ABC):
 
     @abstractmethod
     def add(self) -> None:
-        """Allocate one more slot; other workers see it complete or not at all.
+        """Allocate one more slot. Peers never see a partially created slot.
 
         Raises:
-            OSError, UserError: there is no memory for it.
+            OSError, UserError: there is not enough memory.
         """
 
     def open(self, member: WorkerId, index: int) -> Tensor:
-        """A worker's slot, mapped at its first use.
-
-        Raises:
-            OSError: its memory no longer exists.
-        """
+        """Return a worker's slot, mapping it on first use. Raises `OSError` if the memory no longer exists."""
         key = (member, index)
         if key not in self._slots:
             self._slots[key] = self._map(self._file(member, index))
@@ -66,24 +51,24 @@ class SlotStorage(ABC):
         """This worker's slots."""
         return [self._slots[self._worker_id, index] for index in range(self.count)]
 
-    def discard(self, member: WorkerId) -> None:
-        """Remove the slots of a worker that has ended; a second call changes nothing."""
-        # Listing the directory is slow in a large job. The reverse order leaves no gap if this process is killed.
-        files = (self._file(member, index) for index in itertools.count())
+    def discard(self, worker_id: WorkerId) -> None:
+        """Delete an exited worker's slots. This is idempotent."""
+        # Probe by index, since listing a large directory is slow. Delete in reverse, so that a crash leaves no gap.
+        files = (self._file(worker_id, index) for index in itertools.count())
         for path in reversed([*itertools.takewhile(Path.exists, files)]):
             path.unlink(missing_ok=True)
-        for key in [key for key in [*self._slots] if key[0] == member]:  # another thread may be adding a slot
+        for key in [key for key in [*self._slots] if key[0] == worker_id]:  # another thread may be adding a slot
             self._unmap(self._slots.pop(key))
 
     def close(self) -> None:
-        """Release the slots of other workers."""
-        for (member, _), slot in self._slots.items():
-            if member != self._worker_id:
+        """Unmap the peers' slots."""
+        for (worker_id, _), slot in self._slots.items():
+            if worker_id != self._worker_id:
                 self._unmap(slot)
         self._slots.clear()
 
-    def _file(self, member: WorkerId, index: int) -> Path:
-        return self._members.file(member, f"{self.suffix}-{index}")
+    def _file(self, worker_id: WorkerId, index: int) -> Path:
+        return self._members.file(worker_id, f"{self.suffix}-{index}")
 
     @abstractmethod
     def _map(self, path: Path) -> Tensor:
@@ -99,7 +84,6 @@ class HostSlots(SlotStorage):
     suffix = "slot"
 
     def add(self) -> None:
-        """Allocate one more slot: its pages are reserved and touched."""
         path = self._file(self._worker_id, self.count)
         self._slots[self._worker_id, self.count] = map_tensor(
             path, self._spec.slot_size, self._spec.slot_dtype, create=True

@@ -1,4 +1,4 @@
-"""Connection to the NIXL agent of one member on another host, with its reconnection policy."""
+"""Connection to a remote worker's NIXL agent, with reconnection and backoff."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from gosgd.gossip.communication.transports.remote.nixl import Agent, LinkError
 _log = logging.getLogger("gosgd")
 
 _RETRY_S = (1.0, 3.0)
-"""Random pause between two attempts to connect: simultaneous attempts of two members would reset each other."""
+"""Range of the random reconnect delay. Without jitter, two peers' simultaneous attempts would reset each other."""
 _RETRY_FRACTION, _LONGEST_RETRY_S = 1 / 20, 20.0
-"""The pause grows by this fraction of the time for which the other member has been silent, up to this limit."""
+"""Backoff: the reconnect delay grows by this fraction of the time since the peer's last message, up to this cap."""
 _FAILED_S = 60.0
-"""Time after which an unfinished read over a failed connection is given up."""
+"""Timeout for abandoning a pending read on a failed connection."""
 _PIECE = 8 << 20
-"""Bytes that are requested at once: over TCP a member's messages wait behind them, and it would seem to be silent."""
+"""Maximum bytes per read. Over TCP, status updates queue behind a read, so a long read would look like an outage."""
 
 
 class Connection:
-    """Connects to another member's agent and reads its memory. Used by the network thread only.
+    """Connects to a remote worker's NIXL agent and reads its memory. Only the network thread uses this class.
 
-    A failed connection is closed only after its read has ended: a read cannot be cancelled, and would still write to
-    its destination.
+    A failed connection stays open until its pending read ends, because a read cannot be cancelled and could still write
+    to its destination.
 
     Attributes:
-        name: of the other agent; empty without a connection.
-        usable: whether the connection has not failed.
-        changed_at: time of the last attempt to connect, or of the failure.
+        name: the remote agent's name, or empty while disconnected.
+        usable: whether the connection is open and has not failed.
+        changed_at: time of the last connection attempt or failure.
     """
 
     def __init__(self, agent: Agent) -> None:
@@ -44,7 +44,7 @@ class Connection:
         self._read: tuple[Any, Callable[[], None]] | None = None
 
     def open(self, metadata: bytes, now: float) -> bool:
-        """Connect, unless a failed connection cannot be closed yet or was closed just now.
+        """Try to connect. Returns False during the reconnect delay, or while the old connection is still open.
 
         Raises:
             LinkError: the attempt failed.
@@ -57,21 +57,17 @@ class Connection:
         return True
 
     def retry_soon(self) -> None:
-        """Shorten the pause before the next attempt: the other member has reached this one."""
+        """Shorten the reconnect delay. Call this when a message from the peer shows that it is reachable again."""
         if not self.usable:
             self._retry_at = min(self._retry_at, self.changed_at + _RETRY_S[0])
 
     def fail(self, now: float, silent_s: float = 0.0) -> None:
-        """Stop using the connection.
-
-        Args:
-            silent_s: time since the last message of the other member. A lost host is tried less and less often.
-        """
+        """Mark the connection as failed. The retry delay grows with `silent_s`, the age of the peer's last message."""
         self.usable, self.changed_at = False, now
         self._retry_at = now + random.uniform(*_RETRY_S) + min(_LONGEST_RETRY_S, _RETRY_FRACTION * silent_s)
 
     def close_when_idle(self, now: float) -> bool:
-        """Close a connection that is no longer used, once no read is under way; returns whether there is none."""
+        """Close a failed connection once its pending read ends or times out. Returns whether it is now closed."""
         if self.name and not self.usable:
             try:
                 finished = self._read is None or self._agent.finished(self._read[0])
@@ -83,7 +79,7 @@ class Connection:
         return not self.name
 
     def close(self) -> None:
-        """Close the connection at once."""
+        """Close the connection without waiting for a pending read."""
         try:
             if self._read is not None:
                 self._agent.release(self._read[0])
@@ -94,34 +90,32 @@ class Connection:
         self._read, self.name, self.usable = None, "", False
 
     def send(self, message: bytes) -> None:
-        """Send a message.
-
-        Raises:
-            LinkError: the connection has failed.
-        """
+        """Send a message. Raises `LinkError` if the connection has failed."""
         self._agent.send(self.name, message)
 
     def read(self, destination: Tensor, address: int, size: int, done: Callable[[], None], device: int) -> None:
-        """Begin to copy `size` bytes of the other member's memory; `idle` calls `done` after the copy.
+        """Start an asynchronous read of `size` bytes of the peer's memory. `idle` calls `done` on completion.
 
         Args:
-            device: number of the other member's GPU that the address belongs to, or IN_HOST.
+            device: index of the remote GPU that `address` points into, or `IN_HOST` for host memory.
         """
-        piece = min(size, _PIECE)
+        chunk_bytes = min(size, _PIECE)
 
-        def go_on() -> None:
-            self.read(destination.view(torch.uint8)[piece:], address + piece, size - piece, done, device)
+        def read_next_chunk() -> None:
+            self.read(
+                destination.view(torch.uint8)[chunk_bytes:], address + chunk_bytes, size - chunk_bytes, done, device
+            )
 
-        handle = self._agent.read(self.name, destination, address, piece, device)
-        self._read = handle, done if piece == size else go_on
+        handle = self._agent.read(self.name, destination, address, chunk_bytes, device)
+        self._read = handle, done if chunk_bytes == size else read_next_chunk
 
     @property
     def reading(self) -> bool:
-        """Whether a read has begun and `idle` has not yet found it finished."""
+        """Whether a read has been started and `idle` has not observed its completion yet."""
         return self._read is not None
 
     def idle(self) -> bool:
-        """Whether no read is in progress; calls `done` of a finished one.
+        """Poll the pending read, run its callback if it has completed, and return whether the connection is idle.
 
         Raises:
             LinkError: the read has failed.

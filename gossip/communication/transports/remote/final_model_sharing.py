@@ -1,8 +1,8 @@
-"""Gives one worker of every host the consensus model at the end of an elastic job.
+"""Distributes the final consensus model to one worker per host at the end of an elastic job.
 
-The last worker of the job holds the consensus and offers it. The other workers stay after they have handed their mass
-over, until a worker of their host has read it. If the last worker is lost before, the one with the most mass among
-those that wait takes its place, so that the remaining hosts still end with one model.
+The last worker holds the consensus model and serves it. After handing over their mass, the other workers wait until one
+worker on their host has downloaded the model. If the last worker fails first, the waiting worker with the most mass
+takes over, so the remaining hosts still finish with the same model.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from gosgd.gossip.communication.transports.remote.nixl import whole_pages
 _log = logging.getLogger("gosgd")
 _PAUSE_S = 0.005
 _CLAIM = "final-model"
-"""File in the job directory that the one worker of a host with the final model creates."""
+"""Marker file in the shared-memory directory, created by the worker that holds this host's final model."""
 _SERVING_S = 60.0
 _SLOWEST_LINK = 1e5
-"""A worker offers the model for `_SERVING_S`, and for the time that one copy takes at this many bytes per second."""
+"""Worst-case bandwidth in bytes per second. The model is served for `_SERVING_S` plus one transfer at this rate."""
 
 
 class FinalModelSharing:
-    """The part of one worker in sharing the final model. Only its training thread calls the methods.
+    """Serves or downloads the final model on behalf of one worker. Only the training thread may use this class.
 
     Args:
-        weights: the vector of this worker [D].
-        interrupted: ends every wait when it returns True.
+        weights: this worker's flat weights, shape [D].
+        interrupted: polled while waiting. Returning True cancels the wait.
     """
 
     def __init__(self, transport: MultiHost, weights: Tensor, interrupted: Callable[[], bool]) -> None:
@@ -49,11 +49,11 @@ class FinalModelSharing:
         self._status.set_final_model(FinalModel.WANTED)
 
     def share(self, is_last: bool, timeout_s: float) -> bool:
-        """Offer or receive the final model, and return whether this worker has it for its host.
+        """Serve or download the final model, and return whether this worker holds its host's copy.
 
         Args:
-            is_last: whether this worker has ended with the whole mass.
-            timeout_s: time after which workers that make no progress are no longer waited for.
+            is_last: whether this worker finished with all the mass, and therefore with the consensus model.
+            timeout_s: timeout for peers that make no progress.
         """
         if is_last:
             return self._hold()
@@ -74,17 +74,21 @@ class FinalModelSharing:
                 assert self._copy is not None
                 self._weights.copy_(self._copy)
                 return self._hold()
-            others = self._present()
-            offered = any(status.final_model == FinalModel.HELD for status in others.values())
-            waiting = {member: status for member, status in others.items() if status.final_model == FinalModel.WANTED}
-            busy = [(one.state, one.process_steps, one.held_mass) for one in others.values() if not one.gone]
+            peers = self._present()
+            offered = any(status.final_model == FinalModel.HELD for status in peers.values())
+            waiting = {
+                worker_id: status for worker_id, status in peers.items() if status.final_model == FinalModel.WANTED
+            }
+            busy = [(peer.state, peer.process_steps, peer.held_mass) for peer in peers.values() if not peer.gone]
             if (busy, offered) != progress:
                 progress = busy, offered
                 deadline = time.monotonic() + 2 * timeout_s  # the last worker may itself wait for `timeout_s`
             overdue = time.monotonic() > deadline
             if offered:
-                lower = [one for one in waiting if one < transport.me and transport.same_host(one, transport.me)]
-                if overdue or not lower:
+                lower_ranked = [
+                    peer for peer in waiting if peer < transport.me and transport.same_host(peer, transport.me)
+                ]
+                if overdue or not lower_ranked:
                     self._fetch()
             elif overdue or (not busy and self._comes_before(waiting)):
                 _log.warning(
@@ -97,18 +101,18 @@ class FinalModelSharing:
         return False
 
     def _present(self) -> dict[WorkerId, WorkerStatus]:
-        """Return the other workers that are neither dead nor out of reach for long."""
+        """Return the status of each peer that is neither dead nor long unreachable."""
         transport = self._transport
-        others = [member for member in transport.members() if member != transport.me]
-        return {member: transport.status_of(member) for member in others if transport.is_present(member)}
+        peers = [worker_id for worker_id in transport.members() if worker_id != transport.me]
+        return {worker_id: transport.status_of(worker_id) for worker_id in peers if transport.is_present(worker_id)}
 
     def _held_on_this_host(self) -> bool:
         directory = self._transport.directory.path
         return (directory / _CLAIM).exists() or not directory.exists()
 
     def _comes_before(self, waiting: dict[WorkerId, WorkerStatus]) -> bool:
-        own = -self._status.held_mass, self._transport.me
-        return all(own < (-status.held_mass, member) for member, status in waiting.items())
+        priority = -self._status.held_mass, self._transport.me
+        return all(priority < (-status.held_mass, worker_id) for worker_id, status in waiting.items())
 
     def _fetch(self) -> None:
         if self._copy is None:
@@ -116,9 +120,9 @@ class FinalModelSharing:
             self._transport.fetch_vector(self._copy, self._arrived.set, final=True)
 
     def _hold(self, own: bool = False) -> bool:
-        """Offer the weights to the hosts that wait, and return whether no other worker here has done so before."""
+        """Serve the weights as the final model. Returns whether this worker is the first on its host to do so."""
         if self._wanted_elsewhere():
-            if own or self._copy is None:  # a read that has not ended may still write to an earlier copy
+            if own or self._copy is None:  # a pending read may still write to the old buffer
                 self._copy = whole_pages(len(self._weights), dtype=self._weights.dtype).copy_(self._weights)
             self._transport.offer_vector(self._copy, final=True)
         self._status.set_job_phase(JobPhase.OVER)
@@ -128,8 +132,8 @@ class FinalModelSharing:
     def _wanted_elsewhere(self) -> bool:
         transport = self._transport
         return any(
-            status.final_model == FinalModel.WANTED and not transport.same_host(member, transport.me)
-            for member, status in self._present().items()
+            status.final_model == FinalModel.WANTED and not transport.same_host(worker_id, transport.me)
+            for worker_id, status in self._present().items()
         )
 
     def serve(self) -> None:

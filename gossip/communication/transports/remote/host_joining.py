@@ -1,4 +1,4 @@
-"""Rules by which a member gets its first weights in a job on several hosts, so that few copies cross the network."""
+"""Multi-host policy for sending weights to joining workers, which minimizes transfers over the network."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from gosgd.gossip.communication.transports.remote.sponsor import SponsorChoice
 from gosgd.utils.errors import UserError
 
 _JOIN_S = 20.0
-"""Time within which a member of another host must answer a member that joins from a new host."""
+"""Timeout for the first response from a remote peer when a worker joins from a new host."""
 _SLOW_STEP_S = 0.25
-"""A sponsor whose step takes longer adds slots, so that it can send all blocks after one step."""
+"""A bootstrap peer with steps slower than this allocates extra slots, to send all weight blocks after one step."""
 _FOUNDED = "founded"
-"""File in the job directory of a host that has had a founder."""
+"""Marker file in the shared-memory directory of a host that has run one of the job's initial workers."""
 
 
 class HostJoining(JoinPolicy):
-    """Joining across hosts. Build it before the member appears.
+    """Multi-host join policy. Create it before calling `Transport.appear`.
 
     Args:
-        names_sponsor: False if the protocol of the method asks a member for the weights itself.
+        names_sponsor: whether to select a bootstrap peer. Pass False if the method requests weights by itself.
     """
 
     def __init__(self, transport: MultiHost, names_sponsor: bool = True) -> None:
@@ -37,11 +37,11 @@ class HostJoining(JoinPolicy):
         self._answered = False
         self._initial_requested = False
         self._last_step = 0, 0.0
-        me = transport.me
-        if me.generation == 0 and me.rank < transport.directory.founders:
+        worker_id = transport.me
+        if worker_id.generation == 0 and worker_id.rank < transport.directory.founders:
             transport.directory.claim(_FOUNDED)
         nbytes = transport.spec.dimension * transport.spec.dtype.itemsize
-        self._sponsor = SponsorChoice(me, self._status, transport.local_host.living, nbytes)
+        self._sponsor = SponsorChoice(worker_id, self._status, transport.local_host.living, nbytes)
         if names_sponsor:
             transport.regular_tasks.append(self._serve_joining)
 
@@ -56,10 +56,10 @@ class HostJoining(JoinPolicy):
         if self._answered:
             return
         remotes = transport.remotes()
-        self._answered = any(one.serial for one in remotes) or self._status.state >= State.ACTIVE
-        waited = time.monotonic() - max((one.heard_at for one in remotes), default=math.inf)
+        self._answered = any(remote.serial for remote in remotes) or self._status.state >= State.ACTIVE
+        waited = time.monotonic() - max((remote.heard_at for remote in remotes), default=math.inf)
         if not self._answered and waited > _JOIN_S and not (history.steps or self.may_begin_with_own_weights()):
-            ranks = sorted(one.member.rank for one in remotes)
+            ranks = sorted(remote.member.rank for remote in remotes)
             raise UserError(
                 f"got no answer from workers {ranks} within {_JOIN_S:.0f} s; the hosts must be able to connect to each"
                 " other in both directions: use a tunnel such as WireGuard, or set UCX_TCP_PORT_RANGE and open those"
@@ -68,15 +68,15 @@ class HostJoining(JoinPolicy):
 
     def awaits_members(self) -> bool:
         now = time.monotonic()
-        silent = [one for one in self._transport.remotes() if not (one.serial or one.ended)]
-        return any(now - one.heard_at < ABSENCE_S for one in silent)
+        silent = [remote for remote in self._transport.remotes() if not (remote.serial or remote.ended)]
+        return any(now - remote.heard_at < ABSENCE_S for remote in silent)
 
     def may_begin_with_own_weights(self) -> bool:
-        """Return False on a host that has joined later: the others may be out of its reach, and still train."""
+        """Return False on a host that joined late, because unreachable hosts may still be training."""
         return not self._transport.hosts.elastic or (self._transport.directory.path / _FOUNDED).exists()
 
     def may_send_first_weights(self, member: WorkerId) -> bool:
-        """Return whether a joining member is on this host, or has named this member as its sponsor."""
+        """Return whether a joining worker is on this host, or has chosen this worker as its bootstrap peer."""
         transport = self._transport
         return (
             transport.same_host(transport.me, member) or transport.status_of(member).bootstrap_peer == transport.me.rank
@@ -84,22 +84,24 @@ class HostJoining(JoinPolicy):
 
     def offer_initial(self, weights: Tensor) -> None:
         transport = self._transport
-        founders_elsewhere = set(range(transport.directory.founders)) - set(transport.hosts.local_ranks)
-        if founders_elsewhere:  # the offer keeps the memory of the weights
+        remote_initial_ranks = set(range(transport.directory.founders)) - set(transport.hosts.local_ranks)
+        if remote_initial_ranks:  # offer only if needed, because the transport keeps the tensor alive
             transport.offer_vector(weights)
         transport.cancel_fetch()
 
     def fetch_initial(self, place: Callable[[], Tensor], arrived: Callable[[], None]) -> None:
-        """Read the initial weights of the founders from another host, if this is the lowest member here."""
+        """Download the job's initial weights, if this worker is the lowest live rank on its host."""
         transport = self._transport
-        me = transport.me
-        lower = (member for member in transport.members() if member < me and transport.same_host(member, me))
-        if not self._initial_requested and all(map(transport.dead, lower)):
+        worker_id = transport.me
+        lower_ranked = (
+            member for member in transport.members() if member < worker_id and transport.same_host(member, worker_id)
+        )
+        if not self._initial_requested and all(map(transport.dead, lower_ranked)):
             self._initial_requested = True
             transport.fetch_vector(place(), arrived)
 
     def _serve_joining(self, now: float) -> None:
-        """Name this member's sponsor, and prepare to be that of another one. The network thread calls this."""
+        """In the network thread, update our bootstrap peer, and add slots if a joining worker has chosen us."""
         transport = self._transport
         remotes = transport.remotes()
         self._sponsor.update(remotes, now)
@@ -108,8 +110,10 @@ class HostJoining(JoinPolicy):
             self._last_step = self._status.process_steps, now
         elif now - stepped_at > _SLOW_STEP_S and transport.blocks > 1:
             needed = transport.blocks + 2  # two slots remain for the messages to other peers
-            named = (
-                one.status.bootstrap_peer == transport.me.rank for one in remotes if one.reachable and not one.ended
+            selected_us = (
+                remote.status.bootstrap_peer == transport.me.rank
+                for remote in remotes
+                if remote.reachable and not remote.ended
             )
-            if transport.slots() < needed and any(named):
+            if transport.slots() < needed and any(selected_us):
                 transport.grow_to(needed, "a worker joins on another host")

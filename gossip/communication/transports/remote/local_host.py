@@ -1,4 +1,4 @@
-"""The members and files of this host, as the network thread of one member sees them."""
+"""The network thread's view of the workers and shared files on its own host."""
 
 from __future__ import annotations
 
@@ -18,13 +18,9 @@ _ADDRESS = "address"
 
 
 class LocalHost:
-    """Watches the members of this host, and keeps in the job directory what a later member needs to know.
+    """Monitors the local workers, and saves the job history and peer addresses for workers that start later.
 
-    It has its own `JobMembers`, because that class is not thread-safe.
-
-    Args:
-        directory: of the job on this host.
-        blocks: number of blocks that the weights are split into.
+    Uses a separate `JobMembers` instance, because that class is not thread-safe.
     """
 
     def __init__(self, directory: ShmDirectory, me: WorkerId, blocks: int) -> None:
@@ -34,37 +30,38 @@ class LocalHost:
         self.history = JobHistory.read(directory)
 
     def living(self) -> dict[WorkerId, WorkerStatus]:
-        """Return the other members of this host that are alive."""
+        """Return the status of every other live worker on this host."""
         members = self._members
-        others = [member for member in members.members() if member != self._worker_id and not members.dead(member)]
-        return {member: members.status_of(member) for member in others}
+        peers = [
+            worker_id for worker_id in members.members() if worker_id != self._worker_id and not members.dead(worker_id)
+        ]
+        return {worker_id: members.status_of(worker_id) for worker_id in peers}
 
     def ended(self) -> dict[WorkerId, ControlBlock]:
-        """Return the members of this host that have ended, if this member is the lowest one that can report them."""
-        if any(member < self._worker_id for member in self.living()):
+        """Return the control blocks of exited local workers. Only the lowest live rank on a host reports any."""
+        if any(worker_id < self._worker_id for worker_id in self.living()):
             return {}
         members = self._members
-        return {member: members.open(member) for member in members.all_members() if members.dead(member)}
+        return {worker_id: members.open(worker_id) for worker_id in members.all_members() if members.dead(worker_id)}
 
     def save_history(self) -> None:
-        """Add the members of this host to the history, and save it."""
-        for member in self._members.all_members():
-            ended = self._members.dead(member)  # first, so that the status of an ended member is its last one
-            self.history.record(member, self._members.status_of(member), ended)
+        """Record the local workers' status in the job history, and save the history."""
+        for worker_id in self._members.all_members():
+            ended = self._members.dead(worker_id)  # check first, so that an exited worker's status is final
+            self.history.record(worker_id, self._members.status_of(worker_id), ended)
         self.history.save(self._directory)
 
     def save_address(self, address: MemberAddress) -> None:
-        """Save the address of a member of another host. With it a restarted worker needs no store to find the job."""
+        """Cache a remote worker's address, so that a restarted worker can rejoin without the rendezvous store."""
         write_text_in_job(self._directory.path / f"{_ADDRESS}-{address.member.rank}", json.dumps(address.to_record()))
 
     def saved_addresses(self) -> list[MemberAddress]:
-        """Return the newest address of every rank that members of this host have saved."""
-        found = []
+        """Return the most recently cached address of each remote rank."""
+        addresses = []
         for path in self._directory.path.glob(f"{_ADDRESS}-*"):
             with contextlib.suppress(FileNotFoundError):  # the job has ended
-                found.append(MemberAddress.from_record(json.loads(path.read_text())))
-        return found
+                addresses.append(MemberAddress.from_record(json.loads(path.read_text())))
+        return addresses
 
     def close(self) -> None:
-        """Close the files of the members."""
         self._members.close()

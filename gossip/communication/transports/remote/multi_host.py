@@ -1,6 +1,6 @@
 """Transport between workers on several hosts: shared memory within a host, NIXL between hosts.
 
-A member is on this host if its lock file is in this host's job directory.
+A worker is local if its lock file is in this host's shared-memory directory.
 """
 
 from __future__ import annotations
@@ -39,20 +39,20 @@ _UNREADABLE = (
 
 
 class MultiHost(SharedMemory):
-    """Transport of a worker to the workers of all hosts.
+    """Connects a worker to its peers on all hosts.
 
     Args:
-        directory: of this host; its capacity and founders are those of the whole job.
-        hosts: of the job; their store has the addresses of all members.
-        ipc: shares GPU memory, which is registered for other hosts as well; None keeps messages in host memory.
-        buffers: number of messages from other hosts that there is memory for; by default that of the slots.
+        directory: this host's shared-memory directory. Its worker counts refer to the whole job.
+        hosts: provides the store in which workers publish their addresses.
+        ipc: allocates GPU message buffers, which remote hosts can also read. If None, messages use host memory.
+        buffers: number of receive buffers for remote messages. Defaults to the number of slots.
 
     Attributes:
-        regular_tasks: functions that the network thread calls again and again, with the time.
-        reads_remote_publications: whether the weights that other hosts publish may cross the network.
+        regular_tasks: callbacks that the network thread calls with the current time on every iteration.
+        reads_remote_publications: whether to download the weights that remote workers publish.
 
     Raises:
-        UserError: the rank does not exist or a living process has it, or there is too little memory.
+        UserError: the rank is out of range or already in use, or there is not enough memory.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class MultiHost(SharedMemory):
             raise
 
     def _allocate_buffers(self, agent: Agent, count: int) -> list[Tensor]:
-        """Allocate memory for messages from other hosts. It is GPU memory if the network can write to that."""
+        """Allocate receive buffers for remote messages, in GPU memory if the network can write there directly."""
         spec = self.spec
         if self._gpu is not None and self.status.reads_gpu:
             try:
@@ -123,11 +123,7 @@ class MultiHost(SharedMemory):
         return buffers
 
     def appear(self) -> None:
-        """Make this member visible to the others; its control words must be complete.
-
-        Raises:
-            UserError: other hosts cannot read its memory.
-        """
+        """Publish this worker's address and start networking. Raises `UserError` if memory registration fails."""
         assert self._network is not None
         if self._registrar is not None:
             return
@@ -141,15 +137,15 @@ class MultiHost(SharedMemory):
         self._registrar.start()
 
     def add_member(self, address: MemberAddress) -> None:
-        """Add a member of another host."""
+        """Register a remote peer. Addresses of local workers are ignored."""
         if self._network is not None and not self.is_local(address.member):
             self._network.add_member(address)
 
     def address(self) -> MemberAddress:
-        """Return the present address of this member, after registering memory that has been added.
+        """Register any newly allocated memory with NIXL, and return this worker's current address.
 
         Raises:
-            LinkError: memory cannot be registered, and this member has not appeared yet.
+            LinkError: registration failed before the network thread started. Later failures are only logged.
         """
         assert self._agent is not None
         host = {index: self._register(f"slot {index}", slot) for index, slot in enumerate(self._host.own())}
@@ -165,13 +161,13 @@ class MultiHost(SharedMemory):
         return MemberAddress(self.me, self._metadata, words, slots, published, initial, device, final=final)
 
     def _register(self, name: str, memory: Tensor | None) -> int:
-        """Register memory once and return its address. That is 0 without memory, or if other hosts cannot read it."""
+        """Register a tensor with NIXL once and return its address, or 0 if it is None or cannot be registered."""
         if memory is None:
             return 0
         if name not in self._registered:
             assert self._agent is not None
             try:
-                if not self._fetcher.has_registered(memory):  # pages must not be locked twice
+                if not self._fetcher.has_registered(memory):  # pages must not be pinned twice
                     self._agent.register(memory)
                 self._registered[name] = memory.data_ptr()
             except LinkError as error:
@@ -194,80 +190,76 @@ class MultiHost(SharedMemory):
             task(now)
 
     def grow_to(self, slots: int, reason: str) -> None:
-        """Add slots in the background until there are this many. Any thread may call this."""
+        """Allocate slots in the background until there are `slots` in total. Thread-safe."""
         self._add_slots(self._storage, slots, reason, planned=True)
 
     def is_local(self, member: WorkerId) -> bool:
-        """Return whether a member is on this host."""
         return member == self.me or self.file(member, "lock").exists()
 
-    def _remote(self, member: WorkerId) -> RemoteMember | None:
-        return None if self._network is None else self._network.members.get(member)
+    def _remote(self, worker_id: WorkerId) -> RemoteMember | None:
+        return None if self._network is None else self._network.members.get(worker_id)
 
     @property
     def local_host(self) -> LocalHost:
-        """The members of this host, and the history of the job as it is known here."""
         assert self._local_host is not None
         return self._local_host
 
     def remotes(self) -> list[RemoteMember]:
-        """Return the known members of other hosts."""
         return [] if self._network is None else [*self._network.members.values()]
 
-    # ---- this member
+    # ---- this worker
 
     def ended_predecessors(self) -> list[WorkerId]:
-        """Return the earlier members of this rank on this host. No other member may be here to free their slots."""
         return [member for member in self.members_with_file(self.me.rank, "lock") if member < self.me]
 
-    # ---- members of all hosts
+    # ---- local and remote peers
 
     def generations(self) -> Sequence[int]:
-        """Return for each rank one more than the generation of its newest known member, on any host."""
-        here = super().generations()
-        return here if self._network is None else list(map(max, here, self._network.generations))
+        """Return each rank's latest known generation plus one, across all hosts."""
+        local_generations = super().generations()
+        return (
+            local_generations if self._network is None else list(map(max, local_generations, self._network.generations))
+        )
 
     def members_of(self, rank: int, count: int) -> list[WorkerId]:
-        """Return the newest members of a rank with a generation below `count`, on any host, oldest first."""
-        remote = [one.member for one in self.remotes() if one.member.rank == rank and one.serial and not one.forgotten]
+        remote = [
+            peer.member for peer in self.remotes() if peer.member.rank == rank and peer.serial and not peer.forgotten
+        ]
         return sorted(member for member in {*super().members_of(rank, count), *remote} if member.generation < count)
 
     def all_words(self) -> list[ControlBlock]:
-        """Return the control words of the newest members, those of other hosts as of their last update."""
-        return [*super().all_words(), *(one.words for one in self.remotes())]
+        """Return the control blocks of all tracked workers. Remote blocks are as recent as their last update."""
+        return [*super().all_words(), *(peer.words for peer in self.remotes())]
 
     def _update_history(self) -> JobHistory:
-        """Add the present steps of this host to the history. The network thread adds those of other hosts."""
+        """Record the local workers' current steps in the history. The network thread records remote workers."""
         super().generations()
         for members in self._of_rank.values():
-            for member in members:
-                self._history.record(member, self.status_of(member))
-        if self.me.rank not in self._of_rank or self._of_rank[self.me.rank][-1] != self.me:  # it has not appeared
+            for worker_id in members:
+                self._history.record(worker_id, self.status_of(worker_id))
+        if self.me.rank not in self._of_rank or self._of_rank[self.me.rank][-1] != self.me:  # not visible yet
             self._history.record(self.me, self.status)
         return self._history
 
     def total_steps(self, earlier: bool = False) -> int:
-        """Return the local steps of all members so far, also of lost hosts; see `MemberTable.total_steps`."""
+        """Like `MemberTable.total_steps`, but also counts the steps of workers on lost hosts."""
         history = self._update_history()
         return history.contained_steps if earlier else history.steps
 
     def lost_steps(self) -> int:
-        """Return the number of steps that no weights contain, because all workers died after them."""
         return self._update_history().lost_steps
 
     def phase(self) -> int:
-        """Return the `JobPhase` of the job."""
         return self._update_history().phase
 
     def open(self, member: WorkerId) -> ControlBlock:
-        """Return a member's control words, as far as they are known here."""
+        """Return a worker's control block. For a remote worker, this is a possibly partial local replica."""
         remote = self._remote(member)
         if remote is not None:
             return remote.words
         return super().open(member) if member in self._words or self.is_local(member) else RemoteWords()
 
     def slot_word(self, slot: int, exact: bool, receiver: WorkerId) -> int | None:
-        """Return the SLOT word for a message, or None if the host of the receiver cannot read this slot yet."""
         word = super().slot_word(slot, exact, receiver)
         if word is None or self._remote(receiver) is None:
             return word
@@ -275,37 +267,34 @@ class MultiHost(SharedMemory):
         return word if self._registered.get(name) else None
 
     def slot(self, member: WorkerId, word: int) -> Tensor:
-        """Return the message that a SLOT word describes. One from another host lies in the buffer it was read to."""
+        """Return the message that a SLOT word refers to. A remote message is in a local receive buffer."""
         if self._remote(member) is None:
             return super().slot(member, word)
         return self.spec.decode(self._buffers[word & SLOT_INDEX], word)
 
     def dead(self, member: WorkerId) -> bool:
-        """Return whether the member's process has ended. For another host, a member there must have reported it."""
+        """Return whether a worker has exited. A remote exit is known only after a peer has reported it."""
         remote = self._remote(member)
         if remote is not None:
             return remote.ended
         return super().dead(member) if member in self._probes or self.is_local(member) else True
 
     def has_ended(self, member: WorkerId) -> bool:
-        """Return whether a member has ended or has been replaced. Unlike `dead`, this is False for an unknown one."""
         if self._history.has_ended(member) or self.generations()[member.rank] > member.generation + 1:
             return True
         return (self._remote(member) is not None or self.is_local(member)) and self.dead(member)
 
     def post_note(self, text: str) -> None:
-        """Replace the note of this member, on this host and on the others."""
         assert self._network is not None
         self._network.note = NoteUpdate(self.me, self._network.note.edition + 1, text)
         super().post_note(text)
 
     def note_of(self, member: WorkerId) -> str:
-        """Return the newest note of a member that has arrived here, or an empty text."""
         remote = self._remote(member)
         return super().note_of(member) if remote is None else remote.note
 
     def reachable(self, member: WorkerId) -> bool:
-        """Return whether the member has sent messages lately, or has ended and its final state is known."""
+        """Return whether a worker has been heard from recently, or has exited with a known final state."""
         remote = self._remote(member)
         if remote is None:
             return super().reachable(member)
@@ -313,65 +302,57 @@ class MultiHost(SharedMemory):
         return remote.reachable or remote.ended or gone
 
     def readable(self, member: WorkerId) -> bool:
-        """Return True: a message from another host is announced here only after it has arrived.
+        """Remote messages are always readable, because they become visible only after they have been downloaded.
 
-        If it waited for the return of a lost host, it would occupy its buffer for good.
+        Waiting for a lost sender to return would occupy the receive buffer forever.
         """
         return self._remote(member) is not None or super().readable(member)
 
     def is_present(self, member: WorkerId) -> bool:
-        """Return whether a member is neither dead nor out of reach for long, even if it has left the queue."""
+        """Return whether a worker is alive and was recently reachable, even if it has stopped exchanging weights."""
         remote = self._remote(member)
         if remote is None:
             return not self.dead(member)
         return not remote.ended and (remote.reachable or time.monotonic() - remote.heard_at <= ABSENCE_S)
 
     def evaluated_here(self, member: WorkerId) -> bool:
-        """Return whether the evaluations of this host include a member.
-
-        In an elastic job they include this host only. Otherwise all weights would cross the network to every host.
-        """
+        """In an elastic job, evaluate only local workers, to avoid sending every worker's weights to every host."""
         return not self.hosts.elastic or self._remote(member) is None
 
     def long_unreachable(self, member: WorkerId) -> bool:
-        """Return whether a member has been out of reach for so long that leaving members no longer wait for it."""
         remote = self._remote(member)
         return remote is not None and not self.reachable(member) and time.monotonic() - remote.heard_at > ABSENCE_S
 
     def acknowledgements_known(self, member: WorkerId) -> bool:
-        """Return whether all acknowledgements of an ended member are known here."""
         remote = self._remote(member)
         if remote is not None:
             return remote.acknowledgements_known
-        # A member whose rank has been given to another host may still be alive.
+        # A worker whose rank was reassigned to another host may still be alive.
         return self.is_local(member) and (self.status_of(member).gone or self.dead(member))
 
     def same_host(self, one: WorkerId, other: WorkerId) -> bool:
-        """Return whether both members are on this host."""
+        """Return whether both workers are on this host."""
         return self._remote(one) is None and self._remote(other) is None
 
     def auditable(self) -> bool:
-        """Return whether every member of another host has sent all its control words, or never will."""
-        if self.status.final_model == FinalModel.HELD:  # the others have left, and their mass is with the last one
+        """Return whether every remote worker has either sent its complete control block or never will."""
+        if self.status.final_model == FinalModel.HELD:  # all other workers have left and handed over their mass
             return True
-        return all(one.complete or not self.is_present(one.member) for one in self.remotes() if one.serial)
+        return all(peer.complete or not self.is_present(peer.member) for peer in self.remotes() if peer.serial)
 
     def words_known(self, member: WorkerId) -> bool:
-        """Return whether all control words of a member are known here. Those of other hosts send them at the end."""
+        """Return whether a worker's complete control block is available. Remote workers send it when they leave."""
         remote = self._remote(member)
         return member in self._words if remote is None else remote.complete
 
     def ranks_with_unknown_words(self) -> set[int]:
-        """Return the ranks that have had a member whose control words are not known here, or no longer."""
         known = {member for member in self.all_members() if self.words_known(member)}
         return self._update_history().ranks_with_others_than(known)
 
     def link_throughput(self) -> float | None:
-        """Return the bytes per second at which recent messages from other hosts have arrived, or None without any."""
         return self._fetcher.throughput
 
     def discard(self, member: WorkerId) -> None:
-        """Free the memory of a member's messages."""
         remote = self._remote(member)
         if remote is None:
             super().discard(member)
@@ -379,57 +360,53 @@ class MultiHost(SharedMemory):
             remote.discarded = True
         self._forget_before(member)
 
-    def _forget_before(self, member: WorkerId) -> None:
-        """Drop the members that had a rank before an ended one, and the files that they have left on this host."""
+    def _forget_before(self, worker_id: WorkerId) -> None:
+        """Stop tracking the predecessors of an exited worker, and delete their leftover files on this host."""
         for remote in self.remotes():
-            if remote.member.rank == member.rank and remote.member < member:
+            if remote.member.rank == worker_id.rank and remote.member < worker_id:
                 remote.forgotten = True
         self._update_history()
-        here = self.members_with_file(member.rank, "lock")
-        for old in here:
-            if old >= member or self.directory.glob(f"{old.rank}-{old.generation}.*-*"):
-                continue  # slots remain while a worker has not read the message in one of them
-            if self.words[control_block.PUBLISHED] >= self.blocks:  # a restart needs the weights of one member
+        local_workers = self.members_with_file(worker_id.rank, "lock")
+        for old in local_workers:
+            if old >= worker_id or self.directory.glob(f"{old.rank}-{old.generation}.*-*"):
+                continue  # remaining slot files may still hold unread messages
+            if self.words[control_block.PUBLISHED] >= self.blocks:  # keep at least one snapshot for recovery
                 self.file(old, "published").unlink(missing_ok=True)
-            if old != here[-1] and not self.file(old, "published").exists():  # the board names the last one
+            if old != local_workers[-1] and not self.file(old, "published").exists():  # peers still look up the newest
                 for kind in ("words", "lock"):
                     self.file(old, kind).unlink(missing_ok=True)
 
     def publication(self, member: WorkerId, create: bool = False) -> Tensor:
-        """Return the memory for the blocks that a member has published last. For another host it is a local copy.
-
-        Raises:
-            FileNotFoundError: no snapshot has arrived yet.
-        """
+        """Like `Transport.publication`, but returns a local replica for a remote worker."""
         remote = self._remote(member)
         if remote is None:
-            found = super().publication(member, create)
+            ring = super().publication(member, create)
             if create:
-                self._published = found
-            return found
+                self._published = ring
+            return ring
         self._fetcher.watching = self.reads_remote_publications and self.evaluated_here(member)
         if remote.snapshots is None:
             raise FileNotFoundError(f"no snapshot of worker {member.rank} has arrived yet")
         return remote.snapshots
 
     def offer_vector(self, weights: Tensor, final: bool = False) -> None:
-        """Let other hosts read a whole vector: the initial weights of the job, or its final ones."""
+        """Expose the job's initial weights to other hosts, or the final model if `final` is set."""
         if final:
             self._final = weights
         else:
             self._initial = weights
 
     def fetch_vector(self, weights: Tensor, arrived: Callable[[], None], final: bool = False) -> None:
-        """Read such a vector from any host that offers it. Another thread calls `arrived` when it is complete."""
+        """Download the initial or final weights from any host. The network thread calls `arrived` on completion."""
         self._fetcher.wants_final = final
         self._fetcher.wanted = weights, arrived
 
     def cancel_fetch(self) -> None:
-        """Stop looking for the vector of `fetch_vector`."""
+        """Cancel a pending `fetch_vector` request."""
         self._fetcher.wanted = None
 
     def close(self) -> None:
-        """Send other hosts the last control words, and release everything."""
+        """Send this worker's final state to the other hosts, and release all resources."""
         if self._registrar is not None:
             self._registrar.ended.set()
         if self._network is not None and self._network.is_alive():

@@ -1,8 +1,8 @@
-"""Thread that exchanges control words and weight vectors with the members of other hosts.
+"""Background thread that replicates control blocks and transfers weights between hosts.
 
-The training thread reads and writes words and slots in memory, as between members of one host, and never waits for the
-network. This thread sends changed words to the other hosts and reads announced vectors. An announcement becomes visible
-to the training thread when its vector has arrived.
+The training thread only accesses local memory, as on a single host, and never blocks on the network. This thread
+sends control block changes to remote peers and downloads their messages. The training thread sees a message only after
+its weights have arrived.
 """
 
 from __future__ import annotations
@@ -40,22 +40,22 @@ from gosgd.gossip.communication.transports.remote.weight_fetcher import WeightFe
 _log = logging.getLogger("gosgd")
 
 ABSENCE_S = 15.0
-"""Members that leave do not wait for one that has been silent for this time."""
+"""Leaving workers stop waiting for a peer that has been silent for this long."""
 SILENCE_S = 5.0
-"""A member that has been silent for this time is out of reach."""
+"""A peer that has been silent for this long is marked as unreachable."""
 _FIRST_ANSWER_S = 15.0
-"""A worker reports a member that has not answered for this time since its start."""
+"""A warning is logged if a new peer has not responded within this time."""
 _RECONNECT_S, _RECONNECT_FRACTION = 15.0, 0.25
-"""A silent connection is replaced after this time or after this fraction of the silence, whichever is longer: a member
-that is stopped for a day costs a hundred sockets, not ten thousand."""
+"""A silent connection is reopened after this timeout or this fraction of the total silence, whichever is longer. With
+this backoff, a peer that is suspended for a day costs a hundred sockets instead of ten thousand."""
 _UPDATE_S, _TRAINING_UPDATE_S = 1.0, 0.25
-"""Time between two updates to a member while no important word changes."""
+"""Interval between periodic status updates to a peer, when idle and during training."""
 _UPDATE_COST_S = 0.002
-"""Lower limit of that time per member of a large job."""
+"""The status update interval grows by this much per peer, which bounds the overhead in large jobs."""
 _BUSY_S, _IDLE_S, _IDLE_FRACTION = 0.002, 0.01, 1 / 8
-"""Pause between two rounds: the shortest, the longest, and the fraction of the time since the last message."""
+"""Polling interval: its minimum, its maximum, and its size as a fraction of the time since the last message."""
 _BYTES_PER_ROUND = 32 << 10
-"""Bytes that may arrive between two rounds. Every round interrupts the training thread, so a slow link gets fewer."""
+"""Target bytes received per poll. Each poll interrupts the training thread, so slow links are polled less often."""
 _IMPORTANT = (
     control_block.STATE,
     control_block.FINISHED,
@@ -63,19 +63,19 @@ _IMPORTANT = (
     control_block.FINAL_MODEL,
     control_block.SPONSOR,
 )
-"""Words whose changes are sent at once, like announcements and acknowledgements."""
+"""Header fields whose changes are sent immediately, like announcements and acknowledgements."""
 _ERROR_S = 1.0
 _DEATHS_S = 0.25
 _HISTORY_S = 1.0
-"""Time after which the history of the job is saved again, and sent to one more member."""
+"""Interval at which the job history is saved and gossiped to a random peer."""
 _FINAL_S = 1.0
 _AUDITORS = 8
-"""Members that receive all last control words of a member that ends; the lowest of those that stay audits the mass."""
+"""Number of peers that get an exiting worker's complete control block. The lowest surviving rank audits the mass."""
 _LAST = 1 << 63
 
 
 def pause_between_rounds(quiet_s: float, throughput: float | None) -> float:
-    """Return how long the thread sleeps after a round.
+    """Return how long the network thread sleeps between polls.
 
     Args:
         quiet_s: time since the last message, or 0 while a vector is being read.
@@ -87,28 +87,26 @@ def pause_between_rounds(quiet_s: float, throughput: float | None) -> float:
 
 @cache
 def _read_important(rank: int, mailboxes: MailboxLayout) -> Callable[[ControlBlock], tuple[int, ...]]:
-    """Reads the words whose changes are sent to a rank at once. Cached: every round does this for each member."""
-    own = [mailboxes.of(rank, block) for block in range(mailboxes.blocks)]
-    indices = [*_IMPORTANT, *map(control_block.announcement, own)]
-    indices += [control_block.acknowledgement(mailboxes.total, mailbox) for mailbox in own]
+    """Return a getter for the fields whose changes are sent to `rank` immediately. Cached, as every poll needs it."""
+    peer_mailboxes = [mailboxes.of(rank, block) for block in range(mailboxes.blocks)]
+    indices = [*_IMPORTANT, *map(control_block.announcement, peer_mailboxes)]
+    indices += [control_block.acknowledgement(mailboxes.total, mailbox) for mailbox in peer_mailboxes]
     read: Callable[[ControlBlock], tuple[int, ...]] = itemgetter(*indices)
     return read
 
 
 class NetworkThread(threading.Thread):
-    """Exchanges state and weights with the members of other hosts.
+    """Exchanges status updates and weights with remote workers.
 
     Args:
-        codec: of the job's messages.
-        fetcher: reads announced vectors; its agent is used only by this thread once it runs.
-        address: returns the present address of this member.
-        host: the members of this host, and the history of the job.
-        after_messages: is called with the time in every round, when the messages of the others have been applied.
+        fetcher: downloads weights. Once this thread has started, no other thread may use the fetcher's NIXL agent.
+        address: returns this worker's current address.
+        after_messages: called with the current time on every iteration, after incoming messages have been applied.
 
     Attributes:
-        members: of other hosts; of those that have ended, only the newest ones of each rank.
-        generations: per rank, one more than the generation of the newest member that has sent its state.
-        note: of this member; the training thread replaces it.
+        members: the remote workers. Only the most recent exited workers of each rank are kept.
+        generations: for each rank, the latest generation that has sent a status update, plus one.
+        note: this worker's current membership message, which the training thread sets.
     """
 
     def __init__(
@@ -147,18 +145,16 @@ class NetworkThread(threading.Thread):
     # ---- called by other threads
 
     def add_member(self, address: MemberAddress) -> None:
-        """Add a member of another host."""
         self._new_addresses.append(address)
 
     def stop(self) -> None:
-        """Send this member's last control words to the others, and end."""
+        """Send this worker's final state to its peers, and stop the thread."""
         self._stopping.set()
         self.join(10.0)
 
-    # ---- the thread
+    # ---- main loop
 
     def run(self) -> None:
-        """Exchange messages until `stop`."""
         self._agent.bind_thread()
         pause, reported = 0.0, ""
         while not self._stopping.wait(pause):
@@ -178,11 +174,11 @@ class NetworkThread(threading.Thread):
         except Exception:
             _log.exception("worker %d: its last state did not reach the other hosts", self._worker_id.rank)
         for remote in self.members.values():
-            remote.connection.close()  # NIXL may crash if the handle of a read is left to the garbage collector
+            remote.connection.close()  # NIXL may crash if a transfer handle is left to the garbage collector
         self._agent.close()
 
     def _exchange(self, now: float) -> bool:
-        """One round with every member; returns whether a vector is being read."""
+        """Poll and update every remote peer once. Returns whether a weight transfer may be in progress."""
         while self._new_addresses:
             self._add_or_update(self._new_addresses.pop())
         self._receive(now)
@@ -214,7 +210,7 @@ class NetworkThread(threading.Thread):
         return busy
 
     def _connected(self, remote: RemoteMember, now: float) -> bool:
-        """Connect if necessary, and notice that a member is silent.
+        """Reconnect if necessary, mark a silent peer as unreachable, and return whether the connection is open.
 
         Raises:
             LinkError: the connection has failed or has been silent for too long.
@@ -227,8 +223,8 @@ class NetworkThread(threading.Thread):
         limit = max(SILENCE_S, 4 * _UPDATE_COST_S * len(self.members))
         if silent > limit:
             self._mark_unreachable(remote, f"silent for {silent:.0f} s")
-        patience = _RECONNECT_S if remote.heard_at > connection.changed_at else limit
-        if silent > max(patience, _RECONNECT_FRACTION * (now - remote.heard_at)) and not connection.reading:
+        timeout_s = _RECONNECT_S if remote.heard_at > connection.changed_at else limit
+        if silent > max(timeout_s, _RECONNECT_FRACTION * (now - remote.heard_at)) and not connection.reading:
             raise LinkError(f"silent for {silent:.0f} s")
         return True
 
@@ -248,7 +244,7 @@ class NetworkThread(threading.Thread):
         remote.reachable = False
 
     def _ignores_this_member(self, remote: RemoteMember) -> bool:
-        """Return whether a member that has never answered should have. One of a lost host makes no more steps."""
+        """Return whether a peer's first response is overdue. A peer whose steps have stalled is presumed lost."""
         steps = self._history.steps_of(remote.member)
         if remote.steps_at_first is None:
             remote.steps_at_first = steps
@@ -259,46 +255,46 @@ class NetworkThread(threading.Thread):
         self._mark_unreachable(remote, reason)
         remote.connection.fail(now, silent_s=now - remote.heard_at)
 
-    # ---- members that have ended
+    # ---- exited workers
 
     def _drop_ended(self, now: float) -> None:
-        """Stop connecting to members that have ended, and drop those to which nothing refers any more."""
-        for member, remote in [*self.members.items()]:
-            replaced = self.generations[member.rank] > member.generation + 1
-            # While it can be reached, its last acknowledgements may still arrive.
-            if not remote.ended and self._history.has_ended(member) and (replaced or not remote.reachable):
+        """Disconnect from exited workers, and forget them once the training thread no longer needs them."""
+        for worker_id, remote in [*self.members.items()]:
+            replaced = self.generations[worker_id.rank] > worker_id.generation + 1
+            # Keep a reachable peer connected, because its final acknowledgements may still arrive.
+            if not remote.ended and self._history.has_ended(worker_id) and (replaced or not remote.reachable):
                 remote.ended = True
                 remote.connection.fail(now)
             if remote.ended and (remote.forgotten or not remote.serial) and not remote.connection.name:
-                del self.members[member]
-        for member, (connection, opened_at) in [*self._replaced.items()]:
+                del self.members[worker_id]
+        for worker_id, (connection, opened_at) in [*self._replaced.items()]:
             if now - opened_at > SILENCE_S:
                 connection.close()
-                del self._replaced[member]
+                del self._replaced[worker_id]
 
     def _tell_replaced(self, address: MemberAddress, now: float) -> None:
-        """Send the history to a member that has returned too late, so that it ends and its host can join again."""
+        """Send the job history to a worker whose rank was reassigned, so that it exits and its host can rejoin."""
         remote = self.members.get(address.member)
         if address.member in self._replaced or (remote is not None and remote.connection.name):
-            return  # it sends its address again, until it has an answer
+            return  # the peer keeps resending its address until it gets a response
         connection = Connection(self._agent)
         self._replaced[address.member] = connection, now
         with contextlib.suppress(LinkError):
             connection.open(address.metadata, now)
             connection.send(self._history_message())
 
-    # ---- the history of the job
+    # ---- job history
 
     def _history_message(self) -> bytes:
         return self._codec.encode_history(HistoryUpdate(self._worker_id, self._history.to_record()))
 
     def _share_history(self) -> None:
-        """Save the history, and send it to one member. Every member also gets it when a connection is made."""
+        """Save the job history and gossip it to a random peer. Peers also receive it when they connect."""
         self._host.save_history()
-        if reached := self._reached():
-            self._try_to_send(random.choice(reached), self._history_message())
+        if peers := self._reached():
+            self._try_to_send(random.choice(peers), self._history_message())
 
-    # ---- messages from others
+    # ---- incoming messages
 
     def _receive(self, now: float) -> None:
         for message in self._agent.messages():
@@ -312,7 +308,7 @@ class NetworkThread(threading.Thread):
             if isinstance(content, StateUpdate):
                 remote = self._apply(content, now)
             elif isinstance(content, HistoryUpdate):
-                if not self._history.has_ended(content.sender):  # a replaced member's last steps are in no weights
+                if not self._history.has_ended(content.sender):  # a replaced worker's last steps were discarded
                     self._history.merge(content.record)
             elif isinstance(content, NoteUpdate):
                 remote = self.members.get(content.member)
@@ -338,7 +334,7 @@ class NetworkThread(threading.Thread):
             remote.address = address
             if changed and remote.connection.usable:
                 try:
-                    self._agent.connect(address.metadata)  # updates the registered memory
+                    self._agent.connect(address.metadata)  # refreshes the peer's registered memory regions
                 except LinkError as error:
                     self._disconnect(remote, time.monotonic(), str(error))
         return remote
@@ -355,7 +351,7 @@ class NetworkThread(threading.Thread):
         self._history.record(update.member, remote.status, update.ended)
         rank, generation = update.member
         self.generations[rank] = max(self.generations[rank], generation + 1)
-        remote.answer |= remote.acknowledgements_known  # a leaving member waits for the confirmation
+        remote.answer |= remote.acknowledgements_known  # a leaving worker waits for this confirmation
         if remote.ended:
             self._try_to_send(remote, self._codec.encode_update(self._state_for(remote)))
             remote.connection.fail(now)
@@ -364,30 +360,30 @@ class NetworkThread(threading.Thread):
             _log.info("worker %d: worker %d is reachable", self._worker_id.rank, rank)
         return remote
 
-    # ---- messages to others
+    # ---- outgoing messages
 
     def _update(self, remote: RemoteMember, now: float) -> None:
-        """Send this member's state if an important word has changed, or if the last update was some time ago.
+        """Send this worker's state to a peer if an urgent field has changed or a periodic update is due.
 
         Raises:
             LinkError: the connection has failed.
         """
         assert self._address is not None
-        words = self._words
-        current = (*_read_important(remote.member.rank, self._mailboxes)(words), self._address.edition)
+        control_words = self._words
+        current = (*_read_important(remote.member.rank, self._mailboxes)(control_words), self._address.edition)
         remote.unread |= current != remote.last_sent
         pause = max(_UPDATE_S, _UPDATE_COST_S * len(self.members))
-        if remote.reachable and WorkerStatus(words).state in (State.JOINING, State.ACTIVE, State.LEAVING):
+        if remote.reachable and WorkerStatus(control_words).state in (State.JOINING, State.ACTIVE, State.LEAVING):
             pause = max(_TRAINING_UPDATE_S, pause / 4)
         note = self.note
-        has_news = remote.answer or note.edition != remote.note_sent
-        if has_news or current != remote.last_sent or now > remote.updated_at + pause:
+        needs_update = remote.answer or note.edition != remote.note_sent
+        if needs_update or current != remote.last_sent or now > remote.updated_at + pause:
             if not remote.reachable or current[-1:] != remote.last_sent[-1:]:
                 remote.connection.send(self._codec.encode_address(self._address))
-                for member, last in self._reported.items():
-                    self._send(remote, self._last_state(remote, member, last, complete=False))
+                for worker_id, last in self._reported.items():
+                    self._send(remote, self._last_state(remote, worker_id, last, complete=False))
                 remote.connection.send(self._history_message())
-            if note.edition and (has_news or not remote.reachable):
+            if note.edition and (needs_update or not remote.reachable):
                 remote.connection.send(self._codec.encode_note(note))
                 remote.note_sent = note.edition
             remote.last_sent, remote.answer, remote.updated_at = current, False, now
@@ -395,28 +391,32 @@ class NetworkThread(threading.Thread):
 
     def _state_for(self, remote: RemoteMember) -> StateUpdate:
         self._serial += 1
-        words = words_for(remote.member.rank, self._words, self._mailboxes)
-        # A member that has left the queue stays for the final model, whose summary needs its part of the ledger.
-        gone = words[control_block.STATE] == State.GONE
-        holds = words[control_block.FINAL_MODEL] == FinalModel.HELD
-        complete = holds or (gone and remote in self._auditors())
+        control_words = words_for(remote.member.rank, self._words, self._mailboxes)
+        # The final summary's mass audit needs the complete control block while this worker awaits the final model.
+        gone = control_words[control_block.STATE] == State.GONE
+        has_final_model = control_words[control_block.FINAL_MODEL] == FinalModel.HELD
+        complete = has_final_model or (gone and remote in self._auditors())
         if complete:
-            words = self._all_words(self._words) | words
-        return StateUpdate(self._worker_id, self._serial, remote.serial, False, complete, words)
+            control_words = self._all_words(self._words) | control_words
+        return StateUpdate(self._worker_id, self._serial, remote.serial, False, complete, control_words)
 
-    def _all_words(self, words: ControlBlock) -> dict[int, int]:
-        """Return the words that are not 0. Most lanes of a job with many free ranks have never been used."""
-        assert isinstance(words, memoryview)
-        return {int(index): words[index] for index in np.flatnonzero(np.frombuffer(words, dtype=np.uint64))}
+    def _all_words(self, control_words: ControlBlock) -> dict[int, int]:
+        """Return the nonzero words by index. Control blocks are sparse when many ranks are unused."""
+        assert isinstance(control_words, memoryview)
+        return {
+            int(index): control_words[index] for index in np.flatnonzero(np.frombuffer(control_words, dtype=np.uint64))
+        }
 
     def _auditors(self) -> list[RemoteMember]:
-        return sorted(self._reached(), key=lambda one: one.member)[:_AUDITORS]
+        return sorted(self._reached(), key=lambda remote: remote.member)[:_AUDITORS]
 
-    def _last_state(self, remote: RemoteMember, member: WorkerId, words: ControlBlock, complete: bool) -> StateUpdate:
-        chosen = words_for(remote.member.rank, words, self._mailboxes)
+    def _last_state(
+        self, remote: RemoteMember, worker_id: WorkerId, control_words: ControlBlock, complete: bool
+    ) -> StateUpdate:
+        payload = words_for(remote.member.rank, control_words, self._mailboxes)
         if complete:
-            chosen = self._all_words(words) | chosen
-        return StateUpdate(member, _LAST, 0, True, complete, chosen)
+            payload = self._all_words(control_words) | payload
+        return StateUpdate(worker_id, _LAST, 0, True, complete, payload)
 
     def _send(self, remote: RemoteMember, update: StateUpdate) -> None:
         remote.connection.send(self._codec.encode_update(update))
@@ -429,25 +429,25 @@ class NetworkThread(threading.Thread):
             self._disconnect(remote, time.monotonic(), str(error))
 
     def _reached(self) -> list[RemoteMember]:
-        """Members that can receive a message; those that have ended stay `reachable`."""
+        """Return the peers that can receive messages. `reachable` alone is not enough, as it stays set after exit."""
         return [remote for remote in [*self.members.values()] if remote.reachable and not remote.ended]
 
-    def _report(self, member: WorkerId, words: ControlBlock) -> None:
-        """Send the last state of a member of this host to all others; some of them receive all of its words."""
+    def _report(self, worker_id: WorkerId, control_words: ControlBlock) -> None:
+        """Broadcast a local worker's final state. The peers that may audit the mass get its whole control block."""
         auditors = self._auditors()
         for remote in self._reached():
-            update = self._last_state(remote, member, words, complete=remote in auditors)
+            update = self._last_state(remote, worker_id, control_words, complete=remote in auditors)
             self._try_to_send(remote, self._codec.encode_update(update))
 
     def _report_deaths(self) -> None:
         ended = self._host.ended()
-        for member, words in ended.items():
-            if member not in self._reported:
-                self._report(member, words)
+        for worker_id, control_words in ended.items():
+            if worker_id not in self._reported:
+                self._report(worker_id, control_words)
         self._reported = ended
 
     def _send_final_state(self) -> None:
-        """Send this member's last state, and wait briefly for the confirmations."""
+        """Send this worker's final state, and wait briefly for the peers to confirm it."""
         expected = {}
         for remote in self._reached():
             if self.note.edition != remote.note_sent:

@@ -1,7 +1,7 @@
-"""NIXL agent of a process: messages to other agents, and one-sided reads of their memory.
+"""Wrapper around a NIXL agent, which sends notifications and performs one-sided reads of remote memory.
 
-NIXL runs over UCX (TCP, RDMA). UCX reads its settings from the environment when the first agent is made; the defaults
-set here suit connections that may fail; variables that the user has set are kept.
+NIXL runs over UCX (TCP or RDMA), which reads its environment variables when the first agent is created. The defaults
+below are tuned for unreliable connections, and never override variables set by the user.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import install_command
 
 _DEFAULTS = {
-    "UCX_TCP_CONN_NB": "y",  # otherwise a host that does not answer delays messages to all others for minutes
-    "UCX_TCP_USER_TIMEOUT": "10s",  # otherwise the kernel tries for 15 minutes
+    "UCX_TCP_CONN_NB": "y",  # otherwise one unresponsive host blocks messages to all hosts for minutes
+    "UCX_TCP_USER_TIMEOUT": "10s",  # otherwise the kernel retransmits for 15 minutes
     "UCX_TCP_KEEPIDLE": "5s",
     "UCX_TCP_KEEPINTVL": "2s",
     "UCX_TCP_KEEPCNT": "3",
-    "UCX_TCP_RX_SEG_SIZE": "256k",  # fewer and larger segments: a sixth less work for a vector
+    "UCX_TCP_RX_SEG_SIZE": "256k",  # larger segments cut the CPU cost of a transfer by a sixth
     "UCX_TCP_SENDV_THRESH": "2k",
-    "UCX_PROTO_EMULATION_ENABLE": "y",  # reads over TCP are emulated, which later versions of NIXL turn off
+    "UCX_PROTO_EMULATION_ENABLE": "y",  # one-sided reads over TCP need emulation, which newer NIXL versions disable
     "UCX_LOG_LEVEL": "fatal",  # UCX would report every attempt to connect to a host that is down
     "NIXL_LOG_LEVEL": "FATAL",
 }
 
 IN_HOST = -1
-"""Device number of host memory, as torch gives it."""
+"""Device index of host memory, as returned by `Tensor.get_device`."""
 _DEVICES = Path("/sys/class/infiniband")
 
 
@@ -43,7 +43,7 @@ class LinkError(Exception):
 
 
 def rdma(devices: Path = _DEVICES) -> bool:
-    """Whether an RDMA device of this host is up; only such a device reads a GPU's memory without the processor."""
+    """Return whether this host has an active RDMA device, which is needed to read GPU memory without the CPU."""
     try:
         return any("ACTIVE" in state.read_text() for state in devices.glob("*/ports/*/state"))
     except OSError:
@@ -51,11 +51,7 @@ def rdma(devices: Path = _DEVICES) -> bool:
 
 
 def check_installed() -> None:
-    """Refuse a job on several hosts without nixl.
-
-    Raises:
-        UserError: nixl is not installed.
-    """
+    """Raise `UserError` if nixl, which multi-host jobs require, is not installed."""
     if importlib.util.find_spec("nixl") is None:
         raise UserError(
             "jobs that span several hosts or torchrun commands need nixl, a communication library that is not"
@@ -68,7 +64,7 @@ def _api() -> Any:
     check_installed()
     try:
         import nixl._api
-    except ImportError as error:  # nixl has a part for each version of CUDA and loads the one for torch's
+    except ImportError as error:  # nixl imports a separate package that must match torch's CUDA version
         raise UserError(
             f"nixl cannot be imported ({error}); install a build for torch's CUDA {torch.version.cuda}: pip install"
             " 'nixl[cu12,cu13]'"
@@ -77,26 +73,26 @@ def _api() -> Any:
 
 
 def use_only(interface: str) -> None:
-    """Let the agents of this process listen and send on one network interface, unless the user has chosen devices."""
+    """Restrict UCX to one network interface, unless the user has set UCX_NET_DEVICES."""
     os.environ.setdefault("UCX_NET_DEVICES", interface)
-    os.environ.setdefault("UCX_TCP_BRIDGE_ENABLE", "y")  # UCX would refuse the interface if it is a bridge
-    # UCX takes containers of one machine for one host, even if they share no memory.
+    os.environ.setdefault("UCX_TCP_BRIDGE_ENABLE", "y")  # UCX rejects bridge interfaces by default
+    # Disable UCX's shared-memory transport, which it would pick even between containers that share no memory.
     os.environ.setdefault("UCX_TLS", "^sm")
 
 
 def whole_pages(*shape: int, dtype: torch.dtype) -> Tensor:
-    """A tensor in memory pages of its own: registered pages are locked, and a page must not be locked twice."""
+    """Allocate a tensor on dedicated pages, because registration pins pages and a page must not be pinned twice."""
     size = math.prod(shape) * dtype.itemsize
     return torch.frombuffer(mmap.mmap(-1, size), dtype=dtype).view(shape)
 
 
 class Agent:
-    """The NIXL agent of this process. It makes progress only while its methods are called, by one thread at a time.
+    """This process's NIXL agent. It is not thread-safe, and transfers progress only while its methods are called.
 
-    All methods that reach another agent raise LinkError if that fails.
+    Methods that contact a remote agent raise `LinkError` on failure.
 
     Args:
-        name: unique in the job.
+        name: agent name, which must be unique within the job.
         device: the GPU whose memory is registered, if any.
     """
 
@@ -110,7 +106,7 @@ class Agent:
         self._agent: Any = api.nixl_agent(name, api.nixl_agent_config(enable_prog_thread=False, backends=["UCX"]))
 
     def bind_thread(self) -> None:
-        """Select the GPU in the calling thread: the CUDA driver keeps the choice per thread."""
+        """Bind the GPU's context to the calling thread, because the current CUDA context is thread-local."""
         if self._device is not None and self._device.type != "cpu":
             Driver(self._device).bind()
 
@@ -121,11 +117,11 @@ class Agent:
             raise LinkError(repr(error)) from error
 
     def register(self, *tensors: Tensor) -> None:
-        """Let other agents read these tensors, and this agent read into them."""
+        """Register tensors with NIXL, so that they can be the source or destination of a remote read."""
         self._call("register_memory", list(tensors))
 
     def metadata(self) -> bytes:
-        """What another agent needs to connect to this one and to read its registered memory."""
+        """Return the metadata that remote agents need to connect to this agent and read its registered memory."""
         return bytes(self._agent.get_agent_metadata())
 
     def connect(self, metadata: bytes) -> str:
@@ -134,7 +130,6 @@ class Agent:
         return name.decode() if isinstance(name, bytes) else str(name)
 
     def disconnect(self, name: str) -> None:
-        """Close the connection to another agent."""
         self._call("remove_remote_agent", name)
 
     def send(self, name: str, message: bytes) -> None:
@@ -142,14 +137,14 @@ class Agent:
         self._call("send_notif", name, message)
 
     def messages(self) -> list[bytes]:
-        """Messages that have arrived since the last call."""
+        """Return the messages received since the last call."""
         return [message for messages in self._call("get_new_notifs").values() for message in messages]
 
     def read(self, name: str, destination: Tensor, address: int, size: int, device: int = IN_HOST) -> Any:
-        """Begin to copy `size` bytes of another agent's memory to the beginning of a tensor; returns a handle.
+        """Start reading `size` bytes of a remote agent's memory into `destination`, and return the transfer handle.
 
         Args:
-            device: number of the other agent's GPU that the address belongs to, or IN_HOST.
+            device: index of the remote GPU that `address` points into, or `IN_HOST` for host memory.
         """
         local = self._describe(destination.data_ptr(), size, destination.get_device())
         remote = self._describe(address, size, device)
@@ -162,14 +157,14 @@ class Agent:
         return self._call("get_xfer_descs", [(address, size, max(0, device))], kind)
 
     def finished(self, handle: Any) -> bool:
-        """Whether a copy has ended."""
+        """Return whether a transfer has completed."""
         state = self._call("check_xfer_state", handle)
         if state not in ("PROC", "DONE"):
             raise LinkError(f"a read ended as {state}")
         return bool(state == "DONE")
 
     def release(self, handle: Any) -> None:
-        """Free a handle that `read` gave."""
+        """Release a transfer handle returned by `read`."""
         self._call("release_xfer_handle", handle)
 
     def close(self) -> None:

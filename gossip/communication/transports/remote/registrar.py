@@ -1,4 +1,4 @@
-"""Exchange of member addresses through the store of a job."""
+"""Peer discovery: workers exchange their addresses through the rendezvous store."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ _RECORD_S = 10.0
 
 
 class Registrar(threading.Thread):
-    """Publishes a member's address, and looks for those of the others until it has found one for every rank.
+    """Publishes this worker's address, and polls the store until it has found an address for every other rank.
 
-    Two members know each other as soon as one of them has found the other. Members that know each other no longer need
-    the store. In an elastic job the search never ends, because two ranks may get new members at the same time.
+    Two workers connect as soon as either finds the other, and then no longer need the store. In an elastic job polling
+    never stops, because two ranks may be reassigned at the same time.
 
     Args:
-        add_member: called with every address found.
+        add_member: called with each discovered address.
 
     Attributes:
-        ended: ends the thread when it is set.
+        ended: set this event to stop the thread.
     """
 
     def __init__(
@@ -42,15 +42,15 @@ class Registrar(threading.Thread):
         self.ended = threading.Event()
 
     def run(self) -> None:
-        """Look for addresses until `ended` is set or the store is lost."""
+        """Poll for addresses until the thread is stopped or the store becomes unreachable."""
         hosts = Hosts(clone_store(self._hosts.store), self._hosts.key, self._hosts.prefix, (), ())
         rank = self._address.member.rank
         pause = _FIRST_PAUSE_S
         try:
             hosts.put(f"member/{rank}", self._address.to_record())
             while not self.ended.wait(pause):
-                for other in sorted(self._missing):
-                    self._look(hosts, other)
+                for peer_rank in sorted(self._missing):
+                    self._look(hosts, peer_rank)
                 pause = min(1.2 * pause, _LONGEST_PAUSE_S) if self._missing else _IDLE_PAUSE_S
                 hosts.has("directory")  # raises if the store is lost
         except (DistError, RuntimeError) as error:
@@ -65,13 +65,13 @@ class Registrar(threading.Thread):
                 )
 
     def _look(self, hosts: Hosts, rank: int) -> None:
-        """Introduce the newest member on a rank, if it has published its address."""
-        lives = hosts.generation_count(rank)
-        if lives <= self._found.get(rank, 0) or not hosts.has(f"member/{rank}"):
+        """Add a rank's latest process as a peer, if that process has published its address."""
+        generation_count = hosts.generation_count(rank)
+        if generation_count <= self._found.get(rank, 0) or not hosts.has(f"member/{rank}"):
             return
         try:
             address = MemberAddress.from_record(hosts.get(f"member/{rank}", _RECORD_S))
-        except (TimeoutError, ValueError) as error:  # one unreadable record must not hide the others
+        except (TimeoutError, ValueError) as error:  # a bad record must not stop the discovery of other peers
             _log.warning(
                 "worker %d: cannot connect to worker %d, because its published address is unreadable: %s",
                 self._address.member.rank,
@@ -79,16 +79,18 @@ class Registrar(threading.Thread):
                 error,
             )
         else:
-            if address.member.generation < lives - 1:  # the newest member is still starting
+            if (
+                address.member.generation < generation_count - 1
+            ):  # stale address: the restarted worker is still starting up
                 return
             self._add_member(address)
-        self._found[rank] = lives
+        self._found[rank] = generation_count
         if not self._hosts.elastic:
             self._missing.discard(rank)
 
 
 def clone_store(store: Store) -> Store:
-    """A separate connection, so that a late answer does not delay other users of the store."""
+    """Open a separate store connection if possible, so that a slow response does not block other threads."""
     try:
         copy: Store = store.clone()  # type: ignore[attr-defined, unused-ignore]
     except (AttributeError, NotImplementedError, RuntimeError):

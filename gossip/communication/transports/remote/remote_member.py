@@ -1,4 +1,4 @@
-"""State of a member on another host, as its updates describe it."""
+"""Local replica of a remote worker's state, built from its status updates."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _SNAPSHOT_WORDS = {
     control_block.PUBLISHED_AT,
     *range(control_block.PUBLICATION, control_block.HEADER),
 }
-"""Words that describe published weights; they become visible when the weights have been read."""
+"""Header fields that describe published weights. They are replicated only after the weights have been downloaded."""
 
 
 class RemoteWords(dict[int, int]):
-    """Control words that another host has sent; all others read as 0."""
+    """Sparse replica of a remote control block. Words that have not been received read as 0."""
 
     def __missing__(self, index: int) -> int:
         return 0
@@ -33,33 +33,31 @@ class RemoteWords(dict[int, int]):
 
 @dataclass(eq=False)
 class RemoteMember:
-    """A member on another host. The network thread writes, the training thread reads.
+    """State of a remote peer. The network thread updates it, and the training thread reads it.
 
     Attributes:
-        member: its rank and generation.
-        connection: to its process.
-        address: None if it ended before its address arrived.
-        words: its control words, as far as the training thread may see them.
-        reachable: whether messages have arrived lately over the present connection.
-        heard_at: time of its last message.
-        ended: whether its process is proven to have ended.
-        acknowledgements_known: whether its last acknowledgements are known.
-        complete: whether all its last control words are known.
-        discarded: whether its vectors are no longer needed.
-        forgotten: whether the training thread no longer refers to it.
-        steps_at_first: its steps in the history of the job soon after its address arrived.
-        announcements: control words that announce a message which has not been read yet, by block.
-        published: number of blocks of weights that it has published.
-        fetched: number of those up to the newest that has been read.
-        snapshots: where its published weights are read to.
-        serial: of the newest update from it; 0 before the first.
-        confirmed: serial of the newest update that it has received.
-        answer: whether it needs an update now.
-        updated_at: time of the last update to it.
-        last_sent: important words in the last update to it.
-        unread: whether it may not have read all messages of this member.
-        note, note_edition: its newest note.
-        note_sent: edition of the last note that was sent to it.
+        address: None if the peer exited before its address arrived.
+        words: the replica of the peer's control block that is visible to the training thread.
+        reachable: whether messages have recently arrived over the current connection.
+        heard_at: time of the peer's last message.
+        ended: whether the peer has definitely exited.
+        acknowledgements_known: whether the peer's final acknowledgements have arrived.
+        complete: whether the peer's complete final control block has arrived.
+        discarded: whether the peer's messages are no longer needed.
+        forgotten: whether the training thread has stopped referring to the peer.
+        steps_at_first: the peer's step count in the job history shortly after discovery.
+        announcements: announcements of messages that have not been downloaded yet, by weight block.
+        published: number of weight blocks that the peer has published.
+        fetched: sequence number of the last published block that was downloaded.
+        snapshots: local buffer for the peer's published weights.
+        serial: sequence number of the latest update from the peer, or 0 before the first update.
+        confirmed: sequence number of our latest update that the peer has confirmed.
+        answer: whether the peer needs an update immediately.
+        updated_at: time of our last update to the peer.
+        last_sent: values of the urgent fields in our last update to the peer.
+        unread: whether the peer may still have to read a message from this worker.
+        note, note_edition: the peer's latest membership message and its version.
+        note_sent: version of our last membership message to the peer.
     """
 
     member: WorkerId
@@ -90,54 +88,49 @@ class RemoteMember:
 
     @property
     def status(self) -> WorkerStatus:
-        """The status of the member, as of its last update."""
         return WorkerStatus(self.words)
 
     def apply(self, update: StateUpdate, me: WorkerId, mailboxes: MailboxLayout) -> bool:
-        """Apply the control words of an update.
+        """Apply a status update to the replica. Returns False if the update is stale.
 
-        The training thread may read them at any moment. Therefore words are stored in descending order: what a word
-        selects comes before the word, and all acknowledgements come before the state, so that a member in state GONE is
-        never seen without its last acknowledgements.
-
-        Returns:
-            Whether the update was newer than the last one.
+        The training thread reads concurrently, so words are written in descending index order. Data is then written
+        before the word that points to it, and a worker is never seen as GONE without its final acknowledgements.
         """
         if update.serial <= self.serial and self.complete >= update.complete:
             return False
         self.serial = update.serial
         self.confirmed = max(self.confirmed, update.confirmed)
         first = control_block.announcement(mailboxes.of(me.rank, 0))
-        own = range(first, first + mailboxes.blocks * control_block.ANNOUNCEMENT_SIZE)
+        inbox_indices = range(first, first + mailboxes.blocks * control_block.ANNOUNCEMENT_SIZE)
         for index in sorted(update.words, reverse=True):
             if index == control_block.STATE:
                 self.acknowledgements_known |= update.ended or update.words[index] == State.GONE
-            if index not in own and index not in _SNAPSHOT_WORDS:
+            if index not in inbox_indices and index not in _SNAPSHOT_WORDS:
                 self.words[index] = update.words[index]
         for block in range(mailboxes.blocks):
-            words = own[block * control_block.ANNOUNCEMENT_SIZE :][: control_block.ANNOUNCEMENT_SIZE]
-            word = update.words.get(words[0], 0)  # absent if its weights are in fewer blocks; then its model is refused
+            indices = inbox_indices[block * control_block.ANNOUNCEMENT_SIZE :][: control_block.ANNOUNCEMENT_SIZE]
+            word = update.words.get(indices[0], 0)  # missing if the peer's model has fewer blocks (rejected later)
             announcement = Announcement.decode(word)
             addressed = announcement.sequence > 0 and announcement.generation == me.generation
             if addressed and not announcement.taken_back:
-                if word != self.words[words[0]]:
-                    self.announcements[block] = {index: update.words[index] for index in words}
-            elif addressed and block in self.announcements:  # its read is under way, and will show these words
-                self.announcements[block][words[0]] = word
+                if word != self.words[indices[0]]:
+                    self.announcements[block] = {index: update.words[index] for index in indices}
+            elif addressed and block in self.announcements:  # applied when the pending download completes
+                self.announcements[block][indices[0]] = word
             elif addressed or update.complete:
-                # The audit needs the messages that were taken back, and those to earlier members of this rank.
-                self.words.update({index: update.words.get(index, 0) for index in reversed(words)})
+                # The mass audit also needs reclaimed messages, and messages to this rank's previous processes.
+                self.words.update({index: update.words.get(index, 0) for index in reversed(indices)})
         self.published = max(self.published, update.words[control_block.PUBLISHED])
         self.complete = self.complete or update.complete
         self.ended = self.ended or update.ended
         return True
 
-    def may_read(self, me: WorkerId, words: ControlBlock, mailboxes: MailboxLayout) -> bool:
-        """Return whether it may be reading a message of this member. The read needs frequent calls of the agent."""
-        own = MailboxReader(words, mailboxes)
-        theirs = MailboxReader(self.words, mailboxes)
+    def may_read(self, local_id: WorkerId, words: ControlBlock, mailboxes: MailboxLayout) -> bool:
+        """Return whether the peer may be downloading one of our messages, which requires frequent NIXL polling."""
+        local_reader = MailboxReader(words, mailboxes)
+        peer_reader = MailboxReader(self.words, mailboxes)
         for block in range(mailboxes.blocks):
-            announcement = own.announcement(self.member.rank, block)
-            if announcement.outstanding and not theirs.has_acknowledged(me, block, announcement.sequence):
+            announcement = local_reader.announcement(self.member.rank, block)
+            if announcement.outstanding and not peer_reader.has_acknowledged(local_id, block, announcement.sequence):
                 return True
         return False

@@ -1,6 +1,6 @@
-"""Choice of the *sponsor*: the one worker of another host that sends a joining worker its first weights.
+"""Selects the bootstrap peer, the single remote worker that sends its weights to a joining worker.
 
-Workers of different hosts do not see each other's messages. Without a sponsor each of them would send a copy.
+Workers on different hosts cannot see each other's messages, so without this choice they would all send a copy.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from gosgd.gossip.communication.membership.status import OwnStatus, WorkerStatus
 from gosgd.gossip.communication.transports.remote.remote_member import RemoteMember
 
 _PATIENCE_S = 30.0
-"""Time after which a worker that has sent nothing is replaced as the source of the weights."""
+"""Timeout after which a bootstrap peer that has sent nothing is replaced."""
 _SLOW_LINK = 2e6
-"""Bytes per second at which a joining worker of this host is expected to get its weights, at least."""
+"""Minimum expected bandwidth, in bytes per second, when waiting for a local peer to download the weights."""
 
 
 class SponsorChoice:
-    """Names the sponsor of this member while it is joining. Only the network thread calls it.
+    """Selects this worker's bootstrap peer while it is joining. Only the network thread uses this class.
 
-    A member names none if it can get the weights on its own host, so that one copy crosses the link for all.
+    No remote peer is selected if a local worker can provide the weights, so each host downloads only one copy.
 
     Args:
-        neighbors: returns the other living members of this host.
+        neighbors: returns the other live workers on this host.
         nbytes: size of the weights.
     """
 
@@ -39,32 +39,38 @@ class SponsorChoice:
         self._progress_at = 0.0
 
     def update(self, remotes: Sequence[RemoteMember], now: float) -> None:
-        """Name a sponsor, replace one that does not send, or withdraw the name."""
+        """Select a bootstrap peer, replace an unresponsive peer, or clear the selection once it is not needed."""
         if self._status.state != State.JOINING:
             self._joining_since = None
             self._name(None, now)
             return
         if self._joining_since is None:
             self._joining_since = now
-        able = [one for one in remotes if one.reachable and not one.ended and one.status.state == State.ACTIVE]
+        candidates = [
+            remote
+            for remote in remotes
+            if remote.reachable and not remote.ended and remote.status.state == State.ACTIVE
+        ]
         bootstrap_peer = self._sponsor
         if bootstrap_peer is not None and bootstrap_peer.announcements:
             self._progress_at = now
-        if not able or self._has_source_here(now - self._joining_since):
+        if not candidates or self._has_source_here(now - self._joining_since):
             self._name(None, now)
-        elif bootstrap_peer not in able or now - self._progress_at > _PATIENCE_S:
-            later = [one for one in able if bootstrap_peer is not None and one.member > bootstrap_peer.member]
-            self._name(min(later or able, key=lambda one: one.member), now)
+        elif bootstrap_peer not in candidates or now - self._progress_at > _PATIENCE_S:
+            next_candidates = [
+                remote for remote in candidates if bootstrap_peer is not None and remote.member > bootstrap_peer.member
+            ]
+            self._name(min(next_candidates or candidates, key=lambda remote: remote.member), now)
 
     def _has_source_here(self, waited_s: float) -> bool:
-        """Return whether a member of this host has weights, or is the one that gets them from another host."""
-        if waited_s > _PATIENCE_S + self._copy_s:  # that member may be stopped
+        """Return whether a local peer already has weights, or is responsible for downloading them."""
+        if waited_s > _PATIENCE_S + self._copy_s:  # the local peer may be suspended
             return False
-        own = self._sponsor is None, self._worker_id
-        for member, status in self._neighbors().items():
+        priority = self._sponsor is None, self._worker_id
+        for worker_id, status in self._neighbors().items():
             if status.state == State.ACTIVE and self._sponsor is None:
                 return True
-            if status.state == State.JOINING and (status.bootstrap_peer is None, member) < own:
+            if status.state == State.JOINING and (status.bootstrap_peer is None, worker_id) < priority:
                 return True
         return False
 

@@ -1,7 +1,7 @@
-"""Messages between members on different hosts: memory addresses, control words, notes, and the history of the job.
+"""Control messages between hosts: worker addresses, control block updates, membership notes and the job history.
 
-An update describes a state, not an event: a later one replaces an earlier one, so an update may be lost, repeated or
-overtaken.
+Updates carry state rather than events, and newer updates supersede older updates. They can therefore safely be lost,
+duplicated or reordered.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ _MAX_WORDS = 1 << 22
 
 @dataclass(frozen=True)
 class MemberAddress:
-    """Data with which other hosts connect to a member and read its memory. Addresses belong to its process.
+    """Everything needed to connect to a worker and read its memory. Pointers refer to the worker's address space.
 
     Attributes:
-        metadata: of its NIXL agent.
-        words: address of its control words.
-        slots: address of each slot; the key is the slot's number, with ON_GPU for slots in GPU memory.
-        published: address of its published weights; 0 while it has none.
-        initial: address of the weights that founders begin with; 0 if it offers none.
-        device: number of its GPU; IN_HOST if its slots lie in host memory.
-        edition: grows when a field changes; of several descriptions the newest edition is valid.
-        final: address of the final model of the job; 0 if it offers none.
+        metadata: NIXL agent metadata.
+        words: pointer to the control block.
+        slots: pointer to each message buffer, by slot index. The index has the ON_GPU flag for GPU memory.
+        published: pointer to the published weights, or 0.
+        initial: pointer to the job's initial weights, or 0 if they are not offered.
+        device: GPU index, or `IN_HOST` if the slots are in host memory.
+        edition: version number, incremented whenever a field changes. The highest version wins.
+        final: pointer to the final model, or 0 if it is not offered.
     """
 
     member: WorkerId
@@ -50,20 +50,16 @@ class MemberAddress:
     final: int = 0
 
     def to_record(self) -> dict[str, Any]:
-        """Fields as values that JSON can hold."""
+        """Return the address as a JSON-serializable dict."""
         metadata = base64.b64encode(self.metadata).decode()
         return {**asdict(self), "metadata": metadata, "slots": list(self.slots.items())}
 
     @classmethod
     def from_record(cls, record: Mapping[str, Any]) -> MemberAddress:
-        """The address that `to_record` gave.
-
-        Raises:
-            ValueError: the record has other fields; it was written by another version.
-        """
+        """Parse the output of `to_record`. Raises `ValueError` if an incompatible gosgd version wrote it."""
         try:
-            member, metadata = WorkerId(*record["member"]), base64.b64decode(record["metadata"])
-            return cls(**{**record, "member": member, "metadata": metadata, "slots": dict(record["slots"])})
+            worker_id, metadata = WorkerId(*record["member"]), base64.b64decode(record["metadata"])
+            return cls(**{**record, "member": worker_id, "metadata": metadata, "slots": dict(record["slots"])})
         except (LookupError, TypeError, ValueError) as error:
             raise ValueError(
                 f"cannot parse the address that another worker has published ({error!r}); install the same version of"
@@ -72,14 +68,14 @@ class MemberAddress:
 
 
 class StateUpdate(NamedTuple):
-    """Control words of a member, as its host knows them.
+    """A full or partial copy of a worker's control block, sent to a remote peer.
 
     Attributes:
-        serial: grows with every update of this member to this receiver.
-        confirmed: serial of the last update that the sender has received from the receiver.
-        ended: whether the member's process has ended; this is its last update.
-        complete: whether these are all control words of the member.
-        words: values by index.
+        serial: sequence number, which increases with every update.
+        confirmed: sequence number of the last update received in the opposite direction.
+        ended: whether the worker has exited, which makes this its final update.
+        complete: whether the update covers the whole control block.
+        words: control block values by index.
     """
 
     member: WorkerId
@@ -91,14 +87,14 @@ class StateUpdate(NamedTuple):
 
 
 class HistoryUpdate(NamedTuple):
-    """What a member knows of all members so far, as `JobHistory.to_record` gives it."""
+    """A worker's copy of the job history, serialized with `JobHistory.to_record`."""
 
     sender: WorkerId
     record: Mapping[str, Any]
 
 
 class NoteUpdate(NamedTuple):
-    """The note of a member; see `Transport.post_note`. Of several, the one with the highest edition is valid."""
+    """A worker's membership message (see `Transport.post_note`). The highest `edition` supersedes the rest."""
 
     member: WorkerId
     edition: int
@@ -106,10 +102,10 @@ class NoteUpdate(NamedTuple):
 
 
 def words_for(rank: int, words: ControlBlock, mailboxes: MailboxLayout) -> dict[int, int]:
-    """The control words that concern the member on `rank`: header, announcements to it and acknowledgements.
+    """Extract the part of a control block that `rank` needs: the header and the mailboxes for that rank.
 
-    They are read in ascending order: a word that selects others comes before them, and what it selects does not change
-    until the other member has answered.
+    Reading in ascending order gives a consistent copy: each word is read before the data that it points to, and that
+    data does not change until the peer has responded.
     """
     first = mailboxes.of(rank, 0)
     parts = (
@@ -121,40 +117,31 @@ def words_for(rank: int, words: ControlBlock, mailboxes: MailboxLayout) -> dict[
 
 
 class Codec:
-    """Encodes and decodes the messages of one job.
-
-    Args:
-        key: of the job, see `gosgd.gossip.communication.store.signed_records`.
-    """
+    """Encodes and decodes control messages. `key` is the job's signing key (see signed_records.py)."""
 
     def __init__(self, key: bytes) -> None:
         self._key = key
         self.tag = sign(key, "tag", None)[:_TAG_BYTES]
 
     def encode_address(self, address: MemberAddress) -> bytes:
-        """A signed address: it decides where the receiver reads."""
+        """Addresses are signed, because they determine which memory the receiver reads."""
         return self.tag + _ADDRESS + sign(self._key, "address", address.to_record())
 
     def encode_history(self, update: HistoryUpdate) -> bytes:
-        """A signed history: it decides when the job ends, and which members are still a part of it."""
+        """The history is signed, because it determines when the job ends and which workers still belong to it."""
         return self.tag + _HISTORY + sign(self._key, "history", update)
 
     def encode_note(self, update: NoteUpdate) -> bytes:
-        """A signed note: it decides with whom the receiver forms a process group."""
+        """Membership messages are signed, because they determine which workers form a process group."""
         return self.tag + _NOTE + sign(self._key, "note", update)
 
     def encode_update(self, update: StateUpdate) -> bytes:
-        """A state update."""
-        member, *flags, words = update
+        worker_id, *flags, words = update
         numbers = struct.pack(f"<{2 * len(words)}Q", *words, *words.values())
-        return self.tag + _UPDATE + _HEADER.pack(*member, *flags, len(words)) + zlib.compress(numbers, 1)
+        return self.tag + _UPDATE + _HEADER.pack(*worker_id, *flags, len(words)) + zlib.compress(numbers, 1)
 
     def decode(self, message: bytes) -> MemberAddress | HistoryUpdate | NoteUpdate | StateUpdate:
-        """The address, the history, the note or the update in a message.
-
-        Raises:
-            ValueError: it is not a message of this job.
-        """
+        """Decode a control message. Raises `ValueError` if it is malformed or belongs to another job."""
         tag, kind, content = message[:_TAG_BYTES], message[_TAG_BYTES : _TAG_BYTES + 1], message[_TAG_BYTES + 1 :]
         if tag == self.tag and kind == _ADDRESS:
             return MemberAddress.from_record(verify(self._key, "address", content))
@@ -162,8 +149,8 @@ class Codec:
             sender, record = verify(self._key, "history", content)
             return HistoryUpdate(WorkerId(*sender), record)
         if tag == self.tag and kind == _NOTE:
-            member, edition, text = verify(self._key, "note", content)
-            return NoteUpdate(WorkerId(*member), edition, text)
+            worker_id, version, text = verify(self._key, "note", content)
+            return NoteUpdate(WorkerId(*worker_id), version, text)
         if tag != self.tag or kind != _UPDATE:
             raise ValueError("got a message of another job")
         try:

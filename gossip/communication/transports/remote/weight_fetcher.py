@@ -1,4 +1,4 @@
-"""Reads weight vectors from the memory of other hosts' members."""
+"""Downloads weights from remote workers with one-sided reads."""
 
 from __future__ import annotations
 
@@ -23,20 +23,19 @@ _REMEMBERED_READS = 7
 
 
 class WeightFetcher:
-    """Reads announced messages, published snapshots, initial weights and the final model.
+    """Downloads messages, published snapshots, initial weights and the final model in the network thread.
 
-    A message becomes visible to this member when its weights have arrived in one of the buffers. While all buffers hold
-    unread messages, further ones stay with their senders. Only the network thread calls the methods.
+    A message becomes visible to this worker once its weights have arrived in a receive buffer. While all buffers hold
+    unread messages, additional messages wait at their senders.
 
     Args:
-        agent: registers further memory.
-        buffers: registered memory for one message each.
+        buffers: receive buffers for one message each, already registered with `agent`.
 
     Attributes:
-        throughput: bytes per second of one read, as the median over the last messages; None before the first.
-        watching: whether published weights are wanted.
-        wanted: destination of the founders' initial weights, and a function to call when they have arrived.
-        wants_final: whether `wanted` is for the final model instead.
+        throughput: median bytes per second of recent messages, or None before the first message.
+        watching: whether to download published weights.
+        wanted: pending request for the job's initial weights, as (destination, completion callback).
+        wants_final: whether the pending request is for the final model instead.
     """
 
     def __init__(
@@ -65,7 +64,7 @@ class WeightFetcher:
         self.wanted: tuple[Tensor, Callable[[], None]] | None = None
 
     def fetch(self, remote: RemoteMember) -> bool:
-        """Read the next vector that a reachable member has for this one; returns whether a read is under way.
+        """Start the next pending download from a reachable peer. Returns whether a read is in progress.
 
         Raises:
             LinkError: the connection has failed.
@@ -78,7 +77,7 @@ class WeightFetcher:
             wanted = self.wanted
             offered = address.final if self.wants_final else address.initial
             if wanted is not None and offered:
-                source = self._source  # every worker of its host offers the same weights
+                source = self._source  # several peers may offer the same weights, so read from only one
                 if source is None or source.ended or not (source.reachable and source.connection.reading):
                     self._source = remote
                     self._fetch_whole(remote, offered, *wanted)
@@ -87,52 +86,52 @@ class WeightFetcher:
         return remote.connection.reading
 
     def _fetch_message(self, remote: RemoteMember, block: int, slots: Mapping[int, int], device: int) -> bool:
-        """Begin to read a message; returns False if its slot has no address, or while no buffer is free."""
+        """Start downloading a message. Returns False if its address is unknown or no receive buffer is free."""
         words, mailbox = remote.announcements[block], self.mailboxes.of(self.me.rank, block)
         sequence = control_block.sequence_of(words[control_block.announcement(mailbox)])
-        where = control_block.details(mailbox, sequence) + control_block.SLOT
-        slot = words[where]
-        address = slots.get(slot & (SLOT_INDEX | ON_GPU), 0)  # the address of a new slot follows
+        slot_word_index = control_block.details(mailbox, sequence) + control_block.SLOT
+        slot = words[slot_word_index]
+        address = slots.get(slot & (SLOT_INDEX | ON_GPU), 0)  # a new slot's address may not have arrived yet
         buffer = self._buffer_for((remote, block)) if address else None
         if buffer is None:
             return False
 
         start_time = time.monotonic()
 
-        def show() -> None:
+        def on_complete() -> None:
             seconds = time.monotonic() - start_time
             words[control_block.announcement(mailbox) + control_block.TRANSFER_NS] = round(seconds * 1e9)
             self._throughputs.append(vector.nbytes / seconds)
             self.throughput = median(self._throughputs)
-            words[where] = buffer | slot & ~SLOT_INDEX
+            words[slot_word_index] = buffer | slot & ~SLOT_INDEX
             for index in sorted(words, reverse=True):
                 remote.words[index] = words[index]
             del remote.announcements[block]
 
         vector = self._spec.decode(self._buffers[buffer], slot)
-        remote.connection.read(vector, address, vector.nbytes, show, device if slot & ON_GPU else IN_HOST)
+        remote.connection.read(vector, address, vector.nbytes, on_complete, device if slot & ON_GPU else IN_HOST)
         return True
 
     def _buffer_for(self, message: tuple[RemoteMember, int]) -> int | None:
         if message in self._users:
             return self._users.index(message)
-        free = (index for index, user in enumerate(self._users) if user is None or self._released(*user))
+        free = (index for index, owner in enumerate(self._users) if owner is None or self._released(*owner))
         index = next(free, None)
         if index is not None:
             self._users[index] = message
         return index
 
-    def _released(self, user: RemoteMember, block: int) -> bool:
-        """Return whether the message in a buffer has been merged, or cannot arrive after a failed connection."""
-        if block in user.announcements:
-            return not user.connection.name
-        sequence = MailboxReader(user.words, self.mailboxes).announcement(self.me.rank, block).sequence
-        return user.discarded or MailboxReader(self.words, self.mailboxes).has_acknowledged(
-            user.member, block, sequence
+    def _released(self, owner: RemoteMember, block: int) -> bool:
+        """Return whether a receive buffer can be reused, because its message was merged or its download failed."""
+        if block in owner.announcements:
+            return not owner.connection.name
+        sequence = MailboxReader(owner.words, self.mailboxes).announcement(self.me.rank, block).sequence
+        return owner.discarded or MailboxReader(self.words, self.mailboxes).has_acknowledged(
+            owner.member, block, sequence
         )
 
     def has_registered(self, vector: Tensor) -> bool:
-        """Return whether whole weights have been read into this memory."""
+        """Return whether this tensor is already registered with NIXL as a download destination."""
         return vector is self._registered
 
     def _fetch_whole(self, remote: RemoteMember, address: int, vector: Tensor, arrived: Callable[[], None]) -> None:
@@ -150,37 +149,41 @@ class WeightFetcher:
     def _fetch_snapshot(self, remote: RemoteMember, published: int, words: int) -> None:
         """Read the next published block, then the header, which shows whether the block was overwritten meanwhile."""
         snapshots, header = self._snapshot_buffers(remote)
-        places, here = len(snapshots), remote.words[control_block.PUBLISHED] + 1
-        there = newest(remote.published, (here - 1) % (places - 1), places - 1)
-        block = snapshots[here % places]
-        remote.words[control_block.PUBLISHING] = here
+        ring_size, local_sequence = len(snapshots), remote.words[control_block.PUBLISHED] + 1
+        remote_sequence = newest(remote.published, (local_sequence - 1) % (ring_size - 1), ring_size - 1)
+        block = snapshots[local_sequence % ring_size]
+        remote.words[control_block.PUBLISHING] = local_sequence
 
-        def check() -> None:
-            remote.connection.read(header, words, header.nbytes, show, IN_HOST)
+        def read_header() -> None:
+            remote.connection.read(header, words, header.nbytes, on_complete, IN_HOST)
 
-        def show() -> None:
-            found = header.tolist()
-            if found[control_block.PUBLISHING] < there + places:
+        def on_complete() -> None:
+            header_values = header.tolist()
+            if header_values[control_block.PUBLISHING] < remote_sequence + ring_size:
                 for word in (control_block.PUBLICATION, control_block.PUBLICATION + 1):
-                    remote.words[word + 2 * (here % places)] = found[word + 2 * (there % places)]
-                remote.words[control_block.PUBLISHED], remote.fetched = here, there
-                if here % (places - 1) == 0:  # the last block
-                    remote.words[control_block.PUBLISHED_AT] = found[control_block.PUBLISHED_AT]
+                    remote.words[word + 2 * (local_sequence % ring_size)] = header_values[
+                        word + 2 * (remote_sequence % ring_size)
+                    ]
+                remote.words[control_block.PUBLISHED], remote.fetched = local_sequence, remote_sequence
+                if local_sequence % (ring_size - 1) == 0:  # the last block
+                    remote.words[control_block.PUBLISHED_AT] = header_values[control_block.PUBLISHED_AT]
             else:
-                remote.published = max(remote.published, found[control_block.PUBLISHED])
+                remote.published = max(remote.published, header_values[control_block.PUBLISHED])
 
-        remote.connection.read(block, published + there % places * block.nbytes, block.nbytes, check, IN_HOST)
+        remote.connection.read(
+            block, published + remote_sequence % ring_size * block.nbytes, block.nbytes, read_header, IN_HOST
+        )
 
     def _snapshot_buffers(self, remote: RemoteMember) -> tuple[Tensor, Tensor]:
-        """Memory for a member's published weights and its header; reuses that of its predecessor on the rank."""
-        user, snapshots, header = self._snapshots.get(remote.member.rank) or (None, *self._allocate_snapshots())
-        if user is not None and user is not remote:
-            if user.connection.reading:
+        """Return buffers for a peer's published weights and header, reusing the rank's previous buffers if idle."""
+        owner, snapshots, header = self._snapshots.get(remote.member.rank) or (None, *self._allocate_snapshots())
+        if owner is not None and owner is not remote:
+            if owner.connection.reading:
                 snapshots, header = self._allocate_snapshots()
             else:
-                user.words[control_block.PUBLISHING] = control_block.MASK  # a reader of the old snapshots notices
-                user.words[control_block.PUBLISHED] = 0
-                user.snapshots = None
+                owner.words[control_block.PUBLISHING] = control_block.MASK  # invalidate reads of the old snapshots
+                owner.words[control_block.PUBLISHED] = 0
+                owner.snapshots = None
         self._snapshots[remote.member.rank] = remote, snapshots, header
         remote.snapshots = snapshots
         return snapshots, header
