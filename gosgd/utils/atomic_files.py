@@ -18,60 +18,59 @@ Result = TypeVar("Result")
 def write_atomically(
     path: Path, write: Callable[[Path], Result], flush: bool = True, *, replace: bool = True, create_folder: bool = True
 ) -> Result:
-    """Write a temporary file beside `path` with `write`, flush it to disk, and rename it to `path`.
+    """Call `write` on a temporary file next to `path`, rename that file to `path`, and return the result of `write`.
 
-    After a crash or on a full disk the previous file is unchanged.
+    A crash or a full disk leaves the previous file unchanged.
 
     Args:
-        flush: whether the file must survive a crash of the machine.
-        replace: False keeps a file that exists, so that the first of several writers decides.
-        create_folder: False for the folder of a job, which must stay removed when the job has ended.
-
-    Returns:
-        The result of `write`.
+        flush: whether to fsync, so that the file survives a machine crash.
+        replace: if False, an existing file is kept, so the first of several writers wins.
+        create_folder: pass False for the shared-memory directory, which must not be recreated after the job ends.
 
     Raises:
-        OSError: the file cannot be written; its `filename` is `path`.
+        OSError: the file cannot be written. The error's `filename` is `path`.
     """
     if create_folder:
         private_folder(path.parent)
-    # A process id would not tell threads, containers and hosts apart.
-    draft = path.with_name(f".{path.name}.{secrets.token_hex(6)}")
+    # The suffix is random because a PID is not unique across threads, containers and hosts.
+    temp_path = path.with_name(f".{path.name}.{secrets.token_hex(6)}")
     try:
-        os.close(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
-        result = write(draft)
+        os.close(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+        result = write(temp_path)
         if flush:
-            with draft.open("rb") as file:
+            with temp_path.open("rb") as file:
                 os.fsync(file.fileno())
         if replace:
-            draft.replace(path)
+            temp_path.replace(path)
         else:
-            publish_once(draft, path)
+            publish_once(temp_path, path)
         if flush:
             _flush_folder(path.parent)
     except BaseException as error:
         with contextlib.suppress(OSError):
-            draft.unlink()
-        if isinstance(error, OSError) and error.errno and error.filename in (None, str(draft)):
+            temp_path.unlink()
+        if isinstance(error, OSError) and error.errno and error.filename in (None, str(temp_path)):
             error.filename = str(path)
         raise
     return result
 
 
 def write_text_in_job(path: Path, text: str, replace: bool = True) -> None:
-    """Write a file of a job directory with `write_atomically`. Nothing is written after the end of the job."""
+    """Atomically write a file in a shared-memory directory. Does nothing if the job has ended and removed it."""
     with contextlib.suppress(FileNotFoundError):
-        write_atomically(path, lambda draft: draft.write_text(text), False, replace=replace, create_folder=False)
+        write_atomically(
+            path, lambda temp_path: temp_path.write_text(text), False, replace=replace, create_folder=False
+        )
 
 
-def publish_once(draft: Path, path: Path) -> None:
-    """Rename a complete file to `path`, unless another process has created it; the draft is removed."""
+def publish_once(temp_path: Path, path: Path) -> None:
+    """Move a complete temporary file to `path`. If `path` already exists, only delete the temporary file."""
     try:
-        os.link(draft, path)
+        os.link(temp_path, path)
     except FileExistsError:
         pass
     finally:
-        draft.unlink()
+        temp_path.unlink()
 
 
 def to_json(value: Any, indent: int | None = None) -> str:
@@ -91,7 +90,7 @@ def _finite(value: Any) -> Any:
 
 
 def private_folder(path: Path) -> Path:
-    """Create a folder that only its owner can enter; an existing folder is not changed."""
+    """Create a directory with mode 0700. An existing directory keeps its permissions."""
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     return path
 
@@ -110,12 +109,12 @@ def append_line(path: Path, text: str) -> None:
 
 
 def open_to_append(path: Path) -> int:
-    """Open a file for `append`; a new file is readable only for its owner."""
+    """Open a file descriptor for `append`. A new file is readable only by its owner."""
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
 
 def append(descriptor: int, line: bytes) -> None:
-    """Append a line in one write, so that lines of two processes do not mix.
+    """Append a line with a single write, so that lines from different processes do not interleave.
 
     Raises:
         OSError: the line cannot be written; the file is unchanged.

@@ -1,10 +1,10 @@
-"""Numbers of bytes in messages."""
+"""Human-readable formatting of byte counts."""
 
 from __future__ import annotations
 
 
 def size(count: float) -> str:
-    """Bytes, with three digits and a decimal unit: `1.17 MB`."""
+    """Format a byte count with three significant digits and a decimal unit, such as `1.17 MB`."""
     for unit, scale in (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
         if count >= 0.9995 * scale:  # 999.5 kB would be printed as 1000 kB
             return f"{count / scale:.3g} {unit}"

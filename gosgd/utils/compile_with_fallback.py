@@ -1,4 +1,4 @@
-"""Compilation of functions, with the uncompiled function as a fallback if the compiler fails."""
+"""A `torch.compile` wrapper that falls back to eager execution if compilation fails."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 SMALL = 1 << 16
-"""Number of elements below which compiling takes longer than it saves."""
+"""Tensors with fewer elements run eagerly, because compiling would cost more time than it saves."""
 PAYS_OFF = 1 << 33
-"""Number of elements after which the further passes of an uncompiled function have cost about as much as compiling."""
+"""After processing this many elements, eager execution has wasted about as much time as a compilation takes."""
 
 
 class CompiledWithFallback:
-    """Function that runs compiled on large tensors, and uncompiled on small ones or if the compiler fails.
+    """Runs a function compiled on large tensors, and eagerly on small tensors or if compilation fails.
 
     Args:
-        function: of tensors, the largest first. Its only side effects may be changes of them.
-        fallback: runs instead of the uncompiled function, for example because that needs large temporary tensors.
-        small: number of elements below which it is never compiled; `SMALL` by default.
-        after: number of elements that large tensors must have had in all calls together before it is compiled.
+        function: takes its largest tensor first. Its only side effects may be in-place updates of its arguments.
+        fallback: alternative eager implementation, for example to avoid large temporary tensors.
+        small: tensors with fewer elements always run eagerly. Defaults to `SMALL`.
+        after: compilation is deferred until calls on large tensors have processed this many elements in total.
     """
 
     def __init__(
@@ -68,20 +68,19 @@ class CompiledWithFallback:
 
 
 def announce_compilation(subject: str) -> None:
-    """Log that a compilation begins. A program that has not set up logging shows only warnings, so it gets one."""
+    """Log the start of a compilation. Uses a warning if logging is not configured, because INFO is hidden then."""
     level = logging.INFO if _log.hasHandlers() else logging.WARNING
     _log.log(level, "compiling %s with torch.compile; this can take minutes", subject)
 
 
 def check_compiler_cache() -> None:
-    """Check the folder from which torch's compiler runs code: its name is known, so that others can create it first.
+    """Raise `UserError` if another user owns the `torch.compile` cache directory.
 
-    Raises:
-        UserError: it belongs to another user.
+    torch runs code from this directory, and its name is predictable, so an attacker could create it first.
     """
     from torch._inductor.runtime.cache_dir_utils import default_cache_dir
 
-    folder = Path(default_cache_dir())  # has compiled headers even if TORCHINDUCTOR_CACHE_DIR names another folder
+    folder = Path(default_cache_dir())  # precompiled headers go here even if TORCHINDUCTOR_CACHE_DIR is set
     with contextlib.suppress(FileExistsError):
         folder.mkdir(mode=0o700)
     if (owner := folder.lstat().st_uid) != os.getuid():

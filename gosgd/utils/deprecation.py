@@ -1,4 +1,4 @@
-"""Warnings about names, options and values that an earlier release documented and that still work."""
+"""Deprecation warnings for names, options and values from earlier releases."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ _NOT_THE_CALLER = ("gosgd", "gosgd_old_names", "pydantic", "importlib")
 
 
 class GosgdDeprecationWarning(FutureWarning):
-    """Something has a replacement. Unlike a `DeprecationWarning`, Python shows this category by default."""
+    """Warning about a deprecated gosgd feature. Unlike `DeprecationWarning`, Python shows it by default."""
 
 
 def warn_deprecated(old: str, replacement: str) -> None:
     """Warn that `old` is deprecated, and attribute the warning to the line of the user's program that uses it."""
-    if os.environ.get("LOCAL_RANK", "0") != "0":  # the workers of a host share a terminal
+    if os.environ.get("LOCAL_RANK", "0") != "0":  # warn once per host, because its workers share a terminal
         return
     frame: FrameType | None = sys._getframe()
     level = 1

@@ -10,18 +10,18 @@ from typing import Any
 KeyPath = tuple[str | int, ...]
 
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
-"""Values of `OSError.errno` for a disk without room, or a quota that is used up."""
+"""Values of `OSError.errno` for a full disk or an exceeded quota."""
 
 
 class UserError(ValueError):
-    """Invalid input: the message names the actual value, the expected one and the fix, in one or two lines.
+    """Invalid user input. The message gives the actual value, the expected value and the fix in one or two lines.
 
-    The command line prints it without a traceback and exits with code 2. Any other exception is a defect.
+    The CLI prints it without a traceback and exits with code 2. Any other exception indicates a bug.
     """
 
 
 class InvalidKeyError(UserError):
-    """Raised by the validator of a section, so that the message gets the line of a key within that section."""
+    """Raised by a config section's validator to report an error at the line of a specific key in that section."""
 
     def __init__(self, path: KeyPath, text: str) -> None:
         super().__init__(text)
@@ -32,7 +32,7 @@ class ConfigError(UserError):
     """Invalid configuration; the message has one or two lines.
 
     Args:
-        problems: one sentence each, which starts with the file and line.
+        problems: one sentence per problem, starting with the file name and line number.
     """
 
     def __init__(self, *problems: str) -> None:
@@ -44,7 +44,7 @@ class ConfigError(UserError):
 
 
 def one_line(text: str) -> str:
-    """`text` in one line of at most 1000 characters, with unprintable characters escaped."""
+    """Collapse `text` into one line of at most 1000 characters, and escape unprintable characters."""
     joined = " ".join(line.strip() for line in text.splitlines())
     return clip("".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in joined), 1000)
 
@@ -55,24 +55,24 @@ def clip(text: str, length: int) -> str:
 
 
 def dotted(path: KeyPath) -> str:
-    """Key path in the form of an override: `regularizers.0.weight`."""
+    """Format a key path like a command-line override, such as `regularizers.0.weight`."""
     return ".".join(map(str, path))
 
 
 def describe(value: Any, kind: bool = False) -> str:
-    """Format a value for an error message; `kind` marks text, which may look like a number."""
+    """Format a value for an error message. With `kind`, strings are labelled, since they may look like numbers."""
     if isinstance(value, dict):
         return "a mapping"
     if isinstance(value, list):
         return f"a list of {len(value)} {'entry' if len(value) == 1 else 'entries'}"
     if value is None:
         return "null (no value)"
-    shown = str(value).lower() if isinstance(value, bool) else repr(value)
-    return clip(shown, 60) + (" (text)" if kind and isinstance(value, str) else "")
+    formatted = str(value).lower() if isinstance(value, bool) else repr(value)
+    return clip(formatted, 60) + (" (text)" if kind and isinstance(value, str) else "")
 
 
 def suggestion(name: str, choices: Iterable[str]) -> str:
-    """`"; did you mean 'x'?"` if `name` is similar to one of the choices, else an empty string. Ignores case."""
-    folded = {choice.casefold(): choice for choice in choices}
-    near = difflib.get_close_matches(name.casefold(), list(folded), n=1, cutoff=0.6)
-    return f"; did you mean {folded[near[0]]!r}?" if near else ""
+    """Return `"; did you mean 'x'?"` if `name` resembles a choice (ignoring case), otherwise an empty string."""
+    by_casefold = {choice.casefold(): choice for choice in choices}
+    matches = difflib.get_close_matches(name.casefold(), list(by_casefold), n=1, cutoff=0.6)
+    return f"; did you mean {by_casefold[matches[0]]!r}?" if matches else ""

@@ -1,7 +1,6 @@
-"""Versions of the formats of stored files; docs/reference/formats.md describes them.
+"""Version numbers of the on-disk file formats, which docs/reference/formats.md describes.
 
-A change of a format raises its version here, converts the earlier versions where they are read, and adds a run to
-tests/releases.
+To change a format, bump its version here, convert older versions in the reader, and add a run to tests/releases.
 """
 
 from __future__ import annotations
@@ -15,21 +14,16 @@ from typing import Any
 from gosgd.utils.errors import UserError, describe
 
 KEY = "format_version"
-"""Key of the version in a JSON object."""
+"""JSON key that stores the format version."""
 
 
 class NewerFormatError(UserError):
-    """A later release wrote a file. Unlike a damaged file, it must not be skipped, replaced or removed."""
+    """A file was written by a newer release. Unlike a corrupt file, it must not be skipped, replaced or removed."""
 
 
 @dataclass(frozen=True)
 class Format:
-    """A kind of stored file.
-
-    Attributes:
-        name: of the kind, in messages and labels.
-        version: the version that this release writes. It reads all earlier ones, too.
-    """
+    """An on-disk file format. This release writes `version`, and also reads all earlier versions."""
 
     name: str
     version: int
@@ -44,7 +38,7 @@ class Format:
 
         Raises:
             NewerFormatError: this release cannot read the version.
-            UserError: it is not a label of this format.
+            UserError: the label does not belong to this format.
         """
         match = re.fullmatch(rf"gosgd {self.name} ([1-9]\d{{0,8}})", str(label))
         if match is None:
@@ -52,7 +46,7 @@ class Format:
         return self._check(path, int(match[1]))
 
     def check_object(self, path: Path, entries: Mapping[str, Any]) -> int | None:
-        """Return the version of a JSON object; None if it has none, as in the files of gosgd 0.1.
+        """Return the format version of a JSON object, or None for unversioned files such as those from gosgd 0.1.
 
         Raises:
             NewerFormatError: this release cannot read the version.

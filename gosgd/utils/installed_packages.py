@@ -1,4 +1,4 @@
-"""Versions of installed packages, and the command that installs optional ones."""
+"""Looks up installed package versions, and builds the pip command for optional dependencies."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from urllib.parse import unquote, urlsplit
 
 
 def installed_version(package: str) -> str | None:
-    """Version of a package; None if it is not installed, as gosgd itself if it is only on PYTHONPATH."""
+    """Return a package's version, or None if it is not installed (even if it is importable through PYTHONPATH)."""
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:
@@ -19,7 +19,7 @@ def installed_version(package: str) -> str | None:
 
 
 def install_command(extra: str) -> str:
-    """The pip command that adds an extra of gosgd, from the path or git URL from which gosgd was installed.
+    """Return the pip command that installs a gosgd extra from the same path or git URL as gosgd itself.
 
     gosgd is not on PyPI, so its name alone would install nothing, or somebody else's package.
     """
@@ -36,7 +36,7 @@ def install_command(extra: str) -> str:
 
 
 def _origin() -> dict[str, Any]:
-    """What the installer has recorded about the source of gosgd (PEP 610); empty if there is no record."""
+    """Return the installer's record of where gosgd was installed from (PEP 610), or an empty dict."""
     try:
         record = metadata.distribution("gosgd").read_text("direct_url.json")
     except metadata.PackageNotFoundError:

@@ -1,4 +1,4 @@
-"""Replacement of attributes that other libraries do not promise to keep."""
+"""Checked monkey-patching of third-party attributes that may change between library versions."""
 
 from __future__ import annotations
 
@@ -19,17 +19,12 @@ _log = logging.getLogger("gosgd")
 
 
 def patch(package: str, target: object, /, **attributes: Any) -> None:
-    """Replace existing attributes of an object of another library.
+    """Monkey-patch existing attributes of `target`, which belongs to the pip package `package`.
 
-    A plain assignment would succeed without any effect after the library has renamed the attribute.
-
-    Args:
-        package: name of the library, as pip knows it.
-        target: the object, which is changed in place.
-        attributes: the new value of each attribute.
+    A plain assignment would silently have no effect if the library renamed the attribute.
 
     Raises:
-        UserError: the installed version of the library lacks one of the attributes. Nothing is replaced then.
+        UserError: the installed library version lacks one of the attributes. In that case nothing is patched.
     """
     for name in attributes:
         if not hasattr(target, name):
@@ -43,13 +38,13 @@ def patch(package: str, target: object, /, **attributes: Any) -> None:
 
 
 def warn_if_missing(package: str, target: object, name: str) -> None:
-    """Tell the user the consequence if the installed library lacks an attribute of `NOT_IN_ALL_VERSIONS`."""
+    """Warn if the installed library lacks an attribute, giving the consequence listed in `NOT_IN_ALL_VERSIONS`."""
     if not hasattr(target, name):
         _log.warning("%s %s has no %s, so %s", package, installed_version(package), name, NOT_IN_ALL_VERSIONS[name])
 
 
 def wrap(package: str, target: object, name: str) -> Callable[[Callable[..., Any]], None]:
-    """Return a decorator that replaces a function like `patch`. The new one gets the original as its first argument."""
+    """Return a decorator that patches a function. The wrapper receives the original as its first argument."""
 
     def replace(wrapper: Callable[..., Any]) -> None:
         original: Any = getattr(target, name, None)
@@ -64,7 +59,7 @@ def wrap(package: str, target: object, name: str) -> Callable[[Callable[..., Any
 
 
 def when_imported(name: str, adapt: Callable[[Any], None]) -> None:
-    """Call `adapt` with a module: at once if it has been imported, and otherwise at the end of its import."""
+    """Call `adapt(module)` as soon as the named module has been imported, or immediately if it already is."""
     if name in sys.modules:
         adapt(sys.modules[name])
     else:
@@ -79,14 +74,14 @@ class _AfterImport(MetaPathFinder):
     def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
         if name != self._name:
             return None
-        later = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        spec: Any = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
+        next_finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        spec: Any = next(filter(None, (finder.find_spec(name, path, target) for finder in next_finders)), None)
         if spec is not None:
             execute = spec.loader.exec_module
 
             def execute_and_adapt(module: Any) -> None:
                 execute(module)
-                if module.__name__ == name:  # a loader may serve many modules, as that of a ZIP file does
+                if module.__name__ == name:  # one loader may serve many modules, as zipimporter does
                     self._adapt(module)
 
             spec.loader.exec_module = execute_and_adapt
@@ -95,12 +90,12 @@ class _AfterImport(MetaPathFinder):
 
 @contextlib.contextmanager
 def patched(package: str, target: object, /, **attributes: Any) -> Iterator[None]:
-    """Replace attributes of an instance like `patch`, until the end of the block."""
-    own = {name: vars(target)[name] for name in attributes if name in vars(target)}
+    """Context manager that temporarily applies `patch` to an instance."""
+    originals = {name: vars(target)[name] for name in attributes if name in vars(target)}
     patch(package, target, **attributes)
     try:
         yield
     finally:
         for name in attributes:
-            vars(target).pop(name, None)  # uncovers the methods of the class
-        vars(target).update(own)
+            vars(target).pop(name, None)  # stop shadowing the class attribute
+        vars(target).update(originals)

@@ -1,8 +1,8 @@
-"""Every attribute of another library that gosgd replaces. `patches.patch` refuses one that is not listed here.
+"""Lists every third-party attribute that gosgd monkey-patches. `patches.patch` rejects unlisted attributes.
 
-Each key is a module, or `module:Class` for a class, its subclasses and its instances. The value has the attributes'
-names. A test looks all of them up in the installed libraries. `pytorch_lightning` and `tensorboardX` have the same ones
-as `lightning` and `tensorboard`.
+Each key is a module, or `module:Class` for a class, its subclasses and its instances. Each value is a space-separated
+list of attribute names. A test checks that they exist in the installed libraries. The entries for `lightning` and
+`tensorboard` also cover `pytorch_lightning` and `tensorboardX`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from types import ModuleType
 
 REPLACED = {
-    # ---- process groups and distributed checkpoints survive deaths
+    # ---- fault tolerance for process groups and distributed checkpoints
     "torch.distributed": "init_process_group destroy_process_group broadcast_object_list",
     "torch.distributed.distributed_c10d": (
         "init_process_group destroy_process_group broadcast_object_list _new_process_group_helper"
@@ -18,7 +18,7 @@ REPLACED = {
     "torch.distributed.checkpoint.state_dict_saver": "_save_state_dict",
     "torch.distributed.checkpoint.state_dict_loader": "_load_state_dict",
     "torch.distributed.checkpoint._async_thread_executor:_ThreadBasedAsyncCheckpointExecutor": "execute_save",
-    # ---- scripts with these run as under torchrun
+    # ---- detection of features that make a script fall back to plain torchrun behaviour
     "torch.distributed.algorithms.join:Join": "__enter__",
     "torch.distributed.fsdp": "fully_shard",
     "torch.distributed.fsdp:FullyShardedDataParallel": "__init__",
@@ -27,7 +27,7 @@ REPLACED = {
     "torch.multiprocessing.spawn": "spawn start_processes",
     "torch.cuda:CUDAGraph": "capture_begin",
     "deepspeed": "initialize",
-    # ---- steps are followed, rows move, and a replay skips work
+    # ---- step tracking, load balancing, and skipping computation while a restarted script fast-forwards
     "torch": "save load set_autocast_enabled",
     "torch._dynamo.eval_frame:_TorchDynamoContext": "__call__",
     "torch.amp:GradScaler": "__init__ step _unscale_grads_",
@@ -44,7 +44,7 @@ REPLACED = {
     "torch.utils.data:DataLoader": "__iter__ _index_sampler",
     "torch.utils.data.dataloader:_BaseDataLoaderIter": "__next__",
     "torch.utils.data._utils.fetch:_MapDatasetFetcher": "fetch",
-    # ---- the steps of trainers are those of the job
+    # ---- keeping Accelerate, Transformers and Lightning in sync with the global step
     "accelerate:Accelerator": "backward gather prepare_model save_state",
     "accelerate.data_loader": "synchronize_rng_states",
     "accelerate.data_loader:DataLoaderDispatcher": "__iter__",
@@ -69,7 +69,7 @@ REPLACED = {
     "lightning.pytorch.trainer.connectors.logger_connector:_LoggerConnector": "update_train_step_metrics",
     "lightning.pytorch.trainer.connectors.signal_connector": "dist",
     "lightning.pytorch.trainer.connectors.signal_connector:_SignalConnector": "_sigterm_notifier_fn",
-    # ---- logs continue after a restart
+    # ---- resuming experiment logs after a restart
     "lightning.fabric.loggers:CSVLogger": "_get_next_version",
     "lightning.fabric.loggers:TensorBoardLogger": "_get_next_version",
     "lightning.fabric.loggers.csv_logs:_ExperimentWriter": "save _check_log_dir_exists",
@@ -78,14 +78,14 @@ REPLACED = {
     "tensorboard.summary.writer.event_file_writer:EventFileWriter": "__init__ add_event",
     "wandb": "init",
     "wandb.sdk.wandb_run:Run": "log",
-    # ---- a replay changes no file
+    # ---- suppressing file writes while a restarted script fast-forwards
     "builtins": "open",
     "io": "open",
     "os": "chdir link mkdir remove rename replace rmdir symlink unlink",
     "safetensors.torch": "serialize_file",
     "shutil": "copyfile rmtree",
     "threading": "excepthook",
-    # ---- optimizers of YAML jobs
+    # ---- optimizers in YAML-configured jobs
     "torch.optim:Adam": (
         "_step_supports_amp_scaling _accelerator_graph_capture_health_check _cuda_graph_capture_health_check"
     ),
@@ -97,7 +97,7 @@ NOT_IN_ALL_VERSIONS = {
     "_accelerator_graph_capture_health_check": "its older name is replaced",
     "_cuda_graph_capture_health_check": "its newer name is replaced",
 }
-"""The attributes that some supported versions lack, and what follows then. The lack of any other one is an error."""
+"""Attributes that some supported library versions lack, with the consequence. All other attributes are required."""
 
 
 def is_listed(target: object, name: str) -> bool:
@@ -107,4 +107,4 @@ def is_listed(target: object, name: str) -> bool:
         return any(":" not in owner for owner in owners)
     if isinstance(target, type):
         return any(owner.endswith(f":{base.__name__}") for owner in owners for base in target.__mro__)
-    return bool(owners)  # a script may give a library an object of an unrelated class
+    return bool(owners)  # instances may be duck-typed, so their class is not checked

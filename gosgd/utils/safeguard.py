@@ -1,4 +1,4 @@
-"""Keeps a failure of optional help, such as the journal or the diagnosis, from ending the job."""
+"""Prevents an exception in an optional feature, such as the journal or diagnostics, from crashing the job."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ _LONGEST_TEXT = 200
 
 
 def describe_error(error: BaseException) -> str:
-    """Return the type of an exception and the beginning of its text, as a part of one line."""
+    """Format an exception as a single line with its type and truncated message."""
     text = " ".join(str(error).split())[:_LONGEST_TEXT]
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
 class Safeguard:
-    """A context that suppresses exceptions. It can be nested and reused, and must contain no code of the script.
+    """Reusable, nestable context manager that suppresses exceptions. It must not wrap code from the user's script.
 
     Args:
-        on_failure: is called with the description of the first exception.
-        applies: returns False while the job depends on the help, so that its exceptions have to be raised.
+        on_failure: called with a description of the first exception.
+        applies: returns False while the job depends on the guarded feature, in which case exceptions propagate.
     """
 
     def __init__(self, on_failure: Callable[[str], None], applies: Callable[[], bool] = lambda: True) -> None:
@@ -30,7 +30,7 @@ class Safeguard:
 
     @classmethod
     def with_warning(cls, name: str) -> Safeguard:
-        """Return a safeguard that only logs the failure of the help with a name."""
+        """Return a safeguard that logs a warning when the named feature fails."""
         return cls(lambda error: _log.warning("%s has failed (%s); the job continues without it", name, error))
 
     def __enter__(self) -> None:

@@ -1,4 +1,4 @@
-"""Signals after which a process saves its work and ends."""
+"""Signals that trigger a graceful shutdown."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from types import FrameType
 from typing import Any
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR2, signal.SIGHUP)
-"""At the end of a login session, and before a reboot, systemd sends SIGTERM and SIGHUP to every process."""
+"""SIGHUP is included because systemd sends it along with SIGTERM on logout and before a reboot."""
 
 
 def handle_stop_signals(handler: Callable[[int, FrameType | None], Any]) -> None:
-    """Set the handler of all stop signals, except of SIGHUP if it is ignored, as under nohup."""
-    for number in STOP_SIGNALS:
-        if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
-            signal.signal(number, handler)
+    """Install `handler` for all stop signals. An ignored SIGHUP stays ignored, so that nohup keeps working."""
+    for signum in STOP_SIGNALS:
+        if signum != signal.SIGHUP or signal.getsignal(signum) is not signal.SIG_IGN:
+            signal.signal(signum, handler)

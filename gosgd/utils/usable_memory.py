@@ -1,4 +1,4 @@
-"""The memory that the processes of a job may use, and whether the kernel has killed some for lack of it."""
+"""Host memory limits, memory usage and OOM kill counts, read from /proc and cgroups."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _GROUPS, _OWN_GROUPS = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 
 
 def available_memory() -> int:
-    """Bytes of memory of this machine, or the limit of the container, SLURM job or service."""
+    """Return the physical memory in bytes, capped by the cgroup limit of the container, SLURM job or service."""
     physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     limits = [
         file.read_text().strip()
@@ -22,7 +22,7 @@ def available_memory() -> int:
 
 
 def free_memory() -> int:
-    """Bytes that can still be allocated on this machine, and within its limit. Caches of files count as free."""
+    """Return how many bytes can still be allocated, respecting cgroup limits. The page cache counts as free."""
     free = [1024 * _entries(Path("/proc/meminfo"))["MemAvailable:"]]
     for file in cgroup_files("memory", "memory.max", "memory.limit_in_bytes"):
         if file.is_file() and (limit := file.read_text().strip()).isdecimal():
@@ -32,18 +32,18 @@ def free_memory() -> int:
 
 
 def peak_memory() -> int:
-    """The largest number of bytes that this process has had in memory."""
+    """Return the peak resident set size of this process in bytes."""
     return _own_status("VmHWM")
 
 
 def allocated_memory() -> int:
-    """Bytes that this process has in memory now, without mapped files, which processes share."""
+    """Return the resident anonymous memory of this process in bytes, which excludes shared file mappings."""
     return _own_status("RssAnon")
 
 
 def _own_status(name: str) -> int:
-    _, found, rest = Path("/proc/self/status").read_text().partition(f"{name}:")
-    return 1024 * int(rest.split()[0]) if found else 0
+    _, key, rest = Path("/proc/self/status").read_text().partition(f"{name}:")
+    return 1024 * int(rest.split()[0]) if key else 0
 
 
 def _entries(path: Path) -> dict[str, int]:
@@ -51,21 +51,21 @@ def _entries(path: Path) -> dict[str, int]:
 
 
 def out_of_memory_kills() -> int:
-    """Processes of this process's control group that the kernel has killed for lack of memory; 0 if that is hidden."""
+    """Return the number of OOM kills in this process's cgroup, or 0 if the counter is not readable."""
     for file in cgroup_files("memory", "memory.events", "memory.oom_control"):
         with contextlib.suppress(OSError):
             return int(dict(line.split() for line in file.read_text().splitlines()).get("oom_kill", 0))
     return 0
 
 
-def cgroup_files(controller: str, of_version_2: str, of_version_1: str) -> Iterator[Path]:
-    """Yield a file of each cgroup of this process for a controller such as `cpu`, the innermost first."""
+def cgroup_files(controller: str, v2_name: str, v1_name: str) -> Iterator[Path]:
+    """Yield the path of a controller's file in this process's cgroup and in each ancestor, innermost first."""
     try:
         lines = _OWN_GROUPS.read_text().splitlines()
     except OSError:
         lines = ["0::/"]
     for _, controllers, group in (line.split(":", 2) for line in lines):
         if not controllers or controller in controllers.split(","):
-            base, name = (_GROUPS / controller, of_version_1) if controllers else (_GROUPS, of_version_2)
-            here = base / group.lstrip("/")  # not visible in some containers, unlike the base
-            yield from (folder / name for folder in (here, *here.parents) if folder.is_relative_to(base))
+            base, name = (_GROUPS / controller, v1_name) if controllers else (_GROUPS, v2_name)
+            cgroup_dir = base / group.lstrip("/")  # may not exist in containers that expose only the root cgroup
+            yield from (folder / name for folder in (cgroup_dir, *cgroup_dir.parents) if folder.is_relative_to(base))

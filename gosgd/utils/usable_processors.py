@@ -7,26 +7,26 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.usable_memory import cgroup_files
 
 CPUS = "GOSGD_CPUS"
-"""Environment variable with a job's share of the CPUs. A sweep sets it for runs that train side by side."""
+"""Environment variable that limits a job's CPU count. Sweeps set it for concurrent runs."""
 _WORKERS_PER_CPU = 8
-"""Polling periods and timeouts are chosen for up to this many."""
+"""The default polling intervals and timeouts assume at most this many workers per CPU."""
 
 
 def usable_processors() -> int:
     """Return the smallest of the CPU affinity (SLURM), the cgroup quotas (containers) and $GOSGD_CPUS.
 
     Raises:
-        UserError: the variable is not a positive integer.
+        UserError: $GOSGD_CPUS is not a positive integer.
     """
     affinity = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1  # not on macOS
-    share = os.environ.get(CPUS) or str(affinity)
-    if not share.isdecimal() or int(share) < 1:
-        raise UserError(f"got {CPUS}={share!r} in the environment, expected a number of CPUs such as 4")
-    return min(affinity, int(share), *_quotas())
+    cpu_limit = os.environ.get(CPUS) or str(affinity)
+    if not cpu_limit.isdecimal() or int(cpu_limit) < 1:
+        raise UserError(f"got {CPUS}={cpu_limit!r} in the environment, expected a number of CPUs such as 4")
+    return min(affinity, int(cpu_limit), *_quotas())
 
 
 def overload(workers: int) -> float:
-    """Return the factor, at least 1, on polling periods and timeouts of a host that has far more workers than CPUs."""
+    """Return the multiplier (at least 1) for polling intervals and timeouts when the CPUs are oversubscribed."""
     return max(1.0, workers / (_WORKERS_PER_CPU * usable_processors()))
 
 
