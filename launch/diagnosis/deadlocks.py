@@ -45,23 +45,19 @@ def _calls_another_operation(state: RankState, other: RankState) -> bool:
 def likely_mistake(states: Sequence[RankState]) -> str:
     """Describe the most likely bug behind a deadlock with these rank states."""
     operations = {state.rank: state.wait.operation for state in states if state.wait and state.wait.numbers}
-    all_reduce_ranks = [rank for rank, operation in operations.items() if operation == GRADIENTS]
-    other_waiters = [state for state in states if state.rank in operations and state.rank not in all_reduce_ranks]
+    reducing = [rank for rank, operation in operations.items() if operation == GRADIENTS]
+    others = [state for state in states if state.rank in operations and state.rank not in reducing]
     if ended := [state.rank for state in states if state.activity is Activity.ENDED]:
-        return (
-            f"the script has ended early on {describe_ranks(ended)}; {_SAME_STEPS if all_reduce_ranks else _SAME_CALLS}"
-        )
+        return f"the script has ended early on {describe_ranks(ended)}; {_SAME_STEPS if reducing else _SAME_CALLS}"
     if all(operation in MESSAGES for operation in operations.values()):
         return "each rank waits for the other one first; let one send first and the other receive, or use isend"
-    if not (all_reduce_ranks and other_waiters):
+    if not (reducing and others):
         return f"an operation is called on some ranks only; {_SAME_CALLS}"
     ranks, names = (
-        describe_ranks([state.rank for state in other_waiters]),
-        {operations[state.rank] for state in other_waiters},
+        describe_ranks([state.rank for state in others]),
+        {operations[state.rank] for state in others},
     )
-    if min(state.epochs for state in other_waiters) > max(
-        state.epochs for state in states if state.rank in all_reduce_ranks
-    ):
+    if min(state.epochs for state in others) > max(state.epochs for state in states if state.rank in reducing):
         return f"the epoch has had fewer steps on {ranks}; {_SAME_STEPS}"
     return (
         f"{' or '.join(sorted(names))} is called on {ranks} only, or the loop has had fewer steps there; {_SAME_CALLS}"
