@@ -25,7 +25,7 @@ from gosgd.launch.supervisor.progress import ProgressBar
 from gosgd.launch.supervisor.restart_policy import RestartPolicy
 
 
-def test_a_value_error_of_our_own_keeps_its_traceback_and_ends_with_code_1(capsys, monkeypatch):
+def test_internal_value_error_prints_traceback_and_exits_1(capsys, monkeypatch):
     monkeypatch.setattr(recipes, "recipes", partial(max, []))
     assert run(["recipes", "list"]) == 1
     *trace, last = capsys.readouterr().err.splitlines()
@@ -42,7 +42,7 @@ def test_a_value_error_of_our_own_keeps_its_traceback_and_ends_with_code_1(capsy
         ("import json; json.loads('')", 2, "gosgd: own.yaml:2: data: Expecting value: .* ({folder}/parts.py, line 2)"),
     ],
 )
-def test_an_error_in_the_users_code_names_its_line(job, capsys, statement, code, last):
+def test_exception_in_user_code_reports_source_line(job, capsys, statement, code, last):
     (job / "parts.py").write_text(f"def points():\n    {statement}\n")
     assert main(["train", "own.yaml", "model={name: mlp}"]) == code
     err = capsys.readouterr().err
@@ -51,7 +51,7 @@ def test_an_error_in_the_users_code_names_its_line(job, capsys, statement, code,
     assert err.splitlines()[-1].startswith(before) and err.rstrip().endswith(after)
 
 
-def test_other_hosts_do_not_wait_for_a_job_that_the_users_code_has_ended(job):
+def test_user_code_failure_on_rank_0_propagates_to_waiting_hosts(job):
     (job / "parts.py").write_text("def points():\n    open('no/such/file')\n")
     hosts, directory = Hosts(HashStore(), b"key", "job", ((0,), (1,)), (0,)), ShmDirectory.create(2, 2)
     program = YamlJobDefinition(config="own.yaml", overrides=["model={name: mlp}"], workers=2, resume="never")
@@ -64,7 +64,7 @@ def test_other_hosts_do_not_wait_for_a_job_that_the_users_code_has_ended(job):
         directory.remove()
 
 
-def test_a_working_directory_that_was_removed_is_the_reason_given(tmp_path, monkeypatch, capsys):
+def test_deleted_working_directory_is_reported(tmp_path, monkeypatch, capsys):
     (tmp_path / "removed").mkdir()
     monkeypatch.chdir(tmp_path / "removed")
     (tmp_path / "removed").rmdir()
@@ -75,13 +75,13 @@ def test_a_working_directory_that_was_removed_is_the_reason_given(tmp_path, monk
     )
 
 
-def test_a_file_with_options_that_the_exchange_refuses_is_not_valid(job, capsys):
+def test_validate_rejects_invalid_exchange_options(job, capsys):
     assert run(["validate", "small.yaml", "exchange={method: easgd, alpha: 0.7}"]) == 2
     assert "exchange: got alpha=0.7 for 2 workers" in capsys.readouterr().err
     assert run(["validate", "small.yaml", "exchange={method: easgd, beta: 1.2}", "--workers=4"]) == 0
 
 
-def test_an_error_message_has_at_most_two_lines_and_is_found_in_a_log(capsys):
+def test_error_message_is_limited_to_two_lines_and_recoverable_from_log(capsys):
     print_message("one\n\ntwo\nthree")
     text = capsys.readouterr().err
     assert text == "gosgd: one\ntwo three\n"
@@ -90,24 +90,24 @@ def test_an_error_message_has_at_most_two_lines_and_is_found_in_a_log(capsys):
 
 
 @pytest.mark.parametrize("where", ["True", "'RANK' in os.environ"], ids=["launcher", "worker"])
-def test_a_text_that_the_users_code_exits_with_is_shown_and_means_failure(job, capsys, where):
+def test_sys_exit_with_string_prints_it_and_exits_1(job, capsys, where):
     checked = f"def points():\n    if {where}:\n        raise SystemExit('train.bin is missing')\n"
     (job / "parts.py").write_text(PARTS.replace("def points():\n", checked))
     assert main(["train", "own.yaml", "run.restarts=0"]) == 1
     assert "gosgd: train.bin is missing\n" in capsys.readouterr().err
 
 
-def test_a_process_may_fail_any_number_of_times():
+def test_restart_backoff_stays_capped_after_thousands_of_failures():
     policy = RestartPolicy(restarts=100_000)
     assert [policy.failed(0.0, 0) for _ in range(3000)][-1] == 8.0
 
 
-def test_restarts_after_minutes_are_in_a_row_if_the_job_gets_no_further():
+def test_failures_without_step_progress_count_as_consecutive():
     policy = RestartPolicy(restarts=2)
     assert [policy.failed(100.0 * at, step) for at, step in enumerate([5, 9, 9, 9], 1)] == [0.0, 0.0, 1.0, None]
 
 
-def test_steps_that_a_restarted_worker_repeats_are_no_progress(job):
+def test_steps_repeated_after_restart_do_not_count_as_progress(job):
     plan = make_plan(read("small.yaml", ["exchange={method: none}"], 1), "never")
     directory = ShmDirectory.create(1, 1)
     try:
@@ -122,6 +122,6 @@ def test_steps_that_a_restarted_worker_repeats_are_no_progress(job):
 
 
 @pytest.mark.parametrize(("name", "expected"), [("slow worker", "only letters, digits"), ("[a]", "text")])
-def test_an_invalid_name_is_explained_in_words(job, capsys, name, expected):
+def test_invalid_run_name_gets_readable_message(job, capsys, name, expected):
     assert run(["validate", "small.yaml", f"name={name}"]) == 2
     assert f"expected {expected}" in capsys.readouterr().err

@@ -21,7 +21,7 @@ def test_sizes_have_three_digits_and_a_decimal_unit():
 
 
 @given(st.integers(0, 10**14))
-def test_a_size_is_right_to_three_digits_and_never_in_powers_of_ten(count):
+def test_formatted_size_has_three_significant_digits_and_no_exponent(count):
     digits, unit = size(count).split()
     assert "e" not in digits
     assert abs(float(digits) * {"B": 1, "kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12}[unit] - count) <= 0.0051 * count

@@ -1,4 +1,4 @@
-"""The consensus error in the metrics of a training is the distance between its workers."""
+"""The consensus error logged during training measures the distance between the workers' weights."""
 
 import json
 
@@ -49,7 +49,9 @@ def mixing(step, workers):
         (f"method: matrix, schedule: '{__name__}:mixing'", 0.5**2),
     ],
 )
-def test_the_error_is_measured_before_the_exchange(source, tmp_path, error_of_five_local_steps, exchange, remaining):
+def test_consensus_error_is_measured_before_weight_exchange(
+    source, tmp_path, error_of_five_local_steps, exchange, remaining
+):
     train(source, tmp_path / "run", 2, f"exchange={{{exchange}}}", "train.steps=10")
     first, last = lines(tmp_path / "run" / "metrics.jsonl")
     assert first["consensus_error"] == pytest.approx(error_of_five_local_steps, rel=1e-4)
@@ -62,7 +64,7 @@ def test_the_error_is_measured_before_the_exchange(source, tmp_path, error_of_fi
 
 
 @pytest.mark.slow
-def test_the_distance_of_messages_is_not_called_a_consensus_error(source, tmp_path):
+def test_message_distance_is_not_logged_as_consensus_estimate(source, tmp_path):
     train(source, tmp_path / "run", 1, "exchange={method: gosgd}")
     (line,) = lines(tmp_path / "run" / "workers" / "0" / "metrics.jsonl")
     assert line["exchange"]["message_distance"] is None

@@ -1,4 +1,4 @@
-"""Resumed runs: identical bits after a signal or the last step, and changed configurations."""
+"""Resuming a run: bitwise identical results after a signal or completion, and changed configurations."""
 
 import hashlib
 import json
@@ -104,7 +104,7 @@ def signal_at(monkeypatch, at: int, number: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["none", "gosgd", "easgd before the gradient", "easgd async", "downpour"])
-def test_a_run_stopped_by_a_signal_goes_on_to_the_bit(source, monkeypatch, method):
+def test_resume_after_signal_is_bitwise_identical(source, monkeypatch, method):
     exchange = f"exchange={METHODS[method]}"
     whole, _ = alone(source, "whole", exchange)
     with monkeypatch.context() as patch:
@@ -118,7 +118,7 @@ def test_a_run_stopped_by_a_signal_goes_on_to_the_bit(source, monkeypatch, metho
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.in_ci("gosgd", "fully_sync")
-def test_muon_goes_on_to_the_bit_after_a_signal(source, monkeypatch, method):
+def test_resume_with_muon_is_bitwise_identical(source, monkeypatch, method):
     optimizer = "optimizer={name: muon, lr: 0.01, decay: weights, schedule: {name: cosine, warmup: 2}}"
     given = [f"exchange={METHODS[method]}", optimizer, "train.clip=1", "train.steps=10"]
     whole, _ = alone(source, "whole", *given)
@@ -131,7 +131,7 @@ def test_muon_goes_on_to_the_bit_after_a_signal(source, monkeypatch, method):
 
 
 @pytest.mark.slow
-def test_regularizers_go_on_to_the_bit_after_a_signal(source, monkeypatch):
+def test_resume_with_regularizers_is_bitwise_identical(source, monkeypatch):
     whole, expected = alone(source, "whole", REGULARIZERS)
     with monkeypatch.context() as patch:
         signal_at(patch, 16, signal.SIGUSR2)
@@ -143,7 +143,7 @@ def test_regularizers_go_on_to_the_bit_after_a_signal(source, monkeypatch):
         assert all(map(torch.equal, *tensors))
 
 
-def test_a_worker_that_restarts_in_two_jobs_of_a_run_reads_other_samples_each_time(source):
+def test_worker_restarts_in_successive_jobs_use_different_sample_orders(source):
     first = []
     for resume in (False, True):
         directory, loaded = RunDirectory(source.parent / "run"), load(source, [], RunConfig)
@@ -162,7 +162,7 @@ def test_a_worker_that_restarts_in_two_jobs_of_a_run_reads_other_samples_each_ti
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.in_ci("gosgd", "easgd", "downpour")
-def test_checkpoints_do_not_change_the_training(source, method):
+def test_checkpointing_does_not_change_final_weights(source, method):
     exchange = f"exchange={METHODS[method].replace('n_push: 1', 'n_push: 5')}"
     whole, _ = alone(source, "whole", exchange)
     often, _ = alone(source, "often", exchange, "run.checkpoint_every=3")
@@ -183,7 +183,7 @@ class Counting(nn.Module):
         return self.norm(y) if self.seen > 3 else y
 
 
-def test_what_a_model_counts_goes_on_and_is_in_the_consensus_model(source):
+def test_integer_buffers_are_restored_and_saved_in_consensus_model(source):
     model = f"model={{name: '{__name__}:Counting'}}"
     alone(source, "whole", model)
     alone(source, "parts", model, "train.steps=17")
@@ -210,7 +210,7 @@ def test_checkpoints_of_the_first_version_can_be_resumed(source):
     assert torch.equal(whole, parts)
 
 
-def test_counters_of_other_shapes_are_another_models():
+def test_integer_buffers_with_mismatched_shape_are_not_restored():
     model = Counting(3)
     state = local_state(model, FlatParameters(model))
     state["tensors"] = {"seen": torch.tensor([1, 2]), "norm.num_batches_tracked": torch.tensor(7)}
@@ -230,7 +230,7 @@ class Drawn(Dataset):
         return np.float32([random.random() + self.targets[index], np.random.standard_normal()]), self.targets[index]
 
 
-def test_samples_that_other_generators_make_are_those_of_the_seed_and_go_on(source):
+def test_dataset_rngs_are_seeded_and_restored_on_resume(source):
     given = [f"data={{name: '{__name__}:Drawn', batch_size: 16}}", "run.eval_every=0"]
     whole, _ = alone(source, "whole", *given)
     again, _ = alone(source, "again", *given)
@@ -240,7 +240,7 @@ def test_samples_that_other_generators_make_are_those_of_the_seed_and_go_on(sour
     assert torch.equal(whole, parts)
 
 
-def test_a_disk_that_is_full_for_a_while_changes_nothing_but_what_was_not_written(source, monkeypatch, caplog):
+def test_temporarily_full_disk_skips_writes_without_changing_weights(source, monkeypatch, caplog):
     """A file-size limit simulates a full disk: all writes of checkpoints, metrics and tensorboard fail."""
     often = ["run.checkpoint_every=5", "run.log_every=5", "run.eval_every=10", "run.tensorboard=true"]
     whole, _ = alone(source, "whole", *often, "exchange.trace=updates")
@@ -276,13 +276,13 @@ def test_a_disk_that_is_full_for_a_while_changes_nothing_but_what_was_not_writte
     assert not list(folder.rglob(".*"))
 
 
-def test_another_optimizer_starts_with_an_empty_state(source, caplog):
+def test_resume_with_different_optimizer_resets_its_state(source, caplog):
     alone(source, "run", "train.steps=20")
     alone(source, "run", "optimizer={name: adam, lr: 0.001}", resume=True)
     assert "the checkpoint is from a different optimizer" in caplog.text
 
 
-def test_regularizers_that_were_not_there_start_anew_and_the_others_go_on(source, caplog):
+def test_resume_restores_existing_regularizers_and_initializes_new_ones(source, caplog):
     _, (shade, _) = alone(source, "run", "regularizers=[{name: shade}, {name: mean_square}]", "train.steps=20")
     given = ["regularizers=[{name: shade}, {name: reve}, {name: mutual_information}]", "train.steps=20"]
     _, (again, *_) = alone(source, "run", *given, resume=True)
@@ -291,14 +291,14 @@ def test_regularizers_that_were_not_there_start_anew_and_the_others_go_on(source
     alone(source, "run", "train.steps=30", resume=True)
 
 
-def test_options_of_the_optimizer_that_are_changed_hold_after_a_resume(source):
+def test_changed_optimizer_options_apply_after_resume(source):
     alone(source, "run", "train.steps=20")
     alone(source, "run", "optimizer.lr=0.05", "train.steps=30", resume=True)
     lines = (source.parent / "run" / "workers" / "0" / "metrics.jsonl").read_text().splitlines()
     assert [json.loads(line)["learning_rate"] for line in lines] == [0.1, 0.1, 0.05]
 
 
-def test_another_method_goes_on_from_the_weights(source):
+def test_resume_with_different_exchange_method_keeps_weights(source):
     weights, _ = alone(source, "run", "train.steps=20")
     for method, steps in (("persyn", 30), ("easgd", 40), ("none", 50)):
         given = [f"exchange={METHODS[method]}", f"train.steps={steps}", "optimizer.lr=1e-30"]  # which changes nothing
@@ -313,14 +313,14 @@ def test_a_slow_worker_without_exchange_continues_from_its_own_checkpoint(source
     assert last_steps(source.parent / "run", [0]) == [30]
 
 
-def test_workers_of_fully_sync_continue_from_one_checkpoint_after_another_method(source):
+def test_switching_to_fully_sync_resumes_all_workers_from_one_checkpoint(source):
     train(source, source.parent / "run", 2, f"exchange={METHODS['persyn']}", "train.steps=10")
     train(source, source.parent / "run", 2, f"exchange={METHODS['fully_sync']}", "train.steps=20", resume=True)
     summary = json.loads((source.parent / "run" / "final" / "summary.json").read_text())
     assert summary["consensus_error"] < 1e-9
 
 
-def test_an_old_central_variable_does_not_replace_the_progress_of_another_method(source, caplog):
+def test_stale_server_snapshot_does_not_overwrite_progress_of_another_method(source, caplog):
     alone(source, "run", f"exchange={METHODS['downpour']}", "train.steps=20")
     snapshots = source.parent / "run" / "checkpoints" / "server"
     assert [*snapshots.iterdir()]
@@ -331,7 +331,7 @@ def test_an_old_central_variable_does_not_replace_the_progress_of_another_method
     assert f"previous method is kept in {kept}; to continue from it, rename that folder to `server`" in caplog.text
 
 
-def test_a_job_keeps_its_position_without_the_checkpoints_of_its_workers_and_in_another_mode(source):
+def test_global_step_survives_lost_worker_checkpoints_and_mode_change(source):
     alone(source, "run", f"exchange={METHODS['easgd async']}", "train.steps=20")
     shutil.rmtree(source.parent / "run" / "checkpoints" / "worker-0")  # its local steps begin at 0 again
     for method, steps in (("easgd async", 30), ("easgd", 40)):
@@ -340,7 +340,7 @@ def test_a_job_keeps_its_position_without_the_checkpoints_of_its_workers_and_in_
 
 
 @pytest.mark.parametrize("method", ["gosgd", "persyn"])
-def test_a_job_of_epochs_goes_on_in_the_same_epoch_when_an_epoch_has_fewer_steps(source, method):
+def test_resume_with_larger_batch_size_preserves_epoch_progress(source, method):
     exchange = f"exchange={METHODS[method]}"
     alone(source, "run", exchange, "train={epochs: 1}")
     assert position_and_samples(source) == (44, 44 * 32)
@@ -348,7 +348,7 @@ def test_a_job_of_epochs_goes_on_in_the_same_epoch_when_an_epoch_has_fewer_steps
     assert position_and_samples(source) == (44, 22 * 64)
 
 
-def test_an_additional_worker_reads_a_stream_from_where_the_others_are(source):
+def test_added_worker_resumes_iterable_dataset_at_position_of_peers(source):
     stream = "data={name: 'support.custom_data:streams', batch_size: 4, classes: 3}"
     alone(source, "run", stream, "train.steps=2")
     train(source, source.parent / "run", 2, stream, "train={steps: 4, stop: each}", resume=True)
@@ -375,7 +375,7 @@ def test_a_signal_during_the_last_evaluation_leaves_a_run_that_can_be_continued(
     assert not summary["interrupted"] and summary["accuracy"] > 0.5
 
 
-def test_who_is_stopped_before_a_step_leaves_the_checkpoints_alone(source, monkeypatch):
+def test_shutdown_before_first_step_leaves_checkpoints_unchanged(source, monkeypatch):
     alone(source, "run", "train.steps=20")
     monkeypatch.setattr(Stopping, "stops_before", lambda self, step: True)
     alone(source, "run", resume=True)
@@ -409,7 +409,7 @@ def wait_until_all_are_in_a_step(folder, exchange, position: int) -> None:
 
 
 @pytest.mark.slow
-def test_workers_that_diverge_stop_at_one_step_and_each_goes_on_from_its_own(source, monkeypatch):
+def test_synchronous_workers_stop_at_same_step_and_resume_their_own_weights(source, monkeypatch):
     """Only one worker receives the signal; the different weights of all workers between two averages are restored."""
     given = [f"exchange={METHODS['easgd before the gradient']}", "train.steps=200"]
     whole = train(source, source.parent / "whole", 2, *given)
@@ -424,7 +424,7 @@ def test_workers_that_diverge_stop_at_one_step_and_each_goes_on_from_its_own(sou
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["gosgd", "easgd"])
-def test_a_job_goes_on_with_more_and_with_fewer_workers(source, method, monkeypatch):
+def test_job_resumes_with_larger_and_smaller_world_size(source, method, monkeypatch):
     wait = partial(wait_until_all_are_in_a_step, source.parent)
     monkeypatch.setattr("support.train_workers.TrainWorker", partial(HookedWorker, wait))
     folder = source.parent / "run"

@@ -1,4 +1,4 @@
-"""A resumed job begins with all the training of its checkpoints, also if one worker's are older than the others."""
+"""Resuming loses no training progress, even if one worker's checkpoint is stale."""
 
 import dataclasses
 import shutil
@@ -67,27 +67,27 @@ def steps_in_resumed_model(source, folder, method, workers=2):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["gosgd", "async_diloco", "downpour", "easgd"])
-def test_a_worker_that_left_early_takes_the_newest_weights(tmp_path, method):
+def test_worker_that_left_early_resumes_from_newest_weights(tmp_path, method):
     source, folder = stopped_run(tmp_path, method, (20, 20, 20), (580, 300, 300))
     assert steps_in_resumed_model(source, folder, method) == pytest.approx(300, abs=0.01)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["gosgd", "downpour"])
-def test_a_single_worker_continues_with_the_weights_of_another_one(tmp_path, method):
+def test_resume_with_single_worker_loads_newest_peer_weights(tmp_path, method):
     source, folder = stopped_run(tmp_path, method, (20, 20, 20), (580, 300, 300))
     assert steps_in_resumed_model(source, folder, method, workers=1) == pytest.approx(300, abs=0.01)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["async_diloco", "fully_sync"])
-def test_a_worker_that_was_frozen_until_the_stop_does_not_pass_its_old_weights_on(tmp_path, method):
+def test_stale_weights_of_unresponsive_worker_are_discarded_on_resume(tmp_path, method):
     source, folder = stopped_run(tmp_path, "async_diloco", (20, 301, 20), (580, 300, 300))
     assert steps_in_resumed_model(source, folder, method) == pytest.approx(300, abs=0.01)
 
 
 @pytest.mark.slow
-def test_async_diloco_takes_the_newest_weights_however_small_their_lead_is(tmp_path):
+def test_async_diloco_resumes_from_newest_weights_even_if_barely_newer(tmp_path):
     source, folder = stopped_run(tmp_path, "async_diloco", (297, 297, 297), (303, 300, 300))
     assert steps_in_resumed_model(source, folder, "async_diloco") == pytest.approx(300, abs=0.01)
 
@@ -98,7 +98,7 @@ def test_workers_that_stopped_together_keep_their_own_weights(tmp_path):
     assert steps_in_resumed_model(source, folder, "gosgd") == pytest.approx(299, abs=0.01)
 
 
-def test_the_checkpoint_of_a_frozen_worker_states_how_old_its_weights_are(tmp_path):
+def test_checkpoint_of_unresponsive_worker_records_weight_staleness(tmp_path):
     source, checkpoints = tmp_path / "small.yaml", tmp_path / "run" / "checkpoints"
     source.write_text(CONFIG)
 

@@ -1,7 +1,7 @@
-"""Gossip by a fixed schedule in one process: a resumed job equals an uninterrupted one.
+"""Gossip with a fixed schedule in one process: a resumed job matches an uninterrupted job.
 
-A resume shares the mass out anew and knows no mail, so it can be exact only where the mass is equal and all mail read:
-the schedule is of rounds in which workers swap messages in pairs, and the job is stopped between two rounds.
+Resuming resets the push-sum weights and drops in-flight messages, so it is exact only if those weights are equal and
+all messages are delivered. Workers therefore swap messages in pairs, and the job stops between two rounds.
 """
 
 import random
@@ -107,7 +107,7 @@ def job(run: RunConfig, data, folder, schedule, resume: bool = False) -> list[to
     return [one.flat.vector for one in trainees]
 
 
-def test_a_job_by_a_recorded_schedule_goes_on_to_the_bit(tmp_path):
+def test_resume_with_fixed_gossip_schedule_is_bitwise_identical(tmp_path):
     (tmp_path / "small.yaml").write_text(CONFIG)
     run = load(tmp_path / "small.yaml", [], RunConfig).config
     data = datasets.build(run.data)

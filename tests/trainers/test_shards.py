@@ -1,4 +1,4 @@
-"""Jobs whose workers have shards: their length, their metrics, and what they refuse."""
+"""Jobs with per-worker data shards: training duration, metrics and rejected settings."""
 
 import json
 import os
@@ -53,7 +53,7 @@ def run(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("setting", [OWN, "data.classes=2"])
-def test_workers_with_unequal_shards_make_the_same_steps(source, run, setting):
+def test_workers_with_unequal_shards_take_equal_step_counts(source, run, setting):
     assert [steps for steps, _ in train(source, run.path, 2, setting)] == [3 * 80 / (2 * 4)] * 2
     assert run.stored_summary()["epochs"] == 3
     warnings = [text for _, text in run.notices()]
@@ -61,7 +61,7 @@ def test_workers_with_unequal_shards_make_the_same_steps(source, run, setting):
 
 
 @pytest.mark.slow
-def test_the_metrics_have_the_accuracy_of_each_workers_own_model(source, run):
+def test_metrics_include_accuracy_of_each_local_model(source, run):
     train(source, run.path, 2, OWN, "exchange={method: none}")
     for rank, accuracy in enumerate([0.25, 0.75]):
         found = [(line["step"], line["test_accuracy"]) for line in lines(run.worker_folder(rank) / "metrics.jsonl")]
@@ -72,7 +72,7 @@ def test_the_metrics_have_the_accuracy_of_each_workers_own_model(source, run):
 
 
 @pytest.mark.slow
-def test_the_shares_are_the_steps_that_the_workers_have_made(source, run):
+def test_step_fractions_match_steps_taken_by_each_worker(source, run):
     steps = [made for made, _ in train(source, run.path, 2, OWN, "exchange={method: gosgd, rho: 0.5}")]
     assert 60 <= sum(steps) <= 62
     assert lines(run.metrics)[-1]["step_shares"] == [made / sum(steps) for made in steps]
@@ -81,7 +81,7 @@ def test_the_shares_are_the_steps_that_the_workers_have_made(source, run):
 
 
 @pytest.mark.slow
-def test_a_resumed_job_continues_in_the_same_shards(source, run):
+def test_resume_keeps_data_partition(source, run):
     whole = train(source, source.parent / "whole", 2, DIRICHLET, "train.steps=60", "run.eval_every=0")
     train(source, run.path, 2, DIRICHLET, "train.steps=25")
     assert train(source, run.path, 2, DIRICHLET, "train.steps=60", resume=True) == whole
@@ -96,7 +96,7 @@ def test_a_resumed_job_continues_in_the_same_shards(source, run):
         plan(3, "data.partition.seed=5").check_that_workers_can_join("--join")
 
 
-def test_preview_shows_the_classes_of_a_module_that_reads_the_rank_when_it_is_imported(tmp_path, monkeypatch, capsys):
+def test_preview_shows_class_counts_when_data_module_reads_rank_at_import(tmp_path, monkeypatch, capsys):
     (tmp_path / "imported_shard.py").write_text(f"from {__name__} import one_class\n\nPAIR = one_class()\n")
     monkeypatch.syspath_prepend(tmp_path)
     assert main(["preview", "digits", "data={name: 'imported_shard:PAIR'}", OWN, "--workers", "2"]) == 0
@@ -104,7 +104,7 @@ def test_preview_shows_the_classes_of_a_module_that_reads_the_rank_when_it_is_im
     assert rows[-3:] == [["worker", "samples", "0", "1"], ["0", "8", "8", "0"], ["1", "72", "0", "72"]]
 
 
-def test_a_late_worker_gets_the_values_with_which_the_others_have_begun():
+def test_late_worker_gets_same_gather_result_as_earlier_workers():
     directory = ShmDirectory.create(2, 2)
     try:
         first, late = (Job(rank, 2, rank, directory, supervised=True) for rank in range(2))

@@ -1,4 +1,4 @@
-"""Start, checks and checkpoints need no temporary memory of the size of a tensor."""
+"""Startup, divergence checks and checkpointing allocate no tensor-sized temporary memory."""
 
 import math
 from functools import partial
@@ -89,7 +89,7 @@ def start(size, folder, role, dtype, channels_last):
     ],
     ids=str,
 )
-def test_the_start_needs_no_copy_of_a_tensor(check, role, dtype, channels_last):
+def test_startup_allocates_no_tensor_copy(check, role, dtype, channels_last):
     check(start, role, dtype, channels_last)
 
 
@@ -102,7 +102,7 @@ def measurement_of_magnitude(size, folder):
     return action, 0
 
 
-def test_the_watch_for_a_divergence_needs_no_copy_of_float16_weights(check):
+def test_divergence_check_does_not_copy_float16_weights(check):
     check(measurement_of_magnitude)
 
 
@@ -121,7 +121,7 @@ def examination(size, folder, dtype):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
-def test_the_search_for_diverged_weights_needs_no_copy_of_a_tensor(check, dtype):
+def test_locating_diverged_weights_allocates_no_tensor_copy(check, dtype):
     check(examination, dtype)
 
 
@@ -138,7 +138,7 @@ def comparison(size, folder):
     return action, 0
 
 
-def test_the_comparison_of_optimizer_state_with_the_weights_needs_no_copy_of_a_tensor(check):
+def test_comparing_optimizer_state_with_weights_allocates_no_tensor_copy(check):
     check(comparison)
 
 
@@ -187,5 +187,5 @@ def checkpoint(size, folder, restores):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("restores", [False, True], ids=["written", "read"])
-def test_a_checkpoint_of_a_worker_needs_no_copy_of_the_weights(check, restores):
+def test_checkpointing_does_not_copy_weights(check, restores):
     check(checkpoint, restores)

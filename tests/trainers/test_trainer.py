@@ -1,4 +1,4 @@
-"""Training loop of one worker: results, files, and what a resume refuses."""
+"""Single-worker training loop: results, output files, and checkpoints that cannot be resumed."""
 
 import json
 import signal
@@ -61,7 +61,7 @@ def train(folder: Path, *overrides: str, resume: bool = False) -> RunDirectory:
 
 
 @pytest.mark.parametrize("method", ["none", "gosgd", "persyn", "fully_sync"])
-def test_one_worker_trains_and_leaves_a_whole_run_directory(tmp_path, method):
+def test_single_worker_trains_and_writes_complete_run_directory(tmp_path, method):
     tau = ["exchange.tau=5"] if method == "persyn" else []
     directory = train(tmp_path / "run", f"exchange={{method: {method}}}", *tau)
     summary = json.loads(directory.summary.read_text())
@@ -97,7 +97,7 @@ def test_an_evaluation_before_the_first_step_does_not_change_the_training(tmp_pa
     torch.testing.assert_close(*(load_file(run.final / "model.safetensors") for run in runs), rtol=0, atol=0)
 
 
-def test_a_clock_that_is_set_back_does_not_change_the_throughput(tmp_path, monkeypatch):
+def test_throughput_is_unaffected_by_wall_clock_going_backwards(tmp_path, monkeypatch):
     clock = count(time.time(), -1)
     monkeypatch.setattr(time, "time", lambda: next(clock))
     train(tmp_path / "run")
@@ -115,7 +115,7 @@ def test_a_run_that_diverges_ends_with_an_error_and_keeps_its_last_good_checkpoi
     assert good == {path: path.read_bytes() for path in directory.checkpoints.rglob("step-*")}
 
 
-def test_workers_with_steps_of_their_own_are_evaluated_together_and_in_order(tmp_path):
+def test_evaluations_include_all_workers_and_stay_ordered_despite_straggler(tmp_path):
     source, folder = tmp_path / "small.yaml", tmp_path / "run"
     source.write_text(CONFIG)
 
@@ -134,7 +134,7 @@ def test_workers_with_steps_of_their_own_are_evaluated_together_and_in_order(tmp
     assert evaluated == sorted({*evaluated})
 
 
-def test_a_resumed_job_that_stops_at_a_total_counts_what_was_made_before(tmp_path):
+def test_total_step_budget_includes_steps_before_resume(tmp_path):
     train(tmp_path / "run", "train.stop=total", "train.steps=25")
     directory = train(tmp_path / "run", "train.stop=total", "train.steps=40", resume=True)
     summary = json.loads(directory.summary.read_text())
@@ -142,19 +142,19 @@ def test_a_resumed_job_that_stops_at_a_total_counts_what_was_made_before(tmp_pat
     assert summary["samples_per_second"] * summary["seconds"] == pytest.approx(15 * 32, rel=1e-3)
 
 
-def test_another_seed_gives_other_weights(tmp_path):
+def test_different_seeds_give_different_weights(tmp_path):
     runs = [train(tmp_path / str(seed), f"seed={seed}") for seed in (1, 2)]
     first, second = (load_file(run.final / "model.safetensors") for run in runs)
     assert any(not torch.equal(first[name], second[name]) for name in first)
 
 
-def test_a_checkpoint_of_another_model_is_refused(tmp_path):
+def test_a_checkpoint_of_another_model_is_rejected(tmp_path):
     train(tmp_path / "run")
     with pytest.raises(ValueError, match="checkpoints of another model"):
         train(tmp_path / "run", "model.hidden=[8]", resume=True)
 
 
-def test_checkpoints_of_which_none_can_be_read_are_not_replaced_by_a_new_start(tmp_path):
+def test_resume_fails_and_keeps_files_if_all_checkpoints_are_unreadable(tmp_path):
     saved = [*train(tmp_path / "run", "train.steps=5").checkpoints.glob("worker-0/*")]
     for path in saved:
         path.write_bytes(path.read_bytes()[:100])
@@ -191,7 +191,7 @@ def run_of(tmp_path, *overrides: str) -> RunConfig:
     return load(source, ["model.dropout=0", *overrides], RunConfig).config
 
 
-def test_the_gradient_of_each_layer_is_clipped_on_its_own(tmp_path):
+def test_gradients_are_clipped_per_layer(tmp_path):
     torch.manual_seed(0)
     inputs, targets = torch.randn(32, 6), torch.randint(0, 3, (32,))
     model = nn.Sequential(nn.Linear(6, 5), nn.ReLU(), nn.Linear(5, 3))
@@ -205,7 +205,7 @@ def test_the_gradient_of_each_layer_is_clipped_on_its_own(tmp_path):
         assert float((weight + bias).sqrt()) == pytest.approx(0.05, rel=1e-4)
 
 
-def test_epochs_become_steps(tmp_path):
+def test_epochs_are_converted_to_optimizer_steps(tmp_path):
     batches = fixed(torch.zeros(32, 6), torch.zeros(32, dtype=torch.long), 8)
     run = run_of(tmp_path, "train={epochs: 2.5}")
     assert step_count(run, batches) == 10

@@ -101,39 +101,39 @@ def refuse(folder: Path, capsys, *arguments: str) -> str:
 
 
 @pytest.mark.parametrize(("text", "expected"), FILES.values(), ids=FILES.keys())
-def test_a_mistake_in_the_file_is_named_by_file_line_and_key(job, capsys, text, expected):
+def test_invalid_config_is_reported_with_file_line_and_key(job, capsys, text, expected):
     (job / "bad.yaml").write_text(text)
     assert re.search(expected, refuse(job, capsys, "bad.yaml"))
 
 
 @pytest.mark.parametrize(("arguments", "expected"), ARGUMENTS.values(), ids=ARGUMENTS.keys())
-def test_a_mistake_on_the_command_line_is_named(job, capsys, arguments, expected):
+def test_invalid_command_line_argument_is_reported(job, capsys, arguments, expected):
     (job / "taken").mkdir()
     (job / "taken" / "notes.txt").write_text("mine")
     assert re.search(expected, refuse(job, capsys, *arguments))
 
 
-def test_shared_memory_that_is_too_small_is_refused_with_the_bytes_needed(job, capsys, monkeypatch):
+def test_insufficient_shared_memory_is_rejected_with_required_size(job, capsys, monkeypatch):
     with disk(64) as folder:
         monkeypatch.setenv("GOSGD_SHM_DIR", str(folder))
         err = refuse(job, capsys, "small.yaml")
     assert re.search(rf"shared memory: got 65,536 bytes free in {folder}, expected [\d,]+ bytes; enlarge it", err)
 
 
-def test_a_disk_that_is_full_is_refused_and_nothing_stays_there(job, capsys):
+def test_full_disk_is_rejected_without_leaving_files(job, capsys):
     with disk(8) as folder:
         err = refuse(job, capsys, "small.yaml", f"run.dir={folder}/run")
         assert list(folder.iterdir()) == []
     assert err.startswith(f"gosgd: run.dir: got {folder}/run, where nothing can be written (No space left on device); ")
 
 
-def test_shared_memory_that_is_not_there_is_refused(job, capsys, monkeypatch):
+def test_missing_shared_memory_directory_is_rejected(job, capsys, monkeypatch):
     monkeypatch.setenv("GOSGD_SHM_DIR", str(job / "nowhere"))
     assert "which does not exist; set GOSGD_SHM_DIR" in refuse(job, capsys, "small.yaml")
 
 
 @pytest.mark.slow
-def test_the_command_itself_ends_with_code_2_and_without_a_traceback(job):
+def test_unknown_config_key_exits_with_code_2_without_traceback(job):
     done = subprocess.run(
         [sys.executable, "-m", "gosgd", "train", "small.yaml", "exchange.roh=0.1"],
         env=environment(),
@@ -146,7 +146,7 @@ def test_the_command_itself_ends_with_code_2_and_without_a_traceback(job):
 
 
 @pytest.mark.slow
-def test_under_torchrun_rank_0_says_it_once_and_every_rank_ends_with_code_2_whatever_the_locale(job):
+def test_under_torchrun_all_ranks_exit_2_and_only_rank_0_prints_the_error(job):
     ascii_only = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     name = "ö" * 150  # 300 bytes
 

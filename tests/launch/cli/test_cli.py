@@ -25,7 +25,7 @@ def run(*arguments: str, stdout=subprocess.PIPE, **options) -> subprocess.Comple
 
 @pytest.mark.slow
 @pytest.mark.parametrize("unbuffered", ["", "1"])  # without a buffer `print` fails, as with a long output
-def test_a_closed_output_pipe_is_no_failure_but_a_full_disk_is(unbuffered):
+def test_broken_stdout_pipe_exits_0_and_full_disk_exits_1(unbuffered):
     given = {"env": BUFFERED | {"PYTHONUNBUFFERED": unbuffered}}
     ours, theirs = os.pipe()
     os.close(ours)
@@ -40,7 +40,7 @@ def test_a_closed_output_pipe_is_no_failure_but_a_full_disk_is(unbuffered):
 @pytest.mark.parametrize(
     "command", [["recipes", "copy", "digits"], ["consensus", "--methods=fully_sync", "--steps", "10", "--json"]]
 )
-def test_a_full_disk_is_named_and_keeps_no_part_of_a_file(capsys, command):
+def test_full_disk_is_reported_and_leaves_no_partial_file(capsys, command):
     with disk(4) as folder:
         (folder / "other").write_bytes(bytes(4096))
         assert main([*command, f"{folder}/new"]) == 1
@@ -72,7 +72,7 @@ def test_a_job_trains_with_closed_streams_few_file_descriptors_and_an_ascii_loca
     assert (job / "größer" / "run" / "config.yaml").read_text(encoding="utf-8").startswith("# größer")
 
 
-def test_a_path_whose_bytes_are_no_text_is_printed(job):
+def test_non_utf8_path_is_printed_escaped(job):
     strict = BUFFERED | {"PYTHONIOENCODING": "utf-8:strict"}  # as in most locales
     done = run("recipes", "copy", "digits", os.fsdecode(b"na\xefve.yaml"), env=strict)
     assert (done.returncode, done.stdout, done.stderr) == (0, "na\\udcefve.yaml\n", "")

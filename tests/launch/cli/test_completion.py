@@ -27,7 +27,7 @@ CASES = [
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_shells_accept_their_script(shell, tmp_path, capsys):
+def test_completion_script_has_valid_shell_syntax(shell, tmp_path, capsys):
     assert main.main(["completion", shell]) == 0
     path = tmp_path / "script"
     path.write_text(capsys.readouterr().out)
@@ -36,7 +36,7 @@ def test_shells_accept_their_script(shell, tmp_path, capsys):
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_bash_completes(tmp_path):
+def test_bash_script_returns_expected_completions(tmp_path):
     need_program("bash")
     (tmp_path / "script").write_text(script(parser.parser(), "bash"))
     (tmp_path / "runs").mkdir()
@@ -47,7 +47,7 @@ def test_bash_completes(tmp_path):
     assert done.stdout.splitlines() == [expected for _, expected in cases], done.stderr
 
 
-def test_fish_completes(tmp_path):
+def test_fish_script_returns_expected_completions(tmp_path):
     need_program("fish")
     (tmp_path / "script").write_text(script(parser.parser(), "fish"))
     tries = "\n".join(f"echo (complete -C '{line}' | string replace -r '\\t.*' '' | sort)" for line, _ in CASES)
@@ -61,13 +61,13 @@ def test_fish_completes(tmp_path):
     assert done.stdout.splitlines() == [expected for _, expected in CASES], done.stderr
 
 
-def test_every_key_of_the_schema_is_known():
+def test_completion_includes_nested_config_keys():
     known = [*key_paths(RunConfig)]
     assert {"exchange.rho", "exchange.schedule", "train.steps", "optimizer.schedule.warmup", "seed"} <= set(known)
     assert {"model.filters", "data.augment.crop", "run.dir", "train.profile", "train.profile.start"} <= set(known)
 
 
-def test_a_key_has_a_kind_a_default_and_a_meaning():
+def test_config_keys_have_type_default_and_description():
     found = {key.name: key for key in keys(RunOptions)}
     assert found["grace_s"].kind == "number >0"
     assert found["grace_s"].default == "30"
@@ -85,7 +85,7 @@ def test_the_type_and_range_of_a_key_are_described_in_words():
     assert kinds["target"] == "text or integer"
 
 
-def test_a_section_that_may_be_left_out_is_listed_with_its_keys():
+def test_optional_config_section_is_listed_with_its_keys():
     found = {key.name: key for key in keys(Train)}
     assert (found["profile"].kind, found["profile"].default) == ("section", "null")
     assert found["profile.start"].default == "20"

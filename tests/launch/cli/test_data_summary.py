@@ -1,9 +1,9 @@
-"""The launcher says what was read from the user's files."""
+"""The launcher prints a summary of the loaded dataset."""
 
 from gosgd.launch.cli.main import main
 
 
-def test_the_launcher_says_once_what_was_read(job, capsys):
+def test_launcher_prints_dataset_summary_once(job, capsys):
     (job / "rows.csv").write_text("".join(f"{row},{row % 3},{row % 2}\n" for row in range(40)))
     data = "data={name: table, path: rows.csv, batch_size: 4}"
     assert main(["train", "small.yaml", data, "model={name: mlp}", "--dry-run"]) == 0

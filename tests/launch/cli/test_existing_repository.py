@@ -94,14 +94,14 @@ def alone(folder, *program: str) -> str:
     return done.stdout
 
 
-def test_a_loop_of_its_own_trains_under_torchrun(repository):
+def test_custom_loop_trains_under_torchrun_despite_module_name_clashes(repository):
     assert float(under_torchrun(repository, "loop.py", workers=1).removeprefix("accuracy ")) > 0.9
     assert job_directories() == []
 
 
 @pytest.mark.parametrize("run", [alone, under_torchrun])
 @pytest.mark.in_ci("alone")
-def test_its_model_trains_with_the_command(repository, run):
+def test_train_command_loads_user_model_despite_module_name_clashes(repository, run):
     assert "consensus model on test data" in run(repository, "-m", "gosgd", "train", "job.yaml")
     assert job_directories() == []
     summary = json.loads((repository / "run" / "final" / "summary.json").read_text())

@@ -6,7 +6,7 @@ from argparse import _SubParsersAction
 from gosgd.launch.cli.parser import parser
 
 
-def test_every_command_is_listed_once_in_a_group_and_the_core_comes_first():
+def test_help_lists_each_command_once_with_core_commands_first():
     whole = parser()
     (commands,) = [action for action in whole._actions if isinstance(action, _SubParsersAction)]
     groups = re.findall(r"^  \w.*:\n((?:    .*\n)+)", whole.format_help(), re.MULTILINE)

@@ -55,7 +55,7 @@ def gosgd(job):
 
 
 @pytest.mark.slow
-def test_a_method_of_ten_lines_is_explained_compared_trained_and_replayed(gosgd):
+def test_new_method_works_with_explain_consensus_train_and_replay(gosgd):
     assert len(METHOD.splitlines()) == 10
     explained, alternatives, compared, _, replayed = gosgd(
         "explain small.yaml exchange.method=neighbours --workers 3 --json",
@@ -72,7 +72,7 @@ def test_a_method_of_ten_lines_is_explained_compared_trained_and_replayed(gosgd)
     assert replayed["moves"]["mix"] > 0 and replayed["largest_relative"] < 1e-5
 
 
-def test_a_method_of_the_users_own_is_named_by_its_class(job, capsys, monkeypatch):
+def test_custom_method_is_selected_by_class_import_path(job, capsys, monkeypatch):
     monkeypatch.setattr(expected_error, "_SIMULATED_REPEATS", 2)
     (job / "mine.py").write_text(METHOD.replace("@METHODS.register(NeighboursConfig)\n", ""))
     small = ["--workers", "3", "--steps", "20", "--dim", "5"]
@@ -82,7 +82,7 @@ def test_a_method_of_the_users_own_is_named_by_its_class(job, capsys, monkeypatc
 
 
 @pytest.mark.parametrize("given", ["torch.nn:Linear", "torch:nn"])
-def test_a_class_that_is_no_exchange_is_refused_by_every_command(job, capsys, given):
+def test_commands_reject_class_that_does_not_subclass_exchange(job, capsys, given):
     for command in ("train", "explain"):
         assert main([command, "small.yaml", f"exchange={{method: '{given}'}}"]) == 2
         assert f"{given}, expected a subclass of gosgd.Exchange" in capsys.readouterr().err

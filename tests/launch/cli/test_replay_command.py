@@ -32,7 +32,7 @@ class Net(nn.Module):
 
 
 @pytest.mark.slow
-def test_recorded_events_lead_to_the_final_weights_exactly(job, capsys):
+def test_replaying_event_trace_reproduces_final_weights_exactly(job, capsys):
     (job / "shaky.py").write_text(SHAKY)
     where = train(job, "events", "model={name: 'shaky:Net'}", "optimizer.schedule={name: cosine, warmup: 5}")
     capsys.readouterr()
@@ -43,7 +43,7 @@ def test_recorded_events_lead_to_the_final_weights_exactly(job, capsys):
     assert "an event trace of a run on GPUs cannot be replayed" in capsys.readouterr().err
 
 
-def test_stored_updates_lead_to_the_final_weights_unless_the_trace_was_tampered_with(job, capsys):
+def test_replaying_update_trace_reproduces_weights_and_detects_tampering(job, capsys):
     where = train(job, "updates", in_step(25))
     capsys.readouterr()
     assert main(["replay", where, "--json"]) == 0
@@ -64,7 +64,7 @@ def test_stored_updates_lead_to_the_final_weights_unless_the_trace_was_tampered_
 
 
 @pytest.mark.slow
-def test_gradients_that_were_averaged_can_be_trained_again_with_plain_sgd_only(job, capsys):
+def test_fully_sync_event_trace_is_replayable_only_with_plain_sgd(job, capsys):
     where = train(job, "events", "exchange={method: fully_sync, trace: events}")
     assert main(["replay", where, "--json"]) == 0
     capsys.readouterr()
@@ -74,7 +74,7 @@ def test_gradients_that_were_averaged_can_be_trained_again_with_plain_sgd_only(j
     assert "with exchange.trace: updates" in capsys.readouterr().err
 
 
-def test_what_cannot_be_replayed_is_named(job, capsys):
+def test_replay_rejects_missing_run_or_missing_traces(job, capsys):
     assert main(["replay", "nowhere"]) == 2
     assert "got nowhere without config.resolved.yaml, expected a run directory" in capsys.readouterr().err
     (job / "plain").mkdir()
@@ -84,7 +84,7 @@ def test_what_cannot_be_replayed_is_named(job, capsys):
 
 
 @pytest.mark.parametrize("method", ["balanced_sync", "async_diloco"])
-def test_a_method_without_traces_is_not_told_to_record_one(job, capsys, method):
+def test_replay_reports_that_method_does_not_support_tracing(job, capsys, method):
     (job / "plain").mkdir()
     (job / "plain/config.resolved.yaml").write_text(CONFIG.replace("gosgd, rho: 0.5", method))
     assert main(["replay", "plain"]) == 2

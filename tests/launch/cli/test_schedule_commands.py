@@ -1,4 +1,4 @@
-"""One schedule serves `explain`, `consensus`, `train` and `replay`."""
+"""Communication schedules in `explain`, `consensus`, `train` and `replay`."""
 
 import json
 
@@ -17,7 +17,7 @@ def of(schedule):
 
 
 @pytest.mark.slow
-def test_explain_tells_the_period_or_how_far_it_has_looked_and_draws_the_graph(job, capsys, monkeypatch):
+def test_explain_reports_schedule_period_and_plots_topology(job, capsys, monkeypatch):
     monkeypatch.setattr(expected_error, "_SIMULATED_REPEATS", 2)
     assert main(["explain", *of("base_graph"), "exchange.tau=2", "--workers", "6", "--plot", "graph.svg"]) == 0
     assert "period: 4 exchanges in 8 steps\nexact consensus after 4 exchanges" in capsys.readouterr().out
@@ -26,7 +26,7 @@ def test_explain_tells_the_period_or_how_far_it_has_looked_and_draws_the_graph(j
     assert "does not repeat in the first 2,000 steps" in capsys.readouterr().out
 
 
-def test_consensus_takes_graphs_files_and_functions_with_options(job, capsys):
+def test_consensus_accepts_named_graphs_matrix_files_and_schedule_functions(job, capsys):
     np.save("k.npy", schedules.push(0, 4))
     names = "ring,k.npy,support.schedules:average_every"
     small = ["consensus", "--methods", names, "--workers", "4", "--rhos", "0.5", "--steps", "24", "--repeats", "4"]
@@ -40,7 +40,7 @@ def test_consensus_takes_graphs_files_and_functions_with_options(job, capsys):
 
 
 @pytest.mark.slow
-def test_live_workers_with_push_sum_confirm_the_theory(job, capsys):
+def test_push_sum_consensus_error_of_real_workers_matches_theory(job, capsys):
     small = ["--workers", "3", "--rhos", "0.5", "--steps", "24", "--dim", "5000", "--repeats", "1", "--json", "-"]
     assert main(["consensus", "--methods", "support.schedules:push", "--real", *small]) == 0
     found = json.loads(capsys.readouterr().out)
@@ -48,7 +48,7 @@ def test_live_workers_with_push_sum_confirm_the_theory(job, capsys):
     assert found["live"][0]["effective_workers"] == pytest.approx(found["runs"][0]["effective_workers"])
 
 
-def test_a_disconnected_graph_gets_a_warning_before_the_work(job, capsys):
+def test_disconnected_graph_warns_once(job, capsys):
     np.save("k.npy", schedules.halves(0, 4))
     job_words = [*of("k.npy"), "--workers", "4"]
     simulation = ["consensus", "--methods", "k.npy", "--workers", "4", "--steps", "2"]
@@ -69,7 +69,7 @@ def test_push_sum_trains_replays_and_resumes(job):
 
 
 @pytest.mark.slow
-def test_a_job_whose_workers_draw_different_matrices_ends_with_the_cause(job, capfd):
+def test_job_fails_if_workers_generate_different_mixing_matrices(job, capfd):
     (job / "unseeded.py").write_text(
         "import numpy as np\ndef schedule(step, workers):\n"
         "    return np.random.default_rng().dirichlet(np.ones(workers), workers)\n"
@@ -78,7 +78,7 @@ def test_a_job_whose_workers_draw_different_matrices_ends_with_the_cause(job, ca
     assert "step 0: got different matrices on the workers" in capfd.readouterr().err
 
 
-def test_matrix_does_not_take_the_tau_of_the_method_that_it_replaces():
+def test_overriding_method_with_matrix_resets_tau_to_1():
     assert load("digits_easgd", [], RunConfig).config.exchange.tau > 1
     assert (
         load("digits_easgd", ["exchange.method=matrix", "exchange.schedule=ring"], RunConfig).config.exchange.tau == 1

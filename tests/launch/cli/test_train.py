@@ -89,7 +89,7 @@ def test_a_worker_joins_its_threads_and_runs_exit_handlers_but_skips_finalizatio
 
 
 @pytest.mark.parametrize("method", ["gosgd", "fully_sync"])
-def test_the_same_job_runs_under_torchrun(job, method):
+def test_train_command_completes_under_torchrun(job, method):
     out, _ = under_torchrun("small.yaml", f"exchange={{method: {method}}}", f"run.dir={job}/run")
     rows = table_of(out)
     assert (rows["method"], rows["workers"], rows["steps/worker"]) == (method, "2", "60")
@@ -98,7 +98,7 @@ def test_the_same_job_runs_under_torchrun(job, method):
     assert job_directories() == []
 
 
-def test_options_of_the_launcher_are_refused_under_torchrun(job, capsys, monkeypatch):
+def test_launcher_options_are_rejected_under_torchrun(job, capsys, monkeypatch):
     for name, value in {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "2"}.items():
         monkeypatch.setenv(name, value)
     assert main(["train", "small.yaml", "--workers", "4"]) == 2
@@ -108,7 +108,7 @@ def test_options_of_the_launcher_are_refused_under_torchrun(job, capsys, monkeyp
     )
 
 
-def test_parts_of_the_users_own_are_found_last_so_that_they_hide_nothing(job, capsys):
+def test_modules_in_working_directory_do_not_shadow_gosgd_packages(job, capsys):
     """Data and model are in the working directory, together with a folder named like a package of gosgd."""
     (job / "trainers").mkdir()
     (job / "trainers" / "__init__.py").write_text("raise RuntimeError('the wrong trainers')\n")
@@ -126,7 +126,7 @@ def contents(folder: Path) -> dict[Path, bytes]:
 
 
 @pytest.mark.slow
-def test_a_finished_run_is_found_by_its_configuration_and_keeps_its_files(job, capsys):
+def test_resuming_finished_run_leaves_its_files_unchanged(job, capsys):
     """It was trained in runs/small and then moved."""
     assert main(["train", "small.yaml", "train.steps=20"]) == 0
     moved = (job / "runs" / "small").rename(job / "moved")
@@ -151,7 +151,7 @@ def test_a_finished_run_is_found_by_its_configuration_and_keeps_its_files(job, c
 
 
 @pytest.mark.slow
-def test_torchrun_does_not_continue_a_run_that_its_first_start_could_not_replace(job):
+def test_torchrun_restart_does_not_resume_rejected_nonempty_run_directory(job):
     assert main(["train", "small.yaml", "train.steps=20", "run.dir=run"]) == 0
     before = contents(job / "run")
     options = ["--max-restarts=1", "--monitor-interval=0.1"]
@@ -162,7 +162,7 @@ def test_torchrun_does_not_continue_a_run_that_its_first_start_could_not_replace
 
 
 @pytest.mark.slow
-def test_torchrun_continues_a_run_although_it_was_refused_before_it_began(job, monkeypatch):
+def test_torchrun_restart_trains_and_resumes_after_rejected_first_attempt(job, monkeypatch):
     """At the first start its configuration is not there yet."""
     errors = job / "log" / "attempt" / "0" / "error.json"
     errors.parent.mkdir(parents=True)
@@ -177,7 +177,7 @@ def test_torchrun_continues_a_run_although_it_was_refused_before_it_began(job, m
 
 
 @pytest.mark.slow
-def test_a_run_with_longer_steps_is_finished_after_as_many_epochs(job):
+def test_run_completion_is_measured_in_epochs_after_batch_size_change(job):
     def finished(*overrides):
         return make_plan(read("small.yaml", ["run.dir=run", *overrides]), "auto").is_finished()
 
@@ -186,7 +186,7 @@ def test_a_run_with_longer_steps_is_finished_after_as_many_epochs(job):
     assert not finished("train={epochs: 2}", "data.batch_size=256")
 
 
-def test_a_copy_of_a_run_is_continued_where_it_is(job):
+def test_copied_run_resumes_in_its_new_directory(job):
     """Its configuration still names the directory of the original."""
     original = RunDirectory("long")
     original.prepare(read("small.yaml", ["run.dir=long"]), workers=2)
@@ -196,13 +196,13 @@ def test_a_copy_of_a_run_is_continued_where_it_is(job):
     assert [run_folder(copy, resume) for resume in ("auto", "branch")] == [Path("branch")] * 2
 
 
-def test_a_module_that_an_override_names_draws_the_same_numbers_as_in_the_workers(job):
+def test_rng_is_seeded_before_importing_module_named_in_override(job):
     (job / "own_split.py").write_text("import numpy as np\n\ndrawn = np.random.rand()\n\ndef points(): pass\n")
     read("small.yaml", ["data.name=own_split:points"])
     assert sys.modules["own_split"].drawn == np.random.RandomState(0).rand()
 
 
-def test_a_dry_run_says_what_would_be_done_and_writes_nothing(job, capsys, monkeypatch):
+def test_dry_run_prints_plan_and_writes_no_files(job, capsys, monkeypatch):
     before = sorted(job.iterdir())
     assert main(["train", "small.yaml", "--workers", "4", "train={epochs: 2}", "--dry-run"]) == 0
     said = capsys.readouterr().out
@@ -215,7 +215,7 @@ def test_a_dry_run_says_what_would_be_done_and_writes_nothing(job, capsys, monke
     assert sorted(job.iterdir()) == before
 
 
-def test_the_printed_configuration_is_one_that_prints_itself(job, capsys):
+def test_print_config_output_round_trips(job, capsys):
     assert main(["train", "small.yaml", "--print-config", "--workers", "3", "optimizer.momentum=0.9"]) == 0
     printed = capsys.readouterr().out
     (job / "again.yaml").write_text(printed)
@@ -232,7 +232,7 @@ def test_every_recipe_is_valid(job, capsys, recipe):
     assert capsys.readouterr().out.endswith(f"{recipe}.yaml: valid\n")
 
 
-def test_recipes_are_listed_and_copied_but_never_over_a_file(job, capsys):
+def test_recipes_are_listed_and_copied_without_overwriting_files(job, capsys):
     assert main(["recipes", "list"]) == 0
     listed = capsys.readouterr().out
     assert [line.split()[0] for line in listed.splitlines()] == [*configs.recipes(), "stragglers"]
@@ -246,7 +246,7 @@ def test_recipes_are_listed_and_copied_but_never_over_a_file(job, capsys):
     assert "did you mean 'digits'" in capsys.readouterr().err
 
 
-def test_help_and_the_list_of_recipes_do_not_wait_for_torch(job):
+def test_help_and_recipe_list_do_not_import_torch(job):
     program = """
 import sys
 from gosgd.launch.cli.main import main
@@ -265,7 +265,7 @@ assert "torch" not in sys.modules
     assert done.stdout.count("example") >= 3
 
 
-def test_a_run_with_an_infinite_loss_says_so_in_the_table_on_the_bar_and_on_its_page(job, capsys):
+def test_infinite_loss_is_shown_in_summary_progress_bar_and_report(job, capsys):
     """After a single step the weights are huge, but still finite."""
     where = job / "run"
     assert (
@@ -290,7 +290,7 @@ def test_a_run_with_an_infinite_loss_says_so_in_the_table_on_the_bar_and_on_its_
     assert "run (diverged)" in render(read_all([where]), [])
 
 
-def test_a_run_whose_weights_are_not_finite_ends_without_a_restart_and_without_a_model(job, capsys):
+def test_diverged_run_fails_without_restarting_or_saving_a_model(job, capsys):
     where = job / "run"
     assert main(["train", "small.yaml", "optimizer.lr=1e30", "--workers", "2", f"run.dir={where}"]) == 1
     assert re.search(r"gosgd: training has diverged: worker \d: parameter '.*' has exploded", capsys.readouterr().err)
@@ -298,7 +298,7 @@ def test_a_run_whose_weights_are_not_finite_ends_without_a_restart_and_without_a
     assert not list(where.rglob("*.safetensors"))
 
 
-def test_the_table_is_aligned_and_shows_a_dash_for_what_there_is_not(tmp_path):
+def test_summary_table_is_aligned_and_shows_dash_for_missing_metrics(tmp_path):
     figures = dict.fromkeys(("accuracy", "loss", "mass_total", "consensus_error"))
     known = {"method": "none", "workers": 2, "steps": 1500, "samples_per_second": 12345.6, "seconds": 3.21}
     title, *rows = format_summary(figures | known, tmp_path).splitlines()
@@ -309,7 +309,7 @@ def test_the_table_is_aligned_and_shows_a_dash_for_what_there_is_not(tmp_path):
 
 
 @pytest.mark.slow
-def test_one_worker_needs_no_launcher_and_shows_a_bar_on_a_terminal(job):
+def test_single_worker_runs_without_launcher_and_shows_progress_bar(job):
     """Also on a terminal that reports 0 columns, as on some build machines."""
     mine, theirs = os.openpty()
     place = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1"}
@@ -352,7 +352,7 @@ def points():
 
 
 @pytest.mark.slow
-def test_an_evaluation_that_takes_longer_than_a_collective_operation_may_ends_no_job(job):
+def test_evaluation_longer_than_collective_timeout_does_not_fail_job(job):
     (job / "slow.py").write_text(SLOW_TEST_SET)
     data = "data={name: 'slow:points', batch_size: 16, eval_batch_size: 1}"
     options = [data, "exchange={method: fully_sync}", "train.steps=3", "run.eval_every=2", "run.restarts=0"]

@@ -1,4 +1,4 @@
-"""`gosgd validate` makes the checks of `gosgd train`."""
+"""`gosgd validate` runs the same checks as `gosgd train`."""
 
 import pytest
 
@@ -24,7 +24,7 @@ MONITORED_HEADS = ["exchange.local=[head.classifier.*]", "train.monitor={}", "ru
     ],
     ids=" ".join,
 )
-def test_both_commands_reject_a_job_with_the_same_message(job, capsys, overrides):
+def test_validate_and_train_reject_config_with_same_message(job, capsys, overrides):
     assert main(["validate", "small.yaml", *overrides]) == 2
     message = capsys.readouterr().err
     assert main(["train", "small.yaml", *overrides, "--dry-run"]) == 2
@@ -36,7 +36,7 @@ def test_both_commands_reject_a_job_with_the_same_message(job, capsys, overrides
     [["mnist", "data.root=elsewhere"], ["gpt2"], ["small.yaml", "data={name: table, path: absent.csv}", "--skip-data"]],
     ids=" ".join,
 )
-def test_without_the_data_the_other_settings_are_checked(job, capsys, words):
+def test_validate_checks_remaining_settings_when_dataset_is_missing(job, capsys, words):
     assert main(["validate", *words]) == 0
     assert "the data and the model were not checked" in capsys.readouterr().err
     assert main(["validate", words[0], "train.shard=2", "train.channels_last=true", *words[1:]]) == 2

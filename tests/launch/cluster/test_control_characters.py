@@ -1,4 +1,4 @@
-"""Control characters are refused in everything that is written to a script, a manifest or a printed command."""
+"""Control characters are rejected in values written to scripts, manifests or printed commands."""
 
 import sys
 
@@ -25,7 +25,7 @@ def refusal(folder, capsys, arguments):
 @pytest.mark.slow
 @pytest.mark.parametrize("command", [SLURM, KUBERNETES], ids=["slurm", "kubernetes"])
 @pytest.mark.parametrize("code", ["000A", "000D", "0000", "0009", "001B", "007F", "0085", "2028", "2029"])
-def test_a_run_directory_with_a_control_character_is_refused(job, capsys, command, code):
+def test_a_run_directory_with_a_control_character_is_rejected(job, capsys, command, code):
     said = refusal(job, capsys, [*command, f'run.dir="runs/a\\u{code}echo second line"'])
     assert said.startswith("gosgd: run.dir: got 'runs/a\\")
     assert f"with the control character U+{code}, expected" in said
@@ -39,16 +39,16 @@ def test_a_run_directory_with_a_control_character_is_refused(job, capsys, comman
         (HOSTS, "--resume"),
     ],
 )
-def test_an_option_with_a_line_break_is_refused(job, capsys, command, option):
+def test_an_option_with_a_line_break_is_rejected(job, capsys, command, option):
     assert r"got '10\n'" in refusal(job, capsys, [*command, option, "10\n"])
 
 
 @pytest.mark.parametrize("override", ["run.dir='a\nb'", "train.steps=5\n"])
-def test_an_override_with_a_line_break_is_not_printed_in_the_commands_of_hosts(job, capsys, override):
+def test_hosts_option_rejects_override_containing_newline(job, capsys, override):
     assert "control character U+000A" in refusal(job, capsys, [*HOSTS, override])
 
 
-def test_paths_from_the_environment_are_checked_too(job, capsys, monkeypatch):
+def test_environment_paths_with_control_characters_are_rejected(job, capsys, monkeypatch):
     folder = job / "a\nb"
     folder.mkdir()
     (folder / "small.yaml").write_text((job / "small.yaml").read_text())
@@ -62,7 +62,7 @@ def test_paths_from_the_environment_are_checked_too(job, capsys, monkeypatch):
     assert "secret file: got" in refusal(job, capsys, HOSTS)
 
 
-def test_letters_and_spaces_of_every_language_are_accepted(job):
+def test_unicode_letters_and_spaces_are_accepted_in_run_directory(job):
     name = "größe\u3000试验"
     assert main([*SLURM, f"run.dir={name}"]) == 0
     assert f"run='{job / name}'\n" in (job / name / "slurm.sh").read_text()

@@ -45,7 +45,7 @@ def script_of(manifests):
 
 
 @pytest.mark.skipif(torch.accelerator.device_count() > 0, reason="needs a machine without GPUs")
-def test_a_job_for_gpus_does_not_train_on_cpus(job, capsys):
+def test_gpu_job_fails_instead_of_falling_back_to_cpu(job, capsys):
     (job / "inside.yaml").write_text(write(job, *ON_GPUS)["ConfigMap"]["data"]["launch.yaml"])
     assert main(["train", "inside.yaml", "--resume", "auto"]) == gpu_check.main() == 2
     assert capsys.readouterr().err.count("there is no usable GPU") == 2
@@ -53,7 +53,7 @@ def test_a_job_for_gpus_does_not_train_on_cpus(job, capsys):
     assert "add run.device=cuda" in capsys.readouterr().err
 
 
-def test_failures_are_limited_and_evictions_are_not(job):
+def test_backoff_limit_counts_pod_failures_but_not_evictions(job):
     indexed = write(job, *ON_GPUS)
     assert pods(indexed)[0]["subdomain"] == indexed["Service"]["metadata"]["name"]
     (replicated,) = write(job, *ON_GPUS, PERSYN)["TrainingRuntime"]["spec"]["template"]["spec"]["replicatedJobs"]
@@ -69,7 +69,7 @@ def test_failures_are_limited_and_evictions_are_not(job):
     assert policy == {"backoffLimit": 6, "cleanPodPolicy": "Running"}
 
 
-def test_without_a_volume_a_pod_keeps_its_results_but_still_ends_after_an_error(job):
+def test_pod_without_volume_stays_alive_on_success_and_exits_on_failure(job):
     script = script_of(write(job, *ON_GPUS))
     (job / "sleep").symlink_to(shutil.which("echo"))
     assert "infinity" in run_pod(job, script, "exit 0").stdout
@@ -139,7 +139,7 @@ def test_a_replacement_pod_ends_at_once_if_the_run_is_finished(job):
 
 
 @pytest.mark.parametrize("name", ["9dc2b88/gosgd", "825c959/script"])
-def test_a_longer_job_is_not_finished(job, name):
+def test_finished_run_check_fails_if_config_extends_training(job, name):
     stored = STORED / name / "config.resolved.yaml"
     (job / "longer.yaml").write_text(stored.read_text().replace("12", "13"))
     assert finished_run.main(str(stored.parent), str(stored)) == 0
@@ -147,7 +147,7 @@ def test_a_longer_job_is_not_finished(job, name):
 
 
 @pytest.mark.parametrize(("options", "cpus"), [([], 88), (["--cpus", "40"], 40), (["data.loader_workers=24"], 208)])
-def test_gpus_that_read_image_files_get_cpus_to_decode_them(job, capsys, options, cpus):
+def test_image_folder_job_requests_cpus_for_dataloader_workers(job, capsys, options, cpus):
     images = ["small.yaml", "data={name: image_folder, root: photos}"]
     (pod,) = pods(write(job, *images, *options, "--gpus-per-node", "8", "--shared-memory", "8Gi"))
     assert pod["containers"][0]["resources"]["requests"]["cpu"] == str(cpus)

@@ -31,7 +31,7 @@ def parse_torchrun(line):
     return get_args_parser().parse_args(arguments)
 
 
-def test_each_host_has_its_line_with_its_own_rank_and_the_first_hosts_address(job, capsys):
+def test_each_host_gets_torchrun_command_with_node_rank_and_master_address(job, capsys):
     found = lines(capsys, "small.yaml", "train.steps=5", "--hosts", "a,b.lab,10.0.0.3:31000", "--workers", "4")
     assert [*found] == ["a", "b.lab", "10.0.0.3"]
     for rank, line in enumerate(found.values()):
@@ -42,7 +42,7 @@ def test_each_host_has_its_line_with_its_own_rank_and_the_first_hosts_address(jo
         assert given.training_script_args == ["train", "small.yaml", "train.steps=5"]
 
 
-def test_workers_of_a_collective_method_meet_by_the_rendezvous_that_restarts_them_all(job, capsys):
+def test_collective_method_uses_c10d_rendezvous(job, capsys):
     found = lines(
         capsys, "small.yaml", "exchange={method: persyn, tau: 5}", "--hosts", "[fe80::1],b", "--resume", "auto"
     )
@@ -65,7 +65,7 @@ def test_the_c10d_rendezvous_connects_to_the_first_host_with_the_documented_time
         assert store.timeout == timedelta(seconds=600)
 
 
-def test_the_line_of_this_host_is_run_in_place_of_the_command(job):
+def test_run_flag_execs_torchrun_command_of_local_host(job):
     interpreter = job / "interpreter"
     shown = '"$OMP_NUM_THREADS" "$PYTHONSAFEPATH" "$GOSGD_OWN_PYTHONPATH"'
     interpreter.write_text(f'#!/bin/sh\necho $$ {shown} "$@"\nexit 3\n')
@@ -86,7 +86,7 @@ def test_the_line_of_this_host_is_run_in_place_of_the_command(job):
     assert said == f"{process.pid} 3 1 {own_path} {line} {where}\n"
 
 
-def test_a_host_knows_itself_by_name_and_by_address():
+def test_local_host_is_identified_by_hostname_or_ip_address():
     assert this_host(["no-such-host.invalid", socket.gethostname()]) == 1
     assert this_host(["127.0.0.1", "198.51.100.1"]) == 0
     with pytest.raises(ValueError, match=r"matches none of --hosts 198\.51\.100\.1, expected exactly one"):
@@ -95,7 +95,7 @@ def test_a_host_knows_itself_by_name_and_by_address():
         this_host(["127.0.0.1", "localhost"])
 
 
-def test_a_port_that_is_taken_is_refused_on_the_first_host(job, capsys):
+def test_first_host_rejects_port_in_use(job, capsys):
     with socket.create_server(("", 0)) as taken:
         port = taken.getsockname()[1]
         hosts = f"127.0.0.1,198.51.100.1:{port}"
@@ -104,7 +104,7 @@ def test_a_port_that_is_taken_is_refused_on_the_first_host(job, capsys):
     assert capsys.readouterr().err.startswith(said)
 
 
-def test_hosts_are_read_with_and_without_a_port():
+def test_host_list_is_parsed_with_and_without_port():
     assert parse("a") == (["a"], 29500)
     assert parse("a:1, b:1") == (["a", "b"], 1)
     assert parse("[::1]:7,b") == (["::1", "b"], 7)
@@ -126,7 +126,7 @@ def test_hosts_are_read_with_and_without_a_port():
         (["--run"], "got --run without --hosts"),
     ],
 )
-def test_invalid_options_are_refused_in_one_line(job, capsys, arguments, said):
+def test_invalid_options_are_rejected_with_one_line_message(job, capsys, arguments, said):
     assert main(["train", "small.yaml", *arguments]) == 2
     captured = capsys.readouterr()
     assert re.search(said, captured.err), captured.err

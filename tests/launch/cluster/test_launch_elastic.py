@@ -71,7 +71,7 @@ def write_manifests(job, *overrides):
     return {(document["kind"], document["metadata"]["name"]): document for document in documents}
 
 
-def test_the_first_pod_begins_the_job_and_others_join_when_it_trains(job, start):
+def test_first_pod_starts_job_and_other_pods_join_once_it_is_training(job, start):
     found = write_manifests(job, "--pod-patch", "spec: {imagePullSecrets: [{name: lab}]}")
     assert found["Deployment", "own-address"]["spec"]["template"]["spec"]["imagePullSecrets"] == [{"name": "lab"}]
     for document in found.values():
@@ -94,13 +94,13 @@ def test_the_first_pod_begins_the_job_and_others_join_when_it_trains(job, start)
         assert pod.wait() == 0
 
 
-def test_nodes_that_divide_a_batch_can_be_elastic_and_are_told_its_size(job, capsys):
+def test_elastic_balanced_sync_launch_reports_global_batch_size(job, capsys):
     assert main(["launch", "slurm", "own.yaml", "exchange={method: balanced_sync}", *NODES, "--nodes", "2"]) == 0
     assert "global batch size is that of a single node" in capsys.readouterr().err
     assert (job / "runs/own/join.sh").is_file()
 
 
-def test_a_further_allocation_takes_part_while_the_first_one_runs(job, start):
+def test_additional_slurm_allocation_joins_only_while_job_is_running(job, start):
     assert main(["launch", "slurm", "own.yaml", *NODES, "--setup", "true"]) == 0
     assert start(1, "bash", "runs/own/join.sh").wait() == 2
     set_state(job, "running")
@@ -116,7 +116,7 @@ def test_a_further_allocation_takes_part_while_the_first_one_runs(job, start):
     assert (job / "requeued").read_text() == "2\n"
 
 
-def test_the_nodes_of_a_script_begin_and_join_with_gosgd_run(job, start):
+def test_elastic_script_job_starts_and_joins_with_gosgd_run(job, start):
     options = [*NODES, "--setup", "true", "--run-dir", "my run", "--grace", "1m"]
     options += ["--steps", "equal", "--exchange", "method=balanced_sync"]
     assert main(["launch", "slurm", "parts.py", *options, "--", "--lr", "a b"]) == 0
@@ -143,7 +143,7 @@ def test_the_nodes_of_a_script_begin_and_join_with_gosgd_run(job, start):
         (["kubernetes", "own.yaml", "--image", "a", "--kind", "trainjob"], "--kind: got trainjob with --elastic"),
     ],
 )
-def test_jobs_with_fixed_nodes_are_refused(job, capsys, arguments, said):
+def test_elastic_flag_rejects_jobs_that_need_fixed_membership(job, capsys, arguments, said):
     assert main(["launch", *arguments, *NODES]) == 2
     assert said in capsys.readouterr().err
 
@@ -151,7 +151,7 @@ def test_jobs_with_fixed_nodes_are_refused(job, capsys, arguments, said):
 @pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
-def test_real_pods_are_added_and_removed_while_the_job_trains(job, start):
+def test_pod_processes_join_and_leave_during_training(job, start):
     (job / "bin/python").write_text(REAL_PYTHON)
     (job / "bin/sleep").unlink()  # between two calls of `gosgd status`, each of which is a new interpreter
     (job / "slowly").touch()

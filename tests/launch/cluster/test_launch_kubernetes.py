@@ -104,7 +104,7 @@ def pods(manifests):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_all_manifests_of_a_kind_are_written_with_the_same_name_and_namespace(job, capsys, kind):
+def test_generated_manifests_share_name_and_namespace(job, capsys, kind):
     found = write(job, "small.yaml", "--kind", kind, "--namespace", "lab", "--storage-claim", "shared")
     path, image, secret, start = (line for line in capsys.readouterr().out.splitlines() if not line.startswith("#"))
     assert (path, start) == ("runs/small/kubernetes.yaml", "kubectl apply -f runs/small/kubernetes.yaml")
@@ -135,7 +135,7 @@ def test_all_manifests_of_a_kind_are_written_with_the_same_name_and_namespace(jo
         assert env["OMP_NUM_THREADS"]["value"] == "1"
 
 
-def test_a_lost_pod_of_a_gossip_job_comes_back_alone_with_its_own_rank(job):
+def test_gossip_job_uses_statefulset_so_pods_restart_with_same_rank(job):
     found = write(job, "small.yaml")
     assert [*found] == KINDS["statefulset"]
     service, spec = found["Service"], found["StatefulSet"]["spec"]
@@ -154,7 +154,7 @@ def test_a_lost_pod_of_a_gossip_job_comes_back_alone_with_its_own_rank(job):
 
 
 @pytest.mark.parametrize(("code", "kept"), [(0, True), (3, False)])
-def test_a_pod_that_is_done_stays_and_one_that_failed_is_started_again(job, monkeypatch, code, kept):
+def test_pod_stays_alive_on_success_and_exits_on_failure(job, monkeypatch, code, kept):
     script = write(job, "small.yaml")["ConfigMap"]["data"]["node.sh"]
     (job / "bin").mkdir()
     (job / "bin" / "python").write_text(f'#!/bin/sh\necho "$@" > {job}/started\nexit {code}\n')
@@ -172,7 +172,7 @@ def test_a_pod_that_is_done_stays_and_one_that_failed_is_started_again(job, monk
         assert node.wait() == code
 
 
-def test_a_train_job_refers_to_the_runtime_that_comes_with_it(job):
+def test_trainjob_references_generated_training_runtime(job):
     found = write(job, "small.yaml", "exchange={method: persyn, tau: 5}", "--gpus-per-node", "8")
     assert [*found] == KINDS["trainjob"]
     runtime, spec = found["TrainingRuntime"], found["TrainJob"]["spec"]
@@ -190,7 +190,7 @@ def test_a_train_job_refers_to_the_runtime_that_comes_with_it(job):
     assert not any(entry["name"].startswith("PET_") for entry in container["env"])  # reserved
 
 
-def test_a_pytorch_job_has_one_master_and_as_many_workers_as_are_left(job):
+def test_pytorchjob_has_one_master_and_remaining_nodes_as_workers(job):
     found = write(job, "small.yaml", "--kind", "pytorchjob")
     spec = found["PyTorchJob"]["spec"]
     replicas = spec["pytorchReplicaSpecs"]
@@ -204,7 +204,7 @@ def test_a_pytorch_job_has_one_master_and_as_many_workers_as_are_left(job):
     assert [*alone["PyTorchJob"]["spec"]["pytorchReplicaSpecs"]] == ["Master"]
 
 
-def test_shared_memory_is_sized_from_the_model_with_room_to_spare(job):
+def test_shared_memory_size_scales_with_model_and_includes_headroom(job):
     def shared(*arguments):
         (pod,) = pods(write(job, "small.yaml", *arguments))
         return size("", pod["volumes"][0]["emptyDir"]["sizeLimit"])
@@ -247,7 +247,7 @@ def test_shared_memory_is_sized_from_the_model_with_room_to_spare(job):
         (["--pod-patch", "spec: {containers: [{name: main}]}"], "container main has no image"),
     ],
 )
-def test_invalid_options_are_refused_in_one_line_and_nothing_is_written(job, capsys, options, said):
+def test_invalid_options_are_rejected_with_one_line_message_and_nothing_is_written(job, capsys, options, said):
     before = sorted(job.rglob("*"))
     fill = [("--nodes", "2"), ("--image", "lab/train:1")]
     more = [word for pair in fill if pair[0] not in options for word in pair]
@@ -262,7 +262,7 @@ def test_invalid_options_are_refused_in_one_line_and_nothing_is_written(job, cap
     assert sorted(path for path in job.rglob("*") if "__pycache__" not in path.parts) == before
 
 
-def test_the_context_of_the_image_has_all_folders_of_the_package():
+def test_docker_build_context_includes_all_package_directories():
     included = {line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")}
     assert {path.resolve().name for path in (ROOT / "gosgd").iterdir() if path.is_symlink()} < included
     assert all((ROOT / name).exists() for name in included)
@@ -284,7 +284,7 @@ def test_a_host_needs_shared_memory_for_its_own_workers_only(job):
     assert needed(8, here=2) == needed(2, here=2) < needed(8, here=8)
 
 
-def test_pods_that_divide_a_batch_restart_alone_and_keep_no_weights_in_shared_memory(job):
+def test_balanced_sync_uses_statefulset_with_minimal_shared_memory(job):
     found = write(job, "small.yaml", "exchange={method: balanced_sync}", "model.hidden=[4096, 4096]")
     assert [*found] == KINDS["statefulset"]
     assert "sizeLimit: 128Mi" in yaml.dump(found["StatefulSet"])

@@ -69,7 +69,7 @@ def test_slurm_starts_a_script_with_its_arguments_and_options(folder):
     }
 
 
-def test_slurm_passes_on_how_a_script_trains_and_starts_one_worker_for_each_group(folder):
+def test_slurm_forwards_training_options_and_starts_one_worker_per_gpu_group(folder):
     options = ["--steps", "equal", "--group-size", "2", "--exchange", "method=async_diloco", "--exchange", "period=5"]
     assert (
         main(["launch", "slurm", "train.py", "--nodes", "2", "--gpus-per-node", "6", "--setup", "true", *options]) == 0
@@ -98,7 +98,7 @@ def test_a_script_does_not_start_on_a_node_without_a_usable_gpu(folder, monkeypa
     assert not (folder / "started").exists()
 
 
-def test_two_hyphens_can_still_precede_a_configuration():
+def test_double_dash_before_config_argument_is_accepted():
     given = parse(["launch", "slurm", *NODES, "--", "digits", "train.steps=5"])
     assert (given.config, given.overrides) == ("digits", ["train.steps=5"])
 
@@ -126,7 +126,7 @@ def test_two_hyphens_can_still_precede_a_configuration():
         (["kubernetes", "train.py", "--image", "lab/train:1"], "pass --shared-memory"),
     ],
 )
-def test_mistakes_are_refused_in_one_line_and_nothing_is_written(folder, capsys, arguments, said):
+def test_invalid_arguments_are_rejected_without_writing_files(folder, capsys, arguments, said):
     assert main(["launch", arguments[0], *NODES, *arguments[1:]]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert re.search(said, line)

@@ -1,4 +1,4 @@
-"""`gosgd launch slurm`: the script runs with substitutes for SLURM's commands that start real processes."""
+"""`gosgd launch slurm`: the generated script runs against fake SLURM commands that start real processes."""
 
 import os
 import re
@@ -116,7 +116,7 @@ def directives(script: Path) -> list[str]:
 
 
 @pytest.mark.slow
-def test_a_job_saves_before_its_time_is_up_is_queued_again_and_goes_on_to_the_end(slurm, capsys):
+def test_job_checkpoints_before_time_limit_requeues_and_completes(slurm, capsys):
     def batch_job() -> subprocess.Popen[str]:
         started = {"SLURM_JOB_ID": "4711", "SLURM_JOB_NODELIST": "localhost"}
         return subprocess.Popen(
@@ -168,7 +168,7 @@ def test_a_job_saves_before_its_time_is_up_is_queued_again_and_goes_on_to_the_en
 
 
 @pytest.mark.parametrize("preempted", [False, True])
-def test_a_job_that_fails_by_itself_is_not_queued_again_but_a_preempted_one_is(slurm, preempted):
+def test_preempted_job_is_requeued_but_failed_job_is_not(slurm, preempted):
     (slurm / "preempted").write_text(
         "PreemptEligibleTime=None PreemptTime=" + ("2026-12-01T10:00:00" if preempted else "None")
     )
@@ -185,7 +185,7 @@ def test_a_job_that_fails_by_itself_is_not_queued_again_but_a_preempted_one_is(s
 
 
 @pytest.mark.parametrize("finished", [False, True])
-def test_the_other_nodes_save_and_release_the_job_if_the_batch_host_fails(slurm, finished):
+def test_surviving_nodes_checkpoint_and_release_allocation_if_batch_host_fails(slurm, finished):
     """With --no-kill SLURM only removes a failed node from the running job, also the one with the batch script.
 
     See `_foreach_kill_running_job_by_node` and `excise_node_from_job` in src/slurmctld/job_mgr.c of SLURM 26. The list
@@ -245,7 +245,7 @@ def test_the_other_nodes_save_and_release_the_job_if_the_batch_host_fails(slurm,
         ("{method: persyn, tau: 5}", ["--rdzv-backend=c10d", "--kill-on-bad-exit=1", "NCCL_SOCKET_IFNAME"]),
     ],
 )
-def test_the_script_is_shell_that_bash_can_read_and_asks_for_what_was_asked_for(slurm, method, expected):
+def test_sbatch_script_is_valid_bash_and_has_requested_directives(slurm, method, expected):
     (slurm / "environment.sh").write_text("module load python\n")
     options = ["--time", "1-12", "--partition", "gpu", "--account", "lab", "--mem", "64G", "--port", "31000"]
     options += ["--signal-before", "5m", "--setup", "environment.sh", "--setup", "conda activate 'my env'"]
@@ -275,7 +275,7 @@ def test_the_script_is_shell_that_bash_can_read_and_asks_for_what_was_asked_for(
     assert (slurm / "my run" / "secret").read_text() == secret
 
 
-def test_sharded_workers_get_as_many_gpus_as_they_have_processes(slurm, capsys):
+def test_sharded_workers_get_one_gpu_per_process(slurm, capsys):
     job = ["launch", "slurm", "small.yaml", f"run.dir={slurm}/run", "train.shard=4", "--nodes", "2", "--gpus-per-node"]
     assert main([*job, "8"]) == 0
     script = slurm / "run" / "slurm.sh"
@@ -296,13 +296,13 @@ def requested_gib(script):
         (["model.hidden=[1048576]", "data.batch_size=1024"], 2 * 4),  # the hidden layer, before and after ReLU
     ],
 )
-def test_the_memory_covers_the_state_and_the_activations_of_all_workers(slurm, settings, least_gib):
+def test_memory_request_covers_state_and_activations_of_all_workers(slurm, settings, least_gib):
     launch = ["launch", "slurm", "small.yaml", "exchange.method=none", "--nodes", "1", "--workers-per-node", "4"]
     assert main([*launch, "run.dir=small"]) == main([*launch, "run.dir=large", *settings]) == 0
     assert 4 * least_gib < requested_gib("large/slurm.sh") - requested_gib("small/slurm.sh") < 5 * 4 * least_gib
 
 
-def test_the_memory_of_a_language_model_covers_its_logits(slurm):
+def test_memory_request_covers_language_model_logits(slurm):
     (slurm / "text.txt").write_text("It was a dark and stormy night. " * 9000)
     settings = ["data.path=text.txt", "data.context=256", "data.batch_size=512", "model.layers=1"]
     assert main(["launch", "slurm", "gpt", *settings, "--nodes", "1", "--workers-per-node", "64"]) == 0
@@ -310,11 +310,11 @@ def test_the_memory_of_a_language_model_covers_its_logits(slurm):
 
 
 @pytest.mark.parametrize(("setting", "cpus"), [("in_memory: true", 32), ("", 48), ("loader_workers: 8", 80)])
-def test_each_loader_process_gets_a_cpu(job, setting, cpus):
+def test_cpu_request_includes_one_cpu_per_dataloader_worker(job, setting, cpus):
     assert check_job("small.yaml", [f"data={{name: image_folder, root: photos, {setting}}}"], 1, None, 8).cpus == cpus
 
 
-def test_a_job_whose_data_is_elsewhere_asks_for_a_fixed_memory_and_says_so(slurm, capsys):
+def test_missing_dataset_falls_back_to_default_memory_request_with_notice(slurm, capsys):
     assert main(["launch", "slurm", "mnist", "data.root=nowhere", "--nodes", "1", "--gpus-per-node", "2"]) == 0
     assert requested_gib("runs/mnist/slurm.sh") == 32
     assert re.search(r"32 GiB per node.*unknown.*--mem", capsys.readouterr().err)
@@ -324,12 +324,12 @@ def test_a_job_whose_data_is_elsewhere_asks_for_a_fixed_memory_and_says_so(slurm
     ("setting", "every"),
     [("train.steps=2000", 200), ("train.steps=900000", 1000), ("train.epochs=3", 500), ("run.checkpoint_every=0", 0)],
 )
-def test_a_job_has_periodic_checkpoints_unless_the_user_decides(slurm, setting, every):
+def test_periodic_checkpoints_are_enabled_unless_overridden(slurm, setting, every):
     assert main(["launch", "slurm", "small.yaml", setting, "--nodes", "1", "--gpus-per-node", "2", "--mem", "8G"]) == 0
     assert configs.load("runs/small/launch.yaml", [], RunConfig).config.run.checkpoint_every == every
 
 
-def test_a_job_is_submitted_only_when_asked_for(slurm, capsys, monkeypatch):
+def test_job_is_submitted_only_with_submit_flag(slurm, capsys, monkeypatch):
     arguments = ["launch", "slurm", "small.yaml", "--nodes", "1", "--workers-per-node", "2"]
     assert main(arguments) == 0
     assert not (slurm / "submitted").exists()
@@ -345,7 +345,7 @@ def test_a_job_is_submitted_only_when_asked_for(slurm, capsys, monkeypatch):
     assert not (slurm / "other").exists()
 
 
-def test_the_directory_of_another_user_is_refused(job, monkeypatch):
+def test_run_directory_owned_by_another_user_is_rejected(job, monkeypatch):
     """Its owner could replace the script before sbatch reads it."""
     (job / "theirs").mkdir()
     owner = os.getuid() or 1000
@@ -358,7 +358,7 @@ def test_the_directory_of_another_user_is_refused(job, monkeypatch):
     assert not [*(job / "theirs").iterdir()]
 
 
-def test_a_job_that_waits_in_the_queue_keeps_its_configuration(slurm, capsys):
+def test_launch_does_not_overwrite_config_of_queued_job(slurm, capsys):
     arguments = ["launch", "slurm", "small.yaml", "--nodes", "1", "--workers-per-node", "2"]
     assert main(arguments) == 0
     waiting = (slurm / "runs" / "small" / "launch.yaml").read_text()
@@ -390,7 +390,7 @@ def test_a_job_that_waits_in_the_queue_keeps_its_configuration(slurm, capsys):
         (["--gpus-per-node", "2"], "not allowed with argument --workers-per-node"),
     ],
 )
-def test_invalid_options_are_refused_in_one_line_and_nothing_is_written(slurm, capsys, options, said):
+def test_invalid_options_are_rejected_with_one_line_message_and_nothing_is_written(slurm, capsys, options, said):
     before = sorted(slurm.rglob("*"))
     nodes = [] if "--nodes" in options else ["--nodes", "1"]
     try:
@@ -404,13 +404,13 @@ def test_invalid_options_are_refused_in_one_line_and_nothing_is_written(slurm, c
     assert sorted(slurm.rglob("*")) == before
 
 
-def test_times_are_read_as_sbatch_reads_them():
+def test_time_limits_are_parsed_like_sbatch():
     given = {"90": 5400, "90:30": 5430, "1:00:30": 3630, "2-3": 183600, "2-3:04": 183840, "2-3:04:05": 183845}
     assert {text: seconds(text) for text in given} == given
     assert seconds("1:2:3:4") is seconds("1h") is None
 
 
-def test_site_options_become_directives(slurm, capsys):
+def test_sbatch_options_become_script_directives(slurm, capsys):
     launch = ["launch", "slurm", "small.yaml", "--nodes", "1", "--workers-per-node", "1", "--mem", "1G"]
     for wrong in ("nodes=3", "qos high", "qos=a\nb"):
         assert main([*launch, "--sbatch", wrong]) == 2

@@ -1,4 +1,4 @@
-"""/dev/shm covers NCCL and the `DataLoader`s, and a shortage is an error."""
+"""/dev/shm is sized for NCCL and `DataLoader` workers, and running out of it raises an error."""
 
 import ctypes
 import os
@@ -73,7 +73,7 @@ def train_on_tmpfs(job, capacity, *arguments):
     return process.returncode, errors
 
 
-def test_pods_with_gpus_have_room_for_nccl(job, capsys):
+def test_gpu_pod_shared_memory_includes_nccl_buffers(job, capsys):
     on_gpus = ["small.yaml", "exchange={method: fully_sync}", "--gpus-per-node", "8", "--nodes", "2"]
     assert shared_memory_of(write(job, *on_gpus)) > (1024 + 8 * 33) * MIB
     assert main(["launch", "kubernetes", *on_gpus, "--image", "a", "--shared-memory", "128Mi"]) == 2
@@ -81,13 +81,13 @@ def test_pods_with_gpus_have_room_for_nccl(job, capsys):
 
 
 @pytest.mark.slow
-def test_the_size_follows_the_cpus_of_the_pod(job, images):
+def test_shared_memory_size_scales_with_pod_cpu_count(job, images):
     few, many = (shared_memory_of(write(job, *images, "--cpus", cpus)) for cpus in ("8", "24"))
     assert many - few == 1.5 * 16 * 2 * 12 * MIB, "16 more DataLoader workers prefetch two batches each"
 
 
 @pytest.mark.slow
-def test_an_image_job_completes_on_the_generated_size_and_is_rejected_on_less(job, images):
+def test_image_job_fits_generated_shm_size_and_rejects_smaller_size(job, images):
     found = write(job, *images, "data.loader_workers=2", "--nodes", "1")
     (job / "inside.yaml").write_text(found["ConfigMap"]["data"]["launch.yaml"])
     code, errors = train_on_tmpfs(job, 64 * MIB, "inside.yaml", "--resume", "auto")
@@ -98,7 +98,7 @@ def test_an_image_job_completes_on_the_generated_size_and_is_rejected_on_less(jo
 
 
 @pytest.mark.slow
-def test_a_shortage_that_the_launcher_cannot_foresee_is_an_error_instead_of_a_hang(job, images):
+def test_dataloader_shm_exhaustion_fails_instead_of_hanging(job, images):
     data = "data={name: 'large_batches:growing', classes: 2}"
     code, errors = train_on_tmpfs(job, 8 * MIB, *images, data, "--workers", "1")
     assert code == 2

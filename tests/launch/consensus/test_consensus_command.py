@@ -1,4 +1,4 @@
-"""`gosgd consensus`: table, JSON, picture, live processes and invalid input."""
+"""`gosgd consensus`: table, JSON and plot output, real worker processes, and invalid input."""
 
 import json
 import os
@@ -33,7 +33,7 @@ def document(capsys, *arguments):
     return json.loads(capsys.readouterr().out)
 
 
-def test_the_table_shows_the_simulated_and_the_theoretical_error_and_the_messages(here, capsys):
+def test_table_shows_simulated_error_theoretical_error_and_message_count(here, capsys):
     methods = ["--methods", "gosgd_uniform,persyn"]
     assert main(["consensus", "--dim", "20", "--steps", "200", "--repeats", "10", "--rhos", "0.4", *methods]) == 0
     said = capsys.readouterr().out
@@ -56,7 +56,7 @@ def test_the_table_shows_the_simulated_and_the_theoretical_error_and_the_message
         ("--methods persyn,fully_sync --rhos 0.01 --steps 90", [False, True]),
     ],
 )
-def test_levels_that_have_not_converged_are_marked(capsys, options, converged):
+def test_unconverged_simulations_are_flagged(capsys, options, converged):
     assert main([*SMALL, "--dim", "20", *options.split(), "--json", "-"]) == 0
     out, err = capsys.readouterr()
     assert [run["converged"] for run in json.loads(out)["runs"]] == converged
@@ -64,7 +64,7 @@ def test_levels_that_have_not_converged_are_marked(capsys, options, converged):
     assert ("warning: the level has not converged" in err) == (not all(converged))
 
 
-def test_json_has_the_fixed_layout(here, capsys):
+def test_json_output_has_expected_schema(here, capsys):
     runs = document(capsys, "--rhos", "0.1,0.4", "--methods", "gosgd,persyn,none,fully_sync")["runs"]
     assert [(run["method"], run["rho"]) for run in runs] == [
         *[("gosgd", 0.1), ("gosgd", 0.4), ("persyn", 0.1), ("persyn", 0.4), ("none", None), ("fully_sync", None)]
@@ -80,7 +80,7 @@ def test_json_has_the_fixed_layout(here, capsys):
     assert runs[5]["mean"] == pytest.approx([0.0] * 40, abs=1e-6)
 
 
-def test_every_method_and_both_clocks_and_deliveries_can_be_named(here, capsys):
+def test_all_method_clock_and_delivery_options_are_accepted(here, capsys):
     names = "none,fully_sync,persyn,easgd,easgd_async,downpour,gosgd,pairwise"
     for clock, delivery in (("round", "queued"), ("tick", "instant")):
         runs = document(
@@ -90,7 +90,7 @@ def test_every_method_and_both_clocks_and_deliveries_can_be_named(here, capsys):
         assert {(run["clock"], run["delivery"]) for run in runs} == {(clock, delivery)}
 
 
-def test_seed_and_variance_scale_and_repeat_the_figures(here, capsys):
+def test_results_are_reproducible_by_seed_and_scale_with_noise_variance(here, capsys):
     once, again = document(capsys), document(capsys)
     assert once == again
     other, larger = document(capsys, "--seed", "1"), document(capsys, "--variance", "4")
@@ -100,7 +100,7 @@ def test_seed_and_variance_scale_and_repeat_the_figures(here, capsys):
 
 
 @pytest.mark.slow
-def test_a_long_simulation_is_sampled_at_a_stride_that_divides_no_period(here, capsys):
+def test_long_simulation_is_subsampled_without_aliasing_exchange_period(here, capsys):
     found = document(capsys, "--clock", "tick", "--steps", "9000", "--rhos", "0.2", "--repeats", "1")["runs"]
     steps = found[0]["steps"]
     assert len(steps) <= 2000 and steps[-1] == 9000
@@ -112,14 +112,14 @@ def test_a_long_simulation_is_sampled_at_a_stride_that_divides_no_period(here, c
     assert sum(late) / len(late) / 5 == pytest.approx(3 * 19 / 8, rel=0.1)
 
 
-def test_a_picture_and_a_file_of_figures_are_written(here, capsys):
+def test_plot_and_json_files_are_written(here, capsys):
     assert main([*SMALL, "--plot", "consensus.png", "--json", "consensus.json", "--methods", "gosgd,none,easgd"]) == 0
     assert (here / "consensus.png").read_bytes().startswith(b"\x89PNG")
     assert len(json.loads((here / "consensus.json").read_text())["runs"]) == 7
     assert "gosgd" in capsys.readouterr().out
 
 
-def test_one_worker_is_always_in_consensus(here, capsys):
+def test_single_worker_has_zero_consensus_error(here, capsys):
     runs = document(capsys, "--workers", "1", "--methods", "gosgd,persyn,none,pairwise,easgd,downpour")["runs"]
     assert all(run["mean"] == [0.0] * 40 for run in runs)
 
@@ -169,7 +169,7 @@ def test_real_processes_run_merge_rules_and_overlapped_exchanges(here, capsys):
     assert overlapped["level"] / 2000 == pytest.approx(2.5, rel=0.1) and overlapped["converged"]
 
 
-def test_a_live_process_that_dies_between_two_calls_is_named():
+def test_worker_process_failure_is_reported_with_its_rank():
     """The error is not confused with a closed output pipe."""
     environment_before = dict(os.environ)
     with WorkerPool(1, LiveWorker, ConsensusSimConfig(1, 1, 1)) as pool:
@@ -182,7 +182,7 @@ def test_a_live_process_that_dies_between_two_calls_is_named():
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_live_processes_and_gives_shared_memory_back(here):
+def test_ctrl_c_stops_workers_and_frees_shared_memory(here):
     before = job_directories()
     process = subprocess.Popen(
         [sys.executable, "-m", "gosgd", *SMALL, "--real", "--steps", "10000", "--methods", "gosgd", "--rhos", "0.01"],
@@ -278,7 +278,7 @@ def test_invalid_options_end_with_code_2_and_at_most_two_lines(arguments, says, 
     assert list(here.iterdir()) == []
 
 
-def test_without_matplotlib_it_says_what_to_install(here, capsys, monkeypatch):
+def test_plot_without_matplotlib_prints_install_command(here, capsys, monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     assert main([*SMALL, "--plot", "picture.png", "--json", "figures.json"]) == 2
     assert capsys.readouterr().err.splitlines() == [
@@ -287,7 +287,7 @@ def test_without_matplotlib_it_says_what_to_install(here, capsys, monkeypatch):
     assert list(here.iterdir()) == []
 
 
-def test_workers_that_share_every_gradient_have_no_rate_and_no_error(here, capsys):
+def test_balanced_sync_has_zero_consensus_error(here, capsys):
     options = ["--methods", "balanced_sync", "--workers", "2", "--steps", "10", "--dim", "20", "--real"]
     assert main(["consensus", *options]) == 0
     out = capsys.readouterr().out

@@ -5,7 +5,7 @@ import pytest
 from gosgd.launch.cli.main import main
 
 
-def test_the_curve_and_its_legend_have_the_same_unit(tmp_path, monkeypatch):
+def test_legend_value_matches_mean_of_plotted_curve(tmp_path, monkeypatch):
     pyplot = pytest.importorskip("matplotlib.pyplot")
     figures, close = [], pyplot.close
     monkeypatch.setattr(pyplot, "close", figures.append)

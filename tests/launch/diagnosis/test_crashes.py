@@ -1,4 +1,4 @@
-"""A crash has its cause, and an error that returns is not tried again."""
+"""Worker crashes are reported with their cause, and a recurring exception is not retried."""
 
 import os
 import signal
@@ -41,7 +41,7 @@ def failures(job):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("trouble", "where"), [("segfault", ""), ("segfault_in_loader", " in a loader process")])
-def test_a_segmentation_fault_has_the_line_of_the_user(tmp_path, trouble, where):
+def test_segfault_report_shows_user_source_line(tmp_path, trouble, where):
     with troubled(tmp_path, f"{trouble}=8") as job:
         job.ends(1)
         job.says(f"worker 1 * (segmentation fault{where} at {line(trouble)}: ctypes.string_at(0)")
@@ -49,7 +49,7 @@ def test_a_segmentation_fault_has_the_line_of_the_user(tmp_path, trouble, where)
 
 
 @pytest.mark.slow
-def test_an_exception_that_returns_at_its_step_ends_the_job_and_shows_no_frame_of_gosgd(tmp_path):
+def test_repeated_exception_at_same_step_fails_job_and_hides_gosgd_frames(tmp_path):
     with troubled(tmp_path, "passing_error=3 bad_shape=6") as job:
         job.ends(1)
         job.says("the same error occurred again at the same step")
@@ -61,7 +61,7 @@ def test_an_exception_that_returns_at_its_step_ends_the_job_and_shows_no_frame_o
 
 
 @pytest.mark.slow
-def test_an_exception_that_returns_ends_a_yaml_job(tmp_path):
+def test_repeated_exception_fails_yaml_job(tmp_path):
     (tmp_path / "failing.py").write_text(FAILING_MODEL)
     given = ["model={name: 'failing:Failing'}", "exchange={method: fully_sync}", "run.dir=run", "run.tensorboard=false"]
     with launched(tmp_path, "train", "digits", *given, "--workers=2") as job:
@@ -76,7 +76,7 @@ def in_control_group(arguments):
 
 
 @pytest.mark.slow
-def test_a_kill_is_put_down_to_a_lack_of_memory_only_if_the_control_group_has_counted_one(tmp_path):
+def test_sigkill_is_attributed_to_oom_only_if_cgroup_recorded_oom_kill(tmp_path):
     def kill(counted):
         pid_file = tmp_path / "run/workers/1/pid"
         until(lambda: pid_file.exists() and (tmp_path / "stuck").exists())
@@ -102,11 +102,11 @@ def formatted(call):
     raise AssertionError("no error")
 
 
-def test_an_error_of_gosgd_keeps_its_frames():
+def test_internal_exception_keeps_gosgd_frames_in_traceback():
     assert "losses.py" in formatted(lambda: is_damaged(None))
 
 
-def test_a_wrapper_of_gosgd_is_hidden_also_in_the_cause_of_an_error():
+def test_gosgd_wrapper_frames_are_hidden_in_chained_exceptions():
     class Library:
         def multiply():
             torch.ones(2) @ torch.ones(3)

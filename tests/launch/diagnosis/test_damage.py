@@ -1,4 +1,4 @@
-"""Damage that raises no error is named, and so is the reason why a rank is slow."""
+"""Diagnosis of silent corruption, such as NaN weights, and of slow ranks."""
 
 import pytest
 import torch
@@ -11,7 +11,7 @@ NAN = "warning: the loss of step 9 was nan on rank 1, and its update has left we
 
 
 @pytest.mark.slow
-def test_damage_is_named_again_after_the_summary_and_replaces_no_checkpoint(tmp_path):
+def test_nan_is_reported_again_after_summary_and_checkpoint_stays_finite(tmp_path):
     with troubled(tmp_path, "drift=5 nan=9 stuck=12", "--checkpoint-every=0.000001") as job:
         job.says(NAN)
         job.says("warning: after 8 steps the weights of rank 1 differ from those of rank 0, in 1.bias;")
@@ -24,7 +24,7 @@ def test_damage_is_named_again_after_the_summary_and_replaces_no_checkpoint(tmp_
 
 
 @pytest.mark.slow
-def test_a_loss_that_is_not_finite_is_named_with_fsdp(tmp_path):
+def test_non_finite_loss_is_reported_with_fsdp(tmp_path):
     with troubled(tmp_path, "fsdp nan=9") as job:
         job.ends(0)
         job.says(NAN)
@@ -32,14 +32,14 @@ def test_a_loss_that_is_not_finite_is_named_with_fsdp(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("troubles", ["scaler nan=9", "repaired_nan=9"])
-def test_a_loss_that_the_script_handles_gives_no_warning(tmp_path, troubles):
+def test_non_finite_loss_handled_by_script_does_not_warn(tmp_path, troubles):
     with troubled(tmp_path, troubles) as job:
         job.ends(0)
         assert "warning" not in job.output
 
 
 @pytest.mark.slow
-def test_the_summary_tells_slow_data_from_slow_computation(tmp_path):
+def test_summary_distinguishes_slow_data_loading_from_slow_compute(tmp_path):
     with troubled(tmp_path, "slow_data slow_model steps=14", "--workers=3", "--steps=equal") as job:
         job.ends(0)
         job.says("rank 1 is slow in its data")
@@ -50,5 +50,5 @@ def test_the_summary_tells_slow_data_from_slow_computation(tmp_path):
     ("values", "expected"),
     [([1, float("nan")], True), ([1, float("inf")], True), ([float("-inf")] * 2, True), ([1, float("-inf")], False)],
 )
-def test_a_mask_in_the_weights_is_no_damage(values, expected):
+def test_mask_values_in_weights_are_not_flagged_as_corruption(values, expected):
     assert is_damaged(torch.tensor(values)) is expected

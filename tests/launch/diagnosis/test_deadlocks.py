@@ -1,4 +1,4 @@
-"""Ranks that can never go on end the job, with the model and the likely mistake."""
+"""A deadlock stops the job, saves the model and reports the likely cause."""
 
 import pytest
 from safetensors.torch import load_file
@@ -32,7 +32,7 @@ STEP, LATER = Position(1, 0, 5), Position(1, 0, 7)
         ("last_reduce", f"line {line('last_reduce').split(':')[1]}", "without rank 1, whose script has ended"),
     ],
 )
-def test_a_deadlock_ends_the_job_with_the_model(tmp_path, troubles, place, cause):
+def test_deadlock_stops_job_and_saves_model(tmp_path, troubles, place, cause):
     with troubled(tmp_path, troubles, GOSGD_HANG_S="15") as job:
         job.ends(1)
         for text in (place, cause, "the model is saved in"):
@@ -42,7 +42,7 @@ def test_a_deadlock_ends_the_job_with_the_model(tmp_path, troubles, place, cause
 
 
 @pytest.mark.slow
-def test_a_rank_does_not_wait_for_the_rows_of_one_that_is_in_an_operation_of_its_own(tmp_path):
+def test_unmatched_all_reduce_is_diagnosed_during_load_balancing(tmp_path):
     with troubled(tmp_path, "lone_reduce=5", "--exchange=split=[3,1]", GOSGD_HANG_S="60") as job:
         job.says("are divided into 3 on rank 0, 1 on rank 1")
         job.says(" waits ")
@@ -52,7 +52,7 @@ def test_a_rank_does_not_wait_for_the_rows_of_one_that_is_in_an_operation_of_its
 
 
 @pytest.mark.slow
-def test_the_flight_recorder_proves_a_deadlock_of_fsdp(tmp_path):
+def test_fsdp_deadlock_is_detected_with_flight_recorder(tmp_path):
     with troubled(tmp_path, "fsdp fsdp_save=3") as job:
         job.ends(1)
         job.says(f"rank 0 waits in all_gather at {line('fsdp_save')}")
@@ -61,7 +61,7 @@ def test_the_flight_recorder_proves_a_deadlock_of_fsdp(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_closed_connection_of_fsdp_is_explained_by_the_rank_that_has_ended(tmp_path):
+def test_fsdp_connection_failure_is_attributed_to_exited_rank(tmp_path):
     with troubled(tmp_path, "fsdp early_end=3") as job:
         job.ends(1)
         job.says("worker 1, whose script has ended")
@@ -82,14 +82,14 @@ def states(*waits_and_operations, **facts):
     ]
 
 
-def test_a_rank_that_still_receives_an_operation_which_the_other_has_left_is_no_deadlock():
+def test_slow_broadcast_receiver_is_not_a_deadlock():
     slow, fast = Waits(), Waits()
     receiving = slow.begin("broadcast", BOTH, "0", STEP)
     fast.begin("broadcast", BOTH, "0", STEP)
     assert not is_deadlock(states((slow, receiving), (fast, fast.begin_sum(BOTH, 2))))
 
 
-def test_operations_match_by_their_order_if_the_positions_differ_and_by_position_after_a_resume():
+def test_collectives_are_matched_by_call_order_or_by_training_position():
     for earlier_operations, position in ((0, LATER), (3, STEP)):
         slow, fast = Waits(), Waits()
         for _ in range(earlier_operations):
@@ -99,7 +99,7 @@ def test_operations_match_by_their_order_if_the_positions_differ_and_by_position
         assert not is_deadlock(states((slow, receiving), (fast, fast.begin_sum(BOTH, 2))))
 
 
-def test_a_message_that_is_received_from_any_source_is_no_deadlock():
+def test_send_to_any_source_receiver_is_not_a_deadlock():
     sender, receiver = Waits(), Waits()
     sending = sender.begin_message("send", 0, 1, STEP)
     summing = receiver.begin_sum(BOTH, 2)
@@ -108,7 +108,7 @@ def test_a_message_that_is_received_from_any_source_is_no_deadlock():
     assert not is_deadlock(states((sender, sending), (receiver, summing)))
 
 
-def test_there_is_no_deadlock_while_a_rank_works_catches_up_or_is_unknown():
+def test_no_deadlock_is_reported_while_a_rank_is_busy_catching_up_or_unknown():
     first, second = Waits(), Waits()
     blocked = (first, first.begin("barrier", BOTH, "0", STEP)), (second, second.begin_sum(BOTH, 2))
     assert is_deadlock(states(*blocked))

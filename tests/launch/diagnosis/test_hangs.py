@@ -1,4 +1,4 @@
-"""A job without progress says where its ranks are, and goes on when they do."""
+"""A stalled job reports the source line of each rank, and continues if the ranks recover."""
 
 import json
 import os
@@ -47,7 +47,7 @@ def status(folder, *options):
 
 
 @pytest.mark.slow
-def test_each_kind_of_hang_is_explained_and_the_job_goes_on_after_it(tmp_path):
+def test_each_hang_type_is_diagnosed_and_job_continues_afterwards(tmp_path):
     with troubled(tmp_path, "stuck_start stuck=3 holds_gil=6 stuck_loader=12 stopped=16 stuck_thread") as job:
         job.says(f"rank 1 (process *) stands still at {line('stuck_start')}: os.open(")
         job.says(f"rank 0 waits in barrier at {line('init')}: dist.init_process_group(")
@@ -79,7 +79,7 @@ def test_each_kind_of_hang_is_explained_and_the_job_goes_on_after_it(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("parallelism", ["", "fsdp"])
-def test_a_long_evaluation_gets_one_calm_line_and_is_no_deadlock(tmp_path, parallelism):
+def test_long_evaluation_is_reported_once_and_not_as_deadlock(tmp_path, parallelism):
     with troubled(tmp_path, f"evaluation=3 stuck_after_loop {parallelism}") as job:
         job.says(
             f"no step for * s: rank 0 is working at {line('evaluation')} (called from {line('call_of_evaluation')})"
@@ -104,7 +104,7 @@ def test_a_long_evaluation_gets_one_calm_line_and_is_no_deadlock(tmp_path, paral
     ],
     ids=["fully_sync", "balanced_sync", "gosgd"],
 )
-def test_a_worker_of_a_yaml_job_that_hangs_is_named_with_its_line(tmp_path, method, options, wait):
+def test_hung_yaml_job_worker_is_reported_with_source_line(tmp_path, method, options, wait):
     """The options keep worker 0 from taking over the work of worker 1 before that hangs."""
     (tmp_path / "hanging.py").write_text(MODEL)
     os.mkfifo(tmp_path / "stuck")
@@ -132,7 +132,7 @@ def node(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_host_that_no_longer_answers_is_named_with_its_address(node):
+def test_unresponsive_host_is_reported_with_its_address(node):
     with node(0, 0, "fsdp", "stuck=3") as first, node(1, 1, "fsdp", "stuck=3") as second:
         first.says(f"stands still at {line('stuck')}")
         worker = int(re.search(rf"process (\d+)\) stands still at {line('stuck')}", first.output)[1])
@@ -149,7 +149,7 @@ def test_a_host_that_no_longer_answers_is_named_with_its_address(node):
 @pytest.mark.slow
 @pytest.mark.parametrize("machines", [1, 2])
 @pytest.mark.in_ci("2")
-def test_nodes_name_each_others_ranks_and_end_a_deadlock_together(node, machines):
+def test_nodes_report_remote_ranks_and_all_stop_on_deadlock(node, machines):
     troubles = "stuck=3", "lone_reduce=6"
     with node(0, 0, *troubles) as first:
         first.says("it waits for the node with --node-rank 1 to connect to 127.0.0.1:")
@@ -170,7 +170,7 @@ def with_forks_of_torchrun(arguments):
 
 @pytest.mark.slow
 @pytest.mark.gpu(devices=2, only="stand-in")
-def test_a_rank_that_waits_for_its_gpu_is_named_and_damage_is_found_without_a_wait(tmp_path):
+def test_gpu_wait_weight_drift_and_nan_loss_are_reported(tmp_path):
     with troubled(tmp_path, "gpu read_from_busy_gpu=3 busy_gpu=6 drift=7 nan=12", "--steps=equal") as job:
         job.says(f"rank 1 * waits for its GPU at {line('read_from_busy_gpu')}")
         job.says(f"rank 1 * waits for its GPU at {line('backward')}")
@@ -181,7 +181,7 @@ def test_a_rank_that_waits_for_its_gpu_is_named_and_damage_is_found_without_a_wa
 
 @pytest.mark.slow
 @pytest.mark.gpu(devices=2, only="stand-in")
-def test_a_rank_that_copies_rows_from_a_busy_gpu_waits_for_that_gpu(tmp_path):
+def test_load_balancing_copy_from_busy_gpu_is_reported_as_gpu_wait(tmp_path):
     with troubled(tmp_path, "gpu busy_gpu=6", "--exchange=split=[3,1]") as job:
         job.says(f"rank 1 * waits for its GPU at {line('forward')}")
         job.ends(0)
@@ -192,7 +192,7 @@ def waiting(rank, number=20):
     return RankState(rank=rank, activity=Activity.WAITS, place=place, wait=Wait("all_reduce"))
 
 
-def test_ranks_at_the_same_place_share_a_line_and_the_odd_one_comes_first():
+def test_hang_report_groups_ranks_by_source_line_with_outlier_first():
     odd = RankState(
         rank=17, pid=5, activity=Activity.STANDS, place=SourceLocation("data.py:3", "read()"), host="b (10.0.0.2)"
     )
@@ -202,12 +202,12 @@ def test_ranks_at_the_same_place_share_a_line_and_the_odd_one_comes_first():
     ]
 
 
-def test_64_ranks_at_different_places_fit_on_one_screen():
+def test_hang_report_for_64_ranks_is_truncated():
     lines = describe_places([waiting(rank, rank) for rank in range(64)])
     assert (len(lines), lines[-1]) == (9, "56 more ranks are at other lines")
 
 
-def test_a_patience_that_is_no_time_is_refused(tmp_path):
+def test_invalid_hang_timeout_is_rejected(tmp_path):
     with troubled(tmp_path, "", GOSGD_HANG_S="soon") as job:
         job.ends(2)
         job.says("got GOSGD_HANG_S=soon, expected 1 or more seconds")

@@ -1,4 +1,4 @@
-"""What the supervisor tells of a job that makes no steps."""
+"""Supervisor messages about long computations and compilation while no steps are taken."""
 
 from types import SimpleNamespace
 
@@ -8,7 +8,7 @@ from gosgd.launch.diagnosis.rank_state import Activity, RankState
 from gosgd.launch.diagnosis.stacks import SourceLocation
 
 
-def test_long_work_is_told_once_for_its_place_also_if_a_wait_for_it_is_recognized_late():
+def test_long_computation_is_reported_once_per_source_line():
     pauses = Pauses(Patience(0.0))
 
     def pause(step, line, of_rank_1):
@@ -27,7 +27,7 @@ def test_long_work_is_told_once_for_its_place_also_if_a_wait_for_it_is_recognize
     assert pause(30, 9, Activity.WAITS) == [None, News.LONG_WORK, None]
 
 
-def test_a_compilation_is_announced_and_is_no_pause_unless_it_does_not_end(monkeypatch):
+def test_compilation_is_announced_and_counts_as_stall_only_after_timeout(monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: 0.0)
     monkeypatch.setattr("gosgd.launch.diagnosis.pauses.time", clock)
     pauses = Pauses(Patience(15.0))

@@ -1,4 +1,4 @@
-"""What a process says of its own main thread."""
+"""Each process reports whether its main thread is working, waiting, compiling or stalled."""
 
 import os
 import subprocess
@@ -27,7 +27,7 @@ class Told(Reporter):
         self.state = state
 
 
-def test_the_time_of_a_wait_that_has_ended_does_not_count_as_standing_still():
+def test_time_in_completed_barrier_does_not_count_as_stall():
     directory = ShmDirectory.create(1, 1)
     reporter, activities = Told(Job(0, 1, 0, directory, supervised=True)), []
     try:
@@ -42,7 +42,7 @@ def test_the_time_of_a_wait_that_has_ended_does_not_count_as_standing_still():
 
 
 @pytest.mark.slow
-def test_a_thread_in_the_compiler_is_compiling():
+def test_thread_inside_compiler_is_reported_as_compiling():
     directory = ShmDirectory.create(1, 1)
     reporter = Told(Job(0, 1, 0, directory, supervised=True))
     reporter.wait = None
@@ -74,12 +74,12 @@ for threshold in range(1, 50):
 
 
 @pytest.mark.slow
-def test_a_garbage_collection_does_not_deadlock_the_reading_of_stacks():
+def test_garbage_collection_does_not_deadlock_stack_sampling():
     """To free a `threading.local` needs the lock that `sys._current_frames` holds."""
     subprocess.run([sys.executable, "-c", COLLECTS_THREAD_LOCALS], check=True, timeout=60)
 
 
-def test_a_supervisor_goes_on_if_it_cannot_read_a_report(tmp_path, request):
+def test_supervisor_continues_if_rank_report_is_unreadable(tmp_path, request):
     directory = ShmDirectory.create(1, 1)
     request.addfinalizer(directory.remove)
     (directory.path / "report-0.json").write_text("{")

@@ -1,4 +1,4 @@
-"""A job with `async_diloco` from the command line: a kill, its status, a stop, the resume and the report."""
+"""An `async_diloco` job end to end: worker failure, status, graceful shutdown, resume and report."""
 
 import json
 import os
@@ -14,7 +14,7 @@ from gosgd.trainers.run_files.run_directory import read_lines
 JOB = ("train", "own.yaml", "exchange={method: async_diloco, period: 4}", "run.log_every=2")
 
 
-def test_a_job_survives_a_kill_and_a_stop_and_is_shown_without_mass(job, capsys):
+def test_job_survives_worker_kill_and_resumes_after_graceful_shutdown(job, capsys):
     def has_rejoined():
         lines = read_lines(job / "runs/own/workers/1/metrics.jsonl")
         return any(line["exchange"]["bases_received"] for line in lines)

@@ -1,4 +1,4 @@
-"""Jobs with `balanced_sync` from the command line end with the model of one worker that has the whole batch."""
+"""`balanced_sync` jobs produce the same model as a single worker that trains on the global batch."""
 
 import json
 import os
@@ -91,7 +91,7 @@ def assert_same(found, expected, tolerance=2e-5):
     ],
     ids=["class weights", "regularizers", "summed regularizer"],
 )
-def test_unequal_parts_and_accumulation_give_the_model_of_one_process(job, settings):
+def test_uneven_batch_split_with_grad_accumulation_matches_single_process(job, settings):
     settings = [*settings, "train.steps=20"]
     found = train(
         job, "small.yaml", "split", *settings, RATIO, "--workers=3", "data.batch_size=8", "train.grad_accum_steps=2"
@@ -103,7 +103,7 @@ def test_unequal_parts_and_accumulation_give_the_model_of_one_process(job, setti
 
 
 @pytest.mark.slow
-def test_a_language_model_with_muon_is_that_of_one_process(job):
+def test_language_model_with_muon_matches_single_process(job):
     settings = ["model={name: gpt, layers: 1, heads: 2, width: 16}", "data.context=16", "optimizer.schedule.warmup=2"]
     (job / "text.txt").write_text("".join(f"line {number} of {number * number}\n" for number in range(3000)))
     settings += ["data.path=text.txt", "train.steps=6", "run.eval_every=0", "run.tensorboard=false"]
@@ -122,7 +122,7 @@ def test_loss_scaling_and_compilation_work_on_workers_with_and_without_samples(j
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_batch_statistics_and_regularizers_that_compare_samples_train(job):
+def test_batch_norm_and_batch_dependent_regularizers_train_with_split_batch(job):
     regularizers = (
         "regularizers=[{name: reve}, {name: edm, groups: 4}, {name: mutual_information, exchange_critic: true}]"
     )
@@ -134,7 +134,7 @@ def test_batch_statistics_and_regularizers_that_compare_samples_train(job):
     assert torch.equal(first["vector"], idle["vector"])
 
 
-def test_kills_a_stop_and_a_resume_with_other_workers_do_not_change_the_model(job):
+def test_kills_and_resume_with_different_world_size_do_not_change_final_model(job):
     settings = ["optimizer={name: adamw, lr: 0.003}", "run.checkpoint_every=20", "run.eval_every=50"]
     command_line = ["train", "own.yaml", BALANCED, *settings]
     (job / "slowly").touch()
@@ -159,7 +159,7 @@ def test_kills_a_stop_and_a_resume_with_other_workers_do_not_change_the_model(jo
 
 
 @pytest.mark.slow
-def test_a_stream_is_read_in_whole_batches_also_after_a_resume(job, monkeypatch):
+def test_iterable_dataset_matches_single_process_across_resume(job, monkeypatch):
     (job / "more_parts.py").write_text(MORE_PARTS)
     data = "data={name: 'more_parts:stream', classes: 2}"
     train(job, "own.yaml", "split", data, BALANCED, "train.steps=17")
@@ -182,7 +182,7 @@ def test_a_worker_reads_only_its_own_samples_of_a_dataset(job, loader_workers):
 
 
 @pytest.mark.slow
-def test_a_worker_that_only_slows_the_others_gets_no_samples_and_the_job_says_so(job):
+def test_extreme_straggler_gets_no_samples_and_is_reported(job):
     (job / "more_parts.py").write_text(MORE_PARTS)
     train(job, "own.yaml", "own", "model={name: 'more_parts:Slow'}", BALANCED, "data.batch_size=2", "train.steps=20")
     assert lines(job / "runs/own/workers/1/metrics.jsonl")[0]["exchange"]["part"] == 0
@@ -202,7 +202,7 @@ def test_a_worker_that_only_slows_the_others_gets_no_samples_and_the_job_says_so
         ("train.compile=reduce-overhead", "use compile: true"),
     ],
 )
-def test_what_cannot_work_is_refused_before_anything_is_written(job, capsys, setting, message):
+def test_unsupported_settings_are_rejected_before_writing_files(job, capsys, setting, message):
     assert main(["train", "small.yaml", BALANCED, setting]) == 2
     assert message in capsys.readouterr().err
     assert not (job / "runs").exists()

@@ -1,4 +1,4 @@
-"""`extends`, references, and the list of problems of `gosgd validate`."""
+"""Config inheritance (`extends`), `${...}` interpolation, and the error list of `gosgd validate`."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ def loaded(text, *overrides):
     return load("job.yaml", overrides, RunConfig)
 
 
-def test_a_chain_of_files_is_merged_key_by_key():
+def test_extends_chain_is_merged_key_by_key():
     Path("study").mkdir()
     Path("study/base.yaml").write_text("extends: digits\noptimizer: {lr: 0.5}\nrun: {dir: 'runs/${name}-${seed}'}")
     Path("study/sync.yaml").write_text("extends: base.yaml\nexchange: {method: persyn, tau: 3}\ntrain: {steps: 7}")
@@ -28,21 +28,21 @@ def test_a_chain_of_files_is_merged_key_by_key():
     assert run == load("digits", [*same, "name=mine", "seed=4"], RunConfig).config
 
 
-def test_references_keep_types_and_see_overrides_and_defaults():
+def test_interpolation_preserves_types_and_uses_overrides_and_defaults():
     text = "extends: small.yaml\nname: ${seed}\nrun:\n  eval_every: ${run.log_every}\n  log_every: ${model.hidden[0]}"
     run = loaded(text, "model.hidden=[9]", "run.dir=m${optimizer.momentum}-${optimizer.schedule.name}").config
     assert (run.name, run.run.eval_every, run.run.dir) == ("3", 9, "m0.0-constant")
 
 
 @pytest.mark.parametrize("resume", ["never", "auto"])
-def test_the_run_directory_follows_the_command_line(resume):
+def test_run_dir_interpolation_uses_command_line_overrides(resume):
     Path("runs/s0-w3").mkdir(parents=True)
     Path("runs/s0-w3/config.resolved.yaml").write_text(dump(load("digits", [], RunConfig).config))
     run = read("digits", ["run.dir=runs/s${seed}-w${run.workers}", "seed=5"], workers=3, resume=resume).config
     assert run.run.dir == "runs/s5-w3"
 
 
-def test_each_run_of_a_sweep_resolves_its_own_references():
+def test_interpolation_is_resolved_per_sweep_run():
     Path("job.yaml").write_text("extends: small.yaml\nrun: {eval_every: '${train.steps}'}")
     assert [one.loaded.config.run.eval_every for one in combinations("job.yaml", ["train.steps=4,8"])] == [4, 8]
 
@@ -57,7 +57,7 @@ def test_each_run_of_a_sweep_resolves_its_own_references():
         ("hello ${name}", "hello small", "becomes 'small'"),
     ],
 )
-def test_other_text_survives_loading_and_storing(text, value, warning):
+def test_literal_strings_survive_config_dump_and_reload(text, value, warning):
     found = loaded(f"extends: small.yaml\nmodel: {{name: 'parts:linear', prompt: '{text}'}}")
     assert found.config.model.prompt == value
     assert warning in found.warnings[0] if warning else not found.warnings
@@ -66,7 +66,7 @@ def test_other_text_survives_loading_and_storing(text, value, warning):
     assert loaded(stored).config == found.config
 
 
-def test_a_run_of_an_earlier_release_has_no_references():
+def test_legacy_run_config_is_not_interpolated():
     Path("config.resolved.yaml").write_text(Path("small.yaml").read_text().replace("run: {", "run: {dir: 's${seed}', "))
     run = load("config.resolved.yaml", ["name=n${seed}"], RunConfig).config
     assert (run.run.dir, run.name) == ("s${seed}", "n3")
@@ -86,13 +86,13 @@ def test_a_run_of_an_earlier_release_has_no_references():
         ("extends: digits\nseed: ${name}\nname: ${seed}", r"circular references \(name -> seed -> name\)"),
     ],
 )
-def test_mistakes_have_their_file_and_line(text, message):
+def test_invalid_composition_is_reported_with_file_and_line(text, message):
     Path("bad.yaml").write_text("extends: digits\noptimizer:\n  lr: -1")
     with pytest.raises(ConfigError, match=message):
         loaded(text)
 
 
-def test_references_cannot_fill_the_memory():
+def test_interpolation_beyond_size_limit_is_rejected():
     doubling = "".join(f"  k{index + 1}: ${{model.k{index}}}${{model.k{index}}}\n" for index in range(60))
     with pytest.raises(ConfigError, match="expand to over 4 MiB"):
         loaded(f"extends: digits\nmodel:\n  name: parts:linear\n  k0: x\n{doubling}")
@@ -104,14 +104,14 @@ def test_validate_lists_all_problems(capsys):
     assert [line.split("'")[1] for line in capsys.readouterr().err.splitlines()] == wrong
 
 
-def test_options_of_the_default_task_need_no_name():
+def test_default_task_options_can_be_set_without_task_name():
     task = load("digits", ["task.label_smoothing=0.1", "task.class_weights=[1, 2]"], RunConfig).config.task
     assert (task.name, task.label_smoothing, task.class_weights) == ("classification", 0.1, [1, 2])
     with pytest.raises(ConfigError, match=r"task\.label_smoothing: got an unknown key"):
         load("gpt", ["task.label_smoothing=0.1"], RunConfig)
 
 
-def test_a_run_in_a_folder_that_looks_like_a_reference_can_be_resumed():
+def test_run_directory_containing_interpolation_syntax_can_be_resumed():
     Path("s${seed}").mkdir()
     Path("s${seed}/config.resolved.yaml").write_text(dump(load("digits", [], RunConfig).config))
     assert read("digits", [], resume="s${seed}").config.run.dir == "s${seed}"

@@ -22,7 +22,7 @@ def pid(job, worker: int) -> int:
     return int((job / "run" / "workers" / str(worker) / "pid").read_text())
 
 
-def test_a_worker_joins_a_running_job_and_another_is_taken_out_of_it(job, capfd):
+def test_workers_can_join_and_leave_running_job(job, capfd):
     def join_and_leave() -> None:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
         with started(elsewhere, "train", "--join", str(job / "run")) as joiner:
@@ -57,7 +57,7 @@ def test_a_worker_joins_a_running_job_and_another_is_taken_out_of_it(job, capfd)
 
 
 @pytest.mark.slow
-def test_those_that_joined_go_on_when_the_founders_are_stopped_and_write_the_end(job, capfd, monkeypatch):
+def test_joined_workers_finish_run_after_initial_workers_stop(job, capfd, monkeypatch):
     monkeypatch.setattr(run_directory, "_SAVE_TIMEOUT_S", 0.2)
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", LONG, f"run.dir={job}/run", "--workers", "1") as founders:
@@ -106,7 +106,7 @@ def refused(capsys, *arguments: str) -> str:
 
 
 @pytest.mark.slow
-def test_an_invalid_join_is_refused_in_one_line(job, capsys, announced):
+def test_an_invalid_join_is_rejected_with_one_line_message(job, capsys, announced):
     said = refused(capsys, "--join", "nowhere")
     assert said == "gosgd: --join: got nowhere, expected the run directory of a job that is running\n"
     assert "expected --join RUN_DIR alone" in refused(capsys, "own.yaml", "--join", "run")
@@ -133,7 +133,7 @@ def test_an_invalid_join_is_refused_in_one_line(job, capsys, announced):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exchange", ["{method: fully_sync}", "{method: none}", "{method: downpour}"])
-def test_methods_whose_workers_cannot_be_joined_say_so(capsys, announced, exchange):
+def test_join_is_rejected_for_non_elastic_methods(capsys, announced, exchange):
     announced(f"exchange={exchange}")
     said = refused(capsys, "--join", "run")
     assert said.startswith("gosgd: --join: got a job with exchange.method ")

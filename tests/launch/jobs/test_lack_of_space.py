@@ -1,4 +1,4 @@
-"""A job without room in shared memory or on its disk moves elsewhere, is refused at the start, or still saves."""
+"""Full shared memory or disk: the job falls back to another directory, fails early, or still saves its model."""
 
 import json
 import re
@@ -92,11 +92,11 @@ def test_weights_that_do_not_fit_into_dev_shm_go_to_the_temporary_directory(job,
     assert not list((job / "tmp").glob("*gosgd-*"))
 
 
-def test_the_advised_size_of_shared_memory_grows_with_the_need():
+def test_suggested_shm_size_scales_with_required_bytes():
     assert [enough_for(gibibytes << 30) for gibibytes in (1, 8, 100)] == ["2g", "12g", "150g"]
 
 
-def test_a_script_without_room_in_the_chosen_shared_memory_is_refused_before_its_first_step(job):
+def test_script_with_insufficient_shared_memory_is_rejected_before_first_step(job):
     (job / "train.py").write_text(SCRIPT.format(started=""))
     with disk(10_000) as folder:  # enough for the messages, but not for the published weights
         variables = environment() | {"GOSGD_SHM_DIR": str(folder)}
@@ -147,7 +147,7 @@ def run_and_fill(job, *options, trained=""):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["balanced_sync", "gosgd"])
-def test_a_script_succeeds_and_shows_its_deviations_although_its_summary_does_not_fit(job, method):
+def test_script_succeeds_and_prints_notices_when_summary_cannot_be_written(job, method):
     code, error = run_and_fill(job, "--exchange", f"method={method}")
     assert code == 0, error
     assert error.count("final/summary.json could not be written") == 1
@@ -173,7 +173,7 @@ if dist.get_rank() == 0:
 
 
 @pytest.mark.slow
-def test_a_script_that_prints_to_its_own_file_gets_the_error_of_a_full_disk(job):
+def test_full_disk_fails_script_that_prints_to_its_own_file(job):
     code, _ = run_and_fill(job, trained="os.dup2(os.open('/dev/full', os.O_WRONLY), 1)\nprint('result')")
     assert code == 1
     assert not (job / "model.pt").exists()
@@ -236,7 +236,7 @@ def test_a_job_whose_disk_has_filled_up_before_the_final_model_fails(job, exchan
     [(["train", "small.yaml", WIDE, "run.dir={}"], "run.dir"), (["run", "--run-dir", "{}", "train.py"], "--run-dir")],
     ids=["train", "run"],
 )
-def test_a_disk_without_room_for_the_model_is_refused_before_the_first_step(job, arguments, setting):
+def test_a_disk_without_room_for_the_model_is_rejected_before_the_first_step(job, arguments, setting):
     (job / "train.py").write_text(SCRIPT.format(started=""))
     with disk(500) as folder:
         code, error = run(job, [word.format(folder / "run") for word in arguments], environment())
@@ -263,7 +263,7 @@ def publish_twice_for_another_host(arguments):
     return 0
 
 
-def test_a_server_without_room_for_the_weights_of_another_host_goes_on(tmp_path):
+def test_weight_server_survives_full_shared_memory(tmp_path):
     with disk(500) as folder:
         code, error = run(tmp_path, [], environment() | {"GOSGD_SHM_DIR": str(folder)}, publish_twice_for_another_host)
     assert (code, error.count("cannot share its weights")) == (0, 1), error

@@ -45,7 +45,7 @@ with gosgd.attach(model, optimizer, rho=0.5):
         ({"images/cat/1.png": "a dog"}, "in --data;"),
     ],
 )
-def test_only_code_that_runs_and_data_that_is_read_are_compared(tmp_path, monkeypatch, capsys, changes, expected):
+def test_hosts_compare_only_code_and_data_files_in_use(tmp_path, monkeypatch, capsys, changes, expected):
     found = []
     for host, files in (("a", FILES), ("b", FILES | changes)):
         for name, text in files.items():
@@ -61,7 +61,7 @@ def test_only_code_that_runs_and_data_that_is_read_are_compared(tmp_path, monkey
 
 @pytest.mark.slow
 @needs_nixl
-def test_a_host_with_another_script_is_refused_unless_the_user_names_it(host, address):
+def test_joining_host_with_different_script_is_rejected_unless_passed_explicitly(host, address):
     a, b = host("a"), host("b")
     (a.folder / "train.py").write_text(SCRIPT)
     (b.folder / "train.py").write_text(SCRIPT.replace("relu", "tanh"))
@@ -78,7 +78,7 @@ def test_a_host_with_another_script_is_refused_unless_the_user_names_it(host, ad
 
 @pytest.mark.slow
 @needs_nixl
-def test_a_host_with_other_labels_is_warned(host, address):
+def test_joining_host_with_different_labels_logs_warning(host, address):
     a, b = host("a"), host("b")
     for one, name, shift in ((a, "rows.csv", 0), (b, "copy.csv", 1)):
         (one.folder / name).write_text("x,y\n" + "".join(f"{row / 7},{(row + shift) % 2}\n" for row in range(200)))

@@ -37,7 +37,7 @@ def train(job, *overrides):
     ],
     ids=" ".join,
 )
-def test_metrics_equal_those_of_plain_pytorch(job, overrides):
+def test_local_model_metrics_match_plain_pytorch(job, overrides):
     train(job, *overrides)
     check_summary(job / "run")
 

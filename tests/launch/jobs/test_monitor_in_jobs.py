@@ -63,7 +63,7 @@ def check_synchronous(run):
 
 @pytest.mark.in_ci("persyn", "gosgd", "balanced_sync")
 @pytest.mark.parametrize("method", METHODS)
-def test_every_method_keeps_the_evaluated_weights_and_stops_early(method):
+def test_every_method_saves_best_weights_and_stops_early(method):
     run = train(method, f"run.eval_at_start={method != 'balanced_sync'}")
     if method in SYNCHRONOUS:
         check_synchronous(run)
@@ -71,7 +71,7 @@ def test_every_method_keeps_the_evaluated_weights_and_stops_early(method):
 
 @pytest.mark.in_ci("downpour")
 @pytest.mark.parametrize("method", ["persyn", "balanced_sync", "gosgd", "async_diloco", "downpour"])
-def test_all_hosts_stop_early(job, method):
+def test_early_stopping_stops_all_hosts(job, method):
     if method not in ("persyn", "downpour") and why_no_nixl():
         pytest.skip(why_no_nixl())
     with contextlib.ExitStack() as stack:
@@ -86,7 +86,7 @@ def test_all_hosts_stop_early(job, method):
 
 @pytest.mark.in_ci("balanced_sync-1")
 @pytest.mark.parametrize(("method", "rank"), [("persyn", 1), ("balanced_sync", 1), ("balanced_sync", 0), ("gosgd", 0)])
-def test_a_worker_is_killed_during_an_evaluation(job, method, rank):
+def test_early_stopping_survives_worker_kill_during_evaluation(job, method, rank):
     run = train(method, f"task.kill=[{rank}, {50 if method in SYNCHRONOUS else 1}]", "run.checkpoint_every=20")
     assert (job / "killed").exists()
     if rank == 1:
@@ -95,13 +95,13 @@ def test_a_worker_is_killed_during_an_evaluation(job, method, rank):
 
 @pytest.mark.in_ci("model.*")
 @pytest.mark.parametrize("override", ["model.personal=true", "data.differs=true"])
-def test_one_worker_evaluates_if_models_or_data_differ(override):
+def test_evaluation_is_not_sharded_if_worker_models_or_data_differ(override):
     assert {line["test_rank"] for line in train("persyn", override).metrics} == {0}
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("method", ["persyn", "gosgd"])
-def test_sharded_workers(method):
+def test_early_stopping_works_with_sharded_workers(method):
     train(method, "train.shard=2")
 
 
@@ -157,7 +157,7 @@ def test_the_best_model_survives_a_kill_of_the_whole_job(job, method):
 @pytest.mark.in_ci("persyn-1-30-2")
 @pytest.mark.parametrize(("rank", "step", "seconds"), [(0, 30, 0), (1, 30, 2), (0, 60, 2), (1, 60, 0)])
 @pytest.mark.parametrize("method", ["persyn", "fully_sync", "easgd", "matrix", "balanced_sync"])
-def test_an_evaluation_that_is_due_at_a_stop_counts(job, method, rank, step, seconds):
+def test_evaluation_due_at_shutdown_counts_toward_early_stopping(job, method, rank, step, seconds):
     rank = "all" if method == "balanced_sync" else rank  # its other workers would continue
     stop = [f"task.stop=[{rank}, {step}, {seconds}]", "run.grace_s=10", "data.eval_batch_size=1"]
     main(["train", "job.yaml", f"exchange={METHODS[method]}", "run.dir=run", *stop])

@@ -20,7 +20,7 @@ def train(*arguments: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_replicated_worker_equals_one_process_also_if_it_resumes_with_another_size(job):
+def test_ddp_worker_matches_single_process_across_resume_with_new_group_size(job):
     given = ["--workers=1", "train.grad_accum_steps=2", "train.clip=0.5", "run.eval_every=5", "run.log_every=5"]
     given += ["regularizers=[{name: mean_square, weight: 0.01}]"]
     train(*given, "train.steps=20", "run.dir=one")
@@ -89,7 +89,7 @@ class Recorded(nn.Sequential):
 
 
 @pytest.mark.slow
-def test_constant_buffers_stay_and_a_resume_does_not_pickle_the_optimizer(job):
+def test_resume_keeps_constant_buffers_and_does_not_pickle_optimizer(job):
     (job / "own_models.py").write_text(MODELS)
     given = ["train", "own.yaml", "model.name=own_models:Constant", "optimizer={name: adam, lr: 0.01}", "--workers=1"]
     given += ["data.batch_size=12", "run.dir=run", "train.replicate=3"]
@@ -123,7 +123,7 @@ def test_replicated_workers_average_gradients_and_buffers_under_torchrun(job):
     ],
 )
 @pytest.mark.in_ci("*gosgd*")
-def test_the_processes_of_a_worker_compute_with_the_same_weights(job, exchange):
+def test_ddp_replicas_of_a_worker_have_identical_weights(job, exchange):
     (job / "own_models.py").write_text(MODELS)
     given = ["model.name=own_models:Recorded", f"exchange={exchange}", "regularizers=[{name: vcl}, {name: shade}]"]
     given += ["optimizer={name: adam, lr: 0.01, weight_decay: 0.01}", "train.steps=60", "train.stop=each"]
@@ -136,7 +136,7 @@ def test_the_processes_of_a_worker_compute_with_the_same_weights(job, exchange):
 
 
 @pytest.mark.slow
-def test_a_worker_that_loses_a_process_restarts_as_a_whole_and_rejoins(job):
+def test_worker_restarts_all_replicas_and_rejoins_after_one_is_killed(job):
     (job / "slowly").touch()
     run = job / "run"
     given = ["own.yaml", "train.replicate=2", "train.steps=200", "run.eval_every=20", "run.dir=run"]
@@ -158,7 +158,7 @@ def test_a_worker_that_loses_a_process_restarts_as_a_whole_and_rejoins(job):
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
-def test_hosts_with_groups_of_other_sizes_join(host, address):
+def test_hosts_with_different_replica_counts_can_join(host, address):
     a, b, c = host("a"), host("b"), host("c")
     a.begin(address, "--workers", "1", "train.steps=2000", "train.replicate=2")
     a.trains((0, 0))
@@ -189,7 +189,7 @@ def test_hosts_with_groups_of_other_sizes_join(host, address):
         (["exchange={method: balanced_sync}"], "needs one process per worker"),
     ],
 )
-def test_what_cannot_be_replicated_is_refused(job, capsys, given, reason):
+def test_settings_incompatible_with_replication_are_rejected(job, capsys, given, reason):
     assert main(["train", "small.yaml", "train.replicate=2", *given]) == 2
     assert reason in capsys.readouterr().err
     assert not (job / "runs").exists()

@@ -79,7 +79,7 @@ PREPARATIONS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("recipe", recipes())
 @pytest.mark.in_ci("digits", "gpt", "finetune")
-def test_a_recipe_is_resumed_by_its_own_command_line(recipe, capsys, request):
+def test_recipe_resumes_with_its_original_command_line(recipe, capsys, request):
     def train(steps):
         """Return the messages of one start."""
         words = [*command, f"train.steps={steps}"]
@@ -113,7 +113,7 @@ def test_a_recipe_is_resumed_by_its_own_command_line(recipe, capsys, request):
         ("8", "false", None),
     ],
 )
-def test_a_short_form_sets_only_the_keys_that_it_stands_for(started, resumed, expected, in_file):
+def test_lora_shorthand_on_resume_keeps_other_stored_options(started, resumed, expected, in_file):
     directory = RunDirectory("runs/finetune")
     directory.prepare(read("finetune", [f"model.lora={started}"]), workers=2)
     directory.release()
@@ -127,12 +127,12 @@ def test_a_short_form_sets_only_the_keys_that_it_stands_for(started, resumed, ex
 
 
 @pytest.mark.parametrize(("short", "rank"), [("true", 16), ("false", 16), ("8", 8)])
-def test_a_key_is_set_inside_a_short_form(short, rank):
+def test_nested_override_applies_to_lora_shorthand(short, rank):
     lora = read("finetune", [f"model.lora={short}", "model.lora.alpha=32"]).config.model.lora
     assert (lora.rank, lora.alpha) == (rank, 32.0)
 
 
-def test_a_resume_names_the_stored_settings_that_the_file_no_longer_has():
+def test_resume_warns_about_stored_settings_removed_from_config_file():
     text = (
         "{name: a, data: {name: digits}, model: {name: mlp}, optimizer: {name: sgd}, train: {steps: 1}, exchange: %s}"
     )

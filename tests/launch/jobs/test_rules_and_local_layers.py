@@ -77,7 +77,7 @@ def weights_of(run):
 
 
 @pytest.mark.slow
-def test_rule_and_local_layers_survive_a_kill_and_a_resume_bitwise(capfd):
+def test_update_rule_and_local_layers_are_bitwise_identical_after_kill_and_resume(capfd):
     train = ["train", "job.yaml", "exchange.rule=gosgd:Scaffold", "exchange.rule.global_lr=1.1"]
     train += ["train.precision=fp16", "train.clip=0.5", "simulate.step_time=0.1"]
     assert main([*train, "run.dir=whole"]) == 0
@@ -113,13 +113,13 @@ def test_a_restarted_gossip_worker_takes_its_local_layers_from_its_own_checkpoin
 
 
 @pytest.mark.slow
-def test_a_job_whose_calls_of_mix_disagree_ends_with_the_cause(capfd):
+def test_job_fails_if_workers_make_mismatched_mix_calls(capfd):
     assert main(["train", "job.yaml", "exchange.rule=personal:OnlyOneMixes", "run.eval_every=1"]) == 2
     assert "expected the same calls of mix" in capfd.readouterr().err
 
 
 @pytest.mark.nightly
-def test_train_takes_a_rule_and_a_graph_that_cannot_be_imported(job, monkeypatch):
+def test_train_accepts_non_importable_update_rule_and_topology(job, monkeypatch):
     monkeypatch.syspath_prepend(job)  # as for a script in that folder: `load_model` imports the model's class
 
     class Constant(gosgd.UpdateRule):
@@ -131,20 +131,20 @@ def test_train_takes_a_rule_and_a_graph_that_cannot_be_imported(job, monkeypatch
 
 
 @pytest.mark.slow
-def test_validation_does_not_call_the_schedule_of_a_rank_under_torchrun(job):
+def test_config_validation_does_not_call_stateful_schedule_under_torchrun(job):
     words = ["-m", "gosgd", "train", "job.yaml", "exchange.schedule=personal:counting"]
     with Command(job, ["--standalone", "--nproc-per-node", "2", *words], environment(), torchrun) as command:
         assert command.wait(300) == 0, command.output(1)
 
 
-def test_a_pattern_without_a_match_is_rejected_before_the_start(job, capsys):
+def test_unmatched_local_layer_pattern_is_rejected_before_training(job, capsys):
     assert main(["train", "job.yaml", "exchange.local=[classifier.*]"]) == 2
     assert "expected patterns such as head.*, body.*" in capsys.readouterr().err
     assert not (job / "run").exists()
 
 
 @pytest.mark.slow
-def test_a_warm_start_gives_each_worker_its_own_layers(capfd):
+def test_warm_start_loads_each_workers_local_layers(capfd):
     assert main(["train", "job.yaml", "run.dir=first", "data.partition.name=iid"]) == 0
     warm = ["job.yaml", "train.init_from=first", "data.partition.name=iid"]
     assert main(["train", *warm, "train.freeze=[head]", "exchange.trace=events"]) == 0

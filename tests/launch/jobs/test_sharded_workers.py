@@ -19,7 +19,7 @@ def train(*arguments: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_sharded_worker_equals_a_whole_one_also_if_it_resumes_with_other_shards(job):
+def test_sharded_worker_matches_unsharded_across_resume_with_new_shard_count(job):
     train("train.steps=20", "--workers=1", "run.dir=whole")
     train("train.steps=10", "--workers=1", "run.dir=parts", "train.shard=3")
     train("train.steps=20", "--workers=1", "run.dir=parts", "train.shard=2", "--resume=auto")
@@ -50,7 +50,7 @@ def net(shape, classes):
 
 
 @pytest.mark.slow
-def test_frozen_weights_and_the_central_variable_are_restored_with_other_shards(job):
+def test_frozen_and_central_weights_are_restored_with_different_shard_count(job):
     (job / "adapter.py").write_text(ADAPTER)
     given = ["train", "own.yaml", "model.name=adapter:net", "exchange={method: easgd, beta: 0.5, tau: 5}"]
     given += ["train.steps=23", "run.eval_every=0"]
@@ -88,7 +88,7 @@ class Net(nn.Module):
 
 
 @pytest.mark.slow
-def test_a_process_of_a_language_model_computes_its_part_of_a_batch_also_in_evaluations(job):
+def test_sharded_language_model_splits_training_and_evaluation_batches(job):
     (job / "language.py").write_text(LANGUAGE_MODEL)
     (job / "letters.txt").write_text("abcdefghij" * 100)
     given = ["data={name: text, path: letters.txt, context: 8, batch_size: 4, test_tokens: 64}"]
@@ -110,7 +110,7 @@ def test_sharded_workers_average_their_gradients_under_torchrun(job):
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_a_worker_that_loses_a_process_restarts_as_a_whole_and_rejoins(job):
+def test_worker_restarts_all_shards_and_rejoins_after_one_is_killed(job):
     (job / "slowly").touch()
     run = job / "run"
     given = ["own.yaml", "train.shard=2", "train.steps=200", "run.eval_every=20", "run.log_every=1", "run.dir=run"]
@@ -147,7 +147,7 @@ def test_a_worker_that_loses_a_process_restarts_as_a_whole_and_rejoins(job):
         ),
     ],
 )
-def test_what_cannot_be_sharded_is_refused(job, capsys, given, reason):
+def test_settings_incompatible_with_sharding_are_rejected(job, capsys, given, reason):
     assert main(["train", "small.yaml", "train.shard=2", *given]) == 2
     error = capsys.readouterr().err
     assert reason in error

@@ -60,7 +60,7 @@ class Breaks(nn.Linear):
 
 
 @pytest.mark.slow
-def test_a_job_for_the_cpu_leaves_cuda_alone(job):
+def test_cpu_job_does_not_initialize_cuda(job):
     (job / "sitecustomize.py").write_text(
         "import torch\n"
         "def touched(*arguments): raise AssertionError('CUDA was used')\n"
@@ -75,7 +75,7 @@ def test_a_job_for_the_cpu_leaves_cuda_alone(job):
 
 
 @pytest.mark.slow
-def test_a_worker_with_a_cuda_error_goes_on_with_messages_in_host_memory(job, capsys):
+def test_worker_restarts_with_host_memory_buffers_after_cuda_error(job, capsys):
     (job / "breaking.py").write_text(BREAKS)
     assert main(["train", "own.yaml", "model.name=breaking:Breaks", "train.steps=300", f"run.dir={job}/run"]) == 0
     said = re.search(
@@ -117,7 +117,7 @@ def test_a_job_that_does_not_fit_into_dev_shm_uses_the_temporary_directory(job):
         (1, 2, 2, ""),
     ],
 )
-def test_workers_that_do_not_fit_into_the_gpus_are_told_what_would(tmp_path, monkeypatch, workers, shard, gpus, advice):
+def test_gpu_memory_check_suggests_settings_that_fit(tmp_path, monkeypatch, workers, shard, gpus, advice):
     driver = tmp_path / "nvidia-smi"
     driver.write_text("#!/bin/sh\nprintf '%s\\n' 4096 24576\n")
     driver.chmod(0o755)
@@ -132,7 +132,7 @@ def test_workers_that_do_not_fit_into_the_gpus_are_told_what_would(tmp_path, mon
         check_gpu_memory(memory, workers, shard, gpus)
 
 
-def test_a_model_that_is_too_large_for_one_gpu_is_told_to_be_sharded(tmp_path, monkeypatch):
+def test_gpu_memory_check_suggests_sharding_for_oversized_model(tmp_path, monkeypatch):
     monkeypatch.setattr("gosgd.launch.jobs.memory_check._largest_gpu", lambda: 24 << 30)
     with pytest.raises(ValueError, match=r"they do not fit on .*, so use --workers 4 train\.shard=2$"):
         check_gpu_memory({"weights": 40 << 30}, 8, 1, 8)

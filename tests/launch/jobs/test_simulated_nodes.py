@@ -43,7 +43,7 @@ def job_file(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_prediction_equals_the_closed_form(case):
+def test_predicted_traffic_and_step_time_match_closed_form(case):
     workers, exchange, copies, seconds = CASES[case]
     run = load("job.yaml", [LINKS, *workers, f"exchange={exchange}"], RunConfig).config
     node_bytes, step_s, _ = predict(run, run.exchange, run.simulate, None)
@@ -86,7 +86,7 @@ MATRICES = {
 @pytest.mark.slow
 @pytest.mark.parametrize("case", MATRICES)
 @pytest.mark.in_ci("overlap", "rule")
-def test_a_replicated_matrix_job_equals_one_process_per_worker_across_a_kill(case, monkeypatch):
+def test_replicated_job_with_killed_process_matches_unreplicated_job(case, monkeypatch):
     settings = [*MATRICES[case], "simulate=null", "run.workers=2", "run.checkpoint_every=4", "optimizer.momentum=0.9"]
     train("plain", *settings)
     monkeypatch.setenv("FAULT", "SIGKILL")
@@ -95,7 +95,7 @@ def test_a_replicated_matrix_job_equals_one_process_per_worker_across_a_kill(cas
     torch.testing.assert_close(outcome("replicated")[0], outcome("plain")[0], rtol=0, atol=1e-6)
 
 
-def test_explain_compares_a_job_with_ddp_whose_buckets_overlap():
+def test_explain_models_bucket_overlap_in_ddp_baseline():
     run = load("job.yaml", [RESNET, "exchange={method: persyn, tau: 1}", "run.workers=32"], RunConfig).config
     cluster = cluster_view.figures_of(run, run.exchange, run.simulate, None)
     ring = 2 * 31 / 32 * 102e6
@@ -104,19 +104,19 @@ def test_explain_compares_a_job_with_ddp_whose_buckets_overlap():
     assert 0.11 < cluster["ddp"]["step_s"] < 0.12
 
 
-def test_explain_gives_no_time_without_a_bandwidth(capsys):
+def test_explain_omits_step_time_without_bandwidth(capsys):
     assert main(["explain", "job.yaml", "simulate=null", "exchange={method: none}", "--workers=4", "--hosts=2"]) == 0
     *_, ddp, note = capsys.readouterr().out.splitlines()
     assert ddp.split() == ["DDP", "1.54", "kB", "1", "-"]
     assert "--bandwidth" in note
 
 
-def test_gpus_in_workers_per_node_are_rejected_for_replicated_workers(capsys):
+def test_workers_per_node_given_as_gpu_count_is_rejected_with_replication(capsys):
     assert main(["validate", "job.yaml", LINKS, *REPLICATED, "simulate.workers_per_node=2"]) == 2
     assert "it counts workers, not GPUs" in capsys.readouterr().err
 
 
-def test_launch_names_remedies_that_bring_the_traffic_below_that_of_ddp(capsys):
+def test_launch_suggests_settings_that_reduce_traffic_below_ddp(capsys):
     def warnings(*overrides):
         exchange = "exchange={method: matrix, schedule: one_peer_exponential}"
         words = ["job.yaml", "simulate=null", exchange, *overrides, "--nodes=4", "--gpus-per-node=8"]

@@ -1,4 +1,4 @@
-"""Jobs with a central variable: placement of the server, and deaths of the server and workers."""
+"""Parameter-server jobs: server placement, and server and worker failures."""
 
 import os
 import re
@@ -43,7 +43,7 @@ def server_of(job) -> int:
     ["{method: easgd, tau: 5}", "{method: easgd, mode: async, tau: 5, order: before_gradient}"],
     ids=["easgd", "easgd_async"],
 )
-def test_two_workers_train_on_digits_with_a_central_variable(job, exchange):
+def test_two_workers_train_with_parameter_server(job, exchange):
     assert main(["train", "small.yaml", f"exchange={exchange}", in_step(50), f"run.dir={job}/run"]) == 0
     summary = summary_of(job)
     assert (summary["workers"], summary["steps"]) == (2, 60)
@@ -69,7 +69,7 @@ def test_the_server_starts_and_ends_with_a_job_under_torchrun(job):
 
 
 @pytest.mark.slow
-def test_a_killed_worker_is_restarted_alone_and_goes_on_from_the_central_variable(job, capsys):
+def test_killed_worker_restarts_alone_from_central_weights(job, capsys):
     def kill() -> None:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
         other, server = pid_of(job, 0), server_of(job)
@@ -92,7 +92,7 @@ def test_a_killed_worker_is_restarted_alone_and_goes_on_from_the_central_variabl
 
 
 @pytest.mark.slow
-def test_a_killed_server_is_restarted_and_nothing_is_lost_with_it(job, capsys):
+def test_killed_server_restarts_without_losing_progress(job, capsys):
     """The server is killed twice, the second time with a worker, which restarts before the server."""
 
     def kill() -> None:
@@ -131,7 +131,7 @@ def test_a_killed_server_is_restarted_and_nothing_is_lost_with_it(job, capsys):
 
 
 @pytest.mark.slow
-def test_a_job_whose_server_is_killed_ends_at_once_with_one_clear_line_if_it_is_to(job, capsys):
+def test_killed_server_fails_job_when_server_loss_is_set_to_stop(job, capsys):
     def kill() -> None:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
         os.kill(server_of(job), signal.SIGKILL)
@@ -152,7 +152,7 @@ def test_a_job_whose_server_is_killed_ends_at_once_with_one_clear_line_if_it_is_
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_all_and_the_run_can_be_resumed(job, capsys):
+def test_ctrl_c_stops_all_processes_and_run_is_resumable(job, capsys):
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", DOWNPOUR, *SLOW, f"run.dir={job}/run") as process:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
@@ -174,7 +174,7 @@ def test_ctrl_c_ends_all_and_the_run_can_be_resumed(job, capsys):
 
 
 @pytest.mark.slow
-def test_the_last_snapshot_is_written_however_long_it_takes(job, monkeypatch):
+def test_supervisor_waits_for_slow_final_server_snapshot(job, monkeypatch):
     write = snapshots.write
 
     def slowly(*arguments) -> None:
@@ -196,7 +196,7 @@ def test_the_last_snapshot_is_written_however_long_it_takes(job, monkeypatch):
         ("{method: easgd, mode: async, alpha: 1}", r"exchange: got alpha=1 for 1 workers, .*would diverge"),
     ],
 )
-def test_bad_options_are_named_by_file_and_line(job, capsys, exchange, expected):
+def test_invalid_options_are_reported_with_file_and_line(job, capsys, exchange, expected):
     (job / "bad.yaml").write_text(CONFIG.replace("{method: gosgd, rho: 0.5}", exchange))
     assert main(["train", "bad.yaml"]) == 2
     out, err = capsys.readouterr()
@@ -207,11 +207,11 @@ def test_bad_options_are_named_by_file_and_line(job, capsys, exchange, expected)
 
 
 @pytest.mark.parametrize(("recipe", "place"), [("digits_downpour", "process"), ("digits_easgd", None)])
-def test_configurations_of_earlier_versions_name_the_place_of_the_central_variable(recipe, place):
+def test_legacy_exchange_server_option_is_accepted(recipe, place):
     assert load(recipe, [f"exchange.server={place or 'null'}"], RunConfig).config.exchange.server == place
 
 
-def test_a_dry_run_counts_the_buffers_and_the_memory_of_the_central_variable(job, capsys):
+def test_dry_run_memory_estimate_includes_buffers_and_central_weights(job, capsys):
     def said(*words: str) -> int:
         assert main(["train", "small.yaml", "--dry-run", *words]) == 0
         return int(re.search(r"([\d,]+) bytes of shared memory", capsys.readouterr().out)[1].replace(",", ""))

@@ -1,4 +1,4 @@
-"""`gosgd train` with shards of unequal size: in groups of processes, on two hosts, after a kill, and in a replay."""
+"""`gosgd train` with unequal data shards: multi-process workers, two hosts, worker failure and replay."""
 
 import json
 
@@ -75,7 +75,7 @@ def check_shards(run):
 
 
 @pytest.mark.nightly
-def test_groups_and_a_kill_do_not_change_the_result(job):
+def test_result_is_unchanged_by_multi_process_workers_or_worker_kill(job):
     output_of(job, "train", "job.yaml")
     expected = check_shards(job / "run")
     for group in ("replicate", "shard"):
@@ -88,7 +88,7 @@ def test_groups_and_a_kill_do_not_change_the_result(job):
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("exchange", [GOSSIP, "exchange={method: async_diloco}"])
-def test_the_steps_of_a_killed_worker_count_for_its_shard(job, exchange):
+def test_per_shard_step_fractions_include_steps_of_killed_worker(job, exchange):
     (job / "kill").touch()
     assert "SIGKILL" in output_of(job, "train", "job.yaml", exchange, "train={epochs: 200}", "run.eval_every=0")
     total = json.loads((job / "run" / "final" / "summary.json").read_text())["steps_total"]
@@ -96,12 +96,12 @@ def test_the_steps_of_a_killed_worker_count_for_its_shard(job, exchange):
     assert lines(job / "run" / "metrics.jsonl")[-1]["step_shares"] == [of_first / total, (total - of_first) / total]
 
 
-def test_the_example_is_a_valid_sweep(job):
+def test_example_sweep_passes_dry_run(job):
     example = ROOT / "examples" / "shards.yaml"
     assert "one_peer_exponential" in output_of(job, "sweep", str(example), "data.name=digits", "seed=0", "--dry-run")
 
 
-def test_a_replay_repeats_the_steps_on_each_workers_own_data(job):
+def test_replay_uses_each_workers_data_shard(job):
     assert "share of steps" in output_of(job, "train", "job.yaml", GOSSIP, "exchange.trace=events")
     assert "replayed 60 update" in output_of(job, "replay", "run")
 
@@ -116,7 +116,7 @@ def test_a_replay_repeats_the_steps_on_each_workers_own_data(job):
         pytest.param("exchange={method: downpour}", marks=pytest.mark.nightly),
     ],
 )
-def test_workers_on_two_hosts_compare_their_shards(job, exchange):
+def test_partitioned_data_job_completes_on_two_hosts(job, exchange):
     cluster = Cluster(job, 2)
     try:
         cluster.start_all("job.yaml", exchange)

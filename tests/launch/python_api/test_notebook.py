@@ -40,7 +40,7 @@ def kernel(job, monkeypatch):
         pytest.param("", ["3", "3", "3"], id="unchanged", marks=pytest.mark.nightly),
     ],
 )
-def test_the_example_goes_from_a_matrix_to_a_comparison_and_a_prediction(job, kernel, parameters, counts):
+def test_example_notebook_runs_end_to_end(job, kernel, parameters, counts):
     printed = []
     for cell in nbformat.read(ROOT / "examples/own_matrix.ipynb", 4).cells:
         if cell.cell_type == "code":
@@ -59,7 +59,7 @@ def test_the_example_goes_from_a_matrix_to_a_comparison_and_a_prediction(job, ke
     assert float(groups[-1]["sent_bytes_per_worker_mean"]) == pytest.approx(300 / 5 * weights, rel=0.01)
 
 
-def test_an_interrupt_saves_the_run_and_leaves_only_the_kernel(job, kernel):
+def test_kernel_interrupt_saves_run_and_stops_all_workers(job, kernel):
     pid = int(kernel("import os, gosgd\nprint(os.getpid())"))
 
     def interrupt():

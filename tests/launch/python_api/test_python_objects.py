@@ -1,4 +1,4 @@
-"""Functions, classes and arrays in a configuration become names that workers resolve and that a run keeps."""
+"""Functions, classes and arrays in a config are serialized for the workers and stored with the run."""
 
 import json
 import shutil
@@ -57,7 +57,7 @@ def run_cell(source, file="<cell 1>"):
     return variables
 
 
-def test_a_definition_has_the_same_digest_in_another_cell_and_after_its_use():
+def test_class_digest_is_stable_across_notebook_cells_and_calls():
     again = run_cell(f"\n# a comment\n{CELL}", "<cell 2>")
     again["Options"].of(weight=1.0)
     assert digest(again["Penalty"]) == digest(run_cell(CELL)["Penalty"])
@@ -65,7 +65,7 @@ def test_a_definition_has_the_same_digest_in_another_cell_and_after_its_use():
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_a_definition_has_the_same_digest_in_another_process():
+def test_object_digest_is_stable_across_processes():
     program = f"{CELL}\nfrom gosgd.launch.python_api.object_store import digest\nprint(digest(Penalty))"
     first, second = (
         subprocess.check_output([sys.executable, "-c", program], env=environment() | {"PYTHONHASHSEED": seed})
@@ -75,11 +75,11 @@ def test_a_definition_has_the_same_digest_in_another_process():
 
 
 @pytest.mark.parametrize("change", [("= 3", "= 4"), ("+ 1", "- 1"), ("2.0]", "2.5]"), ("1.5", "2.5"), ('"d"', '"e"')])
-def test_the_digest_changes_with_all_that_the_definition_uses(change):
+def test_class_digest_changes_when_a_dependency_changes(change):
     assert digest(run_cell(CELL.replace(*change))["Penalty"]) != digest(run_cell(CELL)["Penalty"])
 
 
-def test_a_stored_class_keeps_its_variables_and_leaves_the_class_of_the_notebook_alone(store):
+def test_unpickled_class_keeps_its_globals_without_modifying_notebook_class(store):
     cell = run_cell(CELL)
     loaded = import_object(store.path_of(cell["Penalty"]))
     cell["WIDTH"] = 10
@@ -87,7 +87,7 @@ def test_a_stored_class_keeps_its_variables_and_leaves_the_class_of_the_notebook
     assert loaded.Options.of(weight=1.0).power == 1.5
 
 
-def test_python_values_become_those_of_yaml(store):
+def test_python_objects_are_converted_to_yaml_config_values(store):
     overrides = {
         "optimizer": {"name": torch.optim.Adam, "lr": np.float64(1e-5), "betas": (0.5, 0.9)},
         "seed": np.int64(3),
@@ -101,7 +101,7 @@ def test_python_values_become_those_of_yaml(store):
     assert import_object(run.exchange.schedule).tolist() == np.eye(4).tolist()
 
 
-def test_a_text_can_name_a_function_of_the_main_module(store, monkeypatch):
+def test_string_override_can_reference_function_in_main_module(store, monkeypatch):
     monkeypatch.setattr(sys.modules["__main__"], "helper", run_cell(CELL)["helper"], raising=False)
     (text,) = plain_overrides(["exchange.schedule=__main__:helper"], store)
     assert text.startswith("exchange.schedule=gosgd.objects:helper_")
@@ -117,12 +117,12 @@ def test_a_text_can_name_a_function_of_the_main_module(store, monkeypatch):
         ({"regularizers": torch.nn.GELU}, "expected a list"),
     ],
 )
-def test_what_cannot_reach_the_workers_is_refused_with_its_key(store, config, said):
+def test_unserializable_value_is_rejected_with_its_config_key(store, config, said):
     with pytest.raises(ValueError, match=said):
         plain(config, "", store)
 
 
-def test_a_run_keeps_its_objects_and_names_a_file_that_cannot_be_loaded(store, tmp_path):
+def test_run_stores_pickled_objects_and_reports_unloadable_files(store, tmp_path):
     directory = RunDirectory(tmp_path / "run")
     directory.prepare(load("digits", plain_overrides({"model": lambda: 5}, store), RunConfig), workers=1)
     directory.release()

@@ -46,14 +46,14 @@ def script(job):
         ({"overrides": [("seed", 1)]}, "expected KEY=VALUE strings"),
     ],
 )
-def test_arguments_of_a_wrong_type_are_refused(job, arguments, said):
+def test_arguments_of_a_wrong_type_are_rejected(job, arguments, said):
     with pytest.raises(ValueError, match=said):
         gosgd.train(**{"config": "digits"} | arguments)
 
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_a_function_of_a_script_trains_as_one_of_a_module_and_the_command_line_resumes_it(job, script):
+def test_function_defined_in_script_matches_imported_one_and_resumes_from_cli(job, script):
     (job / "schedules.py").write_text(SCHEDULE)
     call = "gosgd.train('small.yaml', {'exchange': {'method': 'matrix', 'schedule': uneven}})"
     assert script(SCHEDULE + call).wait() == 0
@@ -67,7 +67,7 @@ def test_a_function_of_a_script_trains_as_one_of_a_module_and_the_command_line_r
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_a_model_and_data_of_the_caller_train_and_a_finished_run_is_not_taken_for_another(job):
+def test_train_accepts_python_model_and_data_and_rejects_changed_finished_run(job):
     points = torch.randn(64, 4)
     samples = torch.utils.data.TensorDataset(points, (points.sum(1) > 0).long())
     model = torch.nn.Linear(4, 2)
@@ -82,7 +82,7 @@ def test_a_model_and_data_of_the_caller_train_and_a_finished_run_is_not_taken_fo
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_mistakes_and_failures_are_exceptions(job):
+def test_invalid_config_and_worker_failure_raise_exceptions(job):
     with pytest.raises(ValueError, match=r"^config: seed"):
         gosgd.train(yaml.safe_load(CONFIG) | {"seed": -1})
     with pytest.raises(gosgd.RunFailedError, match="failed with exit code 7"):
@@ -95,7 +95,7 @@ def test_mistakes_and_failures_are_exceptions(job):
 @pytest.mark.slow
 @pytest.mark.nightly
 @pytest.mark.parametrize("end", ["interrupt at the start", "interrupts of stuck workers", "kill"])
-def test_nothing_is_left_when_the_script_ends_early(job, script, end):
+def test_early_script_exit_leaves_no_shared_memory_or_temp_files(job, script, end):
     process = script("gosgd.train('own.yaml', ['train.steps=10000000', 'run.grace_s=1000'])")
     if end == "interrupt at the start":
         until(lambda: len(processes(job)) > 2)

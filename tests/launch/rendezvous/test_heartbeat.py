@@ -30,7 +30,7 @@ def test_a_busy_rank_is_awaited_beyond_the_timeout(hosts, monkeypatch, capsys):
     assert capsys.readouterr().err.count("waiting for worker 0's host") == 1
 
 
-def test_a_rank_whose_heartbeat_has_stopped_is_given_up(hosts, monkeypatch):
+def test_waiting_for_rank_times_out_when_its_heartbeat_stops(hosts, monkeypatch):
     monkeypatch.setattr(heartbeat, "PATIENCE_S", 0.2)
     with heartbeat.heartbeat(hosts, 0):
         hosts.get("heartbeat/0", 60)

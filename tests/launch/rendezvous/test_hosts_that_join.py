@@ -26,7 +26,7 @@ pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_network()), reason=why_no_network())
-def test_a_job_ends_on_the_hosts_that_have_joined_although_its_first_host_is_killed(host):
+def test_joined_hosts_finish_job_after_first_host_is_killed(host):
     with network(4) as net:
         a, b, c, small = (host(name, namespace) for name, namespace in zip("abcs", net.names, strict=True))
         address = f"{net.addresses[3]}:29400"
@@ -81,7 +81,7 @@ def test_a_job_ends_on_the_hosts_that_have_joined_although_its_first_host_is_kil
 
 
 @pytest.mark.slow
-def test_the_first_host_returns_with_its_command_and_any_host_resumes_the_run(host, address):
+def test_first_host_can_rejoin_and_any_host_can_resume_run(host, address):
     a, b = host("a"), host("b")
     command = ["--workers", "1", "train.steps=1000000", "--resume", "auto"]
     a.begin(address, *command)
@@ -109,7 +109,7 @@ def with_short_lease(arguments):
 
 
 @pytest.mark.slow
-def test_a_host_whose_rank_was_given_away_while_it_was_silent_joins_again(host, address):
+def test_unresponsive_host_rejoins_after_its_rank_is_reassigned(host, address):
     a, b, c = host("a"), host("b"), host("c")
     a.program = with_short_lease
     a.begin(address, "--workers", "1", "train.steps=1000000")
@@ -130,7 +130,7 @@ def test_a_host_whose_rank_was_given_away_while_it_was_silent_joins_again(host, 
 
 
 @pytest.mark.slow
-def test_a_host_that_does_not_fit_ends_with_one_line_and_the_job_goes_on(host, address, monkeypatch, capsys):
+def test_incompatible_host_is_rejected_and_job_continues(host, address, monkeypatch, capsys):
     a, b = host("a"), host("b")
     a.begin(address, "--workers", "1", "train.steps=1000000", "run.max_workers=2")
     a.trains((0, 0))
@@ -178,14 +178,14 @@ def test_a_host_that_does_not_fit_ends_with_one_line_and_the_job_goes_on(host, a
         (["--join", "{address}", "--listen", "{address}"], "got --listen with --join"),
     ],
 )
-def test_wrong_addresses_and_options_are_refused(job, address, monkeypatch, capsys, arguments, said):
+def test_wrong_addresses_and_options_are_rejected(job, address, monkeypatch, capsys, arguments, said):
     monkeypatch.setenv("GOSGD_SECRET", SECRET)
     assert in_this_process(["train", *(word.format(address=address) for word in arguments)]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert said in line
 
 
-def test_a_port_that_is_in_use_is_not_served(capsys):
+def test_serve_rejects_port_in_use(capsys):
     with socket.create_server(("127.0.0.1", 0)) as other:
         assert in_this_process(["serve", f"127.0.0.1:{other.getsockname()[1]}"]) == 2
     assert "whose port is in use" in capsys.readouterr().err

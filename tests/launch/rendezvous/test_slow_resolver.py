@@ -1,4 +1,4 @@
-"""torch's store looks up the names of numeric addresses, which takes long with some resolvers."""
+"""torch's store does reverse DNS lookups, which are slow with some resolvers."""
 
 import socket
 import subprocess
@@ -41,7 +41,7 @@ def use_a_store(arguments):
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_none()), reason=why_none())
-def test_a_store_is_reached_although_the_resolver_is_slow(tmp_path):
+def test_store_connects_despite_slow_dns_resolver(tmp_path):
     with network(1) as net:
         program = partial(inside, net.names[0], use_a_store)
         with Command(tmp_path, [net.addresses[0]], environment(), program) as process:

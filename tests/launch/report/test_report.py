@@ -77,7 +77,7 @@ class Page(HTMLParser):
         self.text.append(data)
 
 
-def test_one_run_becomes_a_page_of_its_own_with_pictures_beside_it(finished, capsys, monkeypatch):
+def test_report_writes_self_contained_html_and_png_plots(finished, capsys, monkeypatch):
     run, _ = finished
     monkeypatch.setenv("MPLBACKEND", "module://matplotlib_inline.backend_inline")  # as in a notebook
     assert main(["report", str(run)]) == 0
@@ -103,7 +103,7 @@ def test_one_run_becomes_a_page_of_its_own_with_pictures_beside_it(finished, cap
 
 
 @pytest.mark.slow
-def test_several_runs_are_compared_key_by_key_and_faults_are_shown(finished, tmp_path):
+def test_multi_run_report_shows_config_differences_and_worker_failures(finished, tmp_path):
     assert report([*map(str, finished), "--out", str(tmp_path / "both.html")]) == 0
     page = Page((tmp_path / "both.html").read_text())
     said = " ".join(page.text)
@@ -113,13 +113,13 @@ def test_several_runs_are_compared_key_by_key_and_faults_are_shown(finished, tmp
     assert (tmp_path / "both-faults.png").exists()
 
 
-def test_only_keys_that_differ_are_listed(finished):
+def test_only_differing_config_keys_are_listed(finished):
     assert differing_keys(read_all(finished)) == ["data.batch_size", "exchange.method"]
     assert flatten({"a": {"b": 1}, "c": [{"name": "x"}], "d": [1, 2]}) == {"a.b": 1, "c.0.name": "x", "d": [1, 2]}
 
 
 @pytest.mark.slow
-def test_a_run_that_has_not_ended_is_reported_with_what_is_there(finished, tmp_path):
+def test_unfinished_run_gets_partial_report(finished, tmp_path):
     going = tmp_path / "going"
     shutil.copytree(finished[0], going, ignore=shutil.ignore_patterns("final", "report*", "metrics.jsonl"))
     told = read_lines(finished[0] / "workers/0/metrics.jsonl")[:1]
@@ -128,14 +128,14 @@ def test_a_run_that_has_not_ended_is_reported_with_what_is_there(finished, tmp_p
     assert "going (not ended)" in (going / "report.html").read_text()
 
 
-def test_results_of_an_earlier_job_are_not_those_of_the_job_that_continues_the_run(finished, tmp_path):
+def test_resumed_run_is_shown_as_unfinished_despite_earlier_summary(finished, tmp_path):
     shutil.copytree(finished[0], tmp_path / "longer", ignore=shutil.ignore_patterns("report*"))
     assert "(not ended)" not in render(read_all([tmp_path / "longer"]), [])
     RunDirectory(tmp_path / "longer").add_to_environment(job=1)
     assert "longer (not ended)" in render(read_all([tmp_path / "longer"]), [])
 
 
-def test_a_worker_that_died_before_its_first_line_is_in_the_plot_of_faults(finished, tmp_path):
+def test_fault_plot_includes_worker_that_failed_before_logging_metrics(finished, tmp_path):
     from gosgd.launch.report import charts
 
     shutil.copytree(finished[1], tmp_path / "early")
@@ -147,7 +147,7 @@ def test_a_worker_that_died_before_its_first_line_is_in_the_plot_of_faults(finis
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["report.html", "report-mass.png"])
 @pytest.mark.in_ci("report-mass.png")
-def test_links_in_the_run_of_another_user_are_not_followed(finished, tmp_path, capsys, name):
+def test_report_does_not_write_through_symlinks(finished, tmp_path, capsys, name):
     shutil.copytree(finished[0], tmp_path / "theirs", ignore=shutil.ignore_patterns("report*"))
     (tmp_path / "mine").write_text("mine")
     (tmp_path / "theirs" / name).symlink_to(tmp_path / "mine")
@@ -157,7 +157,7 @@ def test_links_in_the_run_of_another_user_are_not_followed(finished, tmp_path, c
 
 
 @pytest.mark.slow
-def test_a_run_of_one_line_a_worker_shows_it_as_a_point(finished, tmp_path):
+def test_single_metrics_record_is_plotted_as_visible_point(finished, tmp_path):
     pyplot = pytest.importorskip("matplotlib.pyplot")
     from gosgd.launch.report.charts import pictures
 
@@ -178,7 +178,7 @@ def test_a_run_of_one_line_a_worker_shows_it_as_a_point(finished, tmp_path):
         (["{run}", "--out", "{empty}/no/page.html"], "whose folder does not exist"),
     ],
 )
-def test_mistakes_are_told_in_a_line(finished, tmp_path, capsys, arguments, said):
+def test_invalid_arguments_print_one_line_error(finished, tmp_path, capsys, arguments, said):
     given = [word.format(run=finished[0], empty=tmp_path) for word in arguments]
     assert report([*given]) == 2
     error = capsys.readouterr().err
@@ -187,7 +187,7 @@ def test_mistakes_are_told_in_a_line(finished, tmp_path, capsys, arguments, said
 
 
 @pytest.mark.slow
-def test_the_page_is_drawn_by_a_browser(finished, tmp_path):
+def test_report_renders_in_browser(finished, tmp_path):
     from matplotlib import image
 
     page = tmp_path / "page.html"
@@ -203,7 +203,7 @@ def test_the_page_is_drawn_by_a_browser(finished, tmp_path):
     assert coloured > 2000, "curves are visible"
 
 
-def test_lines_are_read_in_the_order_of_time_and_damaged_ones_left_out(tmp_path):
+def test_read_lines_sorts_by_time_and_skips_corrupt_records(tmp_path):
     now = time.time()
     path = tmp_path / "metrics.jsonl"
     path.write_text(f'{{"time": {now}, "step": 2}}\n[1]\n{{"step": 3}}\n{{"time": {now - 1}, "step": 1}}\n{{"time"')
@@ -212,7 +212,7 @@ def test_lines_are_read_in_the_order_of_time_and_damaged_ones_left_out(tmp_path)
 
 
 @pytest.mark.slow
-def test_a_run_that_diverged_before_its_first_line_is_reported(finished, tmp_path):
+def test_report_handles_run_that_diverged_before_logging_metrics(finished, tmp_path):
     shutil.copytree(finished[0], tmp_path / "diverged", ignore=shutil.ignore_patterns("report*"))
     for path in (tmp_path / "diverged/workers").glob("*/metrics.jsonl"):
         found = [{**line, "loss": None, "accuracy": None} for line in read_lines(path)]
@@ -222,7 +222,7 @@ def test_a_run_that_diverged_before_its_first_line_is_reported(finished, tmp_pat
 
 
 @pytest.mark.slow
-def test_the_split_of_a_batch_is_drawn_with_a_worker_that_has_no_samples(job):
+def test_batch_split_plot_includes_worker_without_samples(job):
     pytest.importorskip("matplotlib")
     from gosgd.launch.report import charts
 

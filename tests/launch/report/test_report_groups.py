@@ -1,4 +1,4 @@
-"""A report groups runs by their configuration, and its tables and bands have the numbers of the runs' files."""
+"""Reports group runs by config, and their tables and error bands match the logged metrics."""
 
 import csv
 import json
@@ -79,7 +79,7 @@ def figures(name, folder):
         ([{}, {}], ["first run"], ["0-0", "1-0"]),
     ],
 )
-def test_groups_are_named_by_the_keys_that_differ(tmp_path, configs, keys, labels):
+def test_groups_are_labeled_by_differing_config_keys(tmp_path, configs, keys, labels):
     for number, config in enumerate(configs):
         for seed in (0, 1):
             write_run(tmp_path / f"{number}-{seed}", seed=seed, **config)
@@ -89,7 +89,7 @@ def test_groups_are_named_by_the_keys_that_differ(tmp_path, configs, keys, label
     assert all([run.config["seed"] for run in group.runs] == [0, 1] for group in groups)
 
 
-def test_the_mean_leaves_out_runs_without_a_result_and_says_so(tmp_path):
+def test_group_mean_excludes_and_counts_runs_without_results(tmp_path):
     losses = [0.3, 0.5, 1.0]
     for seed, loss in enumerate(losses):
         write_run(tmp_path / f"a{seed}", loss, seed=seed)
@@ -104,7 +104,7 @@ def test_the_mean_leaves_out_runs_without_a_result_and_says_so(tmp_path):
     assert len(groups[0].plotted) == 3
 
 
-def test_a_band_ends_at_the_final_results_of_runs_whose_last_steps_differ(tmp_path):
+def test_mean_curve_ends_at_final_results_when_run_lengths_differ(tmp_path):
     write_run(tmp_path / "a", 1.0)
     write_run(tmp_path / "b", 3.0, steps=(10, 20, 32), times=(1, 4, 7), seed=1)
     mean, deviation = band_of([evaluation_curve(run, "test_loss") for run in read_all([tmp_path])], are_complete=True)
@@ -113,7 +113,7 @@ def test_a_band_ends_at_the_final_results_of_runs_whose_last_steps_differ(tmp_pa
 
 
 @pytest.mark.parametrize(("event", "seconds"), [("leave", 3), ("restart_all", 500)])
-def test_the_time_between_two_jobs_counts_only_if_it_is_that_of_a_restart(tmp_path, event, seconds):
+def test_elapsed_time_includes_gap_between_jobs_only_for_restarts(tmp_path, event, seconds):
     write_run(tmp_path, times=(1, 2, 500), summary={"job": 1, "seconds": 1.0})
     write_lines(tmp_path / "events.jsonl", [{"time": 1002.5, "event": event, "worker": 0}])
     (run,) = read_all([tmp_path])
@@ -121,7 +121,7 @@ def test_the_time_between_two_jobs_counts_only_if_it_is_that_of_a_restart(tmp_pa
     assert tables.results(run)["seconds_of_all_jobs"] == seconds
 
 
-def test_bytes_are_unknown_if_an_earlier_release_began_the_run(tmp_path):
+def test_sent_bytes_are_unknown_for_legacy_run(tmp_path):
     write_run(tmp_path)
     path = tmp_path / "workers/0/metrics.jsonl"
     path.write_text(path.read_text().replace('"new_sent_bytes": 100, ', "", 1))
@@ -130,7 +130,7 @@ def test_bytes_are_unknown_if_an_earlier_release_began_the_run(tmp_path):
     assert np.isnan(evaluation_curve(run, "test_loss").sent_bytes).all()
 
 
-def test_text_of_users_stays_text(tmp_path):
+def test_user_strings_are_escaped_in_csv_and_html(tmp_path):
     write_run(tmp_path / "=1+1", -2.0, data={"path": "@SUM(1,2)"}, summary={"+own": 1})
     write_run(tmp_path / "größer", data={"path": '<script>"'})
     runs = read_all([tmp_path])
@@ -156,7 +156,7 @@ def test_a_sweep_has_rows_for_runs_that_never_started_and_needs_no_matplotlib(tm
     assert "matplotlib is not installed" in (tmp_path / "report.html").read_text()
 
 
-def test_the_terminal_names_the_best_mean_and_not_a_lucky_seed(tmp_path):
+def test_terminal_summary_ranks_by_mean_over_seeds(tmp_path):
     write_run(tmp_path / "a", loss=0.5, seed=0, summary={"accuracy": 0.7})
     write_run(tmp_path / "b", loss=0.6, seed=1, summary={"accuracy": 0.9})
     write_run(tmp_path / "c", loss=0.1, seed=2, summary={"accuracy": 1.0, "interrupted": True})
@@ -166,7 +166,7 @@ def test_the_terminal_names_the_best_mean_and_not_a_lucky_seed(tmp_path):
     assert loss.startswith("lowest mean test loss: gosgd (0.5500, consensus model, 2 of 3 runs)")
 
 
-def test_tables_and_axes_name_the_model_and_the_split(tmp_path):
+def test_table_and_axis_labels_include_model_and_data_split(tmp_path):
     for seed in (0, 1):
         write_run(tmp_path / str(seed), seed=seed, data={"held_out": "validation"})
     row = dict(zip(*tables.group_rows(group_runs(read_all([tmp_path]))), strict=True))
@@ -180,7 +180,7 @@ def test_tables_and_axes_name_the_model_and_the_split(tmp_path):
     assert "(validation)" in text and "(test)" in text and "lowest" not in text
 
 
-def test_local_models_are_pooled_only_if_all_workers_have_evaluated(tmp_path):
+def test_local_metrics_are_averaged_only_if_all_workers_have_evaluated(tmp_path):
     write_run(tmp_path / "a")
     for rank, steps in enumerate([(10, 20, 30), (20, 30)]):
         own = {"seconds": 1.0, "new_sent_bytes": 100, "eval_count": 1 + 2 * rank, "test_loss": 4.0 * rank}
@@ -207,7 +207,7 @@ def test_the_latex_table_escapes_names(tmp_path):
 
 
 @pytest.mark.slow
-def test_each_comparison_is_a_pdf_of_column_width(tmp_path):
+def test_comparison_plots_are_saved_as_column_width_pdfs(tmp_path):
     pytest.importorskip("matplotlib")
     for seed in (0, 1):
         write_run(tmp_path / str(seed), seed=seed)
@@ -217,12 +217,12 @@ def test_each_comparison_is_a_pdf_of_column_width(tmp_path):
     assert len(read_all(list(tmp_path.iterdir()))) == 2
 
 
-def test_no_colour_repeats():
+def test_plot_colors_are_unique():
     assert len(set(map(color_of, range(300)))) == 300
 
 
 @pytest.mark.slow
-def test_legends_name_the_right_curves_and_cover_none(tmp_path):
+def test_legends_match_curve_colors_and_do_not_overlap_axes(tmp_path):
     errors = {f"_run{number}": float(number**3) for number in range(12)}
     for name, error in errors.items():
         write_run(tmp_path / name, error=error)
@@ -242,7 +242,7 @@ def test_legends_name_the_right_curves_and_cover_none(tmp_path):
 
 
 @pytest.mark.slow
-def test_shards_are_shown_with_their_classes_shares_and_own_models(tmp_path):
+def test_shard_plots_show_class_counts_step_fractions_and_local_metrics(tmp_path):
     write_run(tmp_path)
     shards = [{"samples": 10, "classes": [9, 1, 0]}, {"samples": 30, "classes": [0, 5, 25]}]
     write_lines(tmp_path / "shards.json", [{"class_names": ["cat", "dog", "$^$"], "shards": shards}])
@@ -256,7 +256,7 @@ def test_shards_are_shown_with_their_classes_shares_and_own_models(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_diverged_run_does_not_flatten_the_curves_of_finished_ones(tmp_path):
+def test_diverged_run_does_not_set_y_limits_when_other_runs_finished(tmp_path):
     write_run(tmp_path / "diverged", 1e30, summary={"diverged": True})
     assert figures("training", tmp_path)[0].axes[0].get_ylim()[1] > 1e30
     write_run(tmp_path / "finished")
@@ -265,7 +265,7 @@ def test_a_diverged_run_does_not_flatten_the_curves_of_finished_ones(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("after", "drawn"), [(0.0, [0.5]), (0.2, [0.5, 0.2])])
-def test_the_error_that_an_exchange_leaves_has_its_own_panels(tmp_path, after, drawn):
+def test_post_exchange_consensus_error_is_plotted_in_separate_panels(tmp_path, after, drawn):
     write_run(tmp_path)
     line = {"step": 10, "time": 1001, "consensus_error": 0.5, "consensus_error_after_exchange": after}
     write_lines(tmp_path / "metrics.jsonl", [line])

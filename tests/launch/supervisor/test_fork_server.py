@@ -113,7 +113,7 @@ def code_of(pid: int) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
-def test_a_limit_of_processes_is_explained(tmp_path, monkeypatch):
+def test_process_limit_failure_suggests_raising_pids_limit(tmp_path, monkeypatch):
     def full(*arguments, **options):
         raise BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable")
 
@@ -126,7 +126,7 @@ def test_a_limit_of_processes_is_explained(tmp_path, monkeypatch):
         server.start(start(tmp_path, "done"))
 
 
-def test_a_process_is_a_child_in_a_session_of_its_own_with_its_own_files(server, tmp_path, monkeypatch):
+def test_forked_process_is_launcher_child_with_own_session_and_descriptors(server, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     until(lambda: server.ready)
     pid = server.start(start(tmp_path, "done", "word"))
@@ -149,7 +149,7 @@ def test_a_process_is_a_child_in_a_session_of_its_own_with_its_own_files(server,
 
 
 @pytest.mark.slow
-def test_its_exit_code_is_what_it_returns_what_it_fails_with_or_what_kills_it(server, tmp_path):
+def test_exit_code_reflects_return_value_exception_or_signal(server, tmp_path):
     until(lambda: server.ready)
     assert code_of(server.start(start(tmp_path, "return"))) == 7
     assert code_of(server.start(start(tmp_path, "raise"))) == 1
@@ -192,7 +192,7 @@ def test_a_forked_process_runs_its_exit_handlers(server, tmp_path, monkeypatch):
     assert not list(tmp_path.glob("temporary-*"))
 
 
-def test_processes_draw_different_numbers_with_as_many_threads_as_asked_for(tmp_path, monkeypatch):
+def test_forked_processes_have_distinct_rng_state_and_requested_thread_count(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(tmp_path))
     (tmp_path / "craft.py").write_text(CRAFT)
     with ForkServer() as server:
@@ -206,7 +206,7 @@ def test_processes_draw_different_numbers_with_as_many_threads_as_asked_for(tmp_
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_one_process_is_started_when_the_fork_server_is_killed_or_stopped_on_the_way(tmp_path, monkeypatch, number):
+def test_exactly_one_process_starts_if_fork_server_fails_mid_request(tmp_path, monkeypatch, number):
     launcher, wait = os.getpid(), os.waitpid
 
     def struck(pid, options):
@@ -218,7 +218,7 @@ def test_one_process_is_started_when_the_fork_server_is_killed_or_stopped_on_the
     assert count_started(tmp_path, monkeypatch) == 1
 
 
-def test_one_process_is_started_when_the_launcher_has_given_up_another(tmp_path, monkeypatch):
+def test_exactly_one_process_starts_if_fork_request_times_out(tmp_path, monkeypatch):
     live = fork_server_module._run
 
     def late(*arguments):
@@ -244,7 +244,7 @@ def count_started(folder, monkeypatch, patience_s: float = 0.0) -> int:
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_processes_start_without_a_fork_server_that_is_killed_or_hangs(tmp_path, monkeypatch, number):
+def test_processes_still_start_after_fork_server_is_killed_or_hangs(tmp_path, monkeypatch, number):
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setattr("gosgd.launch.supervisor.fork_server._ANSWER_S", 0.5)
     (tmp_path / "craft.py").write_text(CRAFT)
@@ -287,7 +287,7 @@ def test_a_job_continues_when_its_fork_server_is_killed(job):
     assert [line["event"] for line in lines(job / "run" / "events.jsonl")] == ["failure", "restart"]
 
 
-def test_a_launcher_that_is_killed_while_the_fork_server_imports_leaves_nothing(job):
+def test_killing_launcher_during_fork_server_imports_leaks_no_resources(job):
     with started(job, "train", "own.yaml", f"run.dir={job}/run", program=with_endless_imports) as process:
         until(lambda: signal_is(process.pid, "SigCgt", signal.SIGUSR2))  # it has read the configuration, and waits
         process.kill()
@@ -295,7 +295,7 @@ def test_a_launcher_that_is_killed_while_the_fork_server_imports_leaves_nothing(
     assert not job_directories()
 
 
-def test_a_fork_server_ends_with_a_launcher_that_is_killed(job):
+def test_fork_server_exits_when_launcher_is_killed(job):
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", f"run.dir={job}/run") as process:
         until(lambda: steps_made(0) > 0)
@@ -316,7 +316,7 @@ def points():
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 @pytest.mark.in_ci("fork")
-def test_programs_that_the_users_code_starts_get_the_users_python_path(job, monkeypatch, method):
+def test_user_subprocesses_inherit_original_pythonpath(job, monkeypatch, method):
     monkeypatch.setenv(METHOD, method)
     (job / "parts.py").write_text(PARTS + SETTINGS)
     with started(job, "train", "own.yaml", "train.steps=5", "--workers=1", f"run.dir={job}/run") as process:
@@ -333,9 +333,7 @@ def test_programs_that_the_users_code_starts_get_the_users_python_path(job, monk
         (["/usr/lib/python3.12", "/usr/lib/python3.12/lib-dynload", "/y"], ["/x/site-packages"]),
     ],
 )
-def test_the_users_modules_come_before_installed_packages_and_after_the_standard_library(
-    tmp_path, monkeypatch, before, after
-):
+def test_sys_path_has_user_modules_between_stdlib_and_site_packages(tmp_path, monkeypatch, before, after):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*before, *after])
     add_working_directory_to_path()

@@ -1,4 +1,4 @@
-"""Which signals ask a launcher to kill its workers instead of waiting until they have saved."""
+"""Which repeated signals make the launcher kill its workers without waiting for their checkpoints."""
 
 import signal
 
@@ -8,7 +8,7 @@ from gosgd.launch.supervisor import interruption
 
 
 @pytest.mark.parametrize(("second", "requests"), [(signal.SIGINT, 1), (signal.SIGTERM, 1), (signal.SIGUSR2, 0)])
-def test_the_signal_that_slurm_scripts_repeat_is_no_second_request(monkeypatch, second, requests):
+def test_repeated_slurm_sigusr2_does_not_force_kill(monkeypatch, second, requests):
     monkeypatch.setattr(interruption, "_PAIR_S", -1.0)
     with interruption.Interruption() as received:
         signal.raise_signal(signal.SIGUSR2)

@@ -6,7 +6,7 @@ from pathlib import Path
 from gosgd.launch.supervisor.supervised_process import Logs
 
 
-def test_attempts_are_counted_on_when_early_ones_are_deleted(tmp_path):
+def test_attempt_numbering_continues_after_old_logs_are_deleted(tmp_path):
     first, second = (Logs(tmp_path, "worker-0") for _ in range(2))
     for path in (first.stdout, first.stderr):
         path.unlink()
@@ -23,7 +23,7 @@ def test_only_the_end_of_a_log_is_read(tmp_path):
     assert logs.errors()[1:] == ["one", "other"]
 
 
-def test_where_no_file_can_be_made_output_goes_nowhere(tmp_path):
+def test_output_goes_to_devnull_if_log_file_cannot_be_created(tmp_path):
     (tmp_path / "worker-0").touch()  # a disk without room for a folder fails likewise
     logs = Logs(tmp_path, "worker-0")
     assert logs.stdout == logs.stderr == Path(os.devnull)

@@ -1,4 +1,4 @@
-"""What the launcher shows of the losses of a job."""
+"""The launcher's progress bar, loss display and worker notices."""
 
 import pytest
 from support.commands import main
@@ -16,7 +16,7 @@ from gosgd.trainers.local_step.train_step import initial_model
 from gosgd.trainers.run_files.loggers import Metrics
 
 
-def test_the_line_has_the_mean_training_loss_of_this_job(job, capsys, monkeypatch):
+def test_progress_line_shows_mean_training_loss_of_current_job(job, capsys, monkeypatch):
     monkeypatch.setattr(progress, "_LINE_PERIOD_S", 0.0)
     plan = make_plan(read("small.yaml", []), "never")
 
@@ -56,7 +56,7 @@ def test_the_line_has_the_mean_training_loss_of_this_job(job, capsys, monkeypatc
     ],
 )
 @pytest.mark.in_ci("*gosgd", "*fully_sync*")
-def test_the_loss_before_the_first_step_is_that_of_the_initial_weights(job, capsys, override):
+def test_initial_loss_is_evaluated_on_initial_weights(job, capsys, override):
     run = read("small.yaml", []).config
     data = datasets.build(run.data)
     expected = evaluate(tasks.build(None, data), initial_model(run, data, data.device), data.test_batches())["loss"]
@@ -89,7 +89,7 @@ def test_every_notice_of_the_workers_is_shown_once(job, capsys):
 
 
 @pytest.mark.parametrize(("columns", "shown"), [(39, 0), (79, 3), (109, 4)])
-def test_the_bar_keeps_its_width_and_the_metrics_that_do_not_fit_are_left_out_whole(columns, shown):
+def test_progress_bar_keeps_minimum_width_and_drops_overflowing_metrics(columns, shown):
     parts = ["12:34 left", "loss 0.1234", "test accuracy 98.61%", "12,345 samples/s", "test loss 0.0456"]
     line = tqdm.format_meter(1500, 3000, 1.0, columns, bar_format=progress.bar_format(1500, 3000, parts, columns))
     count, bar, metrics = line.split("|")

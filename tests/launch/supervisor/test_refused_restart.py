@@ -1,4 +1,4 @@
-"""A restarted worker that no longer fits the job."""
+"""A restarted worker whose model no longer matches the job is rejected."""
 
 import os
 import signal
@@ -10,7 +10,7 @@ from support.run_files import lines, summary_of
 
 
 @pytest.mark.slow
-def test_a_worker_that_comes_back_with_another_model_is_given_up_and_the_others_end_well(job, capsys):
+def test_worker_restarted_with_different_model_is_dropped_and_job_completes(job, capsys):
     parts, events = job / "parts.py", job / "run" / "events.jsonl"
 
     def change() -> None:

@@ -1,4 +1,4 @@
-"""Signals of schedulers before preemption: workers save, exit with 0, and the next job resumes."""
+"""Preemption signals: workers save a checkpoint and exit with code 0, and the next job resumes."""
 
 import contextlib
 import json
@@ -37,7 +37,7 @@ def saved(job) -> list[int]:
     return [int(sorted(folder.iterdir())[-1].stem.removeprefix("step-")) for folder in folders]
 
 
-def test_the_launcher_has_all_save_and_exits_0(job):
+def test_preemption_signal_checkpoints_all_workers_and_exits_0(job):
     """Also under nohup, where SIGHUP is ignored."""
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", *SLOW, f"run.dir={job}/run", program=under_nohup) as process:
@@ -58,7 +58,7 @@ def test_the_launcher_has_all_save_and_exits_0(job):
 
 
 @pytest.mark.slow
-def test_all_workers_save_when_every_process_of_a_login_session_gets_two_signals(job):
+def test_workers_checkpoint_when_logout_sends_two_signals_to_every_process(job):
     """As from systemd, also before a reboot. Workers need their loader processes and the server to end their step."""
     (job / "slowly").touch()
     options = ("exchange={method: downpour}", "train.steps=1500", "data.loader_workers=1", f"run.dir={job}/run")
@@ -77,7 +77,7 @@ def test_all_workers_save_when_every_process_of_a_login_session_gets_two_signals
     assert job_directories() == []
 
 
-def test_a_second_signal_ends_workers_that_save_only_if_it_comes_later(job, monkeypatch, capsys):
+def test_second_sigterm_force_kills_workers_only_after_debounce_interval(job, monkeypatch, capsys):
     """Shells and systemd send two signals at once."""
     polls, poll = [], supervisor.WorkerProcess.poll
 
@@ -107,7 +107,7 @@ def test_a_second_signal_ends_workers_that_save_only_if_it_comes_later(job, monk
     assert job_directories() == []
 
 
-def test_ctrl_c_before_anything_is_made_leaves_no_run_directory_behind(job):
+def test_ctrl_c_before_workers_start_leaves_no_run_directory(job):
     with started(job, "train", "own.yaml", f"run.dir={job}/run", program=with_endless_imports) as process:
         until(lambda: signal_is(process.pid, "SigCgt", signal.SIGUSR2))
         process.send_signal(signal.SIGINT)
@@ -117,7 +117,7 @@ def test_ctrl_c_before_anything_is_made_leaves_no_run_directory_behind(job):
 
 
 @pytest.mark.slow
-def test_a_signal_to_one_worker_of_a_collective_job_stops_them_all_in_good_order(job):
+def test_signal_to_one_worker_shuts_down_collective_job_gracefully(job):
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", *SLOW, f"run.dir={job}/run") as process:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
@@ -129,7 +129,7 @@ def test_a_signal_to_one_worker_of_a_collective_job_stops_them_all_in_good_order
 
 
 @pytest.mark.slow
-def test_nobody_waits_for_a_worker_that_is_taken_out_before_it_began(job, monkeypatch):
+def test_job_completes_if_worker_is_terminated_during_startup(job, monkeypatch):
     monkeypatch.setenv(fork_server.METHOD, "spawn")  # forked workers start too quickly for this test
     given = ["exchange={method: easgd, mode: async}", "train.steps=100", f"run.dir={job}/run"]
     with started(job, "train", "own.yaml", *given) as process:
@@ -144,7 +144,7 @@ def test_nobody_waits_for_a_worker_that_is_taken_out_before_it_began(job, monkey
 
 
 @pytest.mark.slow
-def test_a_worker_that_cannot_write_its_last_checkpoint_is_named(job):
+def test_failed_final_checkpoint_is_reported_with_worker_rank(job):
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", f"run.dir={job}/run") as process:
         until(lambda: steps_made(0) > 5 and steps_made(1) > 5)
@@ -156,7 +156,7 @@ def test_a_worker_that_cannot_write_its_last_checkpoint_is_named(job):
 
 
 @pytest.mark.slow
-def test_a_worker_that_does_not_leave_in_time_is_killed_and_named(job):
+def test_worker_exceeding_grace_period_is_killed_and_reported(job):
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", "run.grace_s=1", f"run.dir={job}/run") as process:
         until(lambda: steps_made(0) > 5 and steps_made(1) > 5)
@@ -169,7 +169,7 @@ def test_a_worker_that_does_not_leave_in_time_is_killed_and_named(job):
 
 
 @pytest.mark.slow
-def test_workers_under_torchrun_are_restarted_alone_and_save_and_exit_0(job):
+def test_torchrun_workers_restart_individually_and_checkpoint_on_signal(job):
     """The workers do not wait for each other. The signal goes to them, because torchrun does not handle SIGUSR2."""
     (job / "slowly").touch()
     with start_torchrun(job, "-m", "gosgd", "train", "own.yaml", "train.steps=1500", f"run.dir={job}/run") as process:
@@ -201,7 +201,7 @@ class Stateless(torch.optim.SGD):
 
 
 @pytest.mark.slow
-def test_a_worker_that_fails_while_it_saves_is_named_and_the_exit_code_is_not_0(job):
+def test_worker_failure_during_shutdown_checkpoint_gives_nonzero_exit_code(job):
     (job / "parts.py").write_text(PARTS + STATELESS)
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", "optimizer={name: 'parts:Stateless', lr: 0.1}") as process:

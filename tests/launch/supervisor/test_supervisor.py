@@ -21,7 +21,7 @@ def run_dir(job) -> str:
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_all_and_the_run_can_be_resumed(job, capsys):
+def test_ctrl_c_stops_all_workers_and_run_is_resumable(job, capsys):
     """The workers have loader processes, which must run until the workers have saved."""
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", *SLOW, run_dir(job)) as process:
@@ -99,7 +99,7 @@ def test_a_stuck_worker_ends_after_the_grace_period_when_its_supervisor_is_kille
 
 
 @pytest.mark.slow
-def test_a_worker_that_fails_too_often_ends_the_job_with_the_reason(job, capsys):
+def test_exceeding_restart_limit_fails_job_with_worker_exception(job, capsys):
     failing = "model={name: 'parts:Failing', how: bug, at: 1}"
     assert main(["train", "own.yaml", failing, "run.restarts=1", "--workers", "1", run_dir(job)]) == 1
     *shown, last = capsys.readouterr().err.splitlines()
@@ -117,7 +117,7 @@ def test_a_worker_that_fails_too_often_ends_the_job_with_the_reason(job, capsys)
 
 
 @pytest.mark.slow
-def test_one_failure_ends_a_collective_job_without_restarts_and_names_the_worker_that_failed_first(job, capsys):
+def test_collective_job_without_restarts_reports_first_failed_worker(job, capsys):
     def kill() -> None:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
         os.kill(pid_of(job, 1), signal.SIGKILL)
@@ -133,7 +133,7 @@ def test_one_failure_ends_a_collective_job_without_restarts_and_names_the_worker
     assert job_directories() == []
 
 
-def test_a_mistake_that_only_a_worker_can_see_is_the_users(job, capsys):
+def test_invalid_input_detected_in_worker_exits_with_code_2(job, capsys):
     mistake = "model={name: 'parts:Failing', how: mistake}"
     assert main(["train", "own.yaml", mistake, "--workers", "1", run_dir(job)]) == 2
     assert re.fullmatch(r"gosgd: got points,\nexpected lines \(.*/parts.py, line \d+\)\n", capsys.readouterr().err)

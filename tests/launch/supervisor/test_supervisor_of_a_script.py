@@ -82,7 +82,7 @@ def supervise(folder: Path, fault: str, monkeypatch) -> int:
 
 
 @pytest.mark.slow
-def test_a_killed_worker_of_a_script_is_restarted_at_once_and_the_job_ends_with_a_result(job, monkeypatch, capsys):
+def test_killed_script_worker_restarts_immediately_and_job_completes(job, monkeypatch, capsys):
     assert supervise(job, "kill", monkeypatch) == 0
     events = [(event["event"], event["worker"]) for event in lines(job / "run/events.jsonl")]
     assert events == [("failure", 1), ("restart", 1)] * 2
@@ -91,7 +91,7 @@ def test_a_killed_worker_of_a_script_is_restarted_at_once_and_the_job_ends_with_
 
 
 @pytest.mark.slow
-def test_a_failing_script_ends_the_job_in_the_terms_of_its_own_options(job, monkeypatch, capsys):
+def test_script_exceeding_restart_limit_reports_restarts_flag(job, monkeypatch, capsys):
     with pytest.raises(RunFailedError, match=r"no restart is left \(--restarts = 2\)"):
         supervise(job, "raise", monkeypatch)
     said = capsys.readouterr().err

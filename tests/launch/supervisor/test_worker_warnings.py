@@ -45,7 +45,7 @@ def test_each_warning_is_shown_once(job):
         assert err.count(text) == 1, err
 
 
-def test_a_flood_of_similar_warnings_hides_no_other_one():
+def test_repeated_warnings_are_suppressed_without_hiding_different_ones():
     texts = [f"images/{number}.png is damaged" for number in range(100)] + ["worker 0: no room", "worker 1: no room"]
     lines = [f"2025-01-01 10:00:00,000 WARNING {text}" for text in texts]
     *damaged, other = LogEcho(everything=False).select(lines, Path("stderr.log"))
@@ -56,7 +56,7 @@ def test_a_flood_of_similar_warnings_hides_no_other_one():
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_a_sweep_shows_a_warning_of_all_its_runs_once(job):
+def test_sweep_deduplicates_warnings_across_runs(job):
     (job / "noisy.py").write_text(NOISY)
     data = "data={name: 'noisy:points', batch_size: 4, loader_workers: 1}"
     with started(job, "sweep", "own.yaml", data, "train.steps=2", "run.workers=1", "seed=0,1") as process:

@@ -27,7 +27,7 @@ def append(path, text):
 
 
 @pytest.mark.slow
-def test_an_edit_during_a_sweep_separates_its_seeds(job):
+def test_seeds_are_grouped_separately_if_code_changes_during_sweep(job):
     append(job / "parts.py", EDITOR)
     with start_sweep(*SHORT, "seed=0,1", "--parallel", "1", "--target", "loss=100") as process:
         out, _ = process.communicate()
@@ -51,7 +51,7 @@ def test_a_report_separates_a_run_that_was_resumed_with_other_code(job):
     assert "different versions of parts.py" in terminal_table([together])
 
 
-def test_modules_on_the_import_path_count_but_installed_libraries_do_not(job, monkeypatch):
+def test_file_digests_cover_user_modules_but_not_installed_packages(job, monkeypatch):
     (job / "elsewhere").mkdir()
     (job / "elsewhere/my_net.py").write_text("import gosgd, torch, my_layers\ndef net(): ...\n")
     (job / "elsewhere/my_layers.py").write_text("width = 1\n")

@@ -1,4 +1,4 @@
-"""`gosgd sweep` with real runs: results, failures, interruptions, later commands, and the script of a job array."""
+"""`gosgd sweep` with real runs: results, failures, interruptions, reruns and SLURM job arrays."""
 
 import csv
 import json
@@ -67,7 +67,7 @@ def train(*words):
         assert process.wait() == 0, process.communicate()
 
 
-def test_a_later_command_trains_only_the_runs_with_a_new_configuration(job, capsys):
+def test_rerunning_sweep_trains_only_new_configs(job, capsys):
     sweep(*SHORT, "seed=range(1)")
     first = summary("seed-0")
     sweep(*SHORT, "optimizer.lr=0.1,0.2", "seed=0")
@@ -101,7 +101,7 @@ def test_a_run_is_not_reused_after_a_change_of_its_matrix_file(job):
 
 
 @pytest.mark.slow
-def test_failed_and_diverged_runs_stop_no_other_and_only_failed_ones_are_tried_again(job):
+def test_sweep_continues_past_failures_and_retries_failed_but_not_diverged_runs(job):
     (job / "study.yaml").write_text(
         "base: small.yaml\nrun: {workers: 1, restarts: 0}\nvariants:\n"
         "  broken: {model: {name: 'parts:Failing'}, data: {name: 'parts:points'}}\n"
@@ -161,7 +161,7 @@ def kill_the_launcher(job, process):
     ],
 )
 @pytest.mark.in_ci("kill_the_sweep")
-def test_an_interrupted_sweep_continues_to_the_weights_of_gosgd_train(job, interrupt):
+def test_resumed_sweep_matches_weights_of_standalone_training(job, interrupt):
     (job / "slowly").touch()
     with start_sweep(*LONG, "seed=0,1", "--parallel", "1") as process:
         until(lambda: list(job.glob("out/seed-0/checkpoints/*/step-*")))
@@ -177,7 +177,7 @@ def test_an_interrupted_sweep_continues_to_the_weights_of_gosgd_train(job, inter
 
 
 @pytest.mark.slow
-def test_a_task_of_the_array_saves_at_its_time_limit_and_requeues_only_itself(job, monkeypatch):
+def test_slurm_array_task_checkpoints_at_time_limit_and_requeues_only_itself(job, monkeypatch):
     (job / "bin").mkdir()
     (job / "bin/scontrol").write_text('#!/bin/bash\necho "$@" >> asked\n')
     (job / "bin/srun").write_text('#!/bin/bash\nwhile [[ $1 == --* ]]; do shift; done\nexec "$@"\n')
@@ -203,7 +203,7 @@ def test_a_task_of_the_array_saves_at_its_time_limit_and_requeues_only_itself(jo
     assert "runs=(\n    seed-0\n)" in (job / "out/slurm.sh").read_text()
 
 
-def test_the_array_asks_for_the_resources_of_its_largest_run(job):
+def test_slurm_array_requests_resources_of_largest_run(job):
     options = ["--slurm", "--gpus-per-run", "8", "--parallel", "3", "--time", "60", "--out", "my 100% sweep"]
     assert main(["sweep", "small.yaml", "--workers", "2,4", "seed=0,1", *options]) == 0
     script = job / "my 100% sweep/slurm.sh"
@@ -214,7 +214,7 @@ def test_the_array_asks_for_the_resources_of_its_largest_run(job):
     assert subprocess.run([shellcheck, "--severity=warning", script], check=False).returncode == 0
 
 
-def test_a_stored_sweep_is_continued_elsewhere_and_a_newer_one_is_refused(job, capsys):
+def test_copied_sweep_resumes_and_newer_format_version_is_rejected(job, capsys):
     shutil.copytree(ROOT / "tests/releases/sweep_1", "out")
     assert states("out/study.yaml") == {"good": "finished", "wild": "diverged", "later": "pending"}
     assert [listed.variant for listed in SweepFolder(job / "out").listed_runs()] == ["good", "wild"]

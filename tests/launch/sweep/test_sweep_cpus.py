@@ -16,5 +16,5 @@ from gosgd.launch.sweep.scheduler import Machine
         (Resources(cpus=80, memory=1, gpus=0), 20, 64),
     ],
 )
-def test_a_run_shares_the_cpus_with_those_that_fit_beside_it(needs, most_runs, share):
+def test_cpus_are_divided_among_concurrent_runs(needs, most_runs, share):
     assert Machine(cpus=64, memory=100, gpus=list("01234567")).cpu_share(needs, most_runs) == share

@@ -1,4 +1,4 @@
-"""`gosgd sweep` before anything trains: values, variants, mistakes, and the sharing of a machine."""
+"""Sweep planning: value parsing, variants, invalid configs and resource allocation."""
 
 import itertools
 import re
@@ -39,7 +39,7 @@ sweep:
         ("range(0.1,0.4,1e-1)", ["0.1", "0.2", "0.3"]),
     ],
 )
-def test_values_are_split_as_in_hydra(text, values):
+def test_sweep_values_are_parsed_like_hydra(text, values):
     assert parse_axis(f"+a.b={text}")[:3] == ("a.b", values, len(values) > 1)
 
 
@@ -50,7 +50,7 @@ def test_values_are_split_as_in_hydra(text, values):
         (["exchange.method=matrix"], "schedule", ["ring", "torus"]),
     ],
 )
-def test_all_combinations_are_made_in_the_order_of_nested_loops(job, fixed, key, values):
+def test_grid_is_cartesian_product_in_nested_loop_order(job, fixed, key, values):
     found = combinations("digits", [*fixed, f"exchange.{key}={','.join(values)}", "seed=0,1"])
     expected = list(itertools.product(values, [0, 1]))
     assert [(getattr(one.loaded.config.exchange, key), one.loaded.config.seed) for one in found] == expected
@@ -58,7 +58,7 @@ def test_all_combinations_are_made_in_the_order_of_nested_loops(job, fixed, key,
     assert found[1].name == f"{values[0]}_seed-1"
 
 
-def test_variants_change_the_base_and_the_command_line_changes_them(job):
+def test_variants_override_base_config_and_cli_overrides_variants(job):
     (job / "study.yaml").write_text(VARIANTS)
     runs = {one.name: one.loaded.config for one in combinations("study.yaml", [])}
     assert [*runs] == [f"{name}_seed-{seed}" for name in ("plain", "PerSyn-5", "slow") for seed in (0, 1)]
@@ -70,13 +70,13 @@ def test_variants_change_the_base_and_the_command_line_changes_them(job):
     assert (chosen.variant, chosen.loaded.config.seed, chosen.loaded.config.optimizer.lr) == ("slow", 7, 0.5)
 
 
-def test_the_file_of_a_job_can_have_lists_itself(job):
+def test_job_config_can_contain_sweep_section(job):
     (job / "study.yaml").write_text(CONFIG + "sweep: {model.hidden: [[4], [4, 4]], name: ['1e3']}")
     runs = [one.loaded.config for one in combinations("study.yaml", [])]
     assert [(run.name, list(run.model.hidden)) for run in runs] == [("1e3", [4]), ("1e3", [4, 4])]
 
 
-def test_a_change_replaces_a_section_with_another_name_and_is_merged_otherwise():
+def test_merge_replaces_config_section_only_if_its_name_changes():
     base = {"model": {"name": "cnn", "width": 2.0}, "train": {"epochs": 3, "clip": 1.0}, "seed": 0}
     other = merged(base, {"model": {"name": "mlp"}, "train": {"steps": 5}})
     assert other == {"model": {"name": "mlp"}, "train": {"steps": 5, "clip": 1.0}, "seed": 0}
@@ -84,7 +84,7 @@ def test_a_change_replaces_a_section_with_another_name_and_is_merged_otherwise()
     assert base["train"] == {"epochs": 3, "clip": 1.0}
 
 
-def test_every_run_gets_a_directory_of_its_own_inside_the_folder(job):
+def test_runs_get_unique_directory_names_inside_sweep_directory(job):
     names = ["../a", "a", "jobs", "ρ", "..", "x" * 300]  # noqa: RUF001
     variants = "".join(f"  '{name}': {{seed: {seed}}}\n" for seed, name in enumerate(names))
     (job / "study.yaml").write_text(f"{CONFIG}variants:\n{variants}")
@@ -122,7 +122,7 @@ def test_every_run_gets_a_directory_of_its_own_inside_the_folder(job):
         ("sweep:\n  seed: 0,1", [], "study.yaml:3: sweep.seed: got '0,1', expected a list"),
     ],
 )
-def test_a_mistake_in_any_run_is_refused_before_anything_is_written(job, capsys, monkeypatch, text, words, said):
+def test_invalid_run_config_is_rejected_before_writing_files(job, capsys, monkeypatch, text, words, said):
     monkeypatch.setenv("GOSGD_START_METHOD", "spawn")  # saves the fork server
     (job / "study.yaml").write_text(f"base: small.yaml\n{text}")
     (job / "runs.csv").write_text("of the user")
@@ -133,7 +133,7 @@ def test_a_mistake_in_any_run_is_refused_before_anything_is_written(job, capsys,
     assert sorted(job.rglob("*")) == before
 
 
-def test_the_shards_of_every_seed_are_checked(job, capsys):
+def test_data_partition_is_validated_for_every_seed(job, capsys):
     (job / "lottery.py").write_text("def split(labels, workers, rng): return [range(99), range(99 * rng.randint(2))]")
     command = ["sweep", "small.yaml", "data.partition={name: 'lottery:split'}", "--slurm", "--dry-run"]
     assert main([*command, "seed=1"]) == 0

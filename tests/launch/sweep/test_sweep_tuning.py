@@ -1,4 +1,4 @@
-"""The `tune` section of a sweep: its trials, its selection, and the runs that follow."""
+"""Hyperparameter tuning in sweeps (`tune`): trials, selection of the best trial, and final runs."""
 
 import csv
 import json
@@ -61,7 +61,7 @@ def test_trials_evaluate_local_models_only_for_a_local_target(metric, in_trials)
     assert wanted[0].loaded.config.run.eval_local
 
 
-def test_seeds_share_their_trials_and_other_swept_values_do_not():
+def test_tuning_trials_are_shared_across_seeds_but_not_other_sweep_axes():
     wanted = planned(RATES + "data.held_out: validation", "seed=0,1", "run.workers=2,4")
     trials = [trial.loaded.config for trial in trials_of(wanted)]
     found = [(run.run.workers, run.optimizer.lr, run.seed, run.data.held_out) for run in trials]
@@ -69,7 +69,7 @@ def test_seeds_share_their_trials_and_other_swept_values_do_not():
     assert {loaded.config.data.held_out for one in wanted for loaded in one.alternatives} == {"test"}
 
 
-def test_a_variant_extends_or_leaves_the_grid_and_the_command_line_fixes_a_key():
+def test_variants_and_cli_overrides_modify_tuning_grid():
     text = RATES + "variants: {a: {tune: {exchange.rho: [0.1, 1]}}, b: {tune: {optimizer.lr: null}}}"
     assert [trial.variant for trial in trials_of(planned(text))] == ["a"] * 6
     assert [trial.loaded.config.optimizer.lr for trial in trials_of(planned(text, "optimizer.lr=0.7"))] == [0.7] * 2
@@ -86,7 +86,7 @@ def test_a_variant_extends_or_leaves_the_grid_and_the_command_line_fixes_a_key()
         ("target: local_loss=1\nrun.eval_local: false", "expected true for the target"),
     ],
 )
-def test_mistakes_are_rejected(text, message):
+def test_invalid_tune_section_is_rejected(text, message):
     with pytest.raises(UserError, match=message):
         planned(text)
 
@@ -101,26 +101,26 @@ def test_mistakes_are_rejected(text, message):
         (MONITOR, ([0.5, 0.8], [0.9, 0.7], "diverged"), 0.2, "the best loss"),
     ],
 )
-def test_the_criterion_selects_and_diverged_trials_lose(text, outcomes, rate, criterion):
+def test_best_non_diverged_trial_is_selected_by_criterion(text, outcomes, rate, criterion):
     (run,) = selected(RATES + text, *outcomes).combinations
     assert (run.loaded.config.optimizer.lr, run.tuning.criterion) == (rate, criterion)
     assert run.tuning.edges == ([] if rate == 0.2 else ["optimizer.lr"])
 
 
-def test_tuning_seeds_are_averaged_and_never_selected():
+def test_trials_are_ranked_by_mean_over_tuning_seeds():
     text = "tune: {seed: [8, 9], optimizer.lr: [0.1, 0.2, 0.4]}"
     (run,) = selected(text, [0.9], [0.1], [0.6], [0.6], [1.0], "diverged").combinations
     assert (run.tuning.values, run.loaded.config.seed) == ({"optimizer.lr": 0.2}, 3)
 
 
 @pytest.mark.parametrize("outcomes", [["diverged"] * 3, ["failed", [0.5], [0.6]]])
-def test_a_variant_without_a_certain_winner_is_left_out(outcomes):
+def test_variant_is_skipped_if_best_trial_cannot_be_determined(outcomes):
     runs, (failure,) = selected(RATES + "variants: {a: {exchange.rho: 1}, b: {}}", *outcomes, [0.1], [0.2], [0.3])
     assert [run.variant for run in runs] == ["b"]
     assert failure.startswith("a is left out")
 
 
-def test_a_target_for_local_models_has_them_evaluated():
+def test_local_accuracy_target_enables_local_evaluation():
     assert planned("target: local_accuracy=0.9")[0].loaded.config.run.eval_local
 
 
@@ -133,7 +133,7 @@ def test_a_sweep_evaluates_twenty_times_by_default(word, every):
     assert entry.loaded.config.run.eval_every == every
 
 
-def test_runs_from_before_that_default_are_reused():
+def test_legacy_runs_without_periodic_evaluation_are_reused():
     Path("study.yaml").write_text(TABLE)
     folder = SweepFolder(Path("out"))
     with folder.prepared(folder.assign(combinations("study.yaml", ["run.eval_every=0", "seed=0,1"]))):
@@ -142,7 +142,7 @@ def test_runs_from_before_that_default_are_reused():
 
 
 @pytest.mark.slow
-def test_the_test_labels_do_not_change_the_selection():
+def test_hyperparameter_selection_is_independent_of_test_labels():
     Path("study.yaml").write_text(TABLE + "tune: {optimizer.lr: [1e30, 1e-6, 0.3]}")
     write_table("train.csv", 0)
     accuracies = []
@@ -172,7 +172,7 @@ def test_a_monitored_model_is_selected_on_validation_data_and_then_tested(capsys
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_a_sweep_that_is_killed_in_either_phase_continues(job):
+def test_sweep_resumes_after_kill_during_tuning_or_final_runs(job):
     Path("study.yaml").write_text("base: own.yaml\ntune: {optimizer.lr: [1e-6, 0.1]}")
     words = ["study.yaml", "run.workers=1", "exchange.method=none", "train.steps=300", "--parallel", "1"]
     (job / "slowly").touch()
@@ -186,7 +186,7 @@ def test_a_sweep_that_is_killed_in_either_phase_continues(job):
     assert [(row["optimizer.lr"], row["steps"]) for row in rows()] == [("0.1", "300")]
 
 
-def test_the_first_job_array_has_the_trials(capsys):
+def test_first_slurm_array_contains_tuning_trials(capsys):
     planned(RATES)
     assert main(["sweep", "study.yaml", "--out", "out", "--slurm"]) == 0
     assert "run the same command again" in capsys.readouterr().err

@@ -61,7 +61,7 @@ def refused(capsys, *arguments):
     return err
 
 
-def test_it_prints_a_table_and_writes_figures_and_pictures(finished, capsys, monkeypatch):
+def test_analyze_prints_table_and_writes_metrics_and_plots(finished, capsys, monkeypatch):
     monkeypatch.setitem(pytest.importorskip("matplotlib").rcParams, "savefig.format", "pdf")  # as in a matplotlibrc
     assert main(["analyze", str(finished), "--samples", "100", "--steps", "5"]) == 0
     said = capsys.readouterr().out
@@ -76,7 +76,7 @@ def test_it_prints_a_table_and_writes_figures_and_pictures(finished, capsys, mon
 
 
 @pytest.mark.slow
-def test_the_samples_are_of_all_classes_if_the_files_are_sorted_by_class(tmp_path, capsys):
+def test_analyze_samples_all_classes_from_class_sorted_dataset(tmp_path, capsys):
     """As in a folder of images."""
     y = np.repeat([0, 1], 50)
     np.savez(tmp_path / "sorted.npz", x=np.eye(2)[y], y=y)
@@ -94,7 +94,7 @@ def test_the_samples_are_of_all_classes_if_the_files_are_sorted_by_class(tmp_pat
     assert json.loads(capsys.readouterr().out)["accuracy"] == 0.5
 
 
-def test_parts_and_layers_can_be_chosen_and_it_can_be_repeated(finished, capsys):
+def test_analyses_and_layers_are_selectable_and_results_reproducible(finished, capsys):
     for _ in range(2):
         assert main(["analyze", str(finished), "--only", "scores", "--layers", "*hidden2*", "--json"]) == 0
     out = capsys.readouterr().out
@@ -104,7 +104,7 @@ def test_parts_and_layers_can_be_chosen_and_it_can_be_repeated(finished, capsys)
 
 
 @pytest.mark.slow
-def test_links_in_the_run_of_another_user_are_not_followed(finished, tmp_path, capsys):
+def test_analyze_does_not_write_through_symlinks(finished, tmp_path, capsys):
     (tmp_path / "mine").write_text("mine")
     (finished / "analysis").mkdir()
     (finished / "analysis" / "modes.png").symlink_to(tmp_path / "mine")
@@ -131,7 +131,7 @@ class SharedRelu(nn.Module):
         assert state == {"names": {"a"}}
 
 
-def test_a_relu_after_layers_of_different_widths_is_left_out(finished, capsys):
+def test_binarization_skips_relu_shared_by_layers_of_different_widths(finished, capsys):
     completed = load_completed_run(RunDirectory(finished))
     completed.model = SharedRelu()
     rows = binary_accuracies(completed, [next(iter(completed.data.test_batches()))], 1)
@@ -139,7 +139,7 @@ def test_a_relu_after_layers_of_different_widths_is_left_out(finished, capsys):
     assert "cannot binarize the activation relu: layers of different widths" in capsys.readouterr().err
 
 
-def test_a_model_with_extra_state_has_initial_weights(finished, tmp_path):
+def test_initial_weights_load_into_model_with_extra_state(finished, tmp_path):
     completed = load_completed_run(RunDirectory(finished))
     path = tmp_path / "extra.yaml"
     path.write_text(CONFIG.replace("mlp, hidden: [16, 8]", f"'{__name__}:SharedRelu'").replace("{name: vcl}", ""))
@@ -150,7 +150,7 @@ def test_a_model_with_extra_state_has_initial_weights(finished, tmp_path):
 
 
 @pytest.mark.slow
-def test_mistakes_are_told_in_one_or_two_lines(finished, capsys, tmp_path):
+def test_invalid_arguments_print_short_error(finished, capsys, tmp_path):
     assert "expected a run directory" in refused(capsys, tmp_path / "nowhere")
     assert "--only: got 'vecca', expected some of scores,modes,binary,information" in refused(
         capsys, finished, "--only", "vecca"

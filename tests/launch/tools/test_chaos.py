@@ -42,7 +42,7 @@ run: {workers: 8, log_every: 10, eval_every: 25, tensorboard: false}
 
 @pytest.mark.nightly
 @pytest.mark.slow
-def test_eight_workers_survive_fifteen_faults_and_keep_their_mass(tmp_path, monkeypatch, capsys):
+def test_eight_workers_survive_fifteen_faults_and_conserve_push_sum_mass(tmp_path, monkeypatch, capsys):
     """The faults begin while workers start, end while they leave, and also hit restarted workers."""
     monkeypatch.syspath_prepend(str(ROOT))
     (tmp_path / "sleepy.yaml").write_text(SLEEPY)
@@ -73,7 +73,7 @@ def test_eight_workers_survive_fifteen_faults_and_keep_their_mass(tmp_path, monk
 
 
 @pytest.mark.slow
-def test_the_command_compares_a_run_with_itself_undisturbed(tmp_path, monkeypatch, capsys):
+def test_chaos_compares_faulty_run_with_fault_free_baseline(tmp_path, monkeypatch, capsys):
     monkeypatch.syspath_prepend(str(ROOT))
     (tmp_path / "sleepy.yaml").write_text(SLEEPY)
     text = ["data={name: text, context: 16, test_tokens: 2000}", "model={name: gpt, layers: 1, heads: 1, width: 16}"]
@@ -103,7 +103,7 @@ def test_the_command_compares_a_run_with_itself_undisturbed(tmp_path, monkeypatc
         (["--partition-every", "5s", "exchange={method: none}"], "--partition-every: got exchange.method none"),
     ],
 )
-def test_invalid_options_of_chaos_are_refused(options, expected, tmp_path, capsys):
+def test_invalid_options_of_chaos_are_rejected(options, expected, tmp_path, capsys):
     arguments = ["chaos", "digits", *options, "--out", str(tmp_path / "out")]
     try:
         code = main(arguments)
@@ -114,7 +114,7 @@ def test_invalid_options_of_chaos_are_refused(options, expected, tmp_path, capsy
     assert not (tmp_path / "out").exists()
 
 
-def test_jobs_that_are_too_short_are_not_compared_and_the_home_directory_may_be_abbreviated(job, capsys, monkeypatch):
+def test_chaos_rejects_too_short_run_and_expands_tilde_in_output_path(job, capsys, monkeypatch):
     monkeypatch.setenv("HOME", str(job))
     command = ["chaos", "small.yaml", "--steps", "5", "train.stop=each", "--duration", "1s", "--kill-every", "1h"]
     assert main([*command, "--out=~/out"]) == 1  # no shell expands this ~
@@ -124,7 +124,7 @@ def test_jobs_that_are_too_short_are_not_compared_and_the_home_directory_may_be_
 
 
 @pytest.mark.slow
-def test_sigterm_ends_the_comparison_although_the_job_exits_with_code_0(job, capsys):
+def test_sigterm_aborts_chaos_even_if_job_exits_0(job, capsys):
     """A job ends with exit code 0 after SIGTERM, but there are no results to compare."""
     (job / "slowly").touch()
     command = ["chaos", "own.yaml", "--steps", "1500", "--kill-every", "5s", "--out", "out"]
@@ -145,7 +145,7 @@ def stepping(directory: ShmDirectory, after: int, steps: int) -> gosgd.GoSGD:
     return exchange
 
 
-def test_workers_that_are_all_started_anew_are_followed_from_where_they_go_on():
+def test_fault_injector_tracks_steps_across_full_job_restart():
     first, second = (ShmDirectory.create(1, 1) for _ in range(2))
     try:
         with subprocess.Popen(["sleep", "60"]) as victim:
@@ -181,7 +181,7 @@ def test_workers_that_are_all_started_anew_are_followed_from_where_they_go_on():
     st.floats(5, 500),
     st.builds(FaultRates, kill_every=st.floats(1, 50), stop_every=st.floats(1, 50), several_every=st.floats(5, 90)),
 )
-def test_a_schedule_is_in_order_within_its_time_and_repeatable(workers, seconds, rates):
+def test_fault_schedule_is_sorted_within_duration_and_deterministic(workers, seconds, rates):
     schedule = rates.schedule(workers, seconds)
     assert schedule == rates.schedule(workers, seconds)
     assert [fault.at_s for fault in schedule] == sorted(fault.at_s for fault in schedule)
@@ -215,7 +215,7 @@ def test_the_metrics_of_a_comparison_equal_those_computed_by_hand():
 
 
 @pytest.mark.slow
-def test_a_job_that_fails_in_its_first_step_is_given_up_with_its_log(job, capsys):
+def test_job_failing_in_first_step_aborts_chaos_and_prints_worker_log(job, capsys):
     failing = ["model={name: 'parts:Failing', how: bug}", "run.restarts=1"]
     assert main(["chaos", "own.yaml", *failing, "--duration", "20s", "--kill-every", "5s", "--out", "out"]) == 1
     err = capsys.readouterr().err
@@ -230,7 +230,7 @@ def test_the_longest_time_without_a_step_is_reported():
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_a_divided_batch_gives_the_same_model_under_kills_stops_and_partitions(job):
+def test_balanced_sync_model_is_unchanged_by_kills_freezes_and_network_partitions(job):
     (job / "slowly").touch()  # so the job outlasts its faults on any machine
     given = ["own.yaml", "exchange={method: balanced_sync, silence_s: 1}", "--workers", "3", "--steps", "250"]
     faults = ["--kill-every=2", "--stop-every=2", "--stop-for=1.5", "--partition-every=2", "--partition-for=1.5"]

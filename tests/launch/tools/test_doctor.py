@@ -36,21 +36,21 @@ def test_a_working_machine_passes_and_the_output_has_no_secret_or_user_name(tmp_
 
 
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
-def test_a_process_that_has_read_the_others_memory_answers_the_other_which_is_late(tmp_path):
+def test_nixl_probe_succeeds_when_one_process_is_slow(tmp_path):
     with reaped([in_new_process(Prober, tmp_path, rank, rank == 0) for rank in range(2)]) as probers:
         for prober in probers:
             prober.answer()
         assert all("over NIXL" in result for result in ask_all(probers, "nixl"))
 
 
-def test_processes_that_take_too_long_are_killed_and_called_broken():
+def test_timed_out_probe_processes_are_killed_and_check_fails():
     first, *others = checks.exchange(0.05)
     assert (first.name, first.broken) == ("gossip", True)
     assert "did not answer within" in first.value
     assert [one.value for one in others] == ["not tested, because the previous test failed"] * 3
 
 
-def test_a_missing_place_for_shared_memory_is_broken_and_the_exit_code_says_so(tmp_path, monkeypatch, capsys):
+def test_missing_shared_memory_directory_fails_check_and_exits_1(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("GOSGD_SHM_DIR", str(tmp_path / "nowhere"))
     assert main(["doctor"]) == 1
     said = capsys.readouterr().out
@@ -62,9 +62,7 @@ def test_a_missing_place_for_shared_memory_is_broken_and_the_exit_code_says_so(t
 @pytest.mark.parametrize(
     ("user", "answer", "removed"), [(1000, "true", True), (1000, "false", False), (0, "true", False)]
 )
-def test_systemd_may_remove_the_files_of_running_jobs_at_the_end_of_a_login(
-    tmp_path, monkeypatch, user, answer, removed
-):
+def test_doctor_warns_if_systemd_removes_shared_memory_at_logout(tmp_path, monkeypatch, user, answer, removed):
     (tmp_path / "busctl").write_text(f'#!/bin/sh\n[ "$1 $5" = "get-property RemoveIPC" ] && echo b {answer}\n')
     (tmp_path / "busctl").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
@@ -82,7 +80,7 @@ def test_systemd_may_remove_the_files_of_running_jobs_at_the_end_of_a_login(
     assert not any(one.name == "logout" for one in checks.shared_memory())
 
 
-def test_a_library_that_is_missing_or_too_old_is_broken(monkeypatch):
+def test_missing_or_outdated_library_fails_check(monkeypatch):
     monkeypatch.setattr(checks, "installed_version", lambda name: {"torch": "2.1.0", "numpy": None}.get(name, "99"))
     found = {one.name: one for one in checks.versions()}
     assert found["torch"].broken
@@ -99,7 +97,7 @@ def test_a_library_that_is_missing_or_too_old_is_broken(monkeypatch):
         (True, 2**16, True, "only 65.5 kB can be locked"),
     ],
 )
-def test_rdma_needs_memory_that_can_be_locked(monkeypatch, up, limit, broken, said):
+def test_rdma_check_requires_sufficient_memlock_limit(monkeypatch, up, limit, broken, said):
     monkeypatch.setattr(checks, "rdma", lambda: up)
     monkeypatch.setattr(resource, "getrlimit", lambda which: (limit, limit))
     found = {one.name: one for one in checks.devices()}["RDMA"]
@@ -119,7 +117,7 @@ def test_an_exception_in_one_check_is_reported_and_the_other_checks_run(monkeypa
 
 
 @pytest.mark.parametrize("home", ["/", "/home/al", None])
-def test_only_the_home_directory_itself_is_hidden(monkeypatch, home):
+def test_anonymization_replaces_only_exact_home_directory(monkeypatch, home):
     """In containers the home directory may be / or undefined, and the user may have no name."""
     if home is None:
         monkeypatch.delenv("HOME")
@@ -131,7 +129,7 @@ def test_only_the_home_directory_itself_is_hidden(monkeypatch, home):
     assert summary.anonymous("/home/al/x /home/alice /dev/shm") == f"{hidden} /home/alice /dev/shm"
 
 
-def test_broken_things_are_marked_and_come_with_advice():
+def test_failed_checks_are_marked_and_show_suggested_fix():
     text = summary.text({"a": [CheckResult("one", "fine"), CheckResult("two", "bad", True, "mend it")]})
     assert text.splitlines() == [
         "a",

@@ -1,4 +1,4 @@
-"""`gosgd preview` shows what the batches of the training contain."""
+"""`gosgd preview` shows the contents of training batches."""
 
 import json
 from pathlib import Path
@@ -38,7 +38,7 @@ def samples(capsys, *arguments):
     return json.loads(page(capsys, *arguments, "--json").out)
 
 
-def test_chats_are_shown_in_the_order_of_the_file_with_their_answers_marked(tokenizer, capsys):
+def test_chats_are_shown_in_file_order_with_answers_highlighted(tokenizer, capsys):
     found = samples(capsys, *CHATS, "--samples", "3")
     assert [sample["trained"] for sample in found] == [[f"Café {n}.<|end|>", "No.<|end|>"] for n in range(3)]
     assert found[1]["text"].strip() == tokenizer.apply_chat_template(chat(1)["messages"], tokenize=False).strip()
@@ -49,7 +49,7 @@ def test_chats_are_shown_in_the_order_of_the_file_with_their_answers_marked(toke
 
 
 @pytest.mark.parametrize("context", [33, 100])
-def test_the_marked_tokens_are_the_targets_of_the_training(tokenizer, capsys, context):
+def test_highlighted_tokens_match_training_targets(tokenizer, capsys, context):
     overrides = [*CHATS[1:], f"data.context={context}", "data.batch_size=9"]
     data = datasets.build(load("finetune", overrides, RunConfig).config.data)
     _, targets = next(data.batches(rank=0, world_size=1, seed=0))
@@ -59,7 +59,7 @@ def test_the_marked_tokens_are_the_targets_of_the_training(tokenizer, capsys, co
     assert ("longer than data.context" in shown.err) == (context == 33)
 
 
-def test_text_is_shown_from_its_beginning_and_cannot_control_the_terminal(capsys):
+def test_text_preview_starts_at_beginning_and_escapes_control_characters(capsys):
     text = "é\x1b[2Jabcdefghij" * 40
     Path("novel.txt").write_text(text)
     job = ["gpt", "data.path=novel.txt", "data.context=8", "--samples=2"]
@@ -99,7 +99,7 @@ def test_the_training_gets_the_whole_corpus_after_a_preview(tokenizer, capsys, m
     assert datasets.build(load("finetune", CHATS[1:], RunConfig).config.data).sizes == (9, 1)
 
 
-def test_token_files_are_shown_as_ids_or_as_the_pretrained_model_reads_them(tokenizer, capsys):
+def test_token_files_are_shown_as_ids_or_decoded_with_model_tokenizer(tokenizer, capsys):
     ids = tokenizer.encode(" ".join(TEXTS))
     np.save("ids.npy", ids)
     data = "data={name: tokens, path: ids.npy, context: 8}"
@@ -116,7 +116,7 @@ def loaders():
     return (torch.utils.data.DataLoader(labelled(), batch_size=2),) * 2
 
 
-def test_custom_data_are_shown_with_the_labels_of_transformers_or_as_tensors(capsys):
+def test_custom_samples_are_shown_as_labeled_tokens_or_raw_tensors(capsys):
     found = samples(capsys, "gpt", f"data={{name: '{__name__}:loaders'}}", "--samples=3")
     assert found == [{"text": "5 6 7 8", "trained": [" 7 8"]}] * 3
     x = torch.randn(512, 4, generator=torch.Generator().manual_seed(0))[0]
@@ -141,7 +141,7 @@ def test_a_table_is_shown_with_its_columns_and_first_rows(capsys):
     assert "skipped: column 'id' (an index; see data.index), 1 empty row" in shown
 
 
-def test_images_are_shown_by_their_classes(capsys):
+def test_image_preview_shows_counts_per_class(capsys):
     for name, count in {"cat": 5, "dog": 10}.items():
         Path("pets", name).mkdir(parents=True)
         for number in range(count):
@@ -157,7 +157,7 @@ def test_images_are_shown_by_their_classes(capsys):
 @pytest.mark.parametrize(
     ("argument", "says"), [("--samples=0", "--samples: got 0"), ("data.path=none.txt", "found no file or folder")]
 )
-def test_a_mistake_is_refused_in_one_line(capsys, argument, says):
+def test_invalid_argument_prints_one_line_error(capsys, argument, says):
     assert main(["preview", "gpt", argument, "--json"]) == 2
     out, err = capsys.readouterr()
     assert (out, len(err.splitlines())) == ("", 1)

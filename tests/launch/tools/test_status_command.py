@@ -51,7 +51,7 @@ def all_exchange(found):
     return [bool(one["steps_per_second"] and one["messages_per_second"]) for one in workers(found)] == [True, True]
 
 
-def test_a_job_on_this_host_is_shown_while_it_runs_and_after_it_has_ended(job, status, capsys, monkeypatch):
+def test_status_shows_local_job_while_running_and_after_exit(job, status, capsys, monkeypatch):
     (job / "slowly").touch()
     with started(job, "train", "own.yaml", "train.steps=100000", "run.log_every=2") as command:
         until(lambda: steps_made(0) > 6 and steps_made(1) > 6)
@@ -113,7 +113,7 @@ def check_divided_batch(status, job, parts):
 
 
 @pytest.mark.slow
-def test_workers_that_divide_a_batch_show_their_parts_and_the_step_of_the_job(job, status, capsys, monkeypatch):
+def test_balanced_sync_status_shows_batch_split_and_global_step(job, status, capsys, monkeypatch):
     (job / "slowly").touch()
     with started(job, "train", *BALANCED) as command:
         until(lambda: steps_made(1) > 50)
@@ -142,7 +142,7 @@ def test_workers_that_divide_a_batch_show_their_parts_and_the_step_of_the_job(jo
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
-def test_the_address_of_workers_that_divide_a_batch_shows_the_step_of_the_job(job, status, address, monkeypatch):
+def test_balanced_sync_status_by_address_shows_global_step(job, status, address, monkeypatch):
     monkeypatch.setenv("GOSGD_SECRET", "the secret of this job")
     monkeypatch.setenv("UCX_TLS", "tcp")
     (job / "slowly").touch()
@@ -156,7 +156,7 @@ def test_the_address_of_workers_that_divide_a_batch_shows_the_step_of_the_job(jo
 
 
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
-def test_a_job_is_shown_by_its_address_until_its_host_is_silent(job, status, address, capsys, monkeypatch):
+def test_status_by_address_works_until_host_becomes_unresponsive(job, status, address, capsys, monkeypatch):
     monkeypatch.setenv("GOSGD_SECRET", "the secret of this job")
     monkeypatch.setenv("UCX_TLS", "tcp")
     (job / "slowly").touch()
@@ -190,7 +190,7 @@ def test_a_job_is_shown_by_its_address_until_its_host_is_silent(job, status, add
     assert "where no job can be reached" in capsys.readouterr().err
 
 
-def test_a_directory_without_a_run_is_refused_unless_its_job_waits(job, status, capsys):
+def test_status_rejects_directory_without_run_unless_job_is_queued(job, status, capsys):
     assert main(["status", "runs/small"]) == 2
     assert "got runs/small, expected the directory of a run" in capsys.readouterr().err
     assert main(["launch", "slurm", "small.yaml", "--nodes", "1", "--workers-per-node", "2"]) == 0

@@ -71,12 +71,12 @@ PLAIN = st.recursive(
 @pytest.mark.slow
 @given(what=PLAIN)
 @settings(max_examples=60)
-def test_plain_values_come_back_with_their_types(tmp_path_factory, what):
+def test_python_values_round_trip_with_their_types(tmp_path_factory, what):
     assert same(through_a_file(tmp_path_factory.getbasetemp(), what), what)
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-def test_tensors_of_every_dtype_come_back_to_the_bit(tmp_path, dtype):
+def test_tensors_of_every_dtype_round_trip_bitwise(tmp_path, dtype):
     generator = torch.Generator().manual_seed(0)
     size = 24 * torch.empty(0, dtype=dtype).element_size()
     some = torch.randint(0, 2 if dtype == torch.bool else 256, (size,), dtype=torch.uint8, generator=generator)
@@ -85,7 +85,7 @@ def test_tensors_of_every_dtype_come_back_to_the_bit(tmp_path, dtype):
     assert same(through_a_file(tmp_path, what), what)
 
 
-def test_the_state_of_optimizers_modules_and_generators_comes_back(tmp_path):
+def test_optimizer_module_and_rng_state_round_trip(tmp_path):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2)).to(memory_format=torch.channels_last)
     optimizers = [torch.optim.SGD(model.parameters(), 0.1, momentum=0.9), torch.optim.Adam(model.parameters())]
@@ -115,7 +115,7 @@ def test_the_state_of_optimizers_modules_and_generators_comes_back(tmp_path):
     assert again.random() == own.random()
 
 
-def test_a_checkpoint_is_a_safetensors_file_that_says_what_it_is(tmp_path):
+def test_checkpoint_is_safetensors_file_with_metadata_and_checksum(tmp_path):
     path = tmp_path / "worker-0" / "one.safetensors"
     to_file(ABOUT, {"vector": torch.arange(64.0), "local": {"optimizer": {0: torch.ones(2)}}}).write(path)
     with safe_open(path, "pt") as file:
@@ -148,7 +148,7 @@ def refused(folder, content: bytes) -> str:
 
 @given(data=st.data())
 @settings(max_examples=150)
-def test_no_damage_goes_unnoticed(tmp_path_factory, whole, data):
+def test_corrupted_checkpoint_is_always_detected(tmp_path_factory, whole, data):
     """Random bytes, bytes cut off or added, bits flipped anywhere in the file."""
     kind = data.draw(st.sampled_from(["random", "cut", "added", "flipped", "header of random length"]))
     if kind == "random":
@@ -183,7 +183,7 @@ VECTOR = {"dtype": "F32", "shape": [4], "data_offsets": [0, 16]}
 PAIR = '["vector", {"tensor": "vector"}]'
 
 
-def test_a_valid_file_from_the_helper_that_forges_files_is_read(tmp_path):
+def test_handcrafted_valid_checkpoint_loads(tmp_path):
     path = tmp_path / "good.safetensors"
     path.write_bytes(forged(TOLD | {"tree": f'{{"dict": [{PAIR}]}}'}, {"vector": VECTOR}, bytes(16)))
     about, got = read(path)
@@ -222,7 +222,7 @@ def test_a_valid_file_from_the_helper_that_forges_files_is_read(tmp_path):
         ({}, {}, 0),
     ],
 )
-def test_a_hostile_file_with_a_right_checksum_is_a_clear_error(tmp_path, told, entry, data):
+def test_malformed_checkpoint_with_valid_checksum_raises_value_error(tmp_path, told, entry, data):
     path = tmp_path / "bad.safetensors"
     path.write_bytes(forged(TOLD | {"tree": f'{{"dict": [{PAIR}]}}'} | told, {"vector": VECTOR | entry}, bytes(data)))
     with pytest.raises(ValueError, match=r"bad\.safetensors: "):

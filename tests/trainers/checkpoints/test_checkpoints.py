@@ -16,7 +16,7 @@ from gosgd.trainers.checkpoints.selection import KEPT, Checkpoints, CommonStep, 
 from gosgd.trainers.checkpoints.tensor_file import TensorFile
 
 
-def test_what_no_checkpoint_can_hold_is_named_and_costs_that_checkpoint_only(tmp_path, caplog):
+def test_unserializable_state_is_logged_and_skips_only_that_checkpoint(tmp_path, caplog):
     checkpoints = Checkpoints(tmp_path, 0)
     assert checkpoints.save(replace(ABOUT, step=1), state())
     bad = state() | {"local": {"seen": {1, 2}}}
@@ -35,7 +35,7 @@ class Bomb:
         return os.system, ("exit 1",)
 
 
-def test_neither_pickles_nor_pipes_nor_folders_are_read(tmp_path, caplog):
+def test_pickles_fifos_and_directories_are_not_loaded_as_checkpoints(tmp_path, caplog):
     folder = tmp_path / "worker-0"
     folder.mkdir()
     torch.save({"vector": Bomb()}, path_of(tmp_path, 0, 1))
@@ -47,7 +47,7 @@ def test_neither_pickles_nor_pipes_nor_folders_are_read(tmp_path, caplog):
     assert all(str(path_of(tmp_path, 0, step)) in caplog.text for step in (1, 2, 3, 4))
 
 
-def test_a_damaged_checkpoint_is_named_and_skipped(tmp_path, caplog):
+def test_corrupt_checkpoint_is_logged_and_skipped(tmp_path, caplog):
     for step in (1, 2):
         save(tmp_path, 0, step, value=step)
     damaged = path_of(tmp_path, 0, 2)
@@ -58,7 +58,7 @@ def test_a_damaged_checkpoint_is_named_and_skipped(tmp_path, caplog):
     assert f"{damaged}: its checksum is wrong" in caplog.text
 
 
-def test_a_checkpoint_that_its_worker_has_just_removed_is_not_called_damaged(tmp_path, monkeypatch, caplog):
+def test_concurrently_deleted_checkpoint_is_not_reported_as_corrupt(tmp_path, monkeypatch, caplog):
     """`gosgd train --join` reads the checkpoints of a running job."""
     save(tmp_path, 0, 2)
     listed = [(step, path_of(tmp_path, 0, step)) for step in (1, 2)]
@@ -67,7 +67,7 @@ def test_a_checkpoint_that_its_worker_has_just_removed_is_not_called_damaged(tmp
     assert not caplog.text
 
 
-def test_the_newest_few_are_kept_and_drafts_of_the_dead_are_removed(tmp_path):
+def test_retention_keeps_newest_checkpoints_and_removes_stale_temp_files(tmp_path):
     for step in (10, 20, 100):
         save(tmp_path, 1, step)
     (tmp_path / "worker-1" / ".step-000000110.safetensors.77").write_bytes(b"half")
@@ -79,14 +79,14 @@ def test_the_newest_few_are_kept_and_drafts_of_the_dead_are_removed(tmp_path):
     assert found[0].step == 100
 
 
-def test_a_new_checkpoint_removes_those_of_later_steps_of_an_earlier_job(tmp_path):
+def test_saving_removes_higher_step_checkpoints_of_previous_job(tmp_path):
     for step in (10, 20):
         save(tmp_path, 0, step)
     save(tmp_path, 0, 15, job=1)
     assert steps(tmp_path, 0) == [10, 15]
 
 
-def test_a_worker_goes_on_from_its_own_and_a_new_one_from_the_newest(tmp_path):
+def test_existing_worker_loads_own_checkpoint_and_new_worker_loads_newest(tmp_path):
     for worker, step in ((0, 5), (2, 7), (10, 6)):
         save(tmp_path, worker, step)
     taken = {}
@@ -97,7 +97,7 @@ def test_a_worker_goes_on_from_its_own_and_a_new_one_from_the_newest(tmp_path):
     assert taken == {0: (0, 5), 2: (2, 7), 10: (10, 6), 11: (2, 7)}
 
 
-def test_what_a_worker_has_left_from_an_earlier_job_is_too_old_for_it(tmp_path):
+def test_worker_ignores_own_stale_checkpoint_from_earlier_job(tmp_path):
     """Three workers, then two for a while, then three again."""
     for worker in (0, 1, 2):
         save(tmp_path, worker, 10)
@@ -108,7 +108,7 @@ def test_what_a_worker_has_left_from_an_earlier_job_is_too_old_for_it(tmp_path):
     assert (found[0].worker, found[0].step) == (1, 1001)
 
 
-def test_a_worker_without_exchange_does_not_take_the_model_of_another(tmp_path):
+def test_independent_worker_does_not_load_peer_checkpoint(tmp_path):
     """Worker 1 was killed before its first checkpoint; worker 2 had made all its steps before the run was resumed."""
     save(tmp_path, 2, 1000)
     save(tmp_path, 0, 800, job=1)
@@ -116,7 +116,7 @@ def test_a_worker_without_exchange_does_not_take_the_model_of_another(tmp_path):
     assert [one and (one[0].worker, one[0].step) for one in found] == [(0, 800), None, (2, 1000), (0, 800)]
 
 
-def test_workers_that_go_on_together_take_the_newest_complete_step(tmp_path, caplog):
+def test_common_step_is_newest_step_saved_by_all_workers(tmp_path, caplog):
     """Worker 2 was killed before it saved the last checkpoint of the others."""
     for worker, last in ((0, 30), (1, 30), (2, 20)):
         for step in range(10, last + 1, 10):
@@ -129,7 +129,7 @@ def test_workers_that_go_on_together_take_the_newest_complete_step(tmp_path, cap
     assert "no intact checkpoints of a common step" not in caplog.text
 
 
-def test_without_a_complete_step_they_take_the_newest_there_is(tmp_path, caplog):
+def test_common_step_falls_back_to_newest_incomplete_step(tmp_path, caplog):
     assert find_common_step(tmp_path, 2) is None
     for worker, step in ((0, 20), (1, 20), (2, 10)):
         save(tmp_path, worker, step)
@@ -138,7 +138,7 @@ def test_without_a_complete_step_they_take_the_newest_there_is(tmp_path, caplog)
 
 
 @pytest.mark.parametrize("workers", [2, 5])
-def test_another_number_of_workers_takes_the_newest_there_is(tmp_path, caplog, workers):
+def test_changed_world_size_resumes_from_newest_checkpoint(tmp_path, caplog, workers):
     for worker in (0, 1, 2):
         save(tmp_path, worker, 20)
     save(tmp_path, 2, 30)
@@ -146,7 +146,7 @@ def test_another_number_of_workers_takes_the_newest_there_is(tmp_path, caplog, w
     assert "from step 30, with the checkpoints of workers 2" in caplog.text
 
 
-def test_a_step_is_complete_only_if_one_job_made_it(tmp_path):
+def test_common_step_requires_checkpoints_from_same_job(tmp_path):
     """Worker 0 has a checkpoint of step 30 from an earlier job that was resumed from step 20."""
     for worker, step, job in ((0, 30, 0), (0, 20, 1), (1, 20, 1), (1, 30, 1)):
         about = replace(ABOUT, worker=worker, step=step, job=job, workers=2)
@@ -154,7 +154,7 @@ def test_a_step_is_complete_only_if_one_job_made_it(tmp_path):
     assert find_common_step(tmp_path, 2) == CommonStep(20, (0, 1))
 
 
-def test_a_complete_step_is_kept_however_far_a_worker_is_ahead(tmp_path):
+def test_retention_keeps_common_step_when_one_worker_is_far_ahead(tmp_path):
     for step in (1, 2):
         for worker in (0, 1):
             save(tmp_path, worker, step, workers=2, together=2)
@@ -166,7 +166,7 @@ def test_a_complete_step_is_kept_however_far_a_worker_is_ahead(tmp_path):
     assert steps(tmp_path, 1) == [2, 44]
 
 
-def test_a_full_disk_keeps_the_last_good_checkpoint_and_training_goes_on(tmp_path):
+def test_a_full_disk_keeps_the_last_good_checkpoint_and_training_continues(tmp_path):
     """A file-size limit simulates a full disk: writes fail in the middle of the file."""
     program = """
 import resource, signal, sys, torch
@@ -197,9 +197,7 @@ assert checkpoints.save(replace(about, step=4), {"vector": torch.zeros(100_000)}
     assert steps(tmp_path, 0) == [1, 4]
 
 
-def test_a_checkpoint_in_the_background_holds_the_state_at_its_step_and_a_delay_is_reported(
-    tmp_path, caplog, monkeypatch
-):
+def test_async_save_snapshots_state_and_logs_delay_of_next_save(tmp_path, caplog, monkeypatch):
     checkpoints = Checkpoints(tmp_path, 0)
     vector = torch.ones(64)
     gate = threading.Event()
@@ -226,7 +224,7 @@ def test_a_checkpoint_in_the_background_holds_the_state_at_its_step_and_a_delay_
     assert [float(checkpoints.read(step, 0)[1]["vector"][0]) for step in (1, 2)] == [1, 2]
 
 
-def test_a_complete_step_is_outdated_by_a_later_job_with_another_number_of_workers(tmp_path):
+def test_later_job_with_different_world_size_supersedes_common_step(tmp_path):
     for worker in range(4):
         save(tmp_path, worker, 1000, workers=4, together=4)
     for worker in range(2):
@@ -234,20 +232,20 @@ def test_a_complete_step_is_outdated_by_a_later_job_with_another_number_of_worke
     assert find_common_step(tmp_path, 4) == CommonStep(2000, (0, 1, 0, 0))
 
 
-def test_a_complete_step_is_outdated_by_a_later_job_of_workers_that_did_not_step_together(tmp_path):
+def test_later_asynchronous_job_supersedes_common_step(tmp_path):
     for worker, step in ((0, 1900), (1, 2100)):
         save(tmp_path, worker, 1000, workers=2, job_step=1000)
         save(tmp_path, worker, step, workers=2, job=1, job_step=2000 - worker)
     assert find_common_step(tmp_path, 2) == CommonStep(1900, (0, 0))
 
 
-def test_many_local_steps_in_an_earlier_job_do_not_make_a_checkpoint_the_newest(tmp_path):
+def test_later_job_checkpoint_wins_over_higher_local_step_of_earlier_job(tmp_path):
     save(tmp_path, 2, 2500, job_step=1000)
     save(tmp_path, 0, 1400, workers=2, job=1, job_step=1500)
     assert find_common_step(tmp_path, 2) == CommonStep(1400, (0, 0))
 
 
-def test_a_worker_that_left_the_job_long_before_its_end_takes_the_newest_weights(tmp_path):
+def test_worker_that_left_early_resumes_from_newest_peer_checkpoint(tmp_path):
     save(tmp_path, 0, 9_000, job_step=10_000)
     save(tmp_path, 1, 7_000, job_step=7_000)
     save(tmp_path, 2, 11_000, job_step=9_950)

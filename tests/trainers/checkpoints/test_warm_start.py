@@ -45,7 +45,7 @@ def warm_start(model, source):
     return start.describe(Encoding(task=None, classes=0))
 
 
-def test_a_run_starts_with_the_final_model_of_another_one_and_keeps_its_frozen_part():
+def test_init_from_loads_final_model_and_frozen_layers_stay_unchanged():
     loss = train("digits", MODEL).summary["loss"]
     Path("run").rename("first")
     second = train("digits", MODEL, "seed=1", "train.init_from=first", "train.freeze=[body]")
@@ -57,7 +57,7 @@ def test_a_run_starts_with_the_final_model_of_another_one_and_keeps_its_frozen_p
     assert torch.equal(load_completed_run(RunDirectory("run")).model.body.weight, after["body.weight"])
 
 
-def test_another_scale_of_the_targets_is_not_reported_as_another_input_normalization(capsys):
+def test_changed_target_scale_is_not_reported_as_changed_input_normalization(capsys):
     regression = ["data={name: table, path: rows.csv}", "model={name: mlp}", "task={name: regression}"]
     Path("rows.csv").write_text("x,y\n" + "".join(f"{x % 7},{x}\n" for x in range(50)))
     train("digits", *regression)
@@ -105,7 +105,7 @@ def test_a_folder_of_save_pretrained_is_loaded_although_transformers_renames_ten
     assert all(torch.equal(tensor, expected[name]) for name, tensor in wrapper.state_dict().items())
 
 
-def test_the_launcher_lists_what_is_not_loaded(capsys):
+def test_launcher_lists_tensors_that_are_not_loaded(capsys):
     state = network(classes=3).state_dict()
     state["other"] = state.pop("body.bias")
     torch.save(state, "weights.pt")
@@ -120,14 +120,14 @@ def test_the_launcher_lists_what_is_not_loaded(capsys):
 
 
 @pytest.mark.parametrize(("key", "prefix"), [("state_dict", "model."), ("model", "module."), ("model", "_orig_mod.")])
-def test_checkpoints_of_other_trainers(key, prefix):
+def test_warm_start_loads_third_party_checkpoint_formats(key, prefix):
     source, model = network(), network()
     torch.save({key: source.state_dict(prefix=prefix), "epoch": 3}, "last.ckpt")
     assert len(warm_start(model, "last.ckpt")) == 1
     torch.testing.assert_close(model.state_dict(), source.state_dict(), rtol=0, atol=0)
 
 
-def test_a_tied_weight_needs_only_one_of_its_names():
+def test_tied_weights_load_from_single_state_dict_key():
     model = nn.Sequential(nn.Linear(2, 2, bias=False), nn.Linear(2, 2, bias=False))
     model[1].weight = model[0].weight
     torch.save({"0.weight": torch.eye(2)}, "tied.pt")
@@ -135,7 +135,7 @@ def test_a_tied_weight_needs_only_one_of_its_names():
 
 
 @pytest.mark.slow
-def test_an_adapter_is_loaded_without_its_base():
+def test_lora_adapter_loads_without_base_model_weights():
     peft = pytest.importorskip("peft")
     source, model = (peft.get_peft_model(network(), peft.LoraConfig(target_modules=["body"])) for _ in range(2))
     save_model(source, Path("adapter"), with_base=False)
@@ -163,7 +163,7 @@ def test_an_adapter_is_loaded_without_its_base():
         ("optimizer={name: 'torch.optim:SGD', groups: [{match: head, lrr: 1}]}", "did you mean 'lr'"),
     ],
 )
-def test_mistakes_are_found_before_the_start(override, message):
+def test_invalid_warm_start_options_are_rejected_before_training(override, message):
     Path("text.pt").write_text("hello")
     torch.save(network(), "module.pt")
     torch.save(nn.Linear(2, 2).state_dict(), "other.pt")
@@ -184,7 +184,7 @@ def optimizer_of(model, section):
     ],
     ids=["built-in", "custom"],
 )
-def test_groups_train_like_those_of_torch(section):
+def test_parameter_groups_match_torch_optimizer(section):
     model, inputs = network().double(), torch.randn(5, 64).double()
     plain = copy.deepcopy(model)
     head = {"lr": 0.1, "betas": (0.3, 0.999)}
@@ -202,7 +202,7 @@ def test_groups_train_like_those_of_torch(section):
     torch.testing.assert_close(model.state_dict(), plain.state_dict())
 
 
-def test_a_matrix_in_a_group_stays_with_muon():
+def test_hidden_matrix_in_parameter_group_still_uses_muon():
     groups = optimizer_of(network(), "{name: muon, lr: 0.1, groups: [{match: body, lr: 0.2}]}").param_groups
     assert [(group["selected"], group["lr"], group["muon"]) for group in groups] == [
         (["head.weight", "head.bias"], 0.1, False),
@@ -211,7 +211,7 @@ def test_a_matrix_in_a_group_stays_with_muon():
     ]
 
 
-def test_a_new_group_takes_no_options_of_a_stored_one():
+def test_new_parameter_group_does_not_inherit_stored_options_on_resume():
     stored = loaded("optimizer.groups=[{match: head, lr: 1}]").config
     given = loaded("optimizer.groups=[{match: body, weight_decay: 0}, {match: head, lr: 1}]")
     assert with_stored_settings(given, stored).config == given.config
@@ -221,6 +221,6 @@ def with_own_groups(parameters, groups):
     return torch.optim.SGD(parameters, lr=groups[0]["lr"])
 
 
-def test_a_custom_optimizer_keeps_its_own_argument_groups():
+def test_groups_argument_is_forwarded_to_custom_optimizer():
     optimizer = optimizer_of(network(), f"{{name: '{__name__}:with_own_groups', groups: [{{match: x, lr: 3}}]}}")
     assert [group["lr"] for group in optimizer.param_groups] == [3]

@@ -31,7 +31,7 @@ def slow(images, indices, moves, size, padding):
     st.one_of(st.none(), st.integers(1, 7)),
     st.integers(0, 2**31),
 )
-def test_batches_equal_a_loop_over_images(channels, height, width, padding, flip, crop, seed):
+def test_vectorized_augmentation_matches_per_image_loop(channels, height, width, padding, flip, crop, seed):
     crop = None if crop is None else min(crop, height + 2 * padding, width + 2 * padding)
     crops = Crops((channels, height, width), Augment(crop=crop, padding=padding, flip=flip))
     images = torch.randint(0, 256, (9, channels, height, width), dtype=torch.uint8)
@@ -42,7 +42,7 @@ def test_batches_equal_a_loop_over_images(channels, height, width, padding, flip
     assert torch.equal(cut.float(), slow(images, indices, moves, crops.shape[1:], padding))
 
 
-def test_every_place_and_both_directions_are_drawn_equally_often():
+def test_crop_offsets_and_flips_are_sampled_uniformly():
     crops = Crops((1, 5, 4), Augment(crop=3, flip=True))
     top, left, flip = crops.draw(60_000, np.random.default_rng(0))
     counts = np.bincount((top * 2 + left) * 2 + flip)
@@ -51,7 +51,7 @@ def test_every_place_and_both_directions_are_drawn_equally_often():
 
 
 @pytest.mark.parametrize(("crop", "padding"), [(3, 0), (4, 1), (None, 2), (7, 1), (None, 0)])
-def test_the_evaluation_crop_is_the_centre(crop, padding):
+def test_evaluation_uses_center_crop(crop, padding):
     image = torch.arange(36, dtype=torch.uint8).view(1, 1, 6, 6)
     crops = Crops((1, 6, 6), Augment(crop=crop, padding=padding))
     centre = crops.centre(pad(image, [padding] * 4))
@@ -64,7 +64,7 @@ def test_the_evaluation_crop_is_the_centre(crop, padding):
         assert centre.sum() == image.sum()
 
 
-def test_windows_never_alias_the_data():
+def test_crops_do_not_share_memory_with_dataset():
     images = torch.randint(0, 256, (4, 1, 3, 3), dtype=torch.uint8)
     before = images.clone()
     crops = Crops((1, 3, 3), Augment(flip=True))
@@ -73,11 +73,11 @@ def test_windows_never_alias_the_data():
     assert torch.equal(images, before)
 
 
-def test_a_crop_larger_than_the_padded_image_is_refused():
+def test_a_crop_larger_than_the_padded_image_is_rejected():
     with pytest.raises(ValueError, match=r"crop 40, expected 36 or less for 32x32 images padded by 2"):
         Crops((3, 32, 32), Augment(crop=40, padding=2))
 
 
-def test_features_cannot_be_cropped():
+def test_cropping_non_image_data_is_rejected():
     with pytest.raises(ValueError, match=r"shape \(7,\), expected images"):
         Crops((7,), Augment(flip=True))

@@ -36,7 +36,7 @@ def test_digits_have_a_fixed_stratified_split():
 
 
 @pytest.mark.parametrize("moved", [False, True], ids=["its_file", "its_file_elsewhere"])
-def test_the_digits_are_those_of_scikit_learn(moved, monkeypatch):
+def test_digits_dataset_matches_scikit_learn(moved, monkeypatch):
     from sklearn.datasets import load_digits
 
     if moved:
@@ -45,7 +45,7 @@ def test_the_digits_are_those_of_scikit_learn(moved, monkeypatch):
     assert np.array_equal(digits._table(), np.column_stack((images, labels)))
 
 
-def test_a_missing_package_names_what_to_install(monkeypatch):
+def test_missing_scikit_learn_reports_install_command(monkeypatch):
     monkeypatch.setitem(sys.modules, "sklearn", None)
     with pytest.raises(ValueError, match=r"'digits' needs scikit-learn: pip install .*\[demo\]"):
         built(name="digits")
@@ -60,7 +60,7 @@ def test_training_samples_have_mean_0_and_variance_1_and_test_samples_the_same_s
     assert torch.allclose(whole(data.test_batches())[0], expected, atol=1e-5)
 
 
-def test_images_lie_symmetrically_about_0_where_asked_for(tmp_path):
+def test_symmetric_normalization_maps_pixels_to_plus_minus_one(tmp_path):
     x, raw = (whole(built(name="digits", normalize=how).train_eval_batches())[0] for how in ("symmetric", False))
     assert torch.allclose(x, 2 * raw - 1, atol=1e-6)
     np.savez(tmp_path / "table.npz", x=np.eye(10), y=np.arange(10) % 2)
@@ -82,7 +82,7 @@ def test_batches_are_float32_and_int64_and_never_alias_the_data():
     assert same([before], [whole(data.train_eval_batches())])
 
 
-def test_an_epoch_of_an_independent_worker_is_the_set_without_its_last_short_batch():
+def test_independent_sampling_epoch_drops_last_partial_batch():
     data = built(name="digits", batch_size=16, train_samples=150)
     stream = data.batches(rank=1, world_size=4, seed=3)
     assert stream.steps_per_epoch == 9
@@ -92,7 +92,7 @@ def test_an_epoch_of_an_independent_worker_is_the_set_without_its_last_short_bat
     assert len(set(drawn)) == 144 and set(drawn) <= everything
 
 
-def test_sharded_workers_share_an_epoch_among_them():
+def test_sharded_sampling_partitions_epoch_across_workers():
     data = built(name="digits", batch_size=10, train_samples=120)
     streams = [data.batches(rank=rank, world_size=4, seed=3, sampling="sharded") for rank in range(4)]
     assert [stream.steps_per_epoch for stream in streams] == [3] * 4
@@ -100,7 +100,7 @@ def test_sharded_workers_share_an_epoch_among_them():
     assert sorted(drawn) == sorted(whole(data.train_eval_batches())[0].flatten(1).tolist())
 
 
-def test_smaller_training_sets_are_part_of_larger_ones():
+def test_training_subsets_of_increasing_size_are_nested():
     rows = [
         {
             tuple(row)
@@ -119,7 +119,7 @@ def test_smaller_training_sets_are_part_of_larger_ones():
 @pytest.mark.parametrize("loader_workers", [0, 2])
 @settings(max_examples=8, deadline=None)
 @given(before=st.integers(0, 25), seed=st.integers(0, 1000), sampling=st.sampled_from(["independent", "sharded"]))
-def test_a_resume_goes_on_exactly(loader_workers, before, seed, sampling):
+def test_resumed_iterator_yields_identical_batches(loader_workers, before, seed, sampling):
     data = built(
         name="digits",
         batch_size=16,
@@ -138,7 +138,7 @@ def test_a_resume_goes_on_exactly(loader_workers, before, seed, sampling):
 
 
 @pytest.mark.slow
-def test_loader_processes_give_the_same_batches_and_end_with_the_stream():
+def test_dataloader_workers_yield_same_batches_and_exit_on_close():
     options = {"name": "digits", "batch_size": 16, "augment": {"crop": 6, "flip": True}}
     plain, read = built(**options), built(**options, loader_workers=2)
     where = {"rank": 2, "world_size": 4, "seed": 9}
@@ -152,7 +152,7 @@ def test_loader_processes_give_the_same_batches_and_end_with_the_stream():
 
 
 @pytest.mark.parametrize("loader_workers", [0, 2])
-def test_padding_without_any_choice_of_crops_enlarges_training_and_test_images(loader_workers):
+def test_padding_without_random_crop_enlarges_train_and_test_images(loader_workers):
     data = built(name="digits", augment={"crop": 12, "padding": 2}, normalize=False, loader_workers=loader_workers)
     x, _ = next(data.batches(rank=0, world_size=1, seed=0))
     held_out, _ = next(iter(data.test_batches()))
@@ -160,7 +160,7 @@ def test_padding_without_any_choice_of_crops_enlarges_training_and_test_images(l
     assert x[:, :, 2:10, 2:10].sum() == x.sum() > 0
 
 
-def test_other_workers_continue_with_the_samples_that_are_left_in_an_epoch():
+def test_resume_with_different_world_size_yields_remaining_samples_of_epoch():
     data = built(name="digits", batch_size=10, train_samples=240)
     two = [data.batches(rank=rank, world_size=2, seed=3, sampling="sharded") for rank in range(2)]
     drawn = [batch for stream in two for batch in take(stream, 6)]
@@ -172,7 +172,7 @@ def test_other_workers_continue_with_the_samples_that_are_left_in_an_epoch():
     assert sorted(rows) == sorted(whole(data.train_eval_batches())[0].flatten(1).tolist())
 
 
-def test_a_restarted_worker_draws_other_samples_until_the_job_is_resumed():
+def test_restarted_worker_reshuffles_unless_iterator_state_is_restored():
     data = built(name="digits")
     first, second = (data.batches(rank=0, world_size=1, seed=0, incarnation=life) for life in (0, 1))
     assert not same([next(first)], [next(second)])
@@ -180,12 +180,12 @@ def test_a_restarted_worker_draws_other_samples_until_the_job_is_resumed():
     assert same(take(first, 3), take(second, 3))
 
 
-def test_nothing_is_drawn_for_augmentation_that_is_off(monkeypatch):
+def test_disabled_augmentation_samples_no_random_crops(monkeypatch):
     monkeypatch.setattr(Crops, "draw", None)
     next(built(name="digits").batches(rank=0, world_size=1, seed=0))
 
 
-def test_data_moves_to_another_device():
+def test_to_device_yields_batches_on_that_device():
     data = built(name="digits", augment={"crop": 6, "flip": True}).to("meta")
     x, y = next(data.batches(rank=0, world_size=1, seed=0))
     assert (x.shape, x.device.type, y.device.type) == ((16, 1, 6, 6), "meta", "meta")
@@ -198,7 +198,7 @@ def test_data_moves_to_another_device():
         ({"augment": {"crop": 12}}, "crop 12, expected 8 or less for 8x8 images"),
     ],
 )
-def test_options_that_do_not_fit_the_data_are_refused(options, says):
+def test_options_that_do_not_fit_the_data_are_rejected(options, says):
     with pytest.raises(ValueError, match=says):
         built(name="digits", **options)
 
@@ -207,7 +207,7 @@ def test_options_that_do_not_fit_the_data_are_refused(options, says):
     "options",
     [{"batch_size": 0}, {"batch_size": 2.5}, {"augment": {"crop": 0}}, {"augment": {"scale": 2}}, {"bach_size": 3}],
 )
-def test_options_out_of_range_do_not_pass_the_schema(options):
+def test_out_of_range_options_fail_validation(options):
     with pytest.raises(ValidationError):
         CONFIG.validate_python({"name": "digits", **options})
 
@@ -215,7 +215,7 @@ def test_options_out_of_range_do_not_pass_the_schema(options):
 @pytest.mark.gpu
 @pytest.mark.parametrize("augment", [{}, {"flip": True}, {"crop": 6, "padding": 1, "flip": True}])
 @pytest.mark.parametrize("loader_workers", [0, 2])
-def test_a_gpu_gives_the_batches_of_the_cpu(augment, loader_workers):
+def test_gpu_batches_match_cpu_batches(augment, loader_workers):
     options = {"name": "digits", "augment": augment, "loader_workers": loader_workers}
     where = {"rank": 0, "world_size": 1, "seed": 0}
     here, there = built(**options), build(CONFIG.validate_python(options), device="cuda")

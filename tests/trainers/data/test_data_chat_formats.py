@@ -1,4 +1,4 @@
-"""Formats of data for fine-tuning: their columns and fields are used, or named in a message."""
+"""Fine-tuning data formats: every column and field is either used or reported as unused."""
 
 import datetime
 import json
@@ -72,7 +72,7 @@ FORMATS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FORMATS)
-def test_the_loss_is_on_the_answer_given_the_question_in_every_kind_of_file(name):
+def test_loss_covers_only_answer_tokens_in_every_file_format(name):
     row, expected = FORMATS[name]
     for rows in ([row], write_array([row]), write_csv([row]), write_parquet([row])):
         data = read(rows)
@@ -86,7 +86,7 @@ def test_a_column_of_any_name_may_hold_conversations(nested):
     assert shown(read(write_csv([{"messages": CHAT}], nested))) == [TURN]
 
 
-def test_a_list_may_be_written_as_numpy_prints_it():
+def test_message_list_in_numpy_repr_format_is_parsed():
     """pandas writes this form to CSV after it has read Parquet."""
     question = "A question with } { and }\n { in it"
     path = write_csv([{"messages": [user(question), assistant("A")]}], lambda messages: str(np.array(messages)))
@@ -102,7 +102,7 @@ def test_the_system_instruction_of_gemini_is_the_system_message():
 @pytest.mark.parametrize(
     "part", [{"type": "thinking", "thinking": "R"}, {"text": "R", "thought": True}, {"type": "reasoning", "value": "R"}]
 )
-def test_a_part_of_the_content_may_be_reasoning(part):
+def test_reasoning_content_part_is_rendered_as_think_block(part):
     row = {"messages": [user("Q"), assistant([part, {"type": "text", "text": "A"}])]}
     assert "[[<think>\nR\n</think>\n\nA<|im_end|>]]" in shown(read([row], trl_template("qwen3")))[0]
 
@@ -116,7 +116,7 @@ def test_a_part_of_the_content_may_be_reasoning(part):
     ],
     ids=["input", "beside the function", "beside no calls"],
 )
-def test_no_spelling_of_a_tool_call_loses_its_arguments(fields):
+def test_tool_call_arguments_are_preserved_in_every_format(fields):
     data = read([{"messages": [user("Q"), assistant("A", **fields)]}], trl_template("qwen2_5"))
     assert '{"name": "f", "arguments": {"x": 1}}' in shown(data)[0]
     assert not data.warnings
@@ -128,14 +128,14 @@ def test_a_field_that_the_template_reads_causes_no_warning():
     assert (shown(data), data.warnings) == ([TURN.replace("A", "A f()")], [])
 
 
-def test_two_columns_of_any_name_are_a_prompt_and_its_answer():
+def test_prompt_and_answer_column_names_are_configurable():
     path = write_csv([{"German": "Q", "English": "A"}])
     assert shown(read(path, prompt_column="german", column="english")) == [TURN]
     with pytest.raises(UserError, match=r"data\.prompt_column and data\.column to those with questions and answers"):
         read(path)
 
 
-def test_spaces_after_the_commas_of_the_header_are_no_part_of_the_answers():
+def test_csv_spaces_after_delimiter_are_stripped_from_answers():
     Path("rows.csv").write_text('question, answer\nQ, A\nQ, "A, B"\n')
     assert shown(read("rows.csv")) == [TURN]
 
@@ -146,12 +146,12 @@ def test_a_row_without_its_prompt_is_skipped():
     assert "skipped 4 rows without a prompt (first: rows.jsonl, line 2)" in data.summary
 
 
-def test_answers_without_their_questions_cause_a_warning():
+def test_unused_question_column_triggers_warning():
     (warning,) = read([{"question": "Q", "answer": "A long answer"}], column="answer", context=4).warnings
     assert "'question' is not used; to train with it, set data.prompt_column=question data.column=answer" in warning
 
 
-def test_a_given_template_formats_completions():
+def test_explicit_chat_template_is_applied_to_prompt_completion_rows():
     Path("own.jinja").write_text(TEMPLATE)
     rows = write_csv([{"prompt": "Q", "completion": "A"}])
     assert shown(read(rows)) == ["Q[[A</s>]]"]
@@ -169,7 +169,7 @@ def test_instructions_get_a_template_if_the_tokenizer_has_none():
         assert prompt == "### Instruction:\nQ\n\n### Response:\n"
 
 
-def test_share_gpt_with_tools_gives_the_text_of_the_same_messages():
+def test_sharegpt_tool_calls_render_like_equivalent_messages():
     same = FORMS["tool call and answer"].row
     call = json.dumps(same["messages"][1]["tool_calls"][0]["function"])
     turns = [("human", "Question1?"), ("function_call", call), ("observation", "Result1"), ("gpt", "Answer1.")]
@@ -208,7 +208,7 @@ TOOL_PARTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TOOL_PARTS)
-def test_tool_calls_and_results_in_parts_give_the_text_of_the_same_messages_of_openai(name):
+def test_tool_calls_in_content_parts_render_like_openai_format(name):
     tool, call, result = TOOL_PARTS[name]
     text = {"type": "text", "text": "T"}
     parts = [user([text]), assistant([text, call(1), call(2)]), user([result(1), result(2), text]), assistant([text])]
@@ -226,7 +226,7 @@ def test_tool_calls_and_results_in_parts_give_the_text_of_the_same_messages_of_o
             assert (shown(data), data.warnings) == (shown(expected), expected.warnings)
 
 
-def test_results_in_one_entry_do_not_move_the_loss_of_a_completion():
+def test_multiple_tool_results_in_one_message_do_not_shift_loss_mask():
     _, call, result = TOOL_PARTS["Anthropic"]
     completion = [assistant([call(1), call(2)]), user([result(1), result(2)]), assistant("A")]
     row = {"prompt": [user("q"), assistant("a"), user("Q")], "completion": completion}
@@ -235,7 +235,7 @@ def test_results_in_one_entry_do_not_move_the_loss_of_a_completion():
 
 
 @pytest.mark.parametrize("key", ["data", "examples"])
-def test_the_rows_may_be_a_list_in_one_object(key):
+def test_rows_are_read_from_list_nested_in_json_object(key):
     document = {"source": "A survey", "version": 2, "tags": [{"id": 1}], key: [{"messages": CHAT}] * 2}
     Path("rows.json").write_text(json.dumps(document, indent=1))
     data = read("rows.json")
@@ -254,12 +254,12 @@ def test_the_rows_may_be_a_list_in_one_object(key):
     ],
     ids=["other columns", "place", "splits", "messages", "several objects"],
 )
-def test_a_list_in_an_object_is_refused_unless_it_holds_all_rows(lines, message):
+def test_nested_json_list_is_rejected_unless_it_contains_all_rows(lines, message):
     with pytest.raises(UserError, match=message):
         read(write_lines(Path("rows.json"), lines))
 
 
-def test_parquet_adds_no_keys_of_other_rows():
+def test_parquet_tool_arguments_do_not_gain_keys_from_other_rows():
     def calling(arguments):
         call = {"type": "function", "function": {"name": "f", "arguments": arguments}}
         return {"messages": [user("Q"), assistant(None, tool_calls=[call])]}
@@ -279,7 +279,7 @@ def test_rejected_answers_are_not_trained():
         assert "skipped 2 rows with a rejected answer" in data.summary
 
 
-def test_the_options_of_a_row_reach_the_template():
+def test_per_row_options_are_passed_to_chat_template():
     template = "{% if loud %}!{% endif %}" + TEMPLATE
     rows = [{"messages": CHAT, "chat_template_kwargs": {"loud": True}}, {"messages": CHAT}]
     assert shown(read(rows, template)) == [f"!{TURN}", TURN]
@@ -302,7 +302,7 @@ def test_the_options_of_a_row_reach_the_template():
     ],
     ids=["rejected", "score", "label", "images", "system", "weight", "role", "reasoning", "tools", "mask", "calls"],
 )
-def test_fields_that_are_not_used_are_named(row, warning):
+def test_unused_fields_are_listed_in_warning(row, warning):
     for file in ([row], write_parquet([row])):
         data = read(file)
         assert shown(data)[0].endswith(TURN)
@@ -351,19 +351,19 @@ def test_fields_that_are_not_used_are_named(row, warning):
         "list",
     ],
 )
-def test_rows_that_cannot_be_read_are_refused_with_the_cause(row, message):
+def test_rows_that_cannot_be_read_are_rejected_with_the_cause(row, message):
     with pytest.raises(UserError, match=message):
         read([row])
 
 
 @pytest.mark.parametrize(("name", "content"), [("a.jsonl", ""), ("a.json", "[]"), ("a.csv", "prompt,completion\n")])
-def test_a_file_without_rows_is_refused_as_such(name, content):
+def test_empty_file_is_rejected(name, content):
     Path(name).write_text(content)
     with pytest.raises(UserError, match=f"got {name} without rows or text"):
         read(name)
 
 
-def test_settings_among_source_files_are_no_prompts_and_answers():
+def test_json_config_in_source_folder_is_read_as_plain_text():
     Path("code").mkdir()
     Path("code/main.py").write_text("print(1)\n" * 20)
     Path("code/build.json").write_text('{"input": "a", "output": "b"}')
@@ -371,7 +371,7 @@ def test_settings_among_source_files_are_no_prompts_and_answers():
 
 
 @pytest.mark.parametrize("text", ["a", "<s>a", "a</s>", "<s>a</s>", "a<|endoftext|>", "a</s>\n"])
-def test_start_and_end_tokens_of_a_text_are_not_doubled(text):
+def test_bos_and_eos_tokens_are_not_duplicated(text):
     processors = pytest.importorskip("tokenizers.processors")
     tokenizer = tokenizer_for("<|endoftext|>")
     start = [("<s>", tokenizer.bos_token_id)]
@@ -383,14 +383,14 @@ def test_start_and_end_tokens_of_a_text_are_not_doubled(text):
     assert shown(read([pair], tokenizer=tokenizer)) == [f"<s>q[[{expected.removeprefix('<s>')}]]"]
 
 
-def test_one_token_separates_documents_if_it_is_both_start_and_end():
+def test_single_token_separates_documents_when_bos_equals_eos():
     tokenizer = tokenizer_for("")
     tokenizer.bos_token = "</s>"
     data = read([{"text": "</s>ab</s>"}], tokenizer=tokenizer, context=1)
     assert data.tokenizer.decode([*data._train, *data._test]) == "</s>ab</s>ab</s>"
 
 
-def test_conversations_that_fit_are_held_out_if_the_last_ones_do_not():
+def test_held_out_split_skips_conversations_exceeding_context_length():
     rows = [{"messages": [user("Q" * length), assistant("A" * 10)]} for length in (1, 2, 10, 30, 40)]
     data = read(write_lines(Path("long.jsonl"), rows), context=20, test_fraction=0.1)
     assert len(shown(data)) == 2
@@ -399,7 +399,7 @@ def test_conversations_that_fit_are_held_out_if_the_last_ones_do_not():
     assert "1 cut, 2 skipped" in data.warnings[0]
 
 
-def test_the_summary_names_a_template_only_if_its_text_may_differ_from_the_original():
+def test_summary_mentions_substituted_template_only_if_output_may_differ():
     assert read([{"messages": CHAT, "system": "S"}], trl_template("qwen2_5")).summary.endswith(
         "2 conversations, columns 'messages' and 'system', 68 tokens; tokenizer tokenizer, context 4,000;"
         " 1 for training, the last 1 held out"
@@ -408,7 +408,7 @@ def test_the_summary_names_a_template_only_if_its_text_may_differ_from_the_origi
     assert "TRL's version of the chat template (it marks answers and may keep more reasoning)" in reasoning.summary
 
 
-def test_completions_with_and_without_a_template_cause_a_warning():
+def test_mixing_templated_and_plain_completions_warns():
     row = {"prompt": "Q", "completion": "A"}
     data = read([row, row | {"system": "S"}])
     assert shown(data) == ["Q[[A</s>]]", SYSTEM + TURN]

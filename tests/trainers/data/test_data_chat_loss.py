@@ -1,4 +1,4 @@
-"""The loss is on what the model must write, with any template, and the user is told where it cannot be."""
+"""The loss mask covers only assistant tokens; chat templates that prevent this cause a warning or an error."""
 
 import re
 from pathlib import Path
@@ -38,7 +38,7 @@ def trained(data):
 
 
 @pytest.mark.slow
-def test_a_tool_call_is_in_the_loss_and_its_result_is_not(template_of):
+def test_loss_includes_tool_calls_but_not_tool_results(template_of):
     data = read([FORMS["tool call and answer"].row], template_of("qwen3"))
     call, answer = trained(data)
     assert call.removeprefix("<think>\n\n</think>\n\n") == QWEN_CALL
@@ -50,13 +50,13 @@ def test_a_tool_call_is_in_the_loss_and_its_result_is_not(template_of):
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["reasoning in the content", "reasoning in a key"])
 @pytest.mark.parametrize("name", ["qwen3_thinking_2507", "qwen3_5_nothink", "qwen3_8"])
-def test_reasoning_is_in_the_loss(name, form, template_of):
+def test_loss_includes_reasoning_tokens(name, form, template_of):
     data = read([FORMS[form].row], template_of(name))
     assert shown(data)[0].endswith("assistant\n<think>\n[[Thought1.\n</think>\n\nAnswer1.<|im_end|>]]")
     assert not data.warnings
 
 
-def test_reasoning_that_the_template_drops_is_kept_by_the_version_of_trl_or_named_in_a_warning():
+def test_template_that_drops_reasoning_is_replaced_by_trl_version_or_warns():
     rows, template = [FORMS["reasoning in the content"].row], trl_template("deepseek_r1_distill")
     assert trained(read(rows, template))[0].startswith("Thought1.\n</think>\n\nAnswer1.")
     (warning,) = read([PLAIN, *rows], template + "{# edited #}").warnings
@@ -69,7 +69,7 @@ def test_a_question_is_not_in_the_loss_if_the_template_shortens_earlier_answers(
     assert "drops the reasoning" in data.warnings[0]
 
 
-def test_an_answer_ends_with_the_marker_of_the_next_turn_if_the_template_has_no_other(template_of):
+def test_next_turn_token_ends_answer_if_template_has_no_end_token(template_of):
     assert trained(read([PLAIN], template_of("glm4moe"))) == [f"\n<think></think>\nA{n}<|user|>" for n in (1, 2)]
     assert trained(read([FORMS["tool call"].row], template_of("glm4moe")))[0].endswith("</tool_call><|observation|>")
 
@@ -77,23 +77,23 @@ def test_an_answer_ends_with_the_marker_of_the_next_turn_if_the_template_has_no_
 @pytest.mark.parametrize(
     ("name", "call"), [("qwen2_5", QWEN_CALL), ("qwen3_coder", "<parameter=word>\nValue1\n</parameter>")]
 )
-def test_arguments_in_a_text_are_parsed(name, call, template_of):
+def test_tool_arguments_given_as_json_string_are_parsed(name, call, template_of):
     assert call in trained(read([FORMS["arguments as text"].row], template_of(name)))[0]
 
 
-def test_a_template_that_prints_the_arguments_gets_json():
+def test_tool_arguments_are_rendered_as_json_when_template_prints_them_directly():
     template = TEMPLATE.replace(
         "{{ eos", "{% for c in m.tool_calls %}{{ c.function.name }}{{ c.function.arguments }}{% endfor %}{{ eos"
     )
     assert trained(read([FORMS["tool call"].row], template)) == ['look_up{"word": "Value1"}</s>']
 
 
-def test_tool_calls_are_refused_if_the_template_has_none(template_of):
+def test_tool_calls_are_rejected_if_template_does_not_support_them(template_of):
     with pytest.raises(UserError, match="line 2: got a tool call, but the chat template writes no tool calls"):
         read([PLAIN, FORMS["tool call"].row], template_of("smollm2"))
 
 
-def test_an_answer_is_told_from_a_question_with_the_same_words():
+def test_loss_mask_distinguishes_answer_from_identical_question_text():
     row = {"messages": [assistant("assistant"), user("assistant 1"), assistant("1"), user("1"), assistant("1")]}
     assert shown(read([row])) == [
         "<assistant>[[assistant</s>]]<user>assistant 1</s><assistant>[[1</s>]]<user>1</s><assistant>[[1</s>]]"
@@ -104,7 +104,7 @@ def without(role):
     return TEMPLATE.replace("in messages", f"in messages if m.role != '{role}'")
 
 
-def test_a_missing_turn_is_refused_also_if_another_turn_has_its_text():
+def test_turn_dropped_by_template_is_detected_despite_duplicate_text():
     row = {"messages": [user("2"), {"role": "tool", "content": "2"}, assistant("2")]}
     for role in ("user", "tool", "assistant"):
         with pytest.raises(UserError, match=f"line 1: the chat template drops the content '2' of the role `{role}`"):
@@ -122,7 +122,7 @@ def test_a_missing_turn_is_refused_also_if_another_turn_has_its_text():
     ],
     ids=["system prompt", "tools", "part", "end", "empty answer"],
 )
-def test_a_warning_has_the_count_and_the_first_line(row, template, warning):
+def test_template_warning_includes_conversation_count_and_first_line_number(row, template, warning):
     (found,) = read([row], template).warnings
     assert found.startswith("in 2 conversations (first: rows.jsonl, line 1), ")
     assert warning in found
@@ -139,12 +139,12 @@ def test_a_warning_has_the_count_and_the_first_line(row, template, warning):
     ],
     ids=["with questions", "with the header", "without the end"],
 )
-def test_wrong_marks_of_a_template_are_corrected(turn):
+def test_incorrect_generation_tags_in_template_are_corrected(turn):
     template = TEMPLATE.replace("<{{ m.role }}>{{ m.content }}{{ eos_token }}", turn)
     assert trained(read([PLAIN], template)) == ["A1</s>", "A2</s>"]
 
 
-def test_a_template_that_puts_the_question_inside_the_answer_is_refused():
+def test_a_template_that_puts_the_question_inside_the_answer_is_rejected():
     template = (
         "{% for m in messages if m.role == 'assistant' %}"
         "{{ m.reasoning_content }}{{ messages[0].content }}{{ m.content }}{% endfor %}"
@@ -153,14 +153,14 @@ def test_a_template_that_puts_the_question_inside_the_answer_is_refused():
         read([FORMS["reasoning in a key"].row], template)
 
 
-def test_a_template_may_react_to_the_words_of_a_message():
+def test_loss_mask_is_correct_for_content_dependent_template():
     template = "{% if messages[0].content == 'Q1' %}<first>{% endif %}" + TEMPLATE
     data = read([PLAIN], template)
     assert shown(data) == ["<first><user>Q1</s><assistant>[[A1</s>]]<user>Q2</s><assistant>[[A2</s>]]"]
     assert not data.warnings
 
 
-def test_an_end_marker_that_is_no_token_causes_a_warning():
+def test_multi_token_end_of_turn_marker_warns():
     Path("chatml.jinja").write_text(CHATML)
     data = read([PLAIN], tokenizer=make_tokenizer(), chat_template="chatml.jinja")
     (warning,) = data.warnings
@@ -172,12 +172,12 @@ def test_an_end_marker_that_is_no_token_causes_a_warning():
     ("name", "markers"),
     [("qwen3", ["<|im_end|>"]), ("gptoss", ["<|return|>"]), ("glm4moe", ["<|user|>", "<|observation|>"])],
 )
-def test_generation_stops_at_the_marker_of_the_last_answer(name, markers):
+def test_stop_tokens_match_end_of_last_assistant_turn(name, markers):
     """The <|end|> of gpt-oss ends earlier answers, but also the reasoning."""
     assert stop_markers(chat_templates.tokenizer_for(trl_template(name))) == markers
 
 
-def test_the_tokens_of_an_earlier_version_are_not_used(monkeypatch):
+def test_token_cache_from_older_version_is_ignored(monkeypatch):
     write_lines(Path("chats.jsonl"), [PLAIN] * 2)
     with monkeypatch.context() as patch:
         patch.setattr(cache, "_VERSION", 1)
@@ -199,7 +199,7 @@ def test_the_tokens_of_an_earlier_version_are_not_used(monkeypatch):
     ],
     ids=["chat", "completion", "completion of a chat"],
 )
-def test_the_targets_are_the_labels_of_sft_trainer(row):
+def test_targets_match_trl_sft_trainer_labels(row):
     datasets = pytest.importorskip("datasets")
     tokenizer = make_tokenizer()
     tokenizer.chat_template = trl_template("mistral_large_4")
@@ -222,11 +222,11 @@ def assert_explained(templates):
 
 
 @pytest.mark.slow
-def test_each_difference_from_trl_has_a_reason_for_common_templates():
+def test_loss_masks_differ_from_trl_only_in_known_cases_for_common_templates():
     assert_explained({name: trl_template(name) for name in ("gemma4", "gptoss", "llama3_1", "qwen3_8", "phi3")})
 
 
-def test_the_comparison_prints_its_counts(capsys):
+def test_trl_comparison_prints_summary_counts(capsys):
     trl_template("qwen3_8")
     chat_templates.main(["--quick"])
     assert "1 template, 14 forms, 0 cases wrong without a message" in capsys.readouterr().out
@@ -235,14 +235,14 @@ def test_the_comparison_prints_its_counts(capsys):
 @pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_each_difference_from_trl_has_a_reason_for_all_its_templates():
+def test_loss_masks_differ_from_trl_only_in_known_cases_for_all_templates():
     trl_template("qwen3_8")
     assert_explained(chat_templates.installed_templates())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["gemma4", "gptoss", "muse_glimmer", "llama3_1", "deepseekv3"])
-def test_without_marks_the_same_tokens_are_found_as_with_them(name):
+def test_loss_mask_is_same_with_and_without_generation_tags(name):
     marked = trl_template(f"{name}_training")
     unmarked = re.sub(r"(\{%-?\s*(?:end)?)generation", r"\1with", marked)
     tokenizers = [chat_templates.tokenizer_for(template) for template in (marked, unmarked)]

@@ -1,4 +1,4 @@
-"""Corpora as users save them: formats, encodings, folders, the cache, and invalid files."""
+"""Text corpora: file formats, encodings, folders, the token cache and invalid files."""
 
 import bz2
 import csv
@@ -39,7 +39,7 @@ def write_parquet(path, texts=TEXTS):
     pyarrow.parquet.write_table(pyarrow.table({"id": range(len(texts)), "text": texts}), path)
 
 
-def test_every_format_gives_the_values_of_the_column():
+def test_text_column_is_read_from_every_file_format():
     for suffix, module in {"gz": gzip, "bz2": bz2, "xz": lzma}.items():
         Path(f"corpus.jsonl.{suffix}").write_bytes(module.compress(Path("corpus.jsonl").read_bytes()))
     with pyarrow.CompressedOutputStream("corpus.jsonl.zst", "zstd") as file:
@@ -54,7 +54,7 @@ def test_every_format_gives_the_values_of_the_column():
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-8-sig"])
-def test_text_is_decoded_alone_and_in_a_folder(encoding):
+def test_text_encoding_is_handled_for_single_file_and_folder(encoding):
     Path("folder/a.txt").write_text("First\n")
     Path("folder/b.txt").write_text(JOINED, encoding)
     assert text_of(built("folder/b.txt")) == JOINED
@@ -72,7 +72,7 @@ def test_a_folder_of_parquet_files_is_read_without_its_readme_and_holds_out_its_
         assert (bytes(data._train).decode(), bytes(data._test)) == (JOINED, b"Held out.")
 
 
-def test_documents_are_separated_and_linked_folders_are_read_once():
+def test_documents_are_joined_with_separator_and_symlinked_folders_read_once():
     Path("other").mkdir()
     Path("folder/a.txt").write_text("The end")
     Path("other/b.txt").write_text(JOINED)
@@ -82,7 +82,7 @@ def test_documents_are_separated_and_linked_folders_are_read_once():
     assert text_of(built("folder", separator="<>")) == f"The end<>{JOINED}"
 
 
-def test_a_corpus_is_tokenized_again_only_if_it_has_changed_or_the_cache_is_damaged():
+def test_a_corpus_is_tokenized_again_only_if_it_has_changed_or_the_cache_is_corrupt():
     built("corpus.jsonl")
     (tokens,) = Path("cache").rglob("tokens")
     written = tokens.stat().st_mtime_ns
@@ -108,7 +108,7 @@ def test_a_corpus_is_tokenized_again_only_if_it_has_changed_or_the_cache_is_dama
     ],
     ids=["column", "json", "encoding", "csv", "parquet", "gzip"],
 )
-def test_invalid_files_are_refused_with_the_cause(name, content, message):
+def test_invalid_files_are_rejected_with_the_cause(name, content, message):
     Path(name).write_bytes(content)
     with pytest.raises(UserError, match=message):
         built(name)
@@ -119,6 +119,6 @@ def test_the_summary_counts_the_lines_above_the_header():
     assert "skipped 2 lines above the header (first: a.csv, line 1)" in built("a.csv").summary
 
 
-def test_chats_need_a_tokenizer():
+def test_chat_data_requires_tokenizer_with_chat_template():
     with pytest.raises(UserError, match="need a tokenizer with a chat template"):
         built(write_lines(Path("chat.jsonl"), [chat(0)]))

@@ -39,61 +39,61 @@ def test_a_random_split_by_the_users_function_is_the_same_in_all_workers():
     assert torch.equal(one, other)
 
 
-def test_a_class_gets_the_options_that_are_not_ours():
+def test_extra_config_options_are_passed_to_dataset_constructor():
     data = built("Squares", batch_size=3, size=20, modulus=5)
     assert (data.classes, sizes(data)[0], data.batch_size) == (5, 18, 3)
 
 
-def test_a_pair_of_datasets_with_labels_gives_the_classes_and_a_balanced_subset():
+def test_labeled_train_test_pair_infers_classes_and_supports_balanced_subset():
     data = built("pair", batch_size=4, train_samples=10)
     assert (data.shape, data.classes, *sizes(data)) == ((1,), 5, 10, 10)
     assert torch.bincount(whole(data.train_eval_batches())[1]).tolist() == [2] * 5
 
 
-def test_a_plain_loader_lends_its_dataset_and_batch_size_and_the_order_is_drawn_as_configured():
+def test_default_dataloader_supplies_dataset_and_batch_size_but_not_order():
     data = built("plain_loader")
     parts = [data.batches(rank=rank, world_size=2, seed=0, sampling="sharded") for rank in range(2)]
     drawn = whole([batch for part in parts for batch in take(part, part.steps_per_epoch)])[0][:, 0].tolist()
     assert data.batch_size == 6 and len(drawn) == len(set(drawn)) == 36
 
 
-def test_a_function_that_names_batch_size_gets_it():
+def test_batch_size_is_passed_to_data_factory_that_accepts_it():
     data = built("loaders", batch_size=5, classes=4)
     assert next(data.batches(rank=0, world_size=1, seed=0))[0].shape == (5, 2)
 
 
-def test_a_function_keeps_its_own_defaults_in_the_workers():
+def test_data_factory_default_arguments_are_preserved_in_workers():
     """They read the configuration with all of ours."""
     config = CONFIG.validate_python({"name": "support.custom_data:loaders", "classes": 4})
     data = build(CONFIG.validate_json(config.model_dump_json()))
     assert next(data.batches(rank=0, world_size=1, seed=0))[0].shape == (8, 2)
 
 
-def test_bytes_are_divided_by_255():
+def test_uint8_images_are_divided_by_255():
     x, y = whole(built("images", batch_size=2).train_eval_batches())
     assert torch.allclose(x[:, 0, 0, 0], torch.tensor([0, 0.2, 0.4, 0.6])) and y.tolist() == [0, 1, 1, 0]
 
 
-def test_samples_without_classes_can_be_limited_too():
+def test_train_samples_limit_applies_to_regression_data():
     small, large = (whole(built("quantities", train_samples=n).train_eval_batches())[1].tolist() for n in (5, 12))
     assert len(small) == 5 and set(small) < set(large)
 
 
-def test_classes_in_dictionaries_are_checked_too():
+def test_out_of_range_labels_in_dict_samples_are_rejected():
     with pytest.raises(ValueError, match=r"Sentences: got class 3, expected 0 \.\.\. 1"):
         as_batch({"input_ids": torch.zeros(2, 5), "labels": torch.tensor([0, 3])}, "Sentences", classes=2)
 
 
-def test_an_example_of_samples_that_are_read_one_by_one_is_on_the_device():
+def test_example_batch_of_map_style_dataset_is_on_target_device():
     assert [part.device.type for part in built("images", batch_size=2).to("meta").example()] == ["meta", "meta"]
 
 
-def test_a_function_may_return_data_that_is_ready():
+def test_data_factory_can_return_prebuilt_data_object():
     assert sizes(built("ready", samples=70))[0] == 70
 
 
 @pytest.mark.slow
-def test_loader_processes_draw_reproducible_noise_and_end():
+def test_dataloader_workers_are_seeded_reproducibly_and_exit():
     where = {"rank": 0, "world_size": 2, "seed": 5}
     data = built("Noisy", batch_size=4, loader_workers=2)
     state = torch.get_rng_state()
@@ -113,13 +113,13 @@ def test_loader_processes_draw_reproducible_noise_and_end():
     assert not loader_processes()
 
 
-def test_one_loader_process_or_three_draw_the_same_batches():
+def test_batches_are_independent_of_dataloader_worker_count():
     where = {"rank": 0, "world_size": 1, "seed": 5}
     one, three = (built("Noisy", batch_size=4, loader_workers=workers) for workers in (1, 3))
     assert same(take(one.batches(**where), 12), take(three.batches(**where), 12))
 
 
-def test_an_evaluation_that_is_abandoned_leaves_no_process():
+def test_abandoned_evaluation_shuts_down_dataloader_workers():
     data = built("squares", batch_size=2, eval_batch_size=2, loader_workers=2)
     batches = iter(data.train_eval_batches())
     next(batches)
@@ -130,7 +130,7 @@ def test_an_evaluation_that_is_abandoned_leaves_no_process():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("workers", "persistent"), [(0, False), (2, False), (2, True)])
-def test_a_loader_with_a_sampler_of_its_own_draws_its_own_order(workers, persistent):
+def test_custom_sampler_determines_sample_order(workers, persistent):
     data = built("loaders", classes=4, workers=workers, persistent=persistent)
     assert (data.shape, *sizes(data), len([*data.test_batches(1)])) == ((2,), 24, 10, 1)
     streams = [data.batches(rank=rank, world_size=2, seed=1) for rank in range(2)]
@@ -149,7 +149,7 @@ def test_a_loader_with_a_sampler_of_its_own_draws_its_own_order(workers, persist
     assert not loader_processes()
 
 
-def test_a_loader_with_a_batch_sampler_keeps_it():
+def test_custom_batch_sampler_is_preserved():
     data = built("loader_with_batch_sampler", classes=4)
     drawn = take(data.batches(rank=0, world_size=1, seed=0), 8)
     assert data.batch_size == 7 and {len(y) for _, y in drawn} == {7}
@@ -161,14 +161,14 @@ def test_a_batch_sampler_may_lack_the_attributes_of_its_base_class():
     assert [len(y) for _, y in take(stream, 3)] == [3, 2, 3]
 
 
-def test_an_evaluation_has_a_fixed_order_and_leaves_the_generators_alone():
+def test_evaluation_order_is_deterministic_and_preserves_rng_state():
     data = built("shuffled", classes=4)
     before = torch.get_rng_state()
     assert same([*data.test_batches()], [*data.test_batches()])
     assert torch.equal(torch.get_rng_state(), before)
 
 
-def test_a_function_that_prepares_loader_processes_finds_the_users_data_set():
+def test_worker_init_fn_sees_original_dataset():
     x, _ = next(built("opened").batches(rank=0, world_size=1, seed=0))
     assert x.min() >= 1000
 
@@ -180,17 +180,17 @@ def test_token_ids_are_not_converted_and_are_evaluated_in_small_batches():
         assert len(next(data.test_batches())[1]) == evaluated
 
 
-def test_samples_that_a_loader_pads_may_have_different_lengths():
+def test_variable_length_samples_work_with_padding_collate_fn():
     data = built("padded", classes=40)
     assert len(whole(data.train_eval_batches())[1]) == 30 and next(data.test_batches())[0].shape == (4, 2)
 
 
-def test_all_workers_make_as_many_steps_of_a_stream_whose_length_they_do_not_divide():
+def test_unevenly_divisible_iterable_dataset_gives_equal_steps_per_worker():
     data = built("measured_streams", batch_size=4, classes=3)
     assert [data.batches(rank=rank, world_size=2, seed=0).steps_per_epoch for rank in (0, 1)] == [4, 4]
 
 
-def test_a_stream_without_length_trains_but_has_no_epochs():
+def test_unsized_iterable_dataset_supports_steps_but_rejects_epochs():
     data = built("streams", batch_size=4, classes=3)
     stream = data.batches(rank=0, world_size=1, seed=0)
     assert len(take(stream, 25)) == 25
@@ -201,7 +201,7 @@ def test_a_stream_without_length_trains_but_has_no_epochs():
     assert same(take(resumed, 3), take(stream, 3))
 
 
-def test_a_stream_without_length_goes_on_at_the_same_sample_with_other_workers():
+def test_unsized_iterable_dataset_resumes_position_with_different_world_size():
     data = built("streams", batch_size=4, classes=3)
     four = [data.batches(rank=rank, world_size=4, seed=0) for rank in range(4)]
     assert len({value for stream in four for x, _ in take(stream, 2) for value in x.flatten().tolist()}) == 32
@@ -213,7 +213,7 @@ def test_a_stream_without_length_goes_on_at_the_same_sample_with_other_workers()
     assert next(joined)[0].flatten().tolist() == [0, 2, 4, 6], "the next pass"
 
 
-def test_every_worker_reads_all_parts_of_a_stream_in_turn():
+def test_worker_cycles_through_all_shards_of_iterable_dataset():
     """Otherwise the samples of a fast worker would be used more often than those of others."""
     data = built("streams", batch_size=4, classes=3)
     for rank in range(2):
@@ -221,7 +221,7 @@ def test_every_worker_reads_all_parts_of_a_stream_in_turn():
         assert sorted(drawn.flatten().tolist()) == list(range(40))
 
 
-def test_a_stream_that_shuffles_itself_is_told_the_epoch():
+def test_set_epoch_is_called_on_iterable_dataset():
     stream = built("turned_streams", batch_size=4, classes=3).batches(rank=0, world_size=1, seed=0)
     assert [int(x[0, 0]) for x, _ in take(stream, 21)][::10] == [0, 1, 2]
 
@@ -229,7 +229,7 @@ def test_a_stream_that_shuffles_itself_is_told_the_epoch():
 @pytest.mark.slow
 @pytest.mark.parametrize("loader_workers", [0, 2])
 @pytest.mark.parametrize("splits", ["nobody", "dataset", "loader"])
-def test_workers_and_their_loader_processes_share_the_samples_of_a_stream(splits, loader_workers):
+def test_iterable_dataset_is_partitioned_across_ranks_and_dataloader_workers(splits, loader_workers):
     data = built("stream_split_by", splits=splits, loader_workers=loader_workers, batch_size=4, classes=3)
     streams = [data.batches(rank=rank, world_size=3, seed=0) for rank in range(3)]
     drawn = [[next(stream) for _ in range(4)] for stream in streams]
@@ -242,13 +242,13 @@ def test_workers_and_their_loader_processes_share_the_samples_of_a_stream(splits
     assert sorted(whole(data.train_eval_batches())[0].flatten().tolist()) == list(range(48))
 
 
-def test_a_stream_that_splits_itself_by_rank_is_left_alone():
+def test_iterable_dataset_is_not_split_when_shard_is_false():
     data = built("streams", batch_size=4, classes=3, shard=False)
     drawn = [whole(take(data.batches(rank=rank, world_size=2, seed=0), 2))[0] for rank in range(2)]
     assert drawn[0].flatten().tolist() == drawn[1].flatten().tolist() == list(range(8))
 
 
-def test_one_worker_reports_that_a_stream_is_split(caplog):
+def test_iterable_dataset_sharding_is_logged_once(caplog):
     caplog.set_level("INFO")
     data = built("streams", batch_size=4, classes=3)
     for rank, incarnation in ((0, 0), (1, 0), (0, 1)):
@@ -267,16 +267,16 @@ def test_batches_for_a_gpu_go_through_pinned_memory(loader_workers):
         next(load(torch.arange(6), range(6), loader_workers, pinned_for(torch.device("cuda"))))
 
 
-def test_a_loader_that_pins_its_batches_does_so_only_for_a_gpu():
+def test_pin_memory_is_disabled_without_gpu():
     assert next(iter(copy_loader(DataLoader(torch.arange(4), pin_memory=True)))).tolist() == [0]  # without a warning
 
 
-def test_a_dataset_may_be_tested_on_a_stream():
+def test_map_style_train_set_works_with_iterable_test_set():
     data = built("mixed", batch_size=4, classes=5)
     assert sizes(data)[0] == 30 and len(whole(data.test_batches())[1]) == 7
 
 
-def test_a_stream_without_batches_is_refused():
+def test_empty_training_loader_is_rejected():
     with pytest.raises(ValueError, match="training loader has no batches"):
         next(built("empty_stream", classes=3).batches(rank=0, world_size=1, seed=0))
 
@@ -313,24 +313,24 @@ def test_a_stream_without_batches_is_refused():
         ("nothing", {}, "has no 'nothing'"),
     ],
 )
-def test_data_that_cannot_be_used_says_why(name, options, says):
+def test_invalid_custom_data_is_rejected_with_reason(name, options, says):
     with pytest.raises(ValueError, match=says):
         tasks.build(None, built(name, **options))
 
 
-def test_samples_of_different_shapes_are_refused_when_they_meet():
+def test_mismatched_sample_shapes_are_rejected_at_collation():
     data = built("Ragged", batch_size=4, classes=40)
     with pytest.raises(ValueError, match=r"Ragged: samples .* cannot be collated"):
         next(data.batches(rank=0, world_size=1, seed=0))
 
 
 @pytest.mark.parametrize("name", ["squares", "streams"])
-def test_classes_out_of_range_are_refused_when_they_are_met(name):
+def test_out_of_range_labels_are_rejected_during_iteration(name):
     with pytest.raises(ValueError, match=r"got class [23], expected 0 \.\.\. 1"):
         next(built(name, batch_size=12, classes=2).batches(rank=0, world_size=1, seed=0))
 
 
-def test_a_loader_of_its_own_order_cannot_be_sharded():
+def test_sharded_sampling_rejects_loader_without_random_access():
     with pytest.raises(ValueError, match="'sharded' needs a data set with random access"):
         built("loaders", classes=4).batches(rank=0, world_size=2, seed=0, sampling="sharded")
 
@@ -349,7 +349,7 @@ class Local(Dataset):
 
 
 @pytest.mark.parametrize("lock", [False, True])
-def test_loader_processes_are_forked_also_where_new_interpreters_are_the_default(monkeypatch, lock):
+def test_dataloader_workers_use_fork_regardless_of_default_start_method(monkeypatch, lock):
     """As on Python 3.14. Forked ones share the samples, and need no copy in /dev/shm."""
     default = multiprocessing.context._default_context
     monkeypatch.setattr(default, "_default_context", multiprocessing.get_context("forkserver"))

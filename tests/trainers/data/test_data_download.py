@@ -71,7 +71,7 @@ def test_cifar10_is_downloaded_and_unpacked(tmp_path, server, monkeypatch):
     assert written == sorted(cifar10_files())
 
 
-def test_links_in_a_shared_folder_are_not_followed(tmp_path, server, monkeypatch):
+def test_download_does_not_write_through_symlinks(tmp_path, server, monkeypatch):
     folder, address = server
     write(folder, mnist_files(), zipped=True)
     files = {name: RemoteFile(f"{address}{name}.gz", md5(folder / f"{name}.gz")) for name in mnist_files()}
@@ -90,7 +90,7 @@ def test_links_in_a_shared_folder_are_not_followed(tmp_path, server, monkeypatch
     assert {file.stat().st_mode for file in shared.glob("*.gz")} == {(tmp_path / "mine").stat().st_mode}
 
 
-def test_a_download_with_other_contents_leaves_nothing(tmp_path, server, monkeypatch):
+def test_checksum_mismatch_raises_and_leaves_no_files(tmp_path, server, monkeypatch):
     folder, address = server
     write(folder, mnist_files(), zipped=True)
     monkeypatch.setattr(mnist, "MNIST", served_at(address))
@@ -99,13 +99,13 @@ def test_a_download_with_other_contents_leaves_nothing(tmp_path, server, monkeyp
     assert not list((tmp_path / "data" / "mnist").glob("[!.]*"))
 
 
-def test_a_server_without_the_file_is_an_error_with_its_address(tmp_path, server, monkeypatch):
+def test_http_404_is_reported_with_url(tmp_path, server, monkeypatch):
     monkeypatch.setattr(mnist, "MNIST", served_at(server[1]))
     with pytest.raises(ValueError, match=r"cannot download http://127.0.0.1:\d+/train-images-idx3-ubyte.gz: .*404"):
         built(name="mnist", root=str(tmp_path / "data"), download=True)
 
 
-def test_a_root_that_cannot_be_written_is_an_error(tmp_path):
+def test_unwritable_data_root_raises(tmp_path):
     (tmp_path / "data").write_text("a file")
     with pytest.raises(ValueError, match=r"cannot download to .*data/mnist"):
         built(name="mnist", root=str(tmp_path / "data"), download=True)

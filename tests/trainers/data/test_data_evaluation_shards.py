@@ -33,7 +33,7 @@ def inputs(batches):
     ],
     ids=["images", "text", "loader"],
 )
-def test_every_sample_is_in_one_shard(section):
+def test_every_test_sample_is_in_exactly_one_shard(section):
     data = build(section)
     assert data.test_size()
     for most in (None, 2, 13):

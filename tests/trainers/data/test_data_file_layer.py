@@ -105,7 +105,7 @@ def test_compression_and_format_do_not_change_the_batches(read, name):
         (JAPANESE, "iso2022_jp", "iso2022_jp"),
     ],
 )
-def test_the_encoding_does_not_change_the_batches(read, texts, encoding, given):
+def test_file_encoding_does_not_change_batches(read, texts, encoding, given):
     data = read("t.csv", csv_of(texts).encode(encoding), encoding=given)
     assert has_batches_of_clean_file(data, read, texts)
     assert not data.warnings
@@ -183,19 +183,19 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_a_damaged_file_is_refused_with_its_name_and_the_cause(read, name):
+def test_a_corrupt_file_is_rejected_with_its_name_and_the_cause(read, name):
     content, options, says = REFUSED[name]
     with pytest.raises(UserError, match=f"^{name}.*{says}"):
         read(name, content, **options)
 
 
 @pytest.mark.parametrize("encoding", ["cp0", "hex"])
-def test_an_unknown_encoding_is_refused(read, encoding):
+def test_an_unknown_encoding_is_rejected(read, encoding):
     with pytest.raises(ValueError, match=f"'{encoding}', expected an encoding such as cp1252"):
         read("t.csv", CSV, encoding=encoding)
 
 
-def test_linked_folders_that_overlap_give_each_file_once():
+def test_overlapping_symlinked_folders_list_each_file_once():
     for name in ("store/a.bin", "store/inner/b.bin"):
         Path(name).parent.mkdir(exist_ok=True)
         Path(name).touch()

@@ -50,7 +50,7 @@ def write(folder, files, zipped=False):
 
 @pytest.mark.parametrize("folder", [".", "mnist", "MNIST/raw"])
 @pytest.mark.parametrize("zipped", [False, True])
-def test_mnist_is_read_from_every_usual_place(tmp_path, folder, zipped):
+def test_mnist_loads_from_all_standard_directory_layouts(tmp_path, folder, zipped):
     files = mnist_files()
     write(tmp_path / folder, files, zipped)
     data = built(name="mnist", root=str(tmp_path), normalize=False)
@@ -67,7 +67,7 @@ def test_mnist_and_fashion_mnist_are_read_from_the_same_root(tmp_path):
     assert sizes(built(name="fashion_mnist", root=str(tmp_path)))[0] == 8
 
 
-def test_the_files_of_mnist_are_not_taken_for_those_of_fashion_mnist(tmp_path):
+def test_fashion_mnist_rejects_mnist_files(tmp_path):
     labels = np.array([5, 0, 4, 1, 9, 2, 1, 3, 1, 4])
     write(tmp_path, mnist_files(train=10) | {"train-labels-idx1-ubyte": idx(labels)})
     assert sizes(built(name="mnist", root=str(tmp_path)))[0] == 10
@@ -85,7 +85,7 @@ def test_the_files_of_mnist_are_not_taken_for_those_of_fashion_mnist(tmp_path):
         ("svhn", "train_32x32.mat (and 1 more)", "svhn", "http://ufldl.stanford.edu"),
     ],
 )
-def test_a_missing_file_says_what_was_looked_for_and_where_to_get_it(tmp_path, name, wanted, folder, source):
+def test_missing_file_error_includes_search_path_and_download_source(tmp_path, name, wanted, folder, source):
     with pytest.raises(ValueError) as caught:
         built(name=name, root=str(tmp_path))
     message = str(caught.value)
@@ -103,7 +103,7 @@ def test_a_missing_file_says_what_was_looked_for_and_where_to_get_it(tmp_path, n
         (lambda data: b"", "starts with ''"),
     ],
 )
-def test_a_damaged_idx_file_is_named(tmp_path, damage, says):
+def test_corrupt_idx_file_is_reported_with_path(tmp_path, damage, says):
     path = tmp_path / "images"
     path.write_bytes(damage(idx(np.zeros((1, 28, 28)))))
     with pytest.raises(ValueError, match=says) as caught:
@@ -114,7 +114,7 @@ def test_a_damaged_idx_file_is_named(tmp_path, damage, says):
 @pytest.mark.parametrize(
     "damage", [lambda data: data[:-9], lambda data: b"\x1f\x8b\x08rubbish", lambda data: b"no gzip"]
 )
-def test_a_damaged_gzip_file_is_named(tmp_path, damage):
+def test_corrupt_gzip_file_is_reported_with_path(tmp_path, damage):
     path = tmp_path / "images.gz"
     path.write_bytes(damage(gzip.compress(idx(np.zeros((1, 28, 28))))))
     with pytest.raises(ValueError, match=r"images\.gz: (the file is damaged|starts with)"):
@@ -128,7 +128,7 @@ def test_a_damaged_gzip_file_is_named(tmp_path, damage):
         (np.array([0, 1, 2, 3, 4, 10]), "has label 10, expected 0 ... 9"),
     ],
 )
-def test_labels_that_do_not_fit_are_refused(tmp_path, labels, says):
+def test_invalid_label_file_is_rejected(tmp_path, labels, says):
     write(tmp_path, mnist_files() | {"train-labels-idx1-ubyte": idx(labels)})
     with pytest.raises(ValueError, match=says):
         built(name="mnist", root=str(tmp_path))
@@ -188,7 +188,7 @@ class Addresses:
         return (np.ndarray, ((1,), "O", b"AAAAAAAA"))
 
 
-def test_a_pickle_that_would_run_code_is_refused(tmp_path):
+def test_a_pickle_that_would_run_code_is_rejected(tmp_path):
     path = tmp_path / "batch"
     path.write_bytes(pickle.dumps({"data": Attack(str(tmp_path / "harmed"))}))
     with pytest.raises(
@@ -214,7 +214,7 @@ def test_a_pickle_that_would_run_code_is_refused(tmp_path):
         (dumped(cifar_batch(3) | {"labels": [1, 2, 30]}), "has labels 1 ... 30, expected 0 ... 9"),
     ],
 )
-def test_a_damaged_batch_is_named(tmp_path, contents, says):
+def test_corrupt_cifar_batch_is_reported_with_path(tmp_path, contents, says):
     write(tmp_path, cifar10_files() | {"data_batch_3": contents})
     with pytest.raises(ValueError, match=says) as caught:
         built(name="cifar10", root=str(tmp_path))
@@ -245,14 +245,14 @@ def test_the_label_10_of_svhn_becomes_class_0(tmp_path):
         ({"y": np.array([1, 2, 3, 11])}, "has no 4 labels"),
     ],
 )
-def test_an_svhn_file_with_other_arrays_is_named(tmp_path, wrong, says):
+def test_svhn_file_with_unexpected_arrays_is_rejected(tmp_path, wrong, says):
     svhn_files(tmp_path, **wrong)
     with pytest.raises(ValueError, match=r"train_32x32\.mat: " + says):
         built(name="svhn", root=str(tmp_path))
 
 
 @pytest.mark.parametrize("keep", [0, 100, 2000])
-def test_a_truncated_mat_file_is_named(tmp_path, keep):
+def test_truncated_mat_file_is_reported_with_path(tmp_path, keep):
     svhn_files(tmp_path)
     path = tmp_path / "train_32x32.mat"
     path.write_bytes(path.read_bytes()[:keep])

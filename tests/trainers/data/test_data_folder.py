@@ -36,7 +36,7 @@ def test_the_train_and_test_folders_of_images_share_their_classes(tmp_path, in_m
     assert next(data.batches(rank=0, world_size=1, seed=0))[0].shape == (2, 3, 4, 4)
 
 
-def test_reading_images_when_drawn_gives_what_memory_gives(tmp_path):
+def test_lazy_image_loading_matches_in_memory_loading(tmp_path):
     folder(tmp_path, {"a": 9, "b": 7, "c": 8}, size=(9, 9))
     options = {"name": "image_folder", "root": str(tmp_path), "size": 8, "batch_size": 4, "test_fraction": 0.25}
     options["augment"] = {"crop": 6, "padding": 1, "flip": True}
@@ -74,7 +74,7 @@ def spoil_class(root):
         (spoil_class, r"class 'b' has no image that can be read; .*images/b/0\.png: cannot be read as an image"),
     ],
 )
-def test_a_folder_that_cannot_be_read_says_why(tmp_path, make, says):
+def test_invalid_image_folder_is_rejected_with_reason(tmp_path, make, says):
     root = tmp_path / "images"
     root.mkdir()
     make(root)
@@ -82,7 +82,7 @@ def test_a_folder_that_cannot_be_read_says_why(tmp_path, make, says):
         built(name="image_folder", root=str(root))
 
 
-def test_without_pillow_the_error_names_what_to_install(tmp_path, monkeypatch):
+def test_missing_pillow_reports_install_command(tmp_path, monkeypatch):
     folder(tmp_path, {"a": 2, "b": 2})
     monkeypatch.setitem(sys.modules, "PIL", None)
     with pytest.raises(ValueError, match=r"'image_folder' needs Pillow: pip install .*\[data\]"):
@@ -90,7 +90,7 @@ def test_without_pillow_the_error_names_what_to_install(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("limit", "value"), [("_MOST_IMAGES_IN_MEMORY", 10), ("_MOST_BYTES_IN_MEMORY", 10 * 3 * 16)])
-def test_a_folder_above_a_limit_is_read_by_loader_processes(tmp_path, monkeypatch, limit, value):
+def test_large_image_folder_is_loaded_lazily_by_dataloader_workers(tmp_path, monkeypatch, limit, value):
     monkeypatch.setattr(image_folder, limit, value)
     options = {"name": "image_folder", "root": str(tmp_path), "size": 4}
     folder(tmp_path, {"a": 5, "b": 5})
@@ -139,7 +139,7 @@ def test_a_file_of_labels_must_give_each_image_one_class(tmp_path, text, says):
         with_labels(tmp_path, text)
 
 
-def test_preview_finds_a_damaged_image_that_training_does_not_inspect(tmp_path, capsys):
+def test_preview_finds_a_corrupt_image_that_training_does_not_inspect(tmp_path, capsys):
     folder(tmp_path, {"a": 101, "b": 101})
     (tmp_path / "a/1.png").write_text("damaged")
     assert not built(name="image_folder", root=str(tmp_path), in_memory=False, normalize=False).warnings
@@ -148,7 +148,7 @@ def test_preview_finds_a_damaged_image_that_training_does_not_inspect(tmp_path, 
 
 
 @pytest.mark.parametrize(("cpus", "processes", "expected"), [(96, 8, 11), (2, 4, 1), (128, 1, 16)])
-def test_dataloader_workers_follow_the_cpus_of_a_process(tmp_path, monkeypatch, cpus, processes, expected):
+def test_dataloader_worker_count_scales_with_cpus_per_process(tmp_path, monkeypatch, cpus, processes, expected):
     folder(tmp_path, {"a": 3, "b": 3})
     monkeypatch.setattr(run_data, "usable_processors", lambda: cpus)
     run = load("digits", [f"data={{name: image_folder, root: {tmp_path}, in_memory: false}}"], RunConfig).config

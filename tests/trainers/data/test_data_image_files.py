@@ -1,4 +1,4 @@
-"""Images and their folders as cameras, editors and operating systems leave them."""
+"""Real-world image folders: EXIF orientation, bit depth, transparency, split layouts and corrupt files."""
 
 import numpy as np
 import pytest
@@ -30,7 +30,7 @@ def pixels(data):
 
 
 @pytest.mark.parametrize("name", ["image.jpg", "image.png", "image.tif", "image.webp"])
-def test_an_image_is_turned_as_its_exif_tag_says(tmp_path, name):
+def test_exif_orientation_is_applied(tmp_path, name):
     white_on_top = np.zeros((16, 16), np.uint8)
     white_on_top[:8] = 255
     exif = Image.Exif()
@@ -50,14 +50,14 @@ def test_an_image_is_turned_as_its_exif_tag_says(tmp_path, name):
         (GRADIENT.astype(np.float32) / 255, "image.tif", {}),
     ],
 )
-def test_a_gradient_of_more_than_8_bits_stays_a_gradient(tmp_path, values, name, options):
+def test_high_bit_depth_image_is_rescaled_without_clipping(tmp_path, values, name, options):
     data = data_set_of(tmp_path, Image.fromarray(values), name, **options)
     assert np.array_equal(pixels(data), GRADIENT)
     assert "in images of more than 8 bits" in data.summary
     assert not any("data.white" in warning for warning in data.warnings)
 
 
-def test_all_images_have_the_same_value_of_white(tmp_path):
+def test_16_bit_images_share_one_white_level(tmp_path):
     for name, value in (("a", 255), ("b", 65535)):
         (tmp_path / name).mkdir()
         for number in range(3):
@@ -66,7 +66,7 @@ def test_all_images_have_the_same_value_of_white(tmp_path):
     assert x[:, 0, 0, 0].tolist() == y.tolist()
 
 
-def test_an_unusual_value_of_white_is_asked_for(tmp_path):
+def test_nonstandard_pixel_range_asks_user_to_set_white_level(tmp_path):
     twelve_bits = Image.fromarray(GRADIENT.astype(np.uint16) * 16)
     assert (
         "4080 of 65535, so the images are nearly black; set data.white"
@@ -78,7 +78,7 @@ def test_an_unusual_value_of_white_is_asked_for(tmp_path):
 
 @pytest.mark.parametrize("mode", ["RGBA", "LA", "P"])
 @pytest.mark.parametrize(("drawn", "background", "behind"), [(0, None, 255), (255, None, 0), (128, "black", 0)])
-def test_a_drawing_on_a_transparent_background_is_visible(tmp_path, mode, drawn, background, behind):
+def test_transparent_image_is_composited_onto_background(tmp_path, mode, drawn, background, behind):
     image = Image.new("RGBA", (16, 16), (drawn, drawn, drawn, 0))
     image.paste((drawn, drawn, drawn, 255), (4, 4, 12, 12))
     expected = np.full((16, 16), behind)
@@ -97,7 +97,7 @@ def test_a_drawing_on_a_transparent_background_is_visible(tmp_path, mode, drawn,
         ("trainingSet", "testSet"),
     ],
 )
-def test_the_usual_names_of_splits_are_not_classes(tmp_path, train, test):
+def test_standard_split_folder_names_are_not_treated_as_classes(tmp_path, train, test):
     folder(tmp_path / train, PETS)
     folder(tmp_path / test, {"Dog": 3})
     data = read(tmp_path)
@@ -122,7 +122,7 @@ def test_test_images_without_classes_are_skipped(tmp_path):
         ("archive/pets/train", "archive/pets/test/test"),
     ],
 )
-def test_a_split_with_one_folder_inside_is_entered(tmp_path, train, test):
+def test_single_wrapper_directory_inside_split_is_traversed(tmp_path, train, test):
     folder(tmp_path / train, PETS)
     folder(tmp_path / test, {"cat": 1, "dog": 2})
     data = read(tmp_path)
@@ -130,7 +130,7 @@ def test_a_split_with_one_folder_inside_is_entered(tmp_path, train, test):
     assert whole(data.test_batches())[1].tolist() == [0, 1, 1]
 
 
-def test_the_only_class_of_a_held_out_folder_is_not_entered(tmp_path):
+def test_single_class_test_folder_is_not_treated_as_wrapper_directory(tmp_path):
     folder(tmp_path / "train", PETS)
     folder(tmp_path / "test" / "dog", {"cat": 1, "poodle": 2})
     assert whole(read(tmp_path).test_batches())[1].tolist() == [1, 1, 1]
@@ -147,7 +147,7 @@ def test_the_only_class_of_a_held_out_folder_is_not_entered(tmp_path):
         ("seg_train/seg_train", "seg_pred/seg_pred"),
     ],
 )
-def test_the_only_test_folder_is_left_out_if_it_has_no_classes(tmp_path, train, test):
+def test_unlabeled_test_folder_is_skipped(tmp_path, train, test):
     folder(tmp_path / train, PETS)
     folder(tmp_path, {test: 4})
     data = read(tmp_path)
@@ -173,7 +173,7 @@ DAMAGES = {
 
 @pytest.mark.parametrize("in_memory", [True, False])
 @pytest.mark.parametrize("cause", DAMAGES)
-def test_a_damaged_image_is_skipped_with_a_warning(tmp_path, cause, in_memory):
+def test_a_corrupt_image_is_skipped_with_a_warning(tmp_path, cause, in_memory):
     folder(tmp_path, PETS)
     clean = read(tmp_path)
     DAMAGES[cause](tmp_path / "cat" / "2a.jpg")
@@ -187,7 +187,7 @@ def test_a_damaged_image_is_skipped_with_a_warning(tmp_path, cause, in_memory):
     assert cause in warning
 
 
-def test_damage_that_is_found_during_the_training_ends_it_only_if_it_is_frequent(tmp_path, monkeypatch, caplog):
+def test_corrupt_images_are_replaced_during_training_up_to_a_limit(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(image_folder, "_IMAGES_INSPECTED", 1)
     monkeypatch.setattr(image_dataset, "_MOST_REPLACEMENTS", 1)
     folder(tmp_path / "train", PETS)
@@ -204,20 +204,20 @@ def test_damage_that_is_found_during_the_training_ends_it_only_if_it_is_frequent
         whole(data.train_eval_batches())
 
 
-def test_classes_may_have_names_like_splits(tmp_path):
+def test_class_folders_named_like_splits_are_accepted(tmp_path):
     folder(tmp_path, {"Bus": 2, "Train": 2, "freight_train": 2, "test_tube": 2})
     data = read(tmp_path)
     assert (data.classes, data.warnings) == (4, [])
 
 
-def test_splits_of_unknown_names_get_a_warning_with_the_keys(tmp_path):
+def test_unrecognized_split_folders_warn_and_suggest_test_root(tmp_path):
     folder(tmp_path / "lernen", PETS)
     folder(tmp_path / "pruefen", {"cat": 1, "dog": 2})
     assert "data.test_root" in read(tmp_path).warnings[0]
     assert sizes(read(tmp_path / "lernen", test_root=str(tmp_path / "pruefen"))) == (10, 3)
 
 
-def test_files_that_systems_leave_behind_are_skipped_and_counted(tmp_path):
+def test_os_metadata_and_unsupported_files_are_skipped_and_counted(tmp_path):
     folder(tmp_path, PETS)
     folder(tmp_path / "cat", {".ipynb_checkpoints": 1, "@eaDir": 1})
     folder(tmp_path / "__MACOSX", PETS)

@@ -25,7 +25,7 @@ def project(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("marker", ["", "NA", "?", "nan"])
-def test_the_features_are_those_of_scikit_learn(marker):
+def test_imputed_features_match_scikit_learn(marker):
     TRAIN.to_csv("train.csv", index=False, na_rep=marker)
     data = build(TableConfig(path="train.csv", test_path="test.parquet"))
     np.testing.assert_allclose(next(data.train_eval_batches())[0], ORACLE.transform(TRAIN.iloc[:, :3]), atol=1e-5)
@@ -33,13 +33,13 @@ def test_the_features_are_those_of_scikit_learn(marker):
     assert data.warnings[0] == "train.csv: imputed 3 missing values with the training mean (2 in 'a', 1 in 'b')"
 
 
-def test_held_out_rows_do_not_change_the_means():
+def test_imputation_means_exclude_held_out_rows():
     Path("rows.csv").write_text("a,y\n" + "".join(f"{2**row},{row % 2}\n" for row in range(20)))
     data = build(TableConfig(path="rows.csv", normalize=False, held_out="validation"))
     assert data.preprocessing.imputed == pytest.approx(next(data.train_eval_batches())[0].mean(0).tolist())
 
 
-def test_new_samples_get_the_stored_means(caplog):
+def test_inference_imputes_with_stored_training_means(caplog):
     TRAIN.to_csv("train.csv", index=False)
     data = "data={name: table, path: train.csv, test_path: test.parquet, batch_size: 2}"
     run = train("digits", data, "model={name: mlp, hidden: []}")
@@ -49,7 +49,7 @@ def test_new_samples_get_the_stored_means(caplog):
         assert "imputed 2 missing values" in caplog.text
 
 
-def test_a_first_row_without_numbers_is_not_taken_for_units():
+def test_first_row_of_missing_values_is_not_mistaken_for_units_row():
     Path("rows.csv").write_text("a,y\n,r\n1,p\n2,q\n3,p\n")
     assert "4 rows" in build(TableConfig(path="rows.csv")).summary
     Path("rows.csv").write_text("a,y\n-,\n1,p\n2,q\n3,p\n")

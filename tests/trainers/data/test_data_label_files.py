@@ -44,19 +44,19 @@ def labels_of(data):
         ("id,file_name,width,label\n", "{at},./images/{image}.png,2,{label}\n"),
     ],
 )
-def test_each_image_has_the_class_of_its_row(header, row):
+def test_image_labels_are_read_from_csv_rows(header, row):
     data = read(header, row)
     assert labels_of(data) == LABELS
     assert "labels from labels.csv" in data.summary and not data.warnings
 
 
-def test_unlabelled_test_images_may_have_the_same_names():
+def test_unlabeled_test_images_may_share_file_names_with_training_images():
     Path("images").rename("train")
     write_images("test")
     assert labels_of(read(labels="labels.csv")) == LABELS
 
 
-def test_two_label_files_divide_one_folder():
+def test_train_and_test_label_files_split_one_image_folder():
     Image.new("L", (2, 2), 9).save("images/9.png")
     assert "skipped 1 image without a label" in read().warnings[0]
     Path("test.csv").write_text("9.png,cat\n")
@@ -76,12 +76,12 @@ def test_two_label_files_divide_one_folder():
         ({"header": "file,age,breed\n", "row": "{image}.png,{at},{label}\n"}, "rename the class column"),
     ],
 )
-def test_an_unclear_label_is_rejected(options, says):
+def test_invalid_or_ambiguous_label_is_rejected(options, says):
     with pytest.raises(ValueError, match=says):
         read(**options)
 
 
-def test_a_name_must_identify_one_image():
+def test_file_name_matching_multiple_images_is_rejected():
     write_images("more")
     with pytest.raises(ValueError, match="matches 2 images"):
         read(labels="labels.csv")

@@ -36,7 +36,7 @@ def whole(batches):
     return (255 * x).round().to(torch.uint8).numpy(), y
 
 
-def test_each_digit_is_the_distance_to_a_patch_of_a_background(folder):
+def test_image_is_absolute_difference_of_digit_and_background_patch(folder):
     data = built(folder)
     assert (data.shape, data.classes, *sizes(data)) == ((3, 28, 28), 10, 440, TEST)
     raw = (folder / "mnist" / "train-images-idx3-ubyte").read_bytes()[16:]
@@ -56,14 +56,14 @@ def test_each_digit_is_the_distance_to_a_patch_of_a_background(folder):
     assert len(places) > 2
 
 
-def test_a_seed_makes_one_set_for_ever_and_another_seed_another(folder):
+def test_generated_dataset_is_determined_by_seed(folder):
     x, y = whole(built(folder).train_eval_batches())
     again, _ = whole(built(folder).train_eval_batches())
     other, labels = whole(built(folder, mix_seed=1).train_eval_batches())
     assert np.array_equal(x, again) and not np.array_equal(x, other) and torch.equal(y, labels)
 
 
-def test_the_validation_digits_are_the_last_and_never_trained_on(folder):
+def test_validation_split_is_last_samples_and_excluded_from_training(folder):
     usual, chosen = built(folder), built(folder, held_out="validation")
     assert sizes(chosen) == (440, 40)
     assert np.array_equal(whole(usual.train_eval_batches())[0], whole(chosen.train_eval_batches())[0])
@@ -71,7 +71,7 @@ def test_the_validation_digits_are_the_last_and_never_trained_on(folder):
     assert whole(chosen.test_batches())[1].tolist() == list(labels[440:])
 
 
-def test_limited_subsets_are_balanced_nested_and_the_same_images(folder):
+def test_training_subsets_are_class_balanced_and_nested(folder):
     everything = {image.tobytes() for image in whole(built(folder).train_eval_batches())[0]}
     smaller: set[bytes] = set()
     for count in (10, 100, 250):
@@ -82,7 +82,7 @@ def test_limited_subsets_are_balanced_nested_and_the_same_images(folder):
         smaller = images
 
 
-def test_backgrounds_come_from_a_folder_too(folder):
+def test_backgrounds_load_from_image_folder(folder):
     (folder / "images" / "more").mkdir(parents=True)
     for number, crop in enumerate(np.load(folder / "crops.npz")["images"]):
         Image.fromarray(crop).save(folder / "images" / ("more" if number else ".") / f"{number}.png")
@@ -106,7 +106,7 @@ def test_backgrounds_come_from_a_folder_too(folder):
         (lambda path: (path.mkdir(), (path / "a.png").write_bytes(b"no")), r"a\.png: cannot be read as an image"),
     ],
 )
-def test_backgrounds_that_cannot_be_used_say_why(folder, write, says):
+def test_invalid_backgrounds_are_rejected_with_reason(folder, write, says):
     write(folder / "bad.npz")
     with pytest.raises(ValueError, match=says) as caught:
         built(folder, backgrounds=str(folder / "bad.npz"))

@@ -72,23 +72,23 @@ def listed(shards):
 
 
 @pytest.mark.parametrize("alpha", [1e-6, 0.1, 1.0, 100.0])
-def test_dirichlet_fractions_have_the_variance_of_the_distribution(alpha):
+def test_dirichlet_class_fractions_have_theoretical_variance(alpha):
     fractions = class_counts(DirichletConfig(alpha=alpha), 8, np.arange(150_000) % 300) / 500
     assert fractions.var() == pytest.approx(7 / 64 / (8 * alpha + 1), rel=0.1)
 
 
-def test_dirichlet_is_drawn_again_until_no_shard_is_too_small():
+def test_dirichlet_partition_resamples_until_shards_reach_min_samples():
     assert class_counts(DirichletConfig(alpha=0.1, min_samples=25), 16).sum(1).min() >= 25
 
 
 @pytest.mark.parametrize(("workers", "per_worker"), [(5, 2), (4, 3), (16, 2), (64, 1), (1, 10)])
-def test_each_worker_has_exactly_its_number_of_classes(workers, per_worker):
+def test_each_worker_gets_configured_number_of_classes(workers, per_worker):
     counts = class_counts(ClassesConfig(per_worker=per_worker), workers)
     assert set((counts > 0).sum(1)) == {per_worker}
     assert np.ptp((counts > 0).sum(0)) <= 1
 
 
-def test_the_shards_follow_the_seed_of_the_run_unless_they_have_their_own():
+def test_partition_uses_run_seed_unless_partition_seed_is_set():
     first, second = (class_counts(IidConfig(), 3, seed=seed) for seed in (0, 1))
     assert first.sum(1).tolist() == [667, 667, 666]
     assert not np.array_equal(first, second)
@@ -111,12 +111,12 @@ def test_a_shard_that_is_smaller_than_a_batch_is_repeated():
     assert [seen(batches) for batches in streams] == [{0}, {1, 2, 3}, {3, 4}]
 
 
-def test_balanced_batches_have_the_classes_of_their_shard():
+def test_class_balanced_batches_use_only_classes_of_worker_shard():
     _, streams = batches_of("data.partition={name: classes, per_worker: 2}", "data.balanced=true", workers=5)
     assert sorted(label for batches in streams for label in set(next(batches)[1].tolist())) == list(range(10))
 
 
-def test_no_token_is_an_input_of_two_workers(tmp_path):
+def test_token_shards_are_disjoint_across_workers(tmp_path):
     np.save(tmp_path / "ids.npy", np.arange(268, dtype=np.uint16))
     _, streams = batches_of(f"data={{name: tokens, path: {tmp_path}/ids.npy, context: 4, partition: {{name: iid}}}}")
     assert sorted(token for batches in streams for token in seen(batches)) == list(range(240))
@@ -130,13 +130,13 @@ def test_each_conversation_belongs_to_one_worker():
     assert sorted(number for shard in shards for number in shard) == list(range(12))
 
 
-def test_a_workers_own_stream_is_not_split_again():
+def test_per_worker_iterable_dataset_is_not_sharded_again():
     _, streams = batches_of(custom("stream", "{name: own}"))
     assert next(streams[1])[0].flatten().tolist() == list(range(8))
     assert "RANK" not in os.environ
 
 
-def test_a_function_keeps_its_own_parameter_partition():
+def test_partition_argument_is_forwarded_to_custom_data_factory():
     _, streams = batches_of(custom("with_parameter", 9))
     assert seen(streams[0]) == set(range(9))
 
@@ -160,6 +160,6 @@ def test_a_function_keeps_its_own_parameter_partition():
         ([listed([[0], [-1], [2]])], "integers from 0 to 59"),
     ],
 )
-def test_a_partition_that_cannot_be_made_is_refused(overrides, message):
+def test_infeasible_partition_is_rejected(overrides, message):
     with pytest.raises(ValueError, match=message):
         batches_of(*overrides)

@@ -50,7 +50,7 @@ def peak_of(function):
     ids=["line", "entry with line breaks", "cell with line breaks", "table"],
 )
 @pytest.mark.in_ci("line", "table")
-def test_a_record_of_3_gb_is_refused_before_it_is_read(data, name, start, repeated):
+def test_a_record_of_3_gb_is_rejected_before_it_is_read(data, name, start, repeated):
     ten_megabytes = gzip.compress(repeated * (10**7 // len(repeated)))
     # A reader that reached the end would report a damaged file.
     Path(name).write_bytes(gzip.compress(start) + ten_megabytes * 300 + b"damaged")
@@ -67,7 +67,7 @@ def test_a_record_of_3_gb_is_refused_before_it_is_read(data, name, start, repeat
     ("name", "small_rows", "place"),
     [("a.parquet", 0, "rows 1 to 1"), ("a.parquet", 300, "row 301"), ("a.arrow", 5, "row 6")],
 )
-def test_a_large_row_of_a_columnar_file_is_refused(name, small_rows, place):
+def test_a_large_row_of_a_columnar_file_is_rejected(name, small_rows, place):
     write = pyarrow.parquet.write_table if name == "a.parquet" else pyarrow.feather.write_feather
     write(pa.table({"text": ["a"] * small_rows + ["a" * (LARGEST_RECORD + 1)]}), name)
     with pytest.raises(UserError, match=f"{name}, {place}: got a record of more than 32,000,000 bytes"):
@@ -75,7 +75,7 @@ def test_a_large_row_of_a_columnar_file_is_refused(name, small_rows, place):
 
 
 @pytest.mark.parametrize("levels", [DEEPEST_NESTING, 200_000])
-def test_deep_nesting_is_refused(levels):
+def test_deep_nesting_is_rejected(levels):
     Path("a.jsonl").write_text('{"text": "a"}\n{"text": "a", "more": ' + "[" * levels + "]" * levels + "}")
     with pytest.raises(UserError, match="line 2: got a record that is nested more than 100 levels deep"):
         built(name="text", path="a.jsonl")
@@ -91,14 +91,14 @@ def test_records_at_the_limits_are_read():
 
 
 @pytest.mark.slow
-def test_an_array_on_one_line_may_exceed_the_limit_and_is_not_held_in_memory():
+def test_large_single_line_json_array_is_streamed():
     records = records_in(json.dumps([{"text": "a" * 10_000}] * 4000))
     places = []
     assert peak_of(lambda: places.extend(place for place, _ in records)) < LARGEST_RECORD / 10
     assert places[-1] == "a.json, line 1, entry 4000"
 
 
-def test_a_block_may_end_anywhere_in_a_value():
+def test_json_values_parse_across_read_buffer_boundaries():
     values = [-1.5e-10, {"a": ['😀"\\', True, None, -float("inf"), {}]}, "text", 12345]
     for text in (json.dumps(values, indent=1), "\n".join(map(json.dumps, values))):
         for inside in range(len(text) + 1):
@@ -115,6 +115,6 @@ def test_a_block_may_end_anywhere_in_a_value():
     ],
     ids=["object", "string", "array", "number"],
 )
-def test_invalid_json_is_refused_with_the_line_of_its_record(text, message):
+def test_invalid_json_is_rejected_with_the_line_of_its_record(text, message):
     with pytest.raises(UserError, match=message):
         list(records_in(text))

@@ -15,7 +15,7 @@ from gosgd.trainers.data.sampling.samples import TensorSource
 from gosgd.trainers.local_step.train_step import LocalTrainer
 
 
-def test_boxes_have_all_allowed_areas_and_ratios():
+def test_crop_boxes_span_configured_scale_and_aspect_ratio_ranges():
     left, top, right, bottom = np.array([random_box(0.08, seed, 500, 375) for seed in range(2000)]).T
     assert (left.min(), top.min(), right.max(), bottom.max()) == (0, 0, 500, 375)
     areas, ratios = (right - left) * (bottom - top) / (500 * 375), (right - left) / (bottom - top)
@@ -23,7 +23,7 @@ def test_boxes_have_all_allowed_areas_and_ratios():
     assert random_box(0.9, 0, 1000, 30) == (480, 0, 520, 30)
 
 
-def test_crops_of_files_reach_beyond_the_central_square_and_do_not_depend_on_the_loader_processes(tmp_path):
+def test_file_crops_span_full_image_and_are_independent_of_num_workers(tmp_path):
     for label in range(2):
         (tmp_path / str(label)).mkdir()
         pixels = np.full((50, 100, 3), label, np.uint8)
@@ -41,7 +41,7 @@ def test_crops_of_files_reach_beyond_the_central_square_and_do_not_depend_on_the
     assert 20 < (columns[:, 0] > columns[:, -1]).sum() < 44
 
 
-def test_a_crop_of_an_image_in_memory_is_that_of_pillow():
+def test_in_memory_crop_matches_pillow():
     pixels = np.random.default_rng(0).integers(256, size=(20, 30), dtype=np.uint8)
     source = TensorSource(torch.tensor(pixels)[None, None], torch.tensor([0]))
     crops = Crops((1, 20, 30), Augment(crop=8, min_area=0.3))
@@ -50,7 +50,7 @@ def test_a_crop_of_an_image_in_memory_is_that_of_pillow():
     np.testing.assert_allclose(x[0, 0].float(), np.array(expected), atol=1)
 
 
-def test_the_processes_of_a_worker_decode_only_their_parts_and_get_the_whole_gradient(tmp_path):
+def test_each_shard_decodes_only_its_samples_and_mean_gradient_matches_unsharded(tmp_path):
     for number, pixels in enumerate(np.random.default_rng(0).integers(256, size=(20, 9, 9, 3), dtype=np.uint8)):
         (tmp_path / str(number % 2)).mkdir(exist_ok=True)
         Image.fromarray(pixels).save(tmp_path / f"{number % 2}/{number}.png")

@@ -15,7 +15,7 @@ labels = st.lists(st.integers(0, 4), min_size=1, max_size=80)
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(1, 6), st.integers(1, 40), st.integers(1, 5), st.integers(0, 2**40), st.integers(0, 3))
-def test_sharded_epochs_are_disjoint_equal_and_complete_but_for_what_fills_no_batch(world, share, batch, seed, epoch):
+def test_epoch_shards_are_disjoint_equal_sized_and_drop_only_remainder(world, share, batch, seed, epoch):
     batch = min(batch, share)
     size = world * share + seed % world
     shares = [
@@ -28,12 +28,12 @@ def test_sharded_epochs_are_disjoint_equal_and_complete_but_for_what_fills_no_ba
     assert drawn.min() >= 0 and drawn.max() < size
 
 
-def test_sharded_shares_cover_the_whole_set_when_batches_divide_it():
+def test_shards_cover_dataset_when_evenly_divisible():
     shares = [Order(24, 3, Reader(rank=r, world_size=4, seed=5, sampling="sharded")).permutation(2) for r in range(4)]
     assert sorted(np.concatenate(shares).tolist()) == list(range(24))
 
 
-def test_sharded_epochs_are_split_anew():
+def test_shards_are_reshuffled_every_epoch():
     order = Order(24, 3, Reader(rank=1, world_size=4, seed=5, sampling="sharded"))
     assert set(order.permutation(0).tolist()) != set(order.permutation(1).tolist())
 
@@ -56,7 +56,7 @@ def test_restarted_workers_do_not_begin_with_the_same_samples_of_a_sharded_set()
 
 @settings(max_examples=60, deadline=None)
 @given(st.integers(1, 60), st.integers(1, 10), st.integers(0, 2**40), st.integers(0, 5))
-def test_an_independent_epoch_is_a_permutation_of_the_whole_set(size, batch, seed, epoch):
+def test_independent_sampling_epoch_has_no_duplicate_samples(size, batch, seed, epoch):
     batch = min(batch, size)
     order = Order(size, batch, Reader(rank=1, world_size=3, seed=seed))
     drawn = order.permutation(epoch).tolist()
@@ -75,7 +75,7 @@ def test_balanced_batches_have_the_class_proportions_of_the_set(sampling):
     assert np.abs(counts - [2, 2, 2, 6]).max() <= 1
 
 
-def test_no_two_workers_lives_epochs_or_seeds_share_a_stream():
+def test_shuffle_order_differs_per_rank_restart_epoch_and_seed():
     permutations = {
         tuple(Order(50, 5, Reader(rank=rank, world_size=4, seed=seed, incarnation=life)).permutation(epoch).tolist())
         for seed in range(3)
@@ -86,12 +86,12 @@ def test_no_two_workers_lives_epochs_or_seeds_share_a_stream():
     assert len(permutations) == 3 * 4 * 3 * 4
 
 
-def test_augmentation_and_order_draw_from_different_streams():
+def test_augmentation_and_shuffling_use_separate_rng_streams():
     order = Order(50, 5, Reader(rank=0, world_size=1, seed=0))
     assert order.augmentation(0).integers(2**60) != order.loading_seed(0, 0) != stream(0, 0).integers(2**60)
 
 
-def test_batches_go_on_over_the_end_of_an_epoch():
+def test_batch_positions_roll_over_to_next_epoch():
     order = Order(11, 3, Reader(rank=0, world_size=1, seed=7))
     assert list(islice(order.positions(0, 2), 3)) == [(0, 2), (1, 0), (1, 1)]
 
@@ -105,7 +105,7 @@ def test_batches_go_on_over_the_end_of_an_epoch():
         (10, 2, 2, "shared", ["'shared'", "'independent' or 'sharded'"]),
     ],
 )
-def test_too_small_a_set_is_refused_with_numbers(size, batch, world, sampling, parts):
+def test_too_small_dataset_is_rejected_with_sizes_in_message(size, batch, world, sampling, parts):
     with pytest.raises(ValueError) as caught:
         Order(size, batch, Reader(rank=0, world_size=world, seed=0, sampling=sampling))
     assert all(part in str(caught.value) for part in parts)
@@ -113,7 +113,7 @@ def test_too_small_a_set_is_refused_with_numbers(size, batch, world, sampling, p
 
 @settings(max_examples=80, deadline=None)
 @given(labels, st.integers(0, 80), st.integers(0, 80))
-def test_stratified_subsets_are_nested_and_take_the_classes_in_turn(labels, first, second):
+def test_stratified_subsets_are_nested_and_class_balanced(labels, first, second):
     order = stratified_order(labels)
     assert sorted(order.tolist()) == list(range(len(labels)))
     small, large = (order[: min(count, len(labels))] for count in sorted((first, second)))
@@ -125,12 +125,12 @@ def test_stratified_subsets_are_nested_and_take_the_classes_in_turn(labels, firs
         assert unfinished.max() - unfinished.min() <= 1 and taken.max() >= unfinished.max()
 
 
-def test_a_stratified_subset_holds_n_over_classes_of_each():
+def test_stratified_subset_has_equal_count_per_class():
     labels = np.random.RandomState(1).randint(0, 10, 2000)
     assert np.bincount(labels[stratified_order(labels)[:250]]).tolist() == [25] * 10
 
 
-def test_the_stratified_order_never_changes():
+def test_stratified_order_matches_golden_values():
     assert stratified_order([0, 1, 0, 1, 2, 2, 0]).tolist() == [6, 1, 5, 2, 3, 4, 0]
 
 

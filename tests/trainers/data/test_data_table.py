@@ -21,7 +21,7 @@ def test_a_table_is_standardised_on_its_training_rows(tmp_path, text):
     assert torch.bincount(y).tolist() == [8, 8] and torch.bincount(whole(data.test_batches())[1]).tolist() == [2, 2]
 
 
-def test_a_table_can_name_its_target_and_its_test_rows(tmp_path):
+def test_target_column_and_test_file_are_configurable(tmp_path):
     (tmp_path / "train.csv").write_text("class;x\n10;1\n9;2\n10;3\n")
     (tmp_path / "test.csv").write_text("class;x\n9;5\n")
     paths = {"path": str(tmp_path / "train.csv"), "test_path": str(tmp_path / "test.csv")}
@@ -31,14 +31,14 @@ def test_a_table_can_name_its_target_and_its_test_rows(tmp_path):
     assert (held_out.tolist(), held_y.tolist()) == ([[5]], [0])
 
 
-def test_features_may_have_numbers_as_names(tmp_path):
+def test_numeric_column_names_are_accepted(tmp_path):
     """As pandas writes a matrix to which a column of classes was added."""
     (tmp_path / "t.csv").write_text("0,1,label\n" + "".join(f"{at}.5,{at * at},{at % 2}\n" for at in range(20)))
     data = built(name="table", path=str(tmp_path / "t.csv"), batch_size=4)
     assert (data.classes, *sizes(data)) == (2, 16, 4)
 
 
-def test_large_offsets_keep_their_digits(tmp_path):
+def test_standardization_keeps_precision_for_features_with_large_offset(tmp_path):
     rows = np.arange(10.0)
     np.savez(tmp_path / "t.npz", x=np.stack([1e9 + rows, np.full(10, 7.0)], 1), y=np.arange(10) % 2)
     x, _ = whole(built(name="table", path=str(tmp_path / "t.npz"), batch_size=1).train_eval_batches())
@@ -73,7 +73,7 @@ def test_large_offsets_keep_their_digits(tmp_path):
         ),
     ],
 )
-def test_a_table_that_cannot_be_read_says_where(tmp_path, text, options, says):
+def test_malformed_csv_is_reported_with_location(tmp_path, text, options, says):
     (tmp_path / "t.csv").write_text(text, errors="surrogateescape")
     with pytest.raises(ValueError, match=says) as caught:
         built(name="table", path=str(tmp_path / "t.csv"), **options)
@@ -93,7 +93,7 @@ def test_a_table_that_cannot_be_read_says_where(tmp_path, text, options, says):
         (b"", "cannot be read as .npz"),
     ],
 )
-def test_an_npz_that_does_not_fit_says_why(tmp_path, arrays, says):
+def test_invalid_npz_is_rejected_with_reason(tmp_path, arrays, says):
     path = tmp_path / "t.npz"
     path.write_bytes(arrays) if isinstance(arrays, bytes) else np.savez(path, **arrays)
     with pytest.raises(ValueError, match=says) as caught:
@@ -101,7 +101,7 @@ def test_an_npz_that_does_not_fit_says_why(tmp_path, arrays, says):
     assert str(path) in str(caught.value)
 
 
-def test_tables_of_different_width_and_missing_tables_are_refused(tmp_path):
+def test_tables_of_different_width_and_missing_tables_are_rejected(tmp_path):
     (tmp_path / "a.csv").write_text("1,2,a\n3,4,b\n")
     (tmp_path / "b.csv").write_text("1,a\n")
     with pytest.raises(ValueError, match=r"b\.csv has 1 features, expected 2 as in"):

@@ -54,7 +54,7 @@ FILES = {
 
 
 @pytest.mark.parametrize("kind", FILES)
-def test_categories_are_encoded_as_by_pandas(kind, monkeypatch):
+def test_one_hot_encoding_matches_pandas_get_dummies(kind, monkeypatch):
     monkeypatch.setattr(csv_file, "_CHARACTERS_IN_BLOCK", 200)
     monkeypatch.setattr(csv_file, "_CHARACTERS_PER_COLUMN", 1)
     frame, content = FILES[kind]
@@ -69,7 +69,7 @@ def test_categories_are_encoded_as_by_pandas(kind, monkeypatch):
     assert data.summary.count("1 empty row") == (2 if kind == "spreadsheet" else 0)
 
 
-def test_numbers_are_categories_if_the_configuration_says_so():
+def test_numeric_column_can_be_configured_as_categorical():
     frame = FRAME.assign(age=DRAW.choice(["0", "1", "2", "3+"], 60))
     with pytest.raises(UserError, match=r"column 'age': got '3\+', expected a finite number; .* data\.categorical"):
         read(frame.to_csv())
@@ -77,7 +77,7 @@ def test_numbers_are_categories_if_the_configuration_says_so():
     assert whole(data.test_batches())[0].tolist() == dummies(frame, also=["y"]).to_numpy().tolist()
 
 
-def test_the_test_file_has_the_categories_of_the_training_file():
+def test_test_file_is_encoded_with_training_categories():
     test = FRAME[FRAME["city"] != "Aix"].replace("Zürich", "Bern")
     data = read(FRAME.to_csv(), test_path=saved(test[test.columns[::-1]].to_csv(), "test.csv"))
     expected = dummies(test).reindex(columns=list(dummies(FRAME)), fill_value=0.0)
@@ -104,7 +104,7 @@ def test_categories_that_differ_only_in_case_get_a_warning():
     ],
     ids=["names", "units", "dates", "late numbers", "gaps"],
 )
-def test_text_that_is_no_category_is_refused(cells, says):
+def test_non_categorical_text_column_is_rejected(cells, says):
     with pytest.raises(UserError, match=says):
         read(pd.concat([FRAME] * (len(cells) // 60)).assign(y=cells).to_csv(index=False))
 
@@ -112,6 +112,6 @@ def test_text_that_is_no_category_is_refused(cells, says):
 @pytest.mark.parametrize(
     ("cells", "options"), [(pd.to_datetime(["2024-03-01"] * 60), {}), ([[1, 2]] * 60, {"categorical": ["y"]})]
 )
-def test_dates_and_lists_in_parquet_are_refused(cells, options):
+def test_dates_and_lists_in_parquet_are_rejected(cells, options):
     with pytest.raises(UserError, match=r"column 'y': got (timestamp|list).* data\.ignore"):
         read(FRAME.assign(y=cells).to_parquet(), **options)

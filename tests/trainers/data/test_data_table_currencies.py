@@ -31,7 +31,7 @@ def read(path, **options):
         ("EUR {}", "EUR -{}", ";"),
     ],
 )
-def test_features_and_targets_may_have_a_currency(positive, negative, sep):
+def test_currency_amounts_are_parsed_in_features_and_targets(positive, negative, sep):
     cells = [(negative if value < 0 else positive).format(f"{abs(value):,.2f}") for value in VALUES]
     if sep == ";":
         cells = [cell.translate(str.maketrans(",.", ".,")) for cell in cells]
@@ -52,7 +52,7 @@ def test_features_and_targets_may_have_a_currency(positive, negative, sep):
         ([f"${row},250" for row in range(1, 20)], "ambiguous.*set data.decimal"),
     ],
 )
-def test_doubtful_amounts_are_rejected(cells, says):
+def test_ambiguous_currency_amounts_are_rejected(cells, says):
     with pytest.raises(UserError, match=says):
         read(csv(cells))
 
@@ -74,10 +74,10 @@ def test_numbers_without_a_currency_among_amounts_cause_a_warning():
     assert "'7.5' has no currency, and was read as an amount in $" in read(csv([*DOLLARS, "7.5"])).warnings[0]
 
 
-def test_a_few_price_levels_are_categories():
+def test_low_cardinality_price_column_is_categorical():
     assert read(csv(["$1", "$2", "$3"] * 5)).feature_names == ["cost=$1", "cost=$2", "cost=$3"]
 
 
-def test_prices_are_not_taken_for_classes():
+def test_price_target_is_rejected_for_classification():
     with pytest.raises(UserError, match=r"task\.name=regression"):
         read_table(TableConfig(path=csv(DOLLARS)))

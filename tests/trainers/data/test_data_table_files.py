@@ -1,4 +1,4 @@
-"""Tables as spreadsheets, pandas and R save them give the result of the clean file, or a message with the cause."""
+"""Tables exported by spreadsheets, pandas and R load like a clean CSV file, or the problem is reported."""
 
 import gzip
 import io
@@ -82,7 +82,7 @@ SAME = {
 
 
 @pytest.mark.parametrize("kind", SAME)
-def test_a_table_as_users_save_it_gives_the_batches_of_the_clean_file(kind, monkeypatch):
+def test_exported_table_variants_yield_same_batches_as_clean_csv(kind, monkeypatch):
     expected = batches(read(CLEAN))
     monkeypatch.setattr(csv_file, "_CHARACTERS_IN_BLOCK", 200)
     monkeypatch.setattr(csv_file, "_CHARACTERS_PER_COLUMN", 1)
@@ -92,7 +92,7 @@ def test_a_table_as_users_save_it_gives_the_batches_of_the_clean_file(kind, monk
     assert says in "\n".join([data.summary, *data.warnings])
 
 
-def test_a_feature_with_fractions_is_no_index_whatever_its_name():
+def test_float_column_named_index_is_kept_as_feature():
     assert same(batches(read("index" + CLEAN[1:])), batches(read(CLEAN)))
 
 
@@ -127,7 +127,7 @@ def test_the_columns_of_the_test_file_are_matched_by_name():
         ("a;b\n1.234;x\n2.345;y\n3;x\n4;y\n", "read with a decimal point; set data.decimal"),
     ],
 )
-def test_a_doubtful_table_gets_a_warning(content, says):
+def test_suspicious_table_contents_trigger_warning(content, says):
     (warning,) = read(content).warnings
     assert says in warning
 
@@ -148,18 +148,18 @@ def test_a_doubtful_table_gets_a_warning(content, says):
     ],
     ids=range(10),
 )
-def test_an_ambiguous_or_damaged_table_is_refused_with_the_cause(content, says):
+def test_an_ambiguous_or_corrupt_table_is_rejected_with_the_cause(content, says):
     with pytest.raises(UserError, match=says):
         read(content)
 
 
-def test_a_table_that_does_not_fit_into_memory_is_refused(monkeypatch):
+def test_a_table_that_does_not_fit_into_memory_is_rejected(monkeypatch):
     monkeypatch.setattr(reading, "available_memory", lambda: 100)
     with pytest.raises(UserError, match=r"need 768 bytes of memory, but only 100 .* data\.ignore"):
         read(CLEAN)
 
 
-def test_an_array_that_cannot_be_allocated_is_refused():
+def test_an_array_that_cannot_be_allocated_is_rejected():
     header = io.BytesIO()
     np.lib.format.write_array_header_1_0(header, {"descr": "<f8", "fortran_order": False, "shape": (2**50, 4)})
     with zipfile.ZipFile("t.npz", "w") as archive:
@@ -168,7 +168,7 @@ def test_an_array_that_cannot_be_allocated_is_refused():
         built(name="table", path="t.npz")
 
 
-def test_without_pyarrow_the_error_names_what_to_install(monkeypatch):
+def test_missing_pyarrow_reports_install_command(monkeypatch):
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     with pytest.raises(UserError, match="pip install pyarrow"):
         read(CLEAN)

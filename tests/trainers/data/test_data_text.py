@@ -22,7 +22,7 @@ def token_file(path, count, dtype="uint16", vocab_size=None):
     return str(path)
 
 
-def test_without_a_path_the_text_is_the_standard_library():
+def test_default_corpus_is_python_standard_library():
     data, again = (built(name="text", context=64, batch_size=4) for _ in range(2))
     assert (data.task, data.shape, data.classes, data.bytes_per_token) == ("language_model", (64,), 256, 1.0)
     inputs, targets = next(data.batches(rank=0, world_size=2, seed=0))
@@ -35,7 +35,7 @@ def test_without_a_path_the_text_is_the_standard_library():
 
 
 @pytest.mark.parametrize("most_shuffled", [2**20, 7])
-def test_workers_share_the_sequences_of_an_epoch(tmp_path, monkeypatch, most_shuffled):
+def test_epoch_sequences_are_partitioned_across_workers(tmp_path, monkeypatch, most_shuffled):
     """Every sequence is used once in an epoch, also if a large file is shuffled in parts."""
     monkeypatch.setattr(token_sequences, "_MOST_SHUFFLED", most_shuffled)
     data = built(name="tokens", path=token_file(tmp_path / "ids", 1000), context=10, batch_size=3, test_fraction=0.159)
@@ -55,7 +55,7 @@ def test_every_worker_draws_from_the_whole_text_over_the_epochs(tmp_path, monkey
     assert len(set((starts // 10).tolist())) == 84
 
 
-def test_workers_that_do_not_split_a_large_file_begin_with_different_parts_of_it(tmp_path, monkeypatch):
+def test_unsharded_or_restarted_workers_start_at_different_file_offsets(tmp_path, monkeypatch):
     """Also after a restart: a job that is shorter than an epoch would otherwise never use the other parts."""
     monkeypatch.setattr(token_sequences, "_MOST_SHUFFLED", 7)  # twelve parts
     data = built(name="tokens", path=token_file(tmp_path / "ids", 1000), context=10, batch_size=3, test_fraction=0.159)
@@ -70,7 +70,7 @@ def test_workers_that_do_not_split_a_large_file_begin_with_different_parts_of_it
 
 
 @pytest.mark.parametrize("sampling", ["independent", "sharded"])
-def test_a_stream_resumes_at_the_exact_batch(tmp_path, sampling):
+def test_batch_iterator_resumes_at_exact_batch(tmp_path, sampling):
     data = built(name="tokens", path=token_file(tmp_path / "ids", 2000), context=16, batch_size=4)
     stream, other = (data.batches(rank=rank, world_size=2, seed=1, sampling=sampling) for rank in range(2))
     seen = whole(take(stream, stream.steps_per_epoch - 2))[0]
@@ -81,7 +81,7 @@ def test_a_stream_resumes_at_the_exact_batch(tmp_path, sampling):
     assert not torch.equal(whole(take(other, stream.steps_per_epoch - 2))[0], seen)
 
 
-def test_token_files_have_16_or_32_bits_and_may_have_a_held_out_file_beside_them(tmp_path):
+def test_16_and_32_bit_token_files_load_with_optional_held_out_file(tmp_path):
     for dtype, count, vocab_size in (("uint16", 600, 50), ("uint32", 600, 50), ("uint32", 70_000, None)):
         path = token_file(tmp_path / "train.bin", count, dtype, vocab_size)
         token_file(tmp_path / "val.bin", 300, dtype, 40)
@@ -91,7 +91,7 @@ def test_token_files_have_16_or_32_bits_and_may_have_a_held_out_file_beside_them
     assert built(name="tokens", path=path, vocab_size=100_000).classes == 100_000
 
 
-def test_the_text_files_of_a_folder_are_joined_in_order_without_those_of_runs(tmp_path):
+def test_text_files_are_concatenated_in_order_excluding_run_directories(tmp_path):
     files = {"b/c.txt": b"3", "a.txt": b"1", "b.txt": b"2", ".git/x": b"no", "image": b"\0" * 9}
     files |= {"runs/mine/config.resolved.yaml": b"no", "runs/mine/workers/0/metrics.jsonl": b"no"}
     for name, content in files.items():

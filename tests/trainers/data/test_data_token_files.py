@@ -60,7 +60,7 @@ def batches(data):
     ],
 )
 @pytest.mark.parametrize("name", ["ids.bin", "ids [1].npy"])
-def test_every_format_gives_the_same_ids_whatever_the_name_of_the_file(write, says, name):
+def test_token_format_is_detected_regardless_of_file_name(write, says, name):
     raw("plain")
     write(name)
     data = read(name)
@@ -71,7 +71,7 @@ def test_every_format_gives_the_same_ids_whatever_the_name_of_the_file(write, sa
 
 
 @pytest.mark.parametrize("path", ["shards", "shards/part_*"])
-def test_shards_are_read_as_one_file_and_only_some_are_open(path, monkeypatch):
+def test_shards_are_concatenated_with_bounded_open_file_count(path, monkeypatch):
     monkeypatch.setattr(token_files, "_MOST_MAPPED", 3)
     raw("plain")
     expected = batches(read("plain"))
@@ -136,7 +136,7 @@ def shards_of_two_types(path):
         ),
     ],
 )
-def test_other_files_are_refused_with_their_cause(write, says):
+def test_unsupported_token_files_are_rejected_with_reason(write, says):
     write("ids.pt")
     with pytest.raises(UserError, match=says) as caught:
         read("ids.pt")

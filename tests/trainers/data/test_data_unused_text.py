@@ -1,4 +1,4 @@
-"""Text in a file is used by the training, or a warning names it."""
+"""Text columns and fields that training does not use are listed in a warning."""
 
 import json
 from pathlib import Path
@@ -42,14 +42,14 @@ UNUSED = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", UNUSED)
-def test_a_column_with_text_that_is_not_used_is_named_in_every_kind_of_file(name):
+def test_unused_text_column_warns_in_every_file_format(name):
     row, expected = UNUSED[name]
     for rows in ([row], write_array([row]), write_csv([row]), write_parquet([row])):
         (warning,) = read(rows, context=4 if "text" in row else 100).warnings
         assert f"the {expected} not used" in warning, rows
 
 
-def test_all_columns_are_named_also_if_only_a_late_or_skipped_row_has_them():
+def test_unused_columns_in_late_or_skipped_rows_are_reported():
     many = {f"note {number}": "N" for number in range(30)}
     rows = [*[{"messages": CHAT}] * 150, {"messages": CHAT} | many, {"body": "B"}, {"messages": [], "draft": "D"}]
     (warning,) = read(rows).warnings
@@ -57,7 +57,7 @@ def test_all_columns_are_named_also_if_only_a_late_or_skipped_row_has_them():
     assert [name for name in [*many, "body", "draft"] if repr(name) not in warning] == []
 
 
-def test_the_columns_of_all_files_are_named_in_one_warning():
+def test_unused_columns_of_all_files_are_listed_in_one_warning():
     Path("folder").mkdir()
     for file, column in (("train-0", "first"), ("train-1", "second"), ("test", "third")):
         Path(f"folder/{file}.jsonl").write_text(json.dumps({"messages": CHAT, column: "T", "id": "a"}))
@@ -70,13 +70,13 @@ def test_the_columns_of_all_files_are_named_in_one_warning():
     [("question,answer,,x", "'column 3'"), ("question,answer,x,x", "'x (column 3)'")],
     ids=["no name", "repeated name"],
 )
-def test_a_csv_column_without_a_name_of_its_own_is_named_by_its_position(header, named):
+def test_unnamed_csv_column_is_reported_by_position(header, named):
     Path("rows.csv").write_text(f"{header}\n" + "Q,A,hint,1\n" * 2)
     (warning,) = read("rows.csv").warnings
     assert f"the column {named} is not used" in warning
 
 
-def test_columns_of_a_data_set_on_the_hub_are_named_by_their_types(monkeypatch):
+def test_unused_hub_dataset_columns_are_detected_from_feature_types(monkeypatch):
     datasets = pytest.importorskip("datasets")
     row = {"question": "Q", "answer": "A", "passage": "P", "links": [{"to": "L"}], "ids": [1], "nothing": None}
     splits = datasets.DatasetDict(train=datasets.Dataset.from_list([row] * 2))
@@ -86,17 +86,17 @@ def test_columns_of_a_data_set_on_the_hub_are_named_by_their_types(monkeypatch):
     assert ["the columns 'passage' and 'links' are not used" in warning for warning in data.warnings] == [True]
 
 
-def test_a_field_of_a_message_with_text_is_named():
+def test_unused_message_text_field_is_reported():
     (warning,) = read([{"messages": [user("Q") | {"passage": "Long ago"}, assistant("A")]}]).warnings
     assert "the field 'passage' of a message is not used" in warning
 
 
-def test_the_refusal_of_rows_without_answers_names_the_other_columns():
+def test_missing_answers_error_lists_unused_columns():
     with pytest.raises(UserError, match=r"found no row to train on .* the column 'reply' is not used"):
         read([{"messages": [user("Q")], "reply": "A"}])
 
 
-def test_the_cache_keeps_the_warning_and_ignores_an_entry_of_the_last_release(monkeypatch):
+def test_token_cache_preserves_warnings_and_ignores_legacy_entries(monkeypatch):
     path = write_array([UNUSED["question"][0]])
     with monkeypatch.context() as patched:
         patched.setattr(cache, "_VERSION", 3)
@@ -112,7 +112,7 @@ def test_the_cache_keeps_the_warning_and_ignores_an_entry_of_the_last_release(mo
 
 
 @pytest.mark.parametrize("earlier", [[], [turn("human", "q"), turn("gpt", "a")]], ids=["one turn", "two turns"])
-def test_the_chosen_answer_completes_a_conversation_that_ends_with_a_question(earlier):
+def test_chosen_answer_of_preference_row_is_appended_to_conversation(earlier):
     row = {"conversations": [*earlier, turn("human", "Q")], "chosen": turn("gpt", "A"), "rejected": turn("gpt", "B")}
     for rows in ([row], write_csv([row]), write_parquet([row]), [row | {"chosen": "A"}]):
         data = read(rows)

@@ -1,4 +1,4 @@
-"""`data.held_out: validation`: samples that are neither trained on nor those of the test."""
+"""`data.held_out: validation` selects a split that is disjoint from the training and test sets."""
 
 import numpy as np
 import pytest
@@ -111,13 +111,13 @@ def test_a_validation_folder_beside_a_test_folder_is_used(tmp_path):
     assert len(rows(data.train_eval_batches())) == 20
 
 
-def test_the_validation_split_of_a_dictionary_is_used():
+def test_validation_split_of_dataset_dict_is_used():
     data = build(f"{__name__}:three_splits", held_out="validation")
     assert values(data.test_batches()) == set(range(100, 120))
     assert values(data.train_eval_batches()) == set(range(100))
 
 
-def test_a_function_keeps_its_own_parameter_held_out():
+def test_held_out_argument_is_forwarded_to_custom_data_factory():
     assert values(build(f"{__name__}:with_parameter", held_out=3).test_batches()) == {100, 101, 102}
 
 
@@ -129,6 +129,6 @@ def test_a_function_keeps_its_own_parameter_held_out():
         ("pair", {"held_out": "validation", "validation_fraction": 0.999}, "leaves nothing to train on"),
     ],
 )
-def test_an_impossible_validation_split_is_refused(name, options, message):
+def test_an_impossible_validation_split_is_rejected(name, options, message):
     with pytest.raises(UserError, match=message):
         build(f"{__name__}:{name}", **options)

@@ -1,4 +1,4 @@
-"""Loader processes of a training process outlive signals that reach every process of a job."""
+"""`DataLoader` workers survive signals that are sent to every process of a job."""
 
 import os
 import signal
@@ -20,7 +20,7 @@ next(stream)
 """
 
 
-def test_a_loader_process_loads_on_after_signals_that_come_together():
+def test_dataloader_worker_survives_simultaneous_signals():
     """torchrun repeats the signal that systemd has sent to every process."""
     before = signal.signal(signal.SIGTERM, lambda *_: None)  # as a worker, which completes its step
     try:
@@ -35,5 +35,5 @@ def test_a_loader_process_loads_on_after_signals_that_come_together():
 
 
 @pytest.mark.slow
-def test_a_script_ends_although_it_still_has_a_loader_process():
+def test_script_exits_while_dataloader_worker_is_alive():
     assert subprocess.run([sys.executable, "-c", STREAM], timeout=PATIENCE_S, check=False).returncode == 0

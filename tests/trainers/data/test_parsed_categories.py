@@ -22,7 +22,7 @@ def trained_on(values):
 @pytest.mark.parametrize(
     "values", [["1.0", "2.0", "2.50"], ["01000", "75001", ""], ["TRUE", "FALSE"], ["EU", "NA", "AS"], ["None", "big"]]
 )
-def test_a_data_frame_has_the_features_of_its_file(values, caplog):
+def test_dataframe_and_csv_file_give_identical_features(values, caplog):
     run = trained_on(values)
     assert torch.equal(run.preprocess(pd.read_csv("rows.csv")), run.preprocess("rows.csv"))
     assert "categories" not in caplog.text
@@ -33,12 +33,12 @@ def test_categories_that_pandas_has_merged_are_reported(caplog):
     assert "cannot tell the categories '01' and '1' apart" in caplog.text
 
 
-def test_an_unknown_value_of_a_binary_column_is_neither_of_its_categories(caplog):
+def test_unknown_binary_category_is_encoded_as_one_half(caplog):
     features = trained_on(["f", "m"]).preprocess({"size": [1, 1, 1], "code": ["f", "x", "m"]})
     assert features[:, 1].tolist() == [0, 0.5, 1]
     assert "their feature is 0.5" in caplog.text
 
 
-def test_a_decomposed_accent_is_the_same_category():
+def test_category_values_match_after_unicode_normalization():
     features = trained_on(["Lyon", "Orléans"]).preprocess({"size": 1, "code": "Orle\u0301ans"})
     assert features[0, 1] == 1

@@ -1,4 +1,4 @@
-"""Workers map the launcher's in-memory data set, and get the batches that they would have loaded themselves."""
+"""Workers memory-map the launcher's dataset and get the same batches as if they had loaded it."""
 
 import json
 import os
@@ -46,7 +46,7 @@ def batches_of(data):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_mapped_data_equals_loaded_data_even_if_another_worker_writes_to_it(case, monkeypatch):
+def test_memory_mapped_dataset_matches_loaded_one_and_isolates_writes(case, monkeypatch):
     run = load("job.yaml", CASES[case], RunConfig).config
     shared, of_other_worker = mapped_twice(run, monkeypatch)
     for inputs, targets in of_other_worker.test_batches():
@@ -67,5 +67,5 @@ def sgd_on_shared_data(parameters, lr):
 
 
 @pytest.mark.slow
-def test_the_workers_of_a_job_map_the_data():
+def test_workers_memory_map_shared_dataset():
     train("run", TABLE, f"optimizer.name={__name__}:sgd_on_shared_data")

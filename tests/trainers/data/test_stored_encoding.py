@@ -51,7 +51,7 @@ def train(*overrides):
 
 
 @pytest.mark.parametrize("lost", ["final/model.safetensors", "encoding.json"], ids=["killed", "release 0.6"])
-def test_a_resume_on_other_rows_and_reordered_columns_keeps_the_encoding(lost, capsys):
+def test_resume_with_new_rows_and_reordered_columns_keeps_feature_encoding(lost, capsys):
     before = train().preprocess(ROWS)
     Path("run", lost).unlink()
     ROWS[ROWS.city != "Lyon"].iloc[5:, ::-1].to_csv("rows.csv", index=False)
@@ -74,28 +74,28 @@ def test_a_resume_on_other_rows_and_reordered_columns_keeps_the_encoding(lost, c
         (ROWS, ["task={name: regression}"], "got regression"),
     ],
 )
-def test_a_resume_on_data_that_does_not_fit_names_the_difference(rows, overrides, says, capsys):
+def test_resume_with_incompatible_data_reports_mismatch(rows, overrides, says, capsys):
     train("train.steps=1")
     rows.to_csv("rows.csv", index=False)
     assert main(["train", "job.yaml", *overrides, "--resume", "auto", "--dry-run"]) == 2
     assert says in capsys.readouterr().err
 
 
-def test_a_warm_start_reports_another_encoding(capsys):
+def test_warm_start_reports_class_mismatch(capsys):
     train("train.steps=1")
     ROWS.replace("a", "z").to_csv("rows.csv", index=False)
     assert main(["train", "job.yaml", "train.init_from=run", "run.dir=new", "--dry-run"]) == 0
     assert "got the classes b, c, z, expected a, b, c" in capsys.readouterr().err
 
 
-def test_a_host_that_joins_gets_the_encoding_of_the_job():
+def test_joining_host_receives_feature_encoding_of_job():
     first = make_plan(read("job.yaml", []), "never")
     ROWS.assign(age=ROWS.age + 5).replace("Lyon", "Nice").to_csv("other.csv", index=False)
     joined = plan_with_host_settings(_record(first, "train"), ["data.path=other.csv"], 1, None)
     assert joined.encoding == first.encoding
 
 
-def test_image_folders_keep_their_class_indices_and_statistics():
+def test_image_folder_resume_keeps_class_indices_and_normalization():
     for colour in ("blue", "lime", "red"):
         Path("images", colour).mkdir(parents=True)
         for number in range(5):

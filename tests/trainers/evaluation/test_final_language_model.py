@@ -67,7 +67,7 @@ def from_pretrained(folder):
     ],
     ids=["full", "lora", "bytes", "tokenizer", "ids", "class"],
 )
-def test_a_copy_of_final_gives_the_text_of_the_run_without_its_data(overrides, prompt, capsys, monkeypatch):
+def test_sampling_from_copied_final_directory_needs_no_training_data(overrides, prompt, capsys, monkeypatch):
     train(*overrides)
     expected = sample(capsys, "run", prompt)
     assert expected.startswith(prompt) == (overrides != LORA)
@@ -81,7 +81,7 @@ def test_a_copy_of_final_gives_the_text_of_the_run_without_its_data(overrides, p
         assert sample(capsys, folder, prompt) == expected
 
 
-def test_a_model_of_the_user_needs_its_run_but_not_its_data(capsys):
+def test_sampling_custom_model_needs_run_directory_but_no_training_data(capsys):
     train("model={name: 'torch.nn:Embedding', num_embeddings: 256, embedding_dim: 256}")
     Path("corpus.jsonl").unlink()
     assert sample(capsys, "run", "abc").startswith("abc")
@@ -91,7 +91,7 @@ def test_a_model_of_the_user_needs_its_run_but_not_its_data(capsys):
 
 
 @pytest.mark.slow
-def test_weights_of_an_earlier_release_are_sampled_without_their_data(capsys):
+def test_sampling_legacy_model_needs_no_training_data(capsys):
     train(*LORA)
     expected = sample(capsys, "run", "Ask 3?")
     weights = "run/final/adapter_model.safetensors"
@@ -108,7 +108,7 @@ def test_weights_of_an_earlier_release_are_sampled_without_their_data(capsys):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*(tie_word_embeddings|tied).*")  # of peft
 @pytest.mark.parametrize("targets", ["null", "[q_proj, lm_head]", "[embed_tokens]"])
-def test_a_merged_model_computes_what_base_and_adapter_do(targets, capsys):
+def test_merged_model_matches_base_model_with_lora_adapter(targets, capsys):
     train(f"model.lora={{rank: 2, targets: {targets}}}", "data.path=chat.jsonl")
     tokenizer = transformers.AutoTokenizer.from_pretrained("tiny")
     ids = tokenizer.apply_chat_template(PROMPT, add_generation_prompt=True, return_tensors="pt", return_dict=True)
@@ -127,7 +127,7 @@ def test_a_merged_model_computes_what_base_and_adapter_do(targets, capsys):
     assert sample(capsys, "models/merged", "Ask 3?") == text
 
 
-def test_a_model_is_merged_in_bfloat16_and_overwrites_nothing(capsys):
+def test_merge_supports_bfloat16_and_does_not_overwrite_output(capsys):
     train(*LORA)
     assert main(["merge", "run/final", "merged", "--dtype=bfloat16"]) == 0
     assert {tensor.dtype for tensor in load_file("merged/model.safetensors").values()} == {torch.bfloat16}
@@ -142,7 +142,7 @@ def test_a_model_is_merged_in_bfloat16_and_overwrites_nothing(capsys):
     assert not Path("new").exists()
 
 
-def test_a_classifier_of_transformers_is_not_sampled_as_a_language_model(capsys):
+def test_sample_rejects_sequence_classification_model(capsys):
     """Its embedding would serve as the output layer."""
     directory = RunDirectory("run")
     directory.prepare(load("digits", [], RunConfig), workers=1)
@@ -155,7 +155,7 @@ def test_a_classifier_of_transformers_is_not_sampled_as_a_language_model(capsys)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("marker", ["<|stop|>", "<|start|>"], ids=["several tokens", "a special token"])
-def test_an_answer_stops_at_the_marker_with_which_the_template_ends_it(marker, capsys):
+def test_generation_stops_at_end_of_turn_token_of_chat_template(marker, capsys):
     Path("own.jinja").write_text("{% for m in messages %}{{ m.content }}" + marker + "\n{% endfor %}")
     write_lines(Path("same.jsonl"), [{"messages": [*PROMPT, {"role": "assistant", "content": "No."}]}] * 20)
     train("data.path=same.jsonl", "data.chat_template=own.jinja", "train.steps=60", "optimizer.lr=1e-2")

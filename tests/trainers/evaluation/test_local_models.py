@@ -34,7 +34,7 @@ def train(*overrides, run="run", **options):
 @pytest.mark.parametrize(
     "method", ["gosgd, rho: 0.2", "none", "fully_sync", "async_diloco", "matrix, schedule: ring, overlap_steps: 1"]
 )
-def test_test_sets_are_pooled_by_sample_count(method):
+def test_per_worker_test_metrics_are_weighted_by_sample_count(method):
     train(f"exchange={{method: {method}}}")
     summary = check_summary("run")
     assert gosgd.open_run("run").evaluate() == pytest.approx({name: summary[name] for name in ("accuracy", "loss")})
@@ -55,7 +55,7 @@ def test_local_evaluation_is_optional_and_changes_no_weights():
 @pytest.mark.slow
 @pytest.mark.in_ci("data.private*")
 @pytest.mark.parametrize("override", ["data.private=true", GOSSIP])
-def test_the_monitor_pools_test_sets_and_notices_a_change_in_any(override):
+def test_best_model_selection_pools_test_sets_and_resets_if_one_changes(override):
     monitor = [override, "train.monitor={metric: loss, patience: 1}", "train.steps=900", "run.eval_samples=16"]
     train(*monitor, pause_s=0.002)
     summary = check_summary("run")
@@ -69,7 +69,7 @@ def test_the_monitor_pools_test_sets_and_notices_a_change_in_any(override):
 @pytest.mark.slow
 @pytest.mark.nightly
 @pytest.mark.parametrize("steps", [30, 40])
-def test_a_resumed_job_reports_its_own_local_models(steps):
+def test_resumed_job_reports_fresh_local_model_metrics(steps):
     train()
     train(f"train.steps={steps}", resume=True)
     assert check_summary("run")["job"] == 1
@@ -87,17 +87,17 @@ def test_a_test_set_that_the_evaluating_worker_cannot_load_is_reported(caplog):
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_different_test_sets_without_the_partition_own_are_reported():
+def test_differing_test_sets_without_per_worker_partition_warn():
     train("data.partition=null")
     assert any("to pool their sets" in text for _, text in RunDirectory("run").notices())
 
 
-def test_a_diverged_local_model_is_not_left_out_of_the_mean():
+def test_diverged_local_model_makes_mean_loss_nan():
     records = [{"test_loss": loss, "eval_count": 5} for loss in (1.0, None)]
     assert math.isnan(local_means(records)["local_loss"])
 
 
-def test_the_summary_names_missing_workers_and_lost_mass(tmp_path):
+def test_summary_reports_missing_workers_and_lost_push_sum_mass(tmp_path):
     summary = empty_summary("job", "gosgd", 3, RunDirectory(tmp_path))
     summary |= {"loss": 1.0, "local_loss": 2.0, "eval_local": {"workers": 2, "missing": [1]}, "held_out": "validation"}
     text = format_summary(summary | {"mass_total": 1.0, "mass_lost": 0.25}, tmp_path)
@@ -105,7 +105,7 @@ def test_the_summary_names_missing_workers_and_lost_mass(tmp_path):
     assert "25% of the workers' averaging weights" in text
 
 
-def test_many_shards_are_summarized(tmp_path):
+def test_many_shards_are_summarized_as_min_median_max(tmp_path):
     write_shards(RunDirectory(tmp_path), [ShardContents(size, None) for size in range(1, 98)], [])
     rows = [line.split()[:2] for line in format_shards(RunDirectory(tmp_path)).splitlines()[1:]]
     assert rows == [["97", "workers"], ["min", "1"], ["median", "49"], ["max", "97"]]

@@ -1,4 +1,4 @@
-"""`train.monitor` with one worker: selection, patience, resumes and mistakes."""
+"""`train.monitor` with one worker: best-model selection, early stopping, resuming and invalid options."""
 
 import shutil
 import sys
@@ -42,7 +42,7 @@ def train(*overrides):
     return gosgd.open_run("run").summary
 
 
-def test_the_best_weights_are_those_of_a_run_that_ends_at_their_step():
+def test_best_weights_match_run_stopped_at_best_step():
     summary = train()
     step = summary["best"]["step"]
     assert step in (30, 40), "1 - 0.98^n passes 0.5 at n = 34"
@@ -54,14 +54,14 @@ def test_the_best_weights_are_those_of_a_run_that_ends_at_their_step():
     assert load_file("run/final/model.safetensors")["weight"] == best
 
 
-def test_the_final_model_competes_on_the_same_samples():
+def test_final_model_is_compared_with_best_on_same_evaluation_subset():
     summary = train("train.steps=5", "run.eval_every=2", "run.eval_samples=1")
     assert (summary["best"]["step"], summary["stopped_early"]) == (5, False)
     assert summary["best"]["metrics"]["loss"] == pytest.approx((float(load_file(BEST)["weight"]) - 0.2) ** 2)
     assert summary["loss"] == pytest.approx(held_out_loss(load_file(BEST)))
 
 
-def test_a_tie_is_no_improvement():
+def test_equal_metric_does_not_count_as_improvement():
     summary = train("train.monitor={metric: rank, mode: max, patience: 2}")
     assert (summary["best"]["step"], summary["steps"]) == (10, 30)
 
@@ -82,7 +82,7 @@ def test_a_run_that_has_stopped_early_continues_only_with_more_patience():
     assert train("train.monitor.patience=5")["steps"] == first["steps"] + 20
 
 
-def test_values_on_other_samples_are_not_compared(caplog):
+def test_changing_eval_samples_resets_best_model_tracking(caplog):
     train("train.steps=50")
     saved = BEST.read_bytes()
     assert train("train.steps=70", "run.eval_samples=2")["best"]["step"] == 60
@@ -98,14 +98,14 @@ def test_a_model_that_cannot_be_saved_is_reported_and_still_counts_as_an_improve
     assert "step 20 is the best so far, but cannot be saved" in caplog.text
 
 
-def test_a_damaged_best_model_is_reported_before_the_resume():
+def test_a_corrupt_best_model_is_reported_before_the_resume():
     train("train.steps=10")
     BEST.write_bytes(b"damaged")
     with pytest.raises(UserError, match="the file is damaged"):
         plan()
 
 
-def test_doubtful_selections_are_warned_about(capsys):
+def test_questionable_monitor_settings_trigger_warnings(capsys):
     plan("train.monitor.mode=max", "train.steps=10")
     warnings = capsys.readouterr().err
     assert all(text in warnings for text in ("on the test set", "the worst loss", "no evaluations to compare"))
@@ -121,7 +121,7 @@ def test_doubtful_selections_are_warned_about(capsys):
         ("run.eval_every=0", "expected periodic evaluations"),
     ],
 )
-def test_mistakes_are_found_before_the_start(override, message):
+def test_invalid_monitor_config_is_rejected_before_training(override, message):
     with pytest.raises(UserError, match=message):
         plan(override)
 
@@ -134,7 +134,7 @@ def test_the_table_of_local_models_has_metrics_after_an_early_stop():
 
 @pytest.mark.parametrize("step", [40, 70], ids=["best", "last"])
 @pytest.mark.parametrize("grace_s", [600, 0.001], ids=["completed", "repeated"])
-def test_an_evaluation_that_is_due_at_a_stop_counts(step, grace_s):
+def test_evaluation_due_at_shutdown_is_not_lost_on_resume(step, grace_s):
     whole = train()
     shutil.rmtree("run")
     stop = [f"task.stop=[0, {step}, 0.01]", f"run.grace_s={grace_s}"]
@@ -146,7 +146,7 @@ def test_an_evaluation_that_is_due_at_a_stop_counts(step, grace_s):
 
 
 @pytest.mark.parametrize("has_digest", [True, False], ids=["current", "earlier release"])
-def test_the_selection_starts_over_with_other_held_out_samples_of_the_same_count(has_digest, monkeypatch, caplog):
+def test_changed_held_out_data_of_same_size_resets_best_model_tracking(has_digest, monkeypatch, caplog):
     with monkeypatch.context() as patch:
         if not has_digest:
             patch.setattr("gosgd.launch.jobs.yaml_plan.held_out_digest", lambda run, data: None)

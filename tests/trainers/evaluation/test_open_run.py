@@ -82,7 +82,7 @@ def forget_own_modules():
     [[MLP], [MLP, TABLE], [MLP, IMAGES], [GPT, TEXT], [GPT, TOKENS], CUSTOM],
     ids=["digits", "table", "images", "text", "tokens", "custom"],
 )
-def test_evaluate_repeats_the_summary_and_the_model_needs_no_data(overrides, held_out, capsys):
+def test_evaluate_matches_summary_and_model_loads_without_data(overrides, held_out, capsys):
     run = train("digits", *overrides, f"data.held_out={held_out}")
     capsys.readouterr()
     assert main(["evaluate", "run", "--json", "-"]) == 0
@@ -98,7 +98,7 @@ def test_evaluate_repeats_the_summary_and_the_model_needs_no_data(overrides, hel
     assert torch.equal(torch.get_rng_state(), generator)
 
 
-def test_only_loading_the_model_imports_code_and_only_that_of_the_model():
+def test_user_model_module_is_imported_lazily_and_data_module_never():
     train("digits", *CUSTOM)
     forget_own_modules()
     run = gosgd.open_run("run")
@@ -109,7 +109,7 @@ def test_only_loading_the_model_imports_code_and_only_that_of_the_model():
     assert "own_data" not in sys.modules
 
 
-def test_other_images_get_the_normalization_and_the_classes_of_the_training():
+def test_new_images_use_training_normalization_and_classes():
     trained_on = write_images("photos", ["ant", "bee", "cat"]).double()
     run = train("digits", MLP, IMAGES, "data.root=photos", "data.test_root=data/images")
     shutil.rmtree("photos")
@@ -130,7 +130,7 @@ def test_other_images_get_the_normalization_and_the_classes_of_the_training():
         run.preprocess(dark.permute(0, 2, 3, 1))
 
 
-def test_the_statistics_of_a_run_can_be_given_to_another():
+def test_normalization_statistics_are_reusable_in_another_run():
     fitted = train("digits", MLP, IMAGES).preprocessing
     shutil.rmtree("run")
     given = train("digits", MLP, IMAGES, f"data.normalize={json.dumps(fitted.normalize)}").preprocessing
@@ -139,7 +139,7 @@ def test_the_statistics_of_a_run_can_be_given_to_another():
         train("digits", IMAGES, f"data.normalize={{mean: {fitted.mean}, std: {fitted.std}}}")
 
 
-def test_other_rows_get_the_columns_categories_and_classes_of_the_training():
+def test_new_table_rows_use_training_feature_encoding_and_classes():
     pandas = pytest.importorskip("pandas")
     run = train("digits", MLP, TABLE, "data.test_path=data/rows.csv")
     features = pandas.get_dummies(pandas.read_csv("data/rows.csv").drop(columns="kind")).to_numpy(float)
@@ -159,7 +159,7 @@ def test_other_rows_get_the_columns_categories_and_classes_of_the_training():
         run.preprocess({"size": 40})
 
 
-def test_another_text_is_evaluated_without_the_corpus():
+def test_new_text_is_evaluated_without_training_corpus():
     run = train("digits", GPT, TEXT, "data.held_out=validation")
     shutil.rmtree("data")
     Path("new.txt").write_text("four five")
@@ -182,7 +182,7 @@ def test_another_text_is_evaluated_without_the_corpus():
         ("data.path=./data/rows.csv", 0, "set data.test_path instead"),
     ],
 )
-def test_evaluate_refuses_or_warns_where_the_result_would_mislead(override, code, says, capsys):
+def test_evaluate_rejects_or_warns_about_misleading_overrides(override, code, says, capsys):
     train("digits", MLP, TABLE)
     Path("odd.csv").write_text("size,colour,kind\n1,red,aa\n")
     assert main(["evaluate", "run", override]) == code
@@ -198,12 +198,12 @@ def test_evaluate_warns_if_the_data_has_changed(capsys):
 
 
 @pytest.mark.parametrize("name", [name for name in RUNS if name.endswith(("/gosgd", "/gpt"))])
-def test_a_run_of_an_earlier_release_has_its_stored_loss(name):
+def test_evaluating_legacy_run_reproduces_stored_loss(name):
     run = gosgd.open_run(copy_of(name))
     assert run.evaluate()["loss"] == pytest.approx(json_of(STORED / name / "final/summary.json")["loss"], rel=1e-4)
 
 
-def test_a_run_of_a_script_has_results_but_no_model():
+def test_script_run_exposes_summary_but_cannot_load_model():
     run = gosgd.open_run(STORED / SCRIPT_RUNS[0])
     assert run.summary["steps"] > 0
     with pytest.raises(ValueError, match="a run of a script"):

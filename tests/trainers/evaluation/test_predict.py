@@ -36,7 +36,7 @@ def predict(*arguments):
     return pd.read_csv("out.csv")
 
 
-def test_predictions_give_the_metrics_and_the_confusion_matrix_of_the_run(capsys):
+def test_predictions_match_run_metrics_and_confusion_matrix(capsys):
     run = train("digits", *TABLE)
     found = predict("rows.csv", "--probabilities")
     assert (found.prediction == ROWS.kind).mean() == run.summary["accuracy"]
@@ -51,13 +51,13 @@ def test_predictions_give_the_metrics_and_the_confusion_matrix_of_the_run(capsys
     assert of_b in " ".join(capsys.readouterr().out.split()) and of_b in " ".join(report.split())
 
 
-def test_of_many_classes_the_worst_are_listed():
+def test_per_class_table_lists_only_worst_classes_when_there_are_many():
     counts = Counter({(label, label): 3 for label in range(999)}) + Counter({(500, 7): 1})
     rows = class_table(ConfusionMatrix([f"c{label}" for label in range(1000)], counts)).rows
     assert (len(rows), rows[1]) == (21, ["c500", "4", "75.00%", "c7 (1)"])
 
 
-def test_training_and_held_out_loss_share_a_panel():
+def test_training_and_held_out_loss_are_plotted_on_same_axes():
     run = train("digits", *TABLE, "run.eval_every=1", "run.log_every=1")
     (figure,) = charts.figures("losses", group_runs(read_all([run.path])))
     curves = [list(line.get_ydata()) for line in figure.axes[0].get_lines()]
@@ -65,7 +65,7 @@ def test_training_and_held_out_loss_share_a_panel():
     assert [line["loss"] for line in run.worker_metrics[0]] in curves
 
 
-def test_the_format_of_the_input_is_independent_of_the_training_file(capsys):
+def test_predict_accepts_file_format_different_from_training_file(capsys):
     Path("rows.csv").write_text("a title\nand more\n" + ROWS.to_csv(index=False))
     train("digits", *TABLE, "data.skip_rows=2")
     expected = predict("rows.csv").probability.tolist()
@@ -104,7 +104,7 @@ def test_an_ambiguous_number_in_a_file_from_another_locale_is_reported(decimal, 
     assert ("150' is ambiguous" in capsys.readouterr().err) == is_doubtful
 
 
-def test_a_spreadsheet_runs_no_text_as_a_formula():
+def test_csv_output_escapes_spreadsheet_formulas():
     ROWS.assign(kind=["=1+1", "-1"] * 15).to_csv("rows.csv", index=False)
     train("digits", *TABLE, "train.steps=30")
     ROWS[:2].assign(**{"@note": ["+cmd", "café"], "prediction": 5}).to_csv("new.csv", index=False)
@@ -133,7 +133,7 @@ def test_a_spreadsheet_runs_no_text_as_a_formula():
     ],
     ids=range(9),
 )
-def test_a_doubtful_input_is_reported_and_an_error_leaves_no_output(text, arguments, code, says, capsys):
+def test_bad_input_is_reported_and_failed_predict_writes_no_output(text, arguments, code, says, capsys):
     train("digits", *TABLE)
     Path("new.csv").write_text(text)
     assert main(["predict", "run", "new.csv", "--out", "out.csv", *arguments]) == code
@@ -141,7 +141,7 @@ def test_a_doubtful_input_is_reported_and_an_error_leaves_no_output(text, argume
     assert Path("out.csv").exists() == (code == 0)
 
 
-def test_images_keep_their_order_and_a_damaged_one_has_no_prediction(capsys):
+def test_images_keep_their_order_and_a_corrupt_one_has_no_prediction(capsys):
     for colour in ("blue", "red"):
         Path("images", colour).mkdir(parents=True)
         for number in range(3):
@@ -154,7 +154,7 @@ def test_images_keep_their_order_and_a_damaged_one_has_no_prediction(capsys):
     assert "no prediction for 1 damaged image" in capsys.readouterr().err
 
 
-def test_the_best_model_is_used_also_without_a_final_one():
+def test_best_model_is_usable_without_final_model():
     monitor = "train.monitor={metric: loss, mode: min}"
     run = train("digits", *TABLE, monitor, "run.eval_every=1", "train.steps=12", "optimizer.lr=3")
     best = min(run.metrics, key=lambda line: line["test_loss"])

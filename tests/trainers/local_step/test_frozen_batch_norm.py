@@ -23,7 +23,7 @@ def network():
 
 
 @pytest.mark.parametrize(("patterns", "blocks"), [([], [0, 1, 2]), (["0"], [0]), (["[01].*"], [0, 1]), (["1"], [1])])
-def test_a_step_equals_pytorch_with_the_layers_in_evaluation_mode(patterns, blocks):
+def test_frozen_batch_norm_step_matches_pytorch_eval_mode(patterns, blocks):
     model, x, y = network(), torch.randn(6, 3), torch.arange(6) % 3
     freeze(model, patterns)
     expected = copy.deepcopy(model)
@@ -68,7 +68,7 @@ JOBS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("name", JOBS)
 @pytest.mark.in_ci("persyn")
-def test_statistics_are_bitwise_constant_across_exchanges_evaluations_and_a_resume(tmp_path, monkeypatch, name):
+def test_running_stats_stay_constant_across_exchange_evaluation_and_resume(tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
     settings = ["model.filters=[16]", "model.hidden=[4]", "run.eval_every=2", "run.tensorboard=false", "run.dir=run"]
     run = load("digits", settings, RunConfig).config

@@ -24,7 +24,7 @@ def processes_of(workers):
         directory.remove()
 
 
-def test_all_groups_of_a_collective_job_have_its_time_limit():
+def test_all_process_groups_inherit_collective_timeout():
     with processes_of(workers=2) as processes:
         ask_all(processes, "build", True)
         found = ask_all(processes, "ranks_and_time_limits")
@@ -32,7 +32,7 @@ def test_all_groups_of_a_collective_job_have_its_time_limit():
     assert found == [[(worker, SILENCE_S), (shard, SILENCE_S)] for worker, shard in expected]
 
 
-def test_a_worker_that_spans_the_default_group_computes_in_that_group():
+def test_worker_spanning_all_ranks_reuses_default_process_group():
     """On a host with CUDA, `init_device_mesh` would create another group: with NCCL in torch 2.10, see device_mesh.py.
 
     NCCL refuses processes that share a GPU, which is why the job has chosen gloo for them.

@@ -81,7 +81,7 @@ def trained(folder, *overrides, steps=30):
 
 @pytest.mark.parametrize("precision", ["tf32", "bf16", "fp16"])
 @pytest.mark.parametrize("clip", ["train.clip=null", "train.clip=0.5", "train.clip_layers=0.5"])
-def test_every_precision_comes_near_fp32_and_keeps_float32_weights(tmp_path, precision, clip):
+def test_reduced_precision_is_close_to_fp32_and_keeps_float32_weights(tmp_path, precision, clip):
     (exact, _), (model, local) = (trained(tmp_path, clip, f"train.precision={name}") for name in ("fp32", precision))
     assert model.weight.dtype == torch.float32
     torch.testing.assert_close(model.weight, exact.weight, rtol=0.05, atol=0.03)
@@ -89,7 +89,7 @@ def test_every_precision_comes_near_fp32_and_keeps_float32_weights(tmp_path, pre
     assert local.figures()["loss"] > 0
 
 
-def test_auto_keeps_the_float32_settings_of_torch_on_gpus(monkeypatch):
+def test_auto_precision_preserves_torch_tf32_settings(monkeypatch):
     """Otherwise training may be slower than the same model in plain PyTorch."""
     before = torch.get_float32_matmul_precision()
     monkeypatch.setattr(torch.backends.cudnn, "allow_tf32", False)
@@ -102,7 +102,7 @@ def test_auto_keeps_the_float32_settings_of_torch_on_gpus(monkeypatch):
 
 
 @pytest.mark.parametrize("optimizer", ["{name: sgd}", "{name: sgd, momentum: 0.9}", "{name: adam}"])
-def test_a_step_whose_gradients_overflow_is_left_out_and_the_scale_lowered(tmp_path, optimizer):
+def test_gradient_overflow_skips_step_and_halves_loss_scale(tmp_path, optimizer):
     ends = []
     for overflows in (False, True):
         torch.manual_seed(1)
@@ -122,7 +122,7 @@ def test_a_step_whose_gradients_overflow_is_left_out_and_the_scale_lowered(tmp_p
     torch.testing.assert_close(*ends, rtol=1e-3, atol=1e-4)  # skipped steps have no effect
 
 
-def test_the_scale_is_in_the_checkpoint_and_another_precision_begins_anew(tmp_path):
+def test_loss_scale_is_restored_from_checkpoint_unless_precision_changes(tmp_path):
     _, local = trained(tmp_path, "train.precision=fp16", steps=1)
     state = local.state_dict()
     state["scaler"]["scale"] = 8.0
@@ -136,7 +136,7 @@ def test_the_scale_is_in_the_checkpoint_and_another_precision_begins_anew(tmp_pa
     again.load_state_dict(state)
 
 
-def test_generators_are_taken_from_a_worker_s_own_checkpoint_only(tmp_path):
+def test_rng_state_is_restored_only_from_same_workers_checkpoint(tmp_path):
     _, local = trained(tmp_path, steps=1)
     state = local.state_dict()
     torch.manual_seed(5)
@@ -147,7 +147,7 @@ def test_generators_are_taken_from_a_worker_s_own_checkpoint_only(tmp_path):
     assert torch.equal(torch.get_rng_state(), state["generator"])
 
 
-def test_the_generator_of_any_accelerator_goes_on(monkeypatch):
+def test_rng_state_is_restored_on_non_cuda_accelerators(monkeypatch):
     states = {}
     monkeypatch.setattr(
         torch,
@@ -167,7 +167,7 @@ def test_the_generator_of_any_accelerator_goes_on(monkeypatch):
     assert set(states) == {first, second}
 
 
-def test_a_model_that_gives_no_tensor_in_training_is_refused(tmp_path):
+def test_non_tensor_model_output_is_rejected_in_training(tmp_path):
     class Auxiliary(nn.Linear):
         def forward(self, x):
             return (super().forward(x), x) if self.training else super().forward(x)
@@ -178,7 +178,7 @@ def test_a_model_that_gives_no_tensor_in_training_is_refused(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_compiled_model_trains_as_the_plain_one(tmp_path, monkeypatch):
+def test_compiled_training_matches_eager(tmp_path, monkeypatch):
     monkeypatch.setattr(
         torch, "compile", partial(torch.compile, backend="aot_eager")
     )  # avoids 20 seconds of C++ compilation
@@ -187,7 +187,7 @@ def test_a_compiled_model_trains_as_the_plain_one(tmp_path, monkeypatch):
     assert type(local.model).__name__ == "OptimizedModule"
 
 
-def test_workers_share_the_cores_among_their_compiler_processes(tmp_path, monkeypatch):
+def test_compile_threads_are_divided_among_workers(tmp_path, monkeypatch):
     from torch._inductor import config
 
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(8))
@@ -198,7 +198,7 @@ def test_workers_share_the_cores_among_their_compiler_processes(tmp_path, monkey
             assert config.compile_threads == processes
 
 
-def test_cuda_graphs_are_asked_for_by_their_name_in_torch(tmp_path, monkeypatch):
+def test_reduce_overhead_mode_is_passed_to_torch_compile(tmp_path, monkeypatch):
     asked = []
     monkeypatch.setattr(torch, "compile", lambda model, mode: asked.append(mode) or model)
     for how in ("true", "reduce-overhead", "false"):
@@ -206,14 +206,14 @@ def test_cuda_graphs_are_asked_for_by_their_name_in_torch(tmp_path, monkeypatch)
     assert asked == [None, "reduce-overhead"]
 
 
-def test_graphs_that_are_replayed_take_one_batch_a_step(tmp_path):
+def test_cuda_graphs_reject_gradient_accumulation(tmp_path):
     with pytest.raises(
         ValueError, match=r"compile=reduce-overhead cannot be used with grad_accum_steps=2, .*grad_accum_steps=1"
     ):
         trained(tmp_path, "train.compile=reduce-overhead", "train.grad_accum_steps=2", steps=1)
 
 
-def test_channels_last_stays_through_the_flat_vector_and_changes_the_fingerprint(tmp_path):
+def test_channels_last_survives_parameter_flattening_and_changes_fingerprint(tmp_path):
     def convolutional():
         torch.manual_seed(2)
         return nn.Sequential(nn.Conv2d(3, 4, 3, padding=1), nn.BatchNorm2d(4), nn.Flatten(), nn.Linear(4 * 64, 3))
@@ -236,7 +236,7 @@ def test_channels_last_stays_through_the_flat_vector_and_changes_the_fingerprint
         torch.testing.assert_close(last.state_dict()[name], tensor, rtol=1e-3, atol=1e-4)
 
 
-def test_the_trace_names_the_parts_of_the_steps_it_was_asked_for(tmp_path):
+def test_profiler_trace_labels_phases_of_requested_steps(tmp_path):
     profile = Profile(ProfileOptions(start=3, steps=2), tmp_path / "profile" / "trace.json")
     local = trainer(tmp_path, nn.Linear(6, 3), task(), "train.grad_accum_steps=2", profile=profile)
     for step in range(8):
@@ -251,7 +251,7 @@ def test_the_trace_names_the_parts_of_the_steps_it_was_asked_for(tmp_path):
     }  # fmt: skip
 
 
-def test_a_run_that_ends_while_it_is_traced_writes_the_trace(tmp_path):
+def test_profiler_trace_is_written_if_run_ends_during_profiling(tmp_path):
     profile = Profile(ProfileOptions(start=0, steps=100), tmp_path / "trace.json")
     profile.begin()
     with profile.range("data"):
@@ -261,7 +261,7 @@ def test_a_run_that_ends_while_it_is_traced_writes_the_trace(tmp_path):
     assert "data" in (tmp_path / "trace.json").read_text()
 
 
-def test_no_trace_is_asked_for_by_default():
+def test_profiler_is_disabled_by_default():
     profile = Profile()
     profile.begin()
     with profile.range("data") as nothing:
@@ -269,7 +269,7 @@ def test_no_trace_is_asked_for_by_default():
     profile.end()
 
 
-def test_workers_of_a_job_each_write_a_trace_with_the_exchange_in_it(tmp_path):
+def test_each_worker_writes_profiler_trace_including_exchange(tmp_path):
     source = tmp_path / "run.yaml"
     source.write_text(RUN)
     overrides = ("train.profile={start: 5, steps: 4}", "train.precision=bf16", "train.channels_last=true")
@@ -281,12 +281,12 @@ def test_workers_of_a_job_each_write_a_trace_with_the_exchange_in_it(tmp_path):
         assert "lerp_" in text or "aten::copy_" in text
 
 
-def test_a_gpu_without_workers_is_refused(tmp_path):
+def test_zero_workers_per_device_is_rejected(tmp_path):
     with pytest.raises(ValueError, match="workers_per_device: got 0"):
         run_of(tmp_path, "run.workers_per_device=0")
 
 
-def test_workers_on_the_cpu_hide_the_gpus_from_torch(tmp_path, monkeypatch):
+def test_cpu_workers_clear_cuda_visible_devices(tmp_path, monkeypatch):
     """Adam asks the current GPU for its state in every step, which takes memory there."""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     job = Job(0, 1, 0, ShmDirectory(tmp_path, 1, 1), supervised=True)
@@ -295,7 +295,7 @@ def test_workers_on_the_cpu_hide_the_gpus_from_torch(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("wanted", [False, True])
-def test_cudnn_benchmark_reaches_torch(tmp_path, monkeypatch, wanted):
+def test_cudnn_benchmark_option_sets_torch_backend_flag(tmp_path, monkeypatch, wanted):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", False)
     job = Job(0, 1, 0, ShmDirectory(tmp_path, 1, 1), supervised=True)

@@ -1,4 +1,4 @@
-"""The regularizers of a run: custom ones, stored choices, padding, and error messages."""
+"""Regularizer setup: custom classes, options stored by earlier runs, padding and error messages."""
 
 import pytest
 import torch
@@ -76,7 +76,7 @@ def test_a_custom_regularizer_receives_its_options_and_a_batch(tmp_path):
         (f"{{name: '{__name__}:Own', powr: 1.0}}", "powr: got an unknown key, .*did you mean 'power'"),
     ],
 )
-def test_a_class_that_is_no_valid_regularizer_is_refused(tmp_path, written, said):
+def test_invalid_regularizer_class_is_rejected(tmp_path, written, said):
     with pytest.raises(ValueError, match=said):
         made(tmp_path, written)
 
@@ -85,14 +85,14 @@ def test_a_class_that_is_no_valid_regularizer_is_refused(tmp_path, written, said
     ("at", "seen"),
     [("activation", "8 units, the output of head.hidden1.normalization (BatchNorm1d)"), ("layer", "its own output")],
 )
-def test_a_constructor_without_options_gets_the_place_and_the_example_too(tmp_path, capsys, at, seen):
+def test_regularizer_without_options_receives_hook_point_and_example_batch(tmp_path, capsys, at, seen):
     (tmp_path / "run.yaml").write_text(RUN + f"regularizers: [{{name: '{__name__}:Narrow', at: {at}}}]")
     assert main(["validate", str(tmp_path / "run.yaml"), "model.normalization=batch"]) == 0
     assert f"regularizes 1 layer:\n  head.hidden1.layer  {seen}\n" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("config", ["digits_persyn", "run/config.resolved.yaml"])
-def test_a_run_of_an_earlier_release_keeps_the_outputs_of_the_layers(tmp_path, monkeypatch, config):
+def test_legacy_run_keeps_regularizing_layer_outputs_on_resume(tmp_path, monkeypatch, config):
     monkeypatch.chdir(tmp_path)
     copy_of("8466932/regularized")
     shade, vcl = read(config, [], resume="run").config.regularizers
@@ -102,7 +102,7 @@ def test_a_run_of_an_earlier_release_keeps_the_outputs_of_the_layers(tmp_path, m
     assert places == ["activation", "layer", "activation"]
 
 
-def test_a_stored_custom_regularizer_keeps_its_place(tmp_path):
+def test_stored_config_preserves_hook_point_of_custom_regularizer(tmp_path):
     file, places = tmp_path / "run.yaml", []
     file.write_text(RUN + f"regularizers: [{{name: '{__name__}:Own'}}]")  # as earlier releases stored it
     for _ in range(2):
@@ -143,13 +143,13 @@ def gradients_on_sequences(folder, regularizer, *overrides):
 
 @pytest.mark.parametrize("overrides", [["data.length=11"], ["data.batch_size=1", "train.grad_accum_steps=4"]])
 @pytest.mark.parametrize("regularizer", ["mean_square", f"{__name__}:Own"])
-def test_a_step_depends_neither_on_the_padding_nor_on_its_passes(tmp_path, regularizer, overrides):
+def test_regularizer_gradient_is_independent_of_padding_and_micro_batching(tmp_path, regularizer, overrides):
     expected = gradients_on_sequences(tmp_path, "mean_square")
     torch.testing.assert_close(gradients_on_sequences(tmp_path, regularizer, *overrides), expected)
 
 
 @pytest.mark.nightly
-def test_workers_that_divide_padded_batches_get_the_weights_of_one_process(tmp_path):
+def test_balanced_sync_with_padded_batches_matches_single_process(tmp_path):
     (tmp_path / "run.yaml").write_text(RUN + "regularizers: [{name: shade, weight: 0.1}]")
     weights = []
     for workers in (1, 2):
@@ -166,6 +166,6 @@ def test_workers_that_divide_padded_batches_get_the_weights_of_one_process(tmp_p
     torch.testing.assert_close(*weights)
 
 
-def test_reve_is_refused_for_a_language_model_with_the_reason(tmp_path):
+def test_reve_regularizer_is_rejected_for_language_models(tmp_path):
     with pytest.raises(ValueError, match="for a language model: REVE needs one class for each sample"):
         gradients_on_sequences(tmp_path, "reve")

@@ -58,7 +58,7 @@ def net(classes):
 """
 
 
-def test_the_initial_weights_do_not_depend_on_what_a_module_does_when_it_is_imported(tmp_path, monkeypatch):
+def test_initial_weights_are_independent_of_import_side_effects(tmp_path, monkeypatch):
     """Worker 0 of torchrun has imported it before, the others have not."""
     (tmp_path / "run.yaml").write_text(RUN)
     (tmp_path / "own_seeded.py").write_text(SEEDED)
@@ -96,7 +96,7 @@ def test_the_gradient_does_not_depend_on_how_a_batch_is_split(tmp_path, kind):
     torch.testing.assert_close(averaged, whole)
 
 
-def test_batches_that_cannot_be_split_end_the_training(tmp_path):
+def test_batch_size_not_divisible_by_shard_count_raises(tmp_path):
     """Such as packed sequences: DataCollatorWithFlattening of transformers makes one row of them."""
     packed = [(torch.randn(1, 5), RARE[:1])] * 2000
     with pytest.raises(ValueError, match=r"got batches of 1 samples, expected multiples of train\.shard = 2"):
@@ -122,7 +122,7 @@ def pretrained():
     return nn.Sequential(nn.Flatten(), nn.Dropout(), nn.Linear(64, 10)).eval()
 
 
-def test_a_model_that_arrives_in_evaluation_mode_is_trained(tmp_path):
+def test_build_model_switches_eval_mode_model_to_train_mode(tmp_path):
     (tmp_path / "run.yaml").write_text(RUN)
     run = load(tmp_path / "run.yaml", [f"model={{name: '{__name__}:pretrained'}}"], RunConfig).config
     assert all(module.training for module in build_model(run, data.build(run.data)).modules())

@@ -63,11 +63,11 @@ def test_logits_have_a_column_per_class_and_a_step_lowers_the_loss(name, activat
         assert after.isfinite() and after < before, (shape, before, after)
 
 
-def test_every_model_is_covered_here():
+def test_parametrized_cases_cover_every_registered_model():
     assert MODELS.names() == sorted([*SMALL, "gpt", "pretrained"])  # see test_pretrained.py
 
 
-def test_gpt_has_the_size_of_gpt_2_and_sees_no_later_tokens():
+def test_gpt_has_gpt2_parameter_count_and_is_causal():
     with torch.device("meta"):
         whole = build(MODELS.config("gpt")(layers=12, heads=12, width=768), (1024,), 50257)
     assert parameter_count(whole) == 124_439_808
@@ -83,7 +83,7 @@ def test_gpt_has_the_size_of_gpt_2_and_sees_no_later_tokens():
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL)
 @pytest.mark.in_ci("cnn", "wide_resnet")
-def test_the_seed_decides_the_weights(name):
+def test_initial_weights_are_determined_by_seed(name):
     config = MODELS.config(name)(activation="maxmin", **SMALL[name])
     states = []
     for seed in (0, 0, 1):
@@ -129,7 +129,7 @@ def test_images_need_not_be_square(name):
 
 
 @pytest.mark.parametrize("name", CONVOLUTIONAL)
-def test_convolutional_models_refuse_vectors_and_tiny_images(name):
+def test_convolutional_models_reject_vectors_and_tiny_images(name):
     config = MODELS.config(name)(**SMALL[name])
     with pytest.raises(ValueError, match=rf"{name}.*\(16,\).*expected images.*mlp"):
         build(config, (16,), 10)
@@ -141,7 +141,7 @@ def test_convolutional_models_refuse_vectors_and_tiny_images(name):
     ("shape", "classes", "expected"),
     [((), 10, "positive dimensions"), ((3, 0, 3), 10, "positive dimensions"), ((4,), 0, "at least 2")],
 )
-def test_impossible_data_are_refused(shape, classes, expected):
+def test_invalid_input_shape_or_class_count_is_rejected(shape, classes, expected):
     with pytest.raises(ValueError, match=f"expected {expected}"):
         build(MODELS.config("mlp")(), shape, classes)
 
@@ -161,13 +161,13 @@ def test_impossible_data_are_refused(shape, classes, expected):
         ({"name": "mlp", "depth": 3}, "Extra inputs"),
     ],
 )
-def test_bad_options_are_refused_beside_their_field(config, message):
+def test_invalid_model_options_fail_validation(config, message):
     with pytest.raises(ValidationError, match=message):
         ADAPTER.validate_python(config)
 
 
 @pytest.mark.parametrize("name", SMALL)
-def test_dropout_is_random_in_training_only_and_spares_the_data(name):
+def test_dropout_is_active_only_in_train_mode_and_not_applied_to_inputs(name):
     torch.manual_seed(0)
     model = build(MODELS.config(name)(dropout=0.5, normalization="none", **SMALL[name]), (1, 8, 8), 10)
     for parameter in model.parameters():
@@ -181,23 +181,23 @@ def test_dropout_is_random_in_training_only_and_spares_the_data(name):
     assert len(drops) == (3 if name == "wide_resnet" else min(2, len(linears)))
 
 
-def test_selu_has_alpha_dropout():
+def test_selu_models_use_alpha_dropout():
     model = build(MODELS.config("mlp")(activation="selu", dropout=0.1), (8,), 2)
     assert sum(isinstance(module, nn.AlphaDropout) for module in model.modules()) == 2
 
 
-def test_no_bias_stands_before_a_normalization():
+def test_layers_followed_by_normalization_have_no_bias():
     model = build(MODELS.config("cnn")(normalization="batch"), (3, 28, 28), 10)
     layers = [module for module in model.modules() if isinstance(module, nn.Conv2d | nn.Linear)]
     assert [layer.bias is not None for layer in layers] == [False] * 5 + [True]
 
 
 @pytest.mark.parametrize(("channels", "expected"), [(1, 1), (7, 1), (8, 2), (23, 1), (64, 16), (256, 32), (320, 32)])
-def test_groups_divide_the_channels(channels, expected):
+def test_group_norm_group_count_divides_channels(channels, expected):
     assert groups(channels) == expected
 
 
-def test_the_first_loss_is_near_that_of_guessing():
+def test_initial_loss_is_near_chance_level():
     torch.manual_seed(0)
     for name, options in SMALL.items():
         model = build(MODELS.config(name)(**options), (3, 28, 28), 10)
@@ -206,7 +206,7 @@ def test_the_first_loss_is_near_that_of_guessing():
 
 
 @pytest.mark.slow
-def test_cnn_learns_at_a_learning_rate_of_a_tenth():
+def test_cnn_converges_with_high_learning_rate():
     torch.manual_seed(1)
     model = build(MODELS.config("cnn")(), (1, 8, 8), 4)
     patterns = torch.randn(4, 1, 8, 8)
@@ -241,7 +241,7 @@ NUMBER = 3
 MODULE = nn.Linear(4, 2)
 
 
-def test_a_users_model_gets_its_options_and_the_data_it_asks_for():
+def test_custom_model_receives_options_input_shape_and_class_count():
     model = build(Custom(name=f"{__name__}:OwnModel", units=2), (6,), 3)
     assert (model.layer.in_features, model.layer.out_features) == (12, 3)
     assert build(Custom(name=f"{__name__}:free", width=5), (6,), 3).in_features == 5
@@ -261,7 +261,7 @@ def test_a_users_model_gets_its_options_and_the_data_it_asks_for():
         ("Absent", {}, "has no 'Absent'"),
     ],
 )
-def test_a_users_model_that_cannot_be_built_says_why(path, options, message):
+def test_custom_model_construction_failure_reports_reason(path, options, message):
     with pytest.raises(ValueError, match=message):
         build(Custom(name=f"{__name__}:{path}", **options), (4,), 2)
 
@@ -295,14 +295,14 @@ class Answers(nn.Module):
         (lambda y: y.absent, r"AttributeError: 'Tensor' object has no attribute 'absent' \(.*test_models.py, line "),
     ],
 )
-def test_a_users_model_that_gives_no_logits_is_refused(answer, message):
+def test_custom_model_without_logits_output_is_rejected(answer, message):
     model = Answers(answer)
     with pytest.raises(ValueError, match=message):
         check_logits(model, 4)
     assert model.training and model.layer.training
 
 
-def test_a_users_model_that_gives_logits_is_left_as_it_was():
+def test_output_check_preserves_training_mode_and_batch_norm_stats():
     model = nn.Sequential(nn.LazyLinear(5), nn.BatchNorm1d(5), nn.Dropout(), nn.Linear(5, 2))
     model[2].eval()
     check_logits(model, 4)

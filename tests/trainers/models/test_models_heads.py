@@ -20,7 +20,7 @@ IMAGE = (3, 20, 20)
 
 @pytest.mark.parametrize("activation", ["relu", "maxmin"])
 @pytest.mark.parametrize("config", [CnnConfig, LeNetConfig, AlexNetConfig, MlpConfig])
-def test_a_factored_classifier_starts_as_the_linear_one(config, activation):
+def test_factored_classifier_matches_linear_classifier_at_initialization(config, activation):
     options = {"width": 0.25, "activation": activation, "match_parameters": False}
     torch.manual_seed(0)
     plain = build(config(**options), IMAGE, 5)
@@ -38,7 +38,7 @@ def test_a_factored_classifier_starts_as_the_linear_one(config, activation):
         WideResNetConfig(depth=10, k=1, classifier="weldon"),
     ],
 )
-def test_weldon_scores_positions_and_pools_their_extremes(config):
+def test_weldon_head_pools_highest_and_lowest_spatial_scores(config):
     torch.manual_seed(0)
     model = build(config, IMAGE, 5)
     x = torch.randn(4, *IMAGE)
@@ -57,7 +57,7 @@ def test_weldon_scores_positions_and_pools_their_extremes(config):
     assert torch.equal(MaxPlusMin()(torch.tensor([[[[3.0, -1.0]]]])), torch.tensor([[2.0]]))
 
 
-def test_a_model_without_feature_maps_has_no_weldon_head():
+def test_weldon_head_is_rejected_for_model_without_feature_maps():
     with pytest.raises(ValueError, match="classifier weldon for model 'mlp', expected a model with feature maps"):
         build(MlpConfig(classifier="weldon"), IMAGE, 5)
 

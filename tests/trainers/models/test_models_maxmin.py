@@ -1,4 +1,4 @@
-"""MaxMin: identities (Blot's thesis, section 3.3) and width with the parameter count of relu."""
+"""MaxMin activation: identities (Blot's thesis, section 3.3) and matching the parameter count of ReLU models."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ def test_pooled_maxmin_keeps_maximum_and_minimum_of_each_window(seed, channels, 
 
 
 @pytest.mark.parametrize("shape", [(3, 4), (2, 3, 5, 5)])
-def test_maxmin_doubles_channels_in_two_blocks_and_loses_nothing(shape):
+def test_maxmin_concatenates_positive_and_negative_parts(shape):
     x = torch.randn(shape)
     positive, negative = MaxMin()(x).chunk(2, dim=1)
     assert torch.equal(positive, x.clamp(min=0)) and torch.equal(negative, (-x).clamp(min=0))
     assert torch.equal(positive - negative, x)
 
 
-def test_gradient_is_the_sign_and_zero_at_zero():
+def test_maxmin_gradient_is_sign_of_input():
     x = torch.tensor([[-2.0, 0.0, 3.0]], requires_grad=True)
     torch.autograd.backward(MaxMin()(x).sum())
     assert x.grad is not None and x.grad.tolist() == [[-1.0, 0.0, 1.0]]
@@ -60,7 +60,7 @@ def test_gradients_agree_with_finite_differences():
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("name", WITH_ACTIVATION)
 @pytest.mark.in_ci("*-shape0")
-def test_maxmin_has_the_parameters_of_its_relu_twin(name, shape):
+def test_maxmin_model_matches_parameter_count_of_relu_model(name, shape):
     assert count(name, shape, activation="maxmin") == pytest.approx(count(name, shape), rel=0.02)
 
 
@@ -81,7 +81,7 @@ def test_variants_with_maxmin_have_as_many_parameters_as_with_relu(name, options
     assert count(name, (3, 28, 28), activation="maxmin", **options) == pytest.approx(twin, rel=0.02)
 
 
-def test_without_the_match_the_layers_keep_their_width():
+def test_layer_widths_are_unchanged_without_parameter_count_matching():
     model = build(MODELS.config("cnn")(activation="maxmin", match_parameters=False), (3, 28, 28), 10)
     convolutions = [module for module in model.modules() if isinstance(module, nn.Conv2d)]
     assert [layer.out_channels for layer in convolutions] == [32, 32, 64]

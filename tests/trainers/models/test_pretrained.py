@@ -51,7 +51,7 @@ def loaded(*overrides):
     return load("finetune", [*small, *overrides], RunConfig)
 
 
-def test_documents_have_the_ids_of_the_models_tokenizer_also_if_they_are_long():
+def test_long_documents_are_tokenized_identically_to_model_tokenizer():
     texts = [" ".join(TEXTS * 30), *TEXTS]
     write_lines(Path("corpus.jsonl"), [{"text": text} for text in texts])
     data = datasets.build(loaded().config.data)
@@ -134,7 +134,7 @@ JOBS = {
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("job", JOBS)
 @pytest.mark.in_ci("shards-lora-bfloat16", "persyn")
-def test_two_workers_leave_a_better_model_for_transformers(job, request):
+def test_two_worker_finetuning_lowers_loss_of_exported_model(job, request):
     small = ["model.path=tiny", "train.steps=6", "optimizer.lr=1e-2", "run.dir=run", "run.tensorboard=false"]
     command = ["train", "finetune", *small, *JOBS[job]]
     if job == "lora-bfloat16":  # in one job the launcher and the workers import the libraries themselves
@@ -162,7 +162,7 @@ def dry_run(capsys, *overrides):
 
 
 @pytest.mark.slow
-def test_ids_of_another_tokenizer_get_a_warning(capsys):
+def test_mismatched_tokenizer_triggers_a_warning(capsys):
     make_tokenizer(280).save_pretrained("other")
     for overrides in (
         [CUSTOM, "data.context=16"],
@@ -184,7 +184,7 @@ def use_local_hub(monkeypatch, port):
         monkeypatch.setattr(f"huggingface_hub.{module}.HUGGINGFACE_CO_URL_TEMPLATE", url, raising=False)
 
 
-def test_models_that_cannot_be_used_are_refused_in_two_lines(capsys, monkeypatch):
+def test_invalid_pretrained_model_settings_are_rejected(capsys, monkeypatch):
     def refused(*overrides):
         code, said = dry_run(capsys, *overrides)
         assert code == 2
@@ -215,7 +215,7 @@ def test_models_that_cannot_be_used_are_refused_in_two_lines(capsys, monkeypatch
     ("kind", "says"),
     [("T5", "an encoder-decoder model"), ("Bart", "an encoder-decoder model"), ("DistilBert", "a model")],
 )
-def test_a_model_of_another_kind_is_refused_before_its_weights_are_read(kind, says, capsys):
+def test_non_causal_lm_is_rejected_before_loading_weights(kind, says, capsys):
     getattr(transformers, f"{kind}Config")().save_pretrained("tiny")
     Path("tiny/model.safetensors").unlink()
     code, said = dry_run(capsys)
@@ -223,7 +223,7 @@ def test_a_model_of_another_kind_is_refused_before_its_weights_are_read(kind, sa
     assert f"got tiny, {says} of the type {kind.lower()}, expected a causal language model" in said
 
 
-def test_an_adapter_is_continued_with_the_context_and_the_tokenizer_of_its_base(capsys):
+def test_existing_adapter_uses_context_length_and_tokenizer_of_base_model(capsys):
     peft = pytest.importorskip("peft")
     base = transformers.AutoModelForCausalLM.from_pretrained("tiny", use_kernels=False)
     peft.get_peft_model(base, peft.LoraConfig(task_type="CAUSAL_LM")).save_pretrained("adapter")
@@ -235,7 +235,7 @@ def test_an_adapter_is_continued_with_the_context_and_the_tokenizer_of_its_base(
 
 
 @pytest.mark.parametrize("corpus", ["corpus.jsonl", "chat.jsonl"])
-def test_the_router_loss_of_a_mixture_of_experts_is_that_of_transformers(corpus):
+def test_moe_router_loss_matches_transformers(corpus):
     sizes = {"hidden_size": 16, "intermediate_size": 8, "num_hidden_layers": 2, "num_attention_heads": 2}
     config = transformers.MixtralConfig(
         vocab_size=300, num_key_value_heads=2, output_router_logits=True, router_aux_loss_coef=0.5, **sizes
@@ -268,7 +268,7 @@ class RefusingHub(BaseHTTPRequestHandler):
 
 
 @pytest.mark.parametrize(("name", "fix"), [("gated", "accept its terms"), ("unknown", "check the spelling")])
-def test_a_model_that_the_hub_refuses_gets_the_fix_in_two_lines(name, fix, capsys, monkeypatch):
+def test_inaccessible_hub_model_reports_suggested_fix(name, fix, capsys, monkeypatch):
     with HTTPServer(("127.0.0.1", 0), RefusingHub) as server:
         use_local_hub(monkeypatch, server.server_port)
         monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
@@ -288,7 +288,7 @@ def test_a_model_that_the_hub_refuses_gets_the_fix_in_two_lines(name, fix, capsy
 
 
 @pytest.mark.slow
-def test_the_best_and_the_final_adapter_are_evaluated_again():
+def test_reloaded_best_and_final_adapters_reproduce_logged_loss():
     given = loaded(
         "model.lora=2", "train.monitor={metric: loss, mode: max}", "run.eval_every=1", "run.eval_samples=null"
     )

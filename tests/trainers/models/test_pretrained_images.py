@@ -67,7 +67,7 @@ def test_transformers_reads_the_final_model_with_its_classes_and_its_preprocessi
     [["model.path=vit", "model.lora=2"], ["model.classifier=weldon", "regularizers=[{name: shade}, {name: reve}]"]],
     ids=["lora", "weldon"],
 )
-def test_the_final_model_has_all_that_was_trained(overrides):
+def test_reloaded_final_model_reproduces_summary_loss(overrides):
     run = train("finetune_images", *SMALL, *overrides)
     assert run.evaluate()["loss"] == pytest.approx(run.summary["loss"])
     assert run.metrics[0]["test_loss"] != pytest.approx(run.summary["loss"])
@@ -81,14 +81,14 @@ def test_the_recipe_has_a_learning_rate_for_each_architecture(path, lora, expect
         assert optimizers.build(config, model.parameters(), model).param_groups[0]["lr"] == expected
 
 
-def test_weldon_pools_the_scores_of_the_published_classifier():
+def test_weldon_pools_scores_of_pretrained_classifier():
     published, x = from_pretrained("resnet"), torch.randn(2, 3, 32, 32)
     scores = published.classifier[1](published.resnet(x).last_hidden_state.flatten(2).mT)
     weldon = models.build(PretrainedConfig(path="resnet", classifier="weldon"), (3, 32, 32), 7).eval()
     torch.testing.assert_close(weldon(x).logits, (scores.max(1).values + scores.min(1).values) / 2)
 
 
-def test_only_the_classifier_may_be_random():
+def test_only_classifier_weights_may_be_missing_from_checkpoint():
     model = models.build(PretrainedConfig(path="resnet"), (3, 32, 32), 3)
     torch.testing.assert_close(model.resnet.state_dict(), from_pretrained("resnet").resnet.state_dict())
     weights = load_file("resnet/model.safetensors")
@@ -111,7 +111,7 @@ def test_only_the_classifier_may_be_random():
         (["data.augment.crop=6"], 0, "was trained on images of 16 pixels, and gets 6"),
     ],
 )
-def test_a_model_that_does_not_fit_is_reported_before_the_start(overrides, code, says, capsys):
+def test_incompatible_model_is_reported_before_training(overrides, code, says, capsys):
     assert main(["train", "finetune_images", *SMALL, *overrides, "run.device=cpu", "--dry-run"]) == code
     assert says in capsys.readouterr().err
 
@@ -148,7 +148,7 @@ def test_a_timm_model_keeps_its_backbone_and_gets_a_new_classifier(architecture,
 
 
 @pytest.mark.parametrize("overrides", [[], ["data.normalize=true"]])
-def test_the_error_says_that_timm_is_missing(overrides, monkeypatch, capsys):
+def test_missing_timm_package_is_reported(overrides, monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "timm", None)
     Path("resnet/config.json").write_text(json.dumps({"architecture": "resnet18", "pretrained_cfg": {}}))
     assert main(["train", "finetune_images", *SMALL, *overrides, "--dry-run"]) == 2

@@ -38,7 +38,7 @@ STEPS = st.integers(0, 5000)
 @pytest.mark.slow
 @settings(max_examples=200)
 @given(config=CONFIGS, total=TOTALS, steps=st.lists(STEPS, min_size=2, max_size=8))
-def test_factor_depends_on_the_step_alone_and_stays_in_range(config, total, steps):
+def test_lr_factor_is_stateless_and_between_zero_and_one(config, total, steps):
     schedule = build(config)
     factors = {step: schedule(step, total) for step in steps}
     assert all(0 < factor <= 1 for factor in factors.values())
@@ -48,7 +48,7 @@ def test_factor_depends_on_the_step_alone_and_stays_in_range(config, total, step
 @pytest.mark.slow
 @settings(max_examples=200)
 @given(config=CONFIGS, total=TOTALS, step=STEPS)
-def test_factor_never_rises_after_the_warm_up(config, total, step):
+def test_lr_never_increases_after_warmup(config, total, step):
     schedule = build(config)
     assert schedule(config.warmup + step + 1, total) <= schedule(config.warmup + step, total)
 
@@ -56,7 +56,7 @@ def test_factor_never_rises_after_the_warm_up(config, total, step):
 @pytest.mark.slow
 @settings(max_examples=200)
 @given(warmup=st.integers(1, 500), total=TOTALS, floor=st.floats(0.001, 1), step=STEPS)
-def test_warm_up_is_a_straight_line_that_meets_the_full_rate(warmup, total, floor, step):
+def test_warmup_increases_linearly_to_base_lr(warmup, total, floor, step):
     for config in (ConstantConfig(warmup=warmup), CosineConfig(warmup=warmup, floor=floor)):
         schedule = build(config)
         assert schedule(0, total) == pytest.approx(1 / (warmup + 1))
@@ -68,18 +68,18 @@ def test_warm_up_is_a_straight_line_that_meets_the_full_rate(warmup, total, floo
 @pytest.mark.slow
 @settings(max_examples=200)
 @given(milestones=st.lists(st.integers(1, 2000), min_size=1, max_size=5), gamma=st.floats(0.1, 1), step=STEPS)
-def test_multistep_counts_the_milestones_behind(milestones, gamma, step):
+def test_multistep_applies_gamma_once_per_passed_milestone(milestones, gamma, step):
     factor = build(MultistepConfig(milestones=milestones, gamma=gamma))(step, 1000)
     assert factor == pytest.approx(gamma ** len([milestone for milestone in milestones if milestone <= step]))
 
 
-def test_fractions_are_shares_of_the_run():
+def test_fractional_milestones_are_relative_to_total_steps():
     schedule = build(MultistepConfig(milestones=[0.5, 900], gamma=0.1))
     assert [round(schedule(step, 1000), 9) for step in (499, 500, 899, 900)] == [1, 0.1, 0.1, 0.01]
     assert build(ExponentialConfig(gamma=0.5, every=0.25))(750, 1000) == 0.125
 
 
-def test_exponential_decays_once_every_so_many_steps():
+def test_exponential_schedule_decays_at_configured_interval():
     schedule = build(ExponentialConfig(gamma=0.5, every=10))
     assert [schedule(step, 1000) for step in (0, 9, 10, 25)] == [1, 1, 0.5, 0.25]
     assert schedule(10**6, 1000) > 0
@@ -106,7 +106,7 @@ def test_cosine_goes_from_one_to_its_floor_and_stays_there():
         ({"name": "linear"}, "linear"),
     ],
 )
-def test_bad_options_are_refused_beside_their_field(config, message):
+def test_invalid_schedule_options_fail_validation(config, message):
     with pytest.raises(ValidationError, match=message):
         ADAPTER.validate_python(config)
 
@@ -115,7 +115,7 @@ def optimizer_of(*rates):
     return torch.optim.SGD([{"params": [torch.zeros(1, requires_grad=True)], "lr": rate} for rate in rates], lr=0.0)
 
 
-def test_learning_rate_multiplies_each_groups_own_rate():
+def test_schedule_scales_base_lr_of_each_parameter_group():
     optimizer = optimizer_of(0.1, 0.4)
     rate = LearningRate(optimizer, build(MultistepConfig(milestones=[10], gamma=0.5)), 100)
     assert rate.set(0) == 1 and rate.set(10) == 0.5
@@ -124,7 +124,7 @@ def test_learning_rate_multiplies_each_groups_own_rate():
     assert [group["lr"] for group in optimizer.param_groups] == [0.1, 0.4]
 
 
-def test_learning_rate_survives_a_restored_optimizer():
+def test_base_lr_is_preserved_after_loading_optimizer_state():
     schedule = build(MultistepConfig(milestones=[10], gamma=0.5))
     first = optimizer_of(0.1)
     LearningRate(first, schedule, 100).set(20)
@@ -150,7 +150,7 @@ def answers(step, total_steps, answer):
 
 
 @pytest.mark.parametrize("answer", [None, "much", float("nan"), float("inf"), -0.1])
-def test_a_users_schedule_that_gives_no_factor_is_refused_at_the_step(answer):
+def test_custom_schedule_returning_invalid_factor_raises(answer):
     schedule = build(Custom(name=f"{__name__}:answers", answer=answer))
     with pytest.raises(
         ValueError, match=rf"schedule '.*:answers' returned {answer!r} at step 3, expected a finite number"
@@ -158,7 +158,7 @@ def test_a_users_schedule_that_gives_no_factor_is_refused_at_the_step(answer):
         schedule(3, 10)
 
 
-def test_a_users_schedule_is_called_with_step_and_total():
+def test_custom_schedule_receives_step_and_total_steps():
     config = ADAPTER.validate_python({"name": f"{__name__}:halves", "base": 0.25})
     assert build(config)(50, 100) == 0.5
     with pytest.raises(ValueError, match="bass"):

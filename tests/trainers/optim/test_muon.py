@@ -65,7 +65,7 @@ def test_updates_agree_with_the_muon_and_adamw_of_torch(dtype, monkeypatch):
         assert error < (0.04 if name in hidden else 1e-4), name  # bfloat16 rounds each of 15 products to 8 bits
 
 
-def test_the_size_of_the_batches_does_not_change_the_update(monkeypatch):
+def test_batched_orthogonalization_matches_unbatched(monkeypatch):
     together, apart = small_gpt(), small_gpt()
     train(together, MuonAdamW(together))
     monkeypatch.setattr(orthogonalization, "_BATCH_ELEMENTS", 1)
@@ -73,7 +73,7 @@ def test_the_size_of_the_batches_does_not_change_the_update(monkeypatch):
     torch.testing.assert_close(together.state_dict(), apart.state_dict())
 
 
-def test_a_matrix_with_no_gradient_or_one_of_zeros_stays():
+def test_matrix_with_missing_or_zero_gradient_is_unchanged():
     model, before = small_gpt(), small_gpt()
     set_gradients(model, 0, factor=0.0)
     model.blocks[0].mlp.input.weight.grad = None
@@ -81,7 +81,7 @@ def test_a_matrix_with_no_gradient_or_one_of_zeros_stays():
     assert_equal(model, before)
 
 
-def test_the_hidden_matrices_of_a_gpt_are_those_of_its_blocks(caplog):
+def test_muon_selects_only_transformer_block_matrices_of_gpt(caplog):
     model = small_gpt()
     assert list(hidden_matrices(model)) == [f"blocks.{at}.{name}.weight" for at in (0, 1) for name in BLOCK]
     assert list(hidden_matrices(model, ["blocks.0", "*.attention", "*.input.weight"])) == ["blocks.1.mlp.output.weight"]
@@ -90,7 +90,7 @@ def test_the_hidden_matrices_of_a_gpt_are_those_of_its_blocks(caplog):
     assert caplog.messages == ["muon: Muon updates 8 hidden matrices with 6,144 parameters, AdamW 20 tensors with 688"]
 
 
-def test_convolutions_adapters_frozen_matrices_and_the_last_layer_are_not_for_muon():
+def test_muon_excludes_convolutions_adapters_frozen_weights_and_output_layer():
     layers = {
         "convolution": nn.Conv2d(1, 2, 3),
         "attention": nn.MultiheadAttention(4, 1),
@@ -108,7 +108,7 @@ def test_convolutions_adapters_frozen_matrices_and_the_last_layer_are_not_for_mu
     ]
 
 
-def test_a_model_of_transformers_names_its_output_layer_and_may_have_conv1d():
+def test_muon_selects_transformers_conv1d_weights_and_excludes_lm_head():
     transformers = pytest.importorskip("transformers")
     config = transformers.GPT2Config(vocab_size=11, n_embd=4, n_layer=1, n_head=1, tie_word_embeddings=False)
     model = transformers.GPT2LMHeadModel(config)
@@ -139,12 +139,12 @@ def test_a_model_without_hidden_matrices_is_trained_by_adamw_with_a_warning(capl
         (lambda model: MuonAdamW([{"params": model.parameters()}], exclude=["tokens"]), "pass the model"),
     ],
 )
-def test_mistakes_are_refused(make, message):
+def test_invalid_muon_options_are_rejected(make, message):
     with pytest.raises(UserError, match=message):
         make(small_gpt())
 
 
-def test_a_sparse_gradient_is_refused():
+def test_a_sparse_gradient_is_rejected():
     model = nn.Embedding(3, 2, sparse=True)
     model(torch.tensor([1])).sum().backward()
     with pytest.raises(UserError, match="got a sparse gradient"):
@@ -152,7 +152,7 @@ def test_a_sparse_gradient_is_refused():
 
 
 @pytest.mark.parametrize("unscaled_before", [False, True])
-def test_loss_scaling_changes_nothing_and_skips_steps_that_overflowed(unscaled_before):
+def test_loss_scaling_matches_unscaled_training_and_skips_overflow_steps(unscaled_before):
     plain, scaled = small_gpt(), small_gpt()
     train(plain, MuonAdamW(plain), steps=[1, 3])
     optimizer, scaler = MuonAdamW(scaled), torch.amp.GradScaler("cpu", init_scale=64.0)
@@ -167,7 +167,7 @@ def test_loss_scaling_changes_nothing_and_skips_steps_that_overflowed(unscaled_b
     torch.testing.assert_close(scaled.state_dict(), plain.state_dict())
 
 
-def test_a_step_reads_no_value_of_the_device_and_keeps_one_average_for_a_matrix():
+def test_step_avoids_device_sync_and_keeps_only_momentum_buffer_per_matrix():
     model = small_gpt().to("meta")
     for parameter in model.parameters():
         parameter.grad = torch.empty_like(parameter)
@@ -178,7 +178,7 @@ def test_a_step_reads_no_value_of_the_device_and_keeps_one_average_for_a_matrix(
     assert [list(optimizer.state[matrix]) for matrix in matrices] == [["momentum_buffer"]] * 8
 
 
-def test_hooks_and_the_exchange_follow_each_step_once(monkeypatch):
+def test_optimizer_hooks_and_exchange_run_once_per_step(monkeypatch):
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB"):
         monkeypatch.delenv(name, raising=False)
     attached, plain = small_gpt(), small_gpt()
@@ -192,7 +192,7 @@ def test_hooks_and_the_exchange_follow_each_step_once(monkeypatch):
     assert_equal(attached, plain)
 
 
-def test_a_state_is_not_restored_if_other_matrices_are_excluded():
+def test_optimizer_state_is_not_restored_if_excluded_matrices_change():
     model = small_gpt()
     first, same, other = (MuonAdamW(model, exclude=[f"blocks.0.mlp.{name}"]) for name in ("input", "input", "output"))
     train(model, first)

@@ -53,7 +53,7 @@ def trained(model, optimizer):
 
 
 @pytest.mark.parametrize(("config", "reference", "options"), REFERENCES)
-def test_updates_agree_with_torch_to_rounding(config, reference, options):
+def test_updates_match_torch_optimizers_up_to_rounding(config, reference, options):
     model = network(torch.float64)
     optimizer = build(ADAPTER.validate_python(config), model.parameters())
     assert type(optimizer) is reference
@@ -71,7 +71,7 @@ def test_fused_kernels_are_used_where_torch_has_them(name):
 
 
 @pytest.mark.parametrize("config", [{"name": "sgd", "momentum": 0.9, "nesterov": True}, {"name": "adam"}])
-def test_a_parameter_may_have_its_first_gradient_later_than_others(config):
+def test_optimizer_handles_parameter_whose_first_gradient_arrives_late(config):
     ends = []
     for fused in (True, False):
         parameters = [nn.Parameter(torch.ones(3)), nn.Parameter(torch.ones(2))]
@@ -87,7 +87,7 @@ def test_a_parameter_may_have_its_first_gradient_later_than_others(config):
     torch.testing.assert_close(*ends)
 
 
-def test_qhm_follows_its_formula_with_changing_options_and_through_a_saved_state():
+def test_qhm_matches_formula_across_option_changes_and_state_reload():
     parameters = [nn.Parameter(torch.ones(3, dtype=torch.float64)) for _ in range(2)]
     weights, averages = [torch.ones(3, dtype=torch.float64)] * 2, [0.0, 0.0]
     momentum, nu = 0.9, 0.7
@@ -114,7 +114,7 @@ def test_qhm_follows_its_formula_with_changing_options_and_through_a_saved_state
         QHM(parameters, **options | {"nu": 1})
 
 
-def test_qhm_with_nu_as_large_as_the_momentum_is_nesterovs():
+def test_qhm_with_nu_equal_to_momentum_matches_nesterov():
     ours, theirs = network(torch.float64), network(torch.float64)
     expected = trained(theirs, torch.optim.SGD(theirs.parameters(), 0.01, momentum=0.9, nesterov=True))
     torch.testing.assert_close(trained(ours, QHM(ours.parameters(), 0.1, momentum=0.9, nu=0.9)), expected)
@@ -135,7 +135,7 @@ def decays(optimizer):
     return {id(tensor): group["weight_decay"] for group in optimizer.param_groups for tensor in group["params"]}
 
 
-def test_weight_decay_acts_on_everything_unless_told_otherwise():
+def test_weight_decay_applies_to_all_parameters_by_default():
     model = network()
     config = {"name": "sgd", "weight_decay": 0.5}
     assert set(decays(build(ADAPTER.validate_python(config), model.parameters())).values()) == {0.5}
@@ -144,7 +144,7 @@ def test_weight_decay_acts_on_everything_unless_told_otherwise():
     assert found == expected
 
 
-def test_a_group_keeps_the_decay_it_brings():
+def test_parameter_group_keeps_explicit_weight_decay():
     own = torch.zeros(3, 3, requires_grad=True)
     for decay in ("all", "weights"):
         config = ADAPTER.validate_python({"name": "adamw", "weight_decay": 0.5, "decay": decay})
@@ -153,7 +153,7 @@ def test_a_group_keeps_the_decay_it_brings():
         assert 0.5 in decays(optimizer).values()
 
 
-def test_frozen_parameters_are_left_out():
+def test_optimizer_excludes_frozen_parameters():
     model = network()
     model[0].requires_grad_(False)
     assert len(decays(build(OPTIMIZERS.config("sgd")(), model.parameters()))) == 4
@@ -176,13 +176,13 @@ def test_frozen_parameters_are_left_out():
         ({"name": "sgd", "schedule": {"name": "cosine", "floor": 2.0}}, "floor", "less than or equal to 1"),
     ],
 )
-def test_bad_options_are_refused_beside_their_field(config, field, message):
+def test_invalid_optimizer_options_fail_validation_on_their_field(config, field, message):
     with pytest.raises(ValidationError, match=message) as error:
         ADAPTER.validate_python(config)
     assert field in error.value.errors()[0]["loc"][-2:], "in a union, the type follows the field"
 
 
-def test_a_schedule_is_part_of_the_options():
+def test_optimizer_config_parses_nested_lr_schedule():
     config = ADAPTER.validate_python({"name": "adam", "schedule": {"name": "cosine", "warmup": 5}})
     assert config.schedule == CosineConfig(warmup=5)
 
@@ -196,7 +196,7 @@ def no_optimizer(parameters):
     return list(parameters)
 
 
-def test_a_users_optimizer_gets_parameters_and_options():
+def test_custom_optimizer_receives_parameters_and_options():
     config = ADAPTER.validate_python({"name": f"{__name__}:OwnOptimizer", "speed": 0.7})
     assert build(config, network().parameters()).param_groups[0]["lr"] == 0.7
     adagrad = build(Custom(name="torch.optim:Adagrad", lr=0.3), network().parameters())
@@ -213,7 +213,7 @@ train: {steps: 8}
 """
 
 
-def test_a_users_optimizer_follows_a_schedule_like_ours(tmp_path):
+def test_custom_optimizer_follows_lr_schedule(tmp_path):
     (tmp_path / "run.yaml").write_text(RUN)
     run = load(tmp_path / "run.yaml", [], RunConfig).config
     data = datasets.build(run.data)
@@ -236,7 +236,7 @@ def by_shape(parameters, lr):
     return torch.optim.SGD([{"params": weights, "weight_decay": 0.1}, {"params": others}], lr)
 
 
-def test_a_function_can_sort_the_parameters_into_groups(tmp_path):
+def test_optimizer_factory_can_define_parameter_groups(tmp_path):
     (tmp_path / "run.yaml").write_text(RUN)
     run = load(tmp_path / "run.yaml", [f"optimizer={{name: '{__name__}:by_shape', lr: 0.1}}"], RunConfig).config
     data = datasets.build(run.data)
@@ -266,7 +266,7 @@ class Rateless(torch.optim.Optimizer):
         ("torch.optim:LBFGS", {}, "'torch.optim:LBFGS' needs a closure"),
     ],
 )
-def test_a_users_optimizer_that_cannot_be_built_says_why(path, options, message):
+def test_custom_optimizer_construction_failure_reports_reason(path, options, message):
     with pytest.raises(ValueError, match=message):
         build(Custom(name=path, **options), network().parameters())
 
@@ -285,7 +285,7 @@ class Counting(torch.optim.SGD):
         return super().step(closure)
 
 
-def test_an_option_given_another_value_holds_and_what_the_optimizer_counted_goes_on():
+def test_restore_keeps_new_hyperparameters_and_saved_counters():
     model = network()
     first = Counting(model.parameters(), lr=0.1, momentum=0.9)
     then = options_of(first)
@@ -310,7 +310,7 @@ class Wrapped(torch.optim.SGD):
         super().load_state_dict(state["inner"])
 
 
-def test_a_state_in_a_form_of_its_own_is_restored():
+def test_restore_supports_custom_state_dict_format():
     model = network()
     first, second = (Wrapped(model.parameters(), lr=0.1, momentum=0.9) for _ in range(2))
     trained(model, first)
@@ -318,7 +318,7 @@ def test_a_state_in_a_form_of_its_own_is_restored():
     assert len(second.state) == 6
 
 
-def test_a_state_of_other_groups_is_not_restored():
+def test_restore_skips_state_with_different_parameter_groups():
     model = network()
     optimizers = [
         build(ADAPTER.validate_python({"name": "adam", "decay": decay}), model.parameters())

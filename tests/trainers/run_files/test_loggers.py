@@ -54,7 +54,7 @@ def write(tmp_path, steps, *names, overrides=()):
     return directory
 
 
-def test_functions_and_tensorboard_receive_every_line_and_an_error_is_reported_once(tmp_path, caplog):
+def test_loggers_receive_every_record_and_logger_failure_is_reported_once(tmp_path, caplog):
     CALLS.clear()
     with caplog.at_level(logging.WARNING, "gosgd"):
         directory = write(tmp_path, [1, 2], f"{__name__}:record", f"{__name__}:fail")
@@ -65,7 +65,7 @@ def test_functions_and_tensorboard_receive_every_line_and_an_error_is_reported_o
     assert first == f"logger {__name__}:fail has failed after step 1, training continues: KeyError: 'no such figure'"
 
 
-def test_a_slow_logger_omits_lines_and_ends(tmp_path, monkeypatch):
+def test_slow_logger_drops_records_instead_of_blocking(tmp_path, monkeypatch):
     CALLS.clear()
     monkeypatch.setattr(loggers, "_MOST_WAITING", 3)
     began = time.monotonic()
@@ -83,7 +83,7 @@ def stop_and_hang(series, step, figures):
         ENDED.wait(300)
 
 
-def test_a_worker_that_has_to_stop_does_not_wait_for_a_logger_until_it_is_killed(tmp_path, monkeypatch):
+def test_hung_logger_does_not_block_graceful_shutdown(tmp_path, monkeypatch):
     for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "GOSGD_JOB"):
         monkeypatch.delenv(name, raising=False)
     options = [f"run.loggers=['{__name__}:stop_and_hang']", "run.grace_s=1", "run.log_every=1", "run.tensorboard=false"]
@@ -138,7 +138,7 @@ class Services:
 
 
 @pytest.mark.slow
-def test_weights_and_biases_has_a_group_for_the_job_and_a_run_for_each_series(tmp_path, monkeypatch):
+def test_wandb_uses_one_group_per_job_and_one_run_per_metric_series(tmp_path, monkeypatch):
     with offline("wandb", tmp_path, monkeypatch, WANDB_MODE="offline", WANDB_ERROR_REPORTING="false") as process:
         identity, runs = process.ask("wandb")
     assert len(runs) == 2
@@ -151,7 +151,7 @@ def test_weights_and_biases_has_a_group_for_the_job_and_a_run_for_each_series(tm
         ]
 
 
-def test_a_sweep_of_weights_and_biases_has_one_run_for_each_job(tmp_path, monkeypatch):
+def test_wandb_sweep_uses_one_run_per_job(tmp_path, monkeypatch):
     monkeypatch.setenv("WANDB_SWEEP_ID", "sweep")
     lines = iter([loggers.MetricsRecord(1, 0.0, {"loss": 1.0})])
     loggers.wandb(RunDirectory(tmp_path), "worker-0", lines)
@@ -159,7 +159,7 @@ def test_a_sweep_of_weights_and_biases_has_one_run_for_each_job(tmp_path, monkey
 
 
 @pytest.mark.slow
-def test_mlflow_continues_the_run_of_a_series_when_the_job_is_resumed(tmp_path, monkeypatch):
+def test_resumed_job_continues_existing_mlflow_runs(tmp_path, monkeypatch):
     store = {"MLFLOW_TRACKING_URI": str(tmp_path / "mlflow"), "MLFLOW_ALLOW_FILE_STORE": "true"}
     with offline("mlflow", tmp_path, monkeypatch, MLFLOW_DISABLE_TELEMETRY="true", **store) as process:
         runs = process.ask("mlflow")
@@ -169,7 +169,7 @@ def test_mlflow_continues_the_run_of_a_series_when_the_job_is_resumed(tmp_path, 
         assert (run["params"]["exchange.method"], run["tags"]["group"]) == ("gosgd", "run")
 
 
-def test_names_have_only_characters_that_mlflow_accepts():
+def test_metric_names_are_sanitized_for_mlflow():
     names = ["exchange/mass", "recall@5", "regularizers/l1:L1", "regularizers.0.layer_weights.features.*"]
     accepted = ["exchange/mass", "recall_5", "regularizers/l1_L1", "regularizers.0.layer_weights.features._"]
     assert [loggers.mlflow_name(name) for name in names] == accepted
@@ -184,12 +184,12 @@ def test_names_have_only_characters_that_mlflow_accepts():
         ("json:dumps", "logger 'json:dumps': too many positional arguments"),
     ],
 )
-def test_unknown_loggers_are_refused(name, message):
+def test_unknown_loggers_are_rejected(name, message):
     with pytest.raises(ValueError, match=message):
         loggers.check([name])
 
 
-def test_the_folder_that_a_package_has_made_is_not_the_package(tmp_path, monkeypatch):
+def test_wandb_output_directory_is_not_mistaken_for_installed_package(tmp_path, monkeypatch):
     (tmp_path / "wandb").mkdir()
     monkeypatch.setattr(sys, "path", [str(tmp_path)])  # without the package, if it is installed
     monkeypatch.delitem(sys.modules, "wandb", raising=False)

@@ -20,7 +20,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import write_atomically
 
 
-def test_a_failed_write_leaves_the_earlier_file_and_no_draft(tmp_path):
+def test_failed_atomic_write_keeps_old_file_and_removes_temp_file(tmp_path):
     path = tmp_path / "summary.json"
     write_atomically(path, lambda draft: draft.write_text("one"))
 
@@ -43,7 +43,7 @@ def test_metrics_are_json_lines(tmp_path):
     assert numbers({"exchange": line["exchange"]}) == {"exchange/mass": 0.25}
 
 
-def test_metrics_go_on_in_a_new_file_descriptor_when_the_old_one_has_become_invalid(tmp_path, caplog):
+def test_metrics_file_is_reopened_after_descriptor_becomes_invalid(tmp_path, caplog):
     """As after the failover of a file server; here the descriptor loses its permission to write."""
     metrics = Metrics(tmp_path / "metrics.jsonl")
     metrics.write(1, {})
@@ -57,7 +57,7 @@ def test_metrics_go_on_in_a_new_file_descriptor_when_the_old_one_has_become_inva
     assert caplog.text.count("metrics of step 2 not written, training continues") == 1
 
 
-def test_a_full_disk_costs_lines_of_metrics_and_nothing_else(tmp_path):
+def test_full_disk_drops_metrics_records_without_stopping_training(tmp_path):
     """A file-size limit simulates a full disk: partial lines are removed, and the next line counts them."""
     program = """
 import resource, signal, sys
@@ -83,7 +83,7 @@ metrics.close()
     assert "metrics of step 3" not in err
 
 
-def test_what_a_run_writes_is_its_users_alone(tmp_path):
+def test_run_files_have_owner_only_permissions(tmp_path):
     loaded = load("digits", [], RunConfig)
     directory = RunDirectory(tmp_path / "new")
     directory.prepare(loaded, workers=1)
@@ -98,7 +98,7 @@ def test_what_a_run_writes_is_its_users_alone(tmp_path):
 
 
 @pytest.mark.parametrize("mode", [0o700, 0o750, 0o755])
-def test_a_directory_that_the_user_made_keeps_its_mode(tmp_path, mode):
+def test_existing_run_directory_keeps_its_permissions(tmp_path, mode):
     directory = RunDirectory(tmp_path / "mine")
     directory.path.mkdir()
     directory.path.chmod(mode)
@@ -108,12 +108,12 @@ def test_a_directory_that_the_user_made_keeps_its_mode(tmp_path, mode):
     assert {path.stat().st_mode & 0o077 for path in directory.path.iterdir()} == {0}
 
 
-def test_the_room_on_a_disk_is_told_while_the_directory_is_there(tmp_path):
+def test_free_bytes_returns_none_only_for_missing_directory(tmp_path):
     assert RunDirectory(tmp_path).free_bytes() > 0
     assert RunDirectory(tmp_path / "removed").free_bytes() is None
 
 
-def test_jobs_in_a_directory_are_counted(tmp_path):
+def test_job_number_increments_with_each_job_in_run_directory(tmp_path):
     directory = RunDirectory(tmp_path / "run")
     assert directory.job_number() == -1
     for number in range(3):
@@ -124,7 +124,7 @@ def test_jobs_in_a_directory_are_counted(tmp_path):
     assert directory.job_number() == -1
 
 
-def test_a_directory_with_something_in_it_is_refused_without_resume(tmp_path):
+def test_nonempty_run_directory_is_rejected_without_resume(tmp_path):
     directory = RunDirectory(tmp_path / "run")
     directory.check(resume=False)
     directory.path.mkdir()
@@ -138,14 +138,14 @@ def test_a_directory_with_something_in_it_is_refused_without_resume(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["config.yaml", "trace/mine.json", "final/model.safetensors"])
-def test_files_of_something_else_are_not_taken_for_those_of_a_run(tmp_path, name):
+def test_directory_with_unrelated_files_is_rejected_as_run_directory(tmp_path, name):
     (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).write_text("mine")
     with pytest.raises(ValueError, match="which is not the directory of a run, but has "):
         RunDirectory(tmp_path).check(resume=True)
 
 
-def test_a_start_that_failed_halfway_can_be_resumed(tmp_path):
+def test_partially_initialized_run_directory_can_be_resumed(tmp_path):
     directory = RunDirectory(tmp_path / "run")
     (directory.path / "config.yaml").mkdir(parents=True)  # so that this file cannot be written
     with pytest.raises(IsADirectoryError):
@@ -154,7 +154,7 @@ def test_a_start_that_failed_halfway_can_be_resumed(tmp_path):
     directory.check(resume=True)
 
 
-def test_a_restart_of_all_workers_on_a_full_disk_keeps_the_run(tmp_path, monkeypatch):
+def test_failed_restart_on_full_disk_keeps_config_and_checkpoints(tmp_path, monkeypatch):
     loaded, directory = load("digits", [], RunConfig), RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
 
@@ -168,7 +168,7 @@ def test_a_restart_of_all_workers_on_a_full_disk_keeps_the_run(tmp_path, monkeyp
     assert directory.checkpoints.is_dir()
 
 
-def test_a_directory_that_another_job_has_used_since_it_was_checked_is_refused(tmp_path):
+def test_a_directory_that_another_job_has_used_since_it_was_checked_is_rejected(tmp_path):
     loaded = load("digits", [], RunConfig)
     quick, slow = (RunDirectory(tmp_path / "run") for _ in range(2))
     for directory in (quick, slow):
@@ -191,7 +191,7 @@ def test_a_new_directory_that_another_job_has_locked_first_is_not_removed(tmp_pa
         assert slow.resolved.is_file()
 
 
-def test_the_directory_of_another_user_is_refused(tmp_path, monkeypatch):
+def test_run_directory_owned_by_another_user_is_rejected(tmp_path, monkeypatch):
     """Its owner could replace the configuration, which names the code that workers run."""
     loaded, directory = load("digits", [], RunConfig), RunDirectory(tmp_path / "theirs")
     directory.path.mkdir()
@@ -205,7 +205,7 @@ def test_the_directory_of_another_user_is_refused(tmp_path, monkeypatch):
     assert not [*directory.path.iterdir()]
 
 
-def test_process_ids_of_an_earlier_job_are_removed(tmp_path):
+def test_stale_pid_files_are_removed(tmp_path):
     """Other processes may have them now."""
     directory = RunDirectory(tmp_path / "run")
     files = [directory.pid_file(3), directory.pid_file(None)]
@@ -216,7 +216,7 @@ def test_process_ids_of_an_earlier_job_are_removed(tmp_path):
     assert not any(file.exists() for file in files)
 
 
-def test_a_run_directory_belongs_to_one_job_at_a_time(tmp_path, monkeypatch):
+def test_run_directory_lock_excludes_concurrent_jobs(tmp_path, monkeypatch):
     loaded = load("digits", [], RunConfig)
     directory = RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
@@ -236,7 +236,7 @@ def test_a_run_directory_belongs_to_one_job_at_a_time(tmp_path, monkeypatch):
         assert not directory.locked()
 
 
-def test_a_file_system_without_locks_holds_a_run_all_the_same(tmp_path, monkeypatch, caplog):
+def test_file_system_without_lock_support_only_warns(tmp_path, monkeypatch, caplog):
     def lock(descriptor, how):
         raise OSError(errno.ENOSYS, "Function not implemented")  # Lustre, unless it is mounted with flock
 

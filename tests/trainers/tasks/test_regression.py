@@ -1,4 +1,4 @@
-"""Regression is independent of the target's scale, and no task gets class indices for numbers unawares."""
+"""Regression is independent of the target scale, and numeric targets never silently become class indices."""
 
 import sys
 from pathlib import Path
@@ -71,7 +71,7 @@ def predictions(file="rows.csv"):
 
 
 @pytest.mark.parametrize(("offset", "scale"), [(0, 1e-9), (200_000, 12_000), (10**12, 1)])
-def test_the_errors_are_in_the_units_of_the_target_at_any_scale(offset, scale):
+def test_mae_and_rmse_are_in_target_units_at_any_scale(offset, scale):
     y = write(offset + scale * (X + np.arange(60) // 30))
     run = train("digits", *TABLE, REGRESSION, "train.steps=40", "data.eval_batch_size=7")
     errors = (predictions() - y) / scale
@@ -105,14 +105,14 @@ def test_diabetes_with_missing_cells_is_as_accurate_as_ridge_regression(method):
 
 
 @pytest.mark.parametrize("kind", ["integers", "two", "sampler"])
-def test_custom_data_may_have_integer_targets_or_several(kind):
+def test_custom_data_supports_integer_and_multi_output_targets(kind):
     run = train("digits", f"data={{name: 'own_regression:data', kind: {kind}}}", TABLE[1], REGRESSION, "train.steps=90")
     assert run.load_model()(torch.ones(1, 1))[0].tolist() == pytest.approx([5000, 6][: 1 + (kind == "two")], rel=0.01)
     assert run.evaluate().items() <= run.summary.items()
 
 
 @pytest.mark.parametrize(("y", "overrides"), [(X + 0.5, []), (1000 * X, ["data.target_type=numbers"])])
-def test_a_custom_task_gets_the_values_of_the_target(y, overrides):
+def test_custom_task_receives_raw_target_values(y, overrides):
     write(y)
     run = train("digits", *TABLE, *SQUARES, *overrides)
     assert run.summary["loss"] == run.evaluate()["loss"] == pytest.approx(np.square(predictions() - y).mean(), rel=1e-3)
@@ -133,7 +133,7 @@ def test_a_custom_task_gets_the_values_of_the_target(y, overrides):
         (X, [REGRESSION, "data.partition={name: dirichlet, alpha: 1}"], 2, "class"),
     ],
 )
-def test_a_doubtful_target_is_reported(y, overrides, code, says, capsys):
+def test_suspicious_target_column_is_reported(y, overrides, code, says, capsys):
     write(y)
     assert main(["train", "digits", *TABLE, *overrides, "--dry-run"]) == code
     assert says in capsys.readouterr().err

@@ -173,7 +173,7 @@ def test_label_smoothing_and_class_weights_change_only_the_training_loss():
 
 
 @pytest.mark.slow
-def test_a_language_model_trains_and_continues_a_text(capsys, tmp_path):
+def test_language_model_trains_and_generates_text(capsys, tmp_path):
     loaded, directory = load("text.yaml", [], RunConfig), RunDirectory(tmp_path / "run")
     directory.prepare(loaded, workers=1)
     Worker(loaded.config, directory, Job.from_environment(), resume=False).work()
@@ -197,7 +197,7 @@ def test_a_language_model_trains_and_continues_a_text(capsys, tmp_path):
         assert says in capsys.readouterr().err
 
 
-def test_a_text_is_continued_with_bytes_only_and_not_by_a_model_that_has_diverged(capsys, tmp_path):
+def test_sampling_is_limited_to_byte_ids_and_rejects_diverged_model(capsys, tmp_path):
     """The model has logits for more ids than there are bytes, as those of transformers may have."""
     model = "model={name: 'torch.nn:Embedding', num_embeddings: 256, embedding_dim: 300}"
     directory, weights = RunDirectory(tmp_path / "run"), torch.zeros(256, 300)
@@ -224,7 +224,7 @@ class Large(nn.Embedding):
 
 
 @pytest.mark.parametrize("option", [f"model.name={HERE}:Large", "run.device=cpu"])
-def test_a_text_is_continued_without_a_gpu_that_has_no_room_or_is_not_wanted(capsys, tmp_path, monkeypatch, option):
+def test_sampling_uses_cpu_if_gpu_is_full_or_not_requested(capsys, tmp_path, monkeypatch, option):
     gpu = device_assignment.Accelerators("cuda", {0: "H200"})
     monkeypatch.setattr(device_assignment, "find_accelerators", lambda: gpu)
     model = "model={name: 'torch.nn:Embedding', num_embeddings: 256, embedding_dim: 256}"
@@ -237,7 +237,7 @@ def test_a_text_is_continued_without_a_gpu_that_has_no_room_or_is_not_wanted(cap
 
 
 @pytest.mark.slow
-def test_models_of_transformers_train_on_texts_and_on_dictionaries_of_tensors():
+def test_transformers_models_train_on_text_and_dict_batches():
     pytest.importorskip("transformers")
     size = "n_layer: 1, n_head: 2, n_embd: 16, vocab_size"
     _, found = trained(f"model={{name: 'transformers:GPT2LMHeadModel', {size}: 256}}")
@@ -278,7 +278,7 @@ class Unmeasured(Regression):
 
 
 @pytest.mark.parametrize(("method", "over"), [("gosgd", True), ("downpour", False)])
-def test_a_gossip_job_is_over_although_its_consensus_model_cannot_be_evaluated(tmp_path, method, over):
+def test_gossip_job_is_marked_finished_even_if_final_evaluation_fails(tmp_path, method, over):
     """A restarted worker would replace the model by weights that are no consensus; a server still has w~ for it."""
     custom = f"data={{name: '{HERE}:Pairs', batch_size: 8}}", f"model={{name: '{HERE}:Product'}}"
     options = [*custom, f"task={{name: '{HERE}:Unmeasured'}}", "train.steps=3", f"exchange.method={method}"]
@@ -294,7 +294,7 @@ def test_a_gossip_job_is_over_although_its_consensus_model_cannot_be_evaluated(t
 
 
 @pytest.mark.slow
-def test_regularizers_and_analysis_of_models_with_several_inputs(capsys):
+def test_multi_input_model_supports_vcl_but_not_analyze_or_mutual_information(capsys):
     custom = f"data={{name: '{HERE}:Sentences', batch_size: 8}}", f"model={{name: '{HERE}:Net'}}", "train.steps=2"
     assert main.main(["train", "text.yaml", *custom, "regularizers=[{name: vcl}]", "run.dir=run"]) == 0
     assert main.main(["analyze", "run"]) == 2
@@ -321,7 +321,7 @@ def test_regularizers_and_analysis_of_models_with_several_inputs(capsys):
         ("task={name: classification, class_weights: [1.0]}", "got 1 weights, expected one for each of 256"),
     ],
 )
-def test_parts_that_do_not_fit_are_refused_in_one_sentence(override, says, capsys):
+def test_incompatible_task_model_and_data_are_rejected(override, says, capsys):
     assert main.main(["train", "text.yaml", "--dry-run", override]) == 2
     error = capsys.readouterr().err
     assert says.replace("\\", "") in error and error.count("\n") == 1
@@ -338,7 +338,7 @@ def sixteen_bits(shape, classes):
     return nn.Sequential(nn.Embedding(classes, 8), nn.Linear(8, classes)).bfloat16()
 
 
-def test_trained_weights_of_16_bits_cause_a_warning(caplog):
+def test_trainable_half_precision_weights_trigger_warning(caplog):
     trained(f"model={{name: '{HERE}:sixteen_bits'}}", "train.precision=bf16", steps=1)
     assert "the trained weights are torch.bfloat16, so small updates are lost" in caplog.text
 
@@ -355,13 +355,13 @@ class OnlySixteenBits(nn.Module):
         return self.head(self.embedding(tokens))
 
 
-def test_a_model_for_16_bits_is_checked_trained_and_evaluated_in_this_precision():
+def test_half_precision_only_model_is_validated_trained_and_evaluated():
     given = ["train.precision=bf16", "train.steps=4", "run.eval_every=2", "run.dir=run"]
     given.append("regularizers=[{name: vcl, layers: [head]}]")
     assert main.main(["train", "text.yaml", f"model={{name: '{HERE}:OnlySixteenBits'}}", *given]) == 0
 
 
-def test_a_model_that_is_sharded_later_makes_no_forward_pass_on_the_cpu(monkeypatch):
+def test_model_to_be_sharded_skips_cpu_forward_pass(monkeypatch):
     run = load("text.yaml", [f"model={{name: '{HERE}:sixteen_bits'}}"], RunConfig).config
     samples = data.build(run.data)
     samples.device = torch.device("cuda")
@@ -370,7 +370,7 @@ def test_a_model_that_is_sharded_later_makes_no_forward_pass_on_the_cpu(monkeypa
 
 
 @pytest.mark.parametrize(("classes", "top_k", "k"), [(100, None, 5), (10, 3, 3)])
-def test_top_k_accuracy_is_that_of_scikit_learn(classes, top_k, k):
+def test_top_k_accuracy_matches_scikit_learn(classes, top_k, k):
     from sklearn.metrics import top_k_accuracy_score
 
     logits, targets = torch.randn(300, classes), torch.arange(300) % classes
