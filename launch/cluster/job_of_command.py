@@ -23,11 +23,7 @@ _IMAGES_PER_LOADER_S = 100
 
 
 def job_of_command(given: Namespace) -> NodeJob:
-    """Build and validate the job described by the command-line arguments.
-
-    Raises:
-        UserError: the job is invalid, or the command line mixes the settings of a YAML file and of a script.
-    """
+    """Build the job from the arguments. Raise `UserError` if it is invalid or mixes YAML and script options."""
     job = _job(given)
     cpus = getattr(given, "cpus", None) or getattr(given, "cpus_per_task", None)
     job = _with_cpus(job, cpus, "--cpus-per-task" if hasattr(given, "cpus_per_task") else "--cpus")

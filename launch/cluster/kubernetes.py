@@ -54,11 +54,7 @@ _NODES = {
 
 
 def run(given: argparse.Namespace) -> int:
-    """Write the manifest and print its path and the commands that start it.
-
-    Raises:
-        UserError: the configuration or an option is invalid.
-    """
+    """Validate the options, write the manifest, and print its path and the commands that start the job."""
     job = job_of_command(given)
     kind = given.kind or _default_kind(job)
     _check(given, job, kind)
@@ -239,11 +235,7 @@ def _library_needs(job: YamlJob) -> dict[str, int]:
 
 
 def _given_shared_memory(job: NodeJob, given: str) -> int:
-    """Parse `--shared-memory` into bytes.
-
-    Raises:
-        UserError: the size is below the estimated requirement of NCCL and the `DataLoader`s.
-    """
+    """Parse `--shared-memory` into bytes, rejecting a size below the estimate for NCCL and the `DataLoader`s."""
     shm_bytes = size("--shared-memory", given)
     needs = {"NCCL": NCCL_PER_RANK * job.processes_per_node} if job.gpus and job.method_traits.steps_together else {}
     if isinstance(job, YamlJob):

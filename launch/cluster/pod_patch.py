@@ -32,11 +32,7 @@ def read_patch(given: str) -> dict[str, Any]:
 
 
 def patched(template: dict[str, Any], patch: dict[str, Any]) -> dict[str, Any]:
-    """Return the pod template with the patch applied.
-
-    Raises:
-        UserError: the patch has a value of the wrong type, or names a container that does not exist.
-    """
+    """Apply a patch to a pod template. Raise `UserError` for a type mismatch or a new container without an image."""
     result: dict[str, Any] = _merge(template, patch, "")
     for container in result["spec"].get("containers", [{}]):
         if "image" not in container:

@@ -97,11 +97,7 @@ def allocation(given: argparse.Namespace, name: str, logs: Path, log_pattern: st
 
 
 def _directive(option: str) -> str:
-    """Convert a value of `--sbatch`, such as `qos=high`, to an option of sbatch.
-
-    Raises:
-        UserError: the value is not a long option, or gosgd sets that option itself.
-    """
+    """Convert an `--sbatch` value such as `qos=high` to a long option, rejecting options that gosgd sets itself."""
     refuse_control_characters("--sbatch", option)
     name, equals, value = option.removeprefix("--").partition("=")
     if not re.fullmatch(r"[a-z][a-z-]+", name):
@@ -146,11 +142,7 @@ def _check(args: argparse.Namespace, job: NodeJob) -> None:
 
 
 def check_options(given: argparse.Namespace, grace_s: float, grace_setting: str) -> None:
-    """Check the options that a job and a job array share.
-
-    Raises:
-        UserError: an option is invalid, or sbatch is not installed.
-    """
+    """Validate the options common to jobs and job arrays, and check that sbatch is installed for `--submit`."""
     refuse_control_characters("working directory", Path.cwd())
     refuse_control_characters("path of Python", sys.executable)
     for option in _WORDS:

@@ -77,11 +77,7 @@ def listen(address: Address, program: JobDefinition, fork_server: ForkServer) ->
 
 
 def join(address: Address, program: JobDefinition, fork_server: ForkServer) -> int:
-    """Add this host to the job at an address, and return the exit code.
-
-    Raises:
-        UserError: there is no job that this host can join.
-    """
+    """Join the job at `address` and return the exit code. Raise `UserError` if there is no joinable job."""
     rendezvous = _open(address)
     return _take_part(rendezvous, _find_job(rendezvous), program, fork_server)
 

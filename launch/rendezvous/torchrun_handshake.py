@@ -120,11 +120,7 @@ def _agree(definition: JobDefinition, job: Job) -> tuple[JobPlan | None, _Verdic
 
 
 def _plan_as_rank_0(definition: JobDefinition, job: Job) -> JobPlan:
-    """Validate and prepare the job, then wait for the other hosts to accept it.
-
-    Raises:
-        UserError: any host rejects the job.
-    """
+    """Validate and prepare the job, then wait for the other hosts. Raise `UserError` if any host rejects the job."""
     hosts = job.hosts
     if hosts is not None and hosts.has(_OBJECTION) and not hosts.get(_OBJECTION, PATIENCE_S):
         # The handshake already succeeded, so this host was restarted while the other hosts kept training.
