@@ -9,11 +9,11 @@ from typing import Annotated, Any, NamedTuple, TypeGuard, Union, get_args, get_o
 from pydantic import BaseModel, ValidationError
 
 from gosgd.configs.component_registry import Registry
-from gosgd.configs.user_code_location import is_mistake
+from gosgd.configs.user_code_location import is_user_error
 from gosgd.utils.errors import InvalidKeyError, KeyPath, describe, dotted, one_line, suggestion
 
 MISSING = "got nothing"
-MOST_HINTS = 50
+MAX_HINTS = 50
 """Maximum number of problems that get a "did you mean" hint. Hints are slow, and only the first problems are shown."""
 
 # Describes the expected value for each pydantic error type. Placeholders are filled from the error's `ctx`.
@@ -60,7 +60,7 @@ def problems(error: ValidationError, schema: type[BaseModel]) -> list[Problem]:
     """Convert a validation error of `schema` to one problem for each key."""
     problems_by_path: dict[KeyPath, Problem] = {}
     for details in error.errors(include_url=False):
-        problem = _problem(details, schema, with_hint=len(problems_by_path) < MOST_HINTS)
+        problem = _problem(details, schema, with_hint=len(problems_by_path) < MAX_HINTS)
         previous = problems_by_path.get(problem.path)
         if previous and previous.expected and problem.expected:  # two members of a union reject the same value
             expected = f"{previous.expected} or {problem.expected}"
@@ -81,7 +81,7 @@ def _problem(details: Mapping[str, Any], schema: type[BaseModel], with_hint: boo
     error_type, value, context = details["type"], details["input"], details.get("ctx", {})
     path, _, registry = _resolve(schema, details["loc"])
     if error_type == "value_error":
-        if not is_mistake(context["error"]):
+        if not is_user_error(context["error"]):
             raise context["error"]  # a bug in a validator, not an invalid value
         if isinstance(context["error"], InvalidKeyError):
             path = (*path, *context["error"].path)
@@ -92,10 +92,10 @@ def _problem(details: Mapping[str, Any], schema: type[BaseModel], with_hint: boo
         fields = list(_resolve(schema, details["loc"][:-1])[1].model_fields)
         hint = ""
         if with_hint:
-            hint = suggestion(str(path[-1]), fields) or _other_section(path, schema)
+            hint = suggestion(str(path[-1]), fields) or _suggest_section(path, schema)
         return Problem(path, "got an unknown key", f"one of {', '.join(fields)}", hint)
     if registry and error_type in ("union_tag_invalid", "union_tag_not_found"):
-        return _component(path, value, registry)
+        return _component_problem(path, value, registry)
     got, message, start = describe(value, kind=error_type.endswith("_type")), details["msg"], "Input should be "
     if error_type not in EXPECTED:
         if message.startswith(start):
@@ -115,7 +115,7 @@ def _problem(details: Mapping[str, Any], schema: type[BaseModel], with_hint: boo
     return Problem(path, f"got {got}", expected, hint)
 
 
-def _other_section(path: KeyPath, schema: type[BaseModel]) -> str:
+def _suggest_section(path: KeyPath, schema: type[BaseModel]) -> str:
     """Suggest the correct section for a misplaced key, preferring the least nested matches."""
     name = str(path[-1])
     all_keys = [tuple(key.split(".")) for key in key_paths(schema)]
@@ -130,7 +130,7 @@ def _other_section(path: KeyPath, schema: type[BaseModel]) -> str:
 def key_paths(schema: type[BaseModel], prefix: str = "") -> Iterator[str]:
     """Yield every dotted key of a schema, such as `exchange.rho`."""
     for name, field in schema.model_fields.items():
-        annotation, registry = member(schema, name)
+        annotation, registry = child_annotation(schema, name)
         sections = [annotation] if registry is None else map(registry.config, registry.names())
         nested_paths = [
             path for section in sections if is_section(section) for path in key_paths(section, f"{prefix}{name}.")
@@ -140,7 +140,7 @@ def key_paths(schema: type[BaseModel], prefix: str = "") -> Iterator[str]:
             yield f"{prefix}{name}"
 
 
-def _component(path: KeyPath, value: Any, registry: Registry[Any]) -> Problem:
+def _component_problem(path: KeyPath, value: Any, registry: Registry[Any]) -> Problem:
     """Describe the error for a section whose component name is missing or unknown."""
     key, names = registry.key, registry.names()
     if not isinstance(value, dict):
@@ -171,11 +171,11 @@ def _resolve(schema: type[BaseModel], loc: KeyPath) -> tuple[KeyPath, Any, Regis
             annotation, registry = _unwrap(members[0] if members else Any)
         else:
             path = (*path, part)
-            annotation, registry = member(annotation, part)
+            annotation, registry = child_annotation(annotation, part)
     return path, annotation, registry
 
 
-def member(annotation: Any, key: str | int) -> tuple[Any, Registry[Any] | None]:
+def child_annotation(annotation: Any, key: str | int) -> tuple[Any, Registry[Any] | None]:
     """Return the type annotation of the child `key`, and its registry if the child is a component."""
     if is_section(annotation):
         field = annotation.model_fields.get(str(key))
@@ -191,7 +191,7 @@ def is_section(annotation: Any) -> TypeGuard[type[BaseModel]]:
 
 def components(schema: type[BaseModel]) -> dict[str, Registry[Any]]:
     """Return the registry of each top-level section that selects a component, by section name."""
-    registries = {name: member(schema, name)[1] for name in schema.model_fields}
+    registries = {name: child_annotation(schema, name)[1] for name in schema.model_fields}
     return {name: registry for name, registry in registries.items() if registry}
 
 

@@ -13,7 +13,7 @@ Settings = dict[str, Any]
 _COMPONENT_KEYS = ("name", "method")
 
 
-def merged(base: Settings, change: Settings) -> Settings:
+def merge_settings(base: Settings, change: Settings) -> Settings:
     """Recursively merge overrides into `base`. A section that selects a different component is replaced entirely."""
     result = dict(base)
     for duration_key, conflicting_key in (("steps", "epochs"), ("epochs", "steps")):
@@ -22,7 +22,7 @@ def merged(base: Settings, change: Settings) -> Settings:
     for key, value in change.items():
         base_value = result.get(key)
         if isinstance(value, dict) and isinstance(base_value, dict) and _is_same_component(base_value, value):
-            value = merged(base_value, value)
+            value = merge_settings(base_value, value)
         result[key] = value
     return result
 
@@ -31,12 +31,12 @@ def _is_same_component(base: Settings, change: Settings) -> bool:
     return all(key not in change or change[key] == base.get(key) for key in _COMPONENT_KEYS)
 
 
-def extended(base: Document, own: Document) -> Document:
+def merge_documents(base: Document, own: Document) -> Document:
     """Merge two documents. Each key keeps the file and line that its value comes from."""
-    document = Document(merged(base.data, own.data))
+    document = Document(merge_settings(base.data, own.data))
     locations = base.places | own.places
     for path in _paths(document.data, ()):
-        document.set_place(path, locations[path])
+        document.set_location(path, locations[path])
     return document
 
 

@@ -14,9 +14,9 @@ from pydantic import ValidationError
 
 from gosgd.configs import stored_objects
 from gosgd.configs.error_messages import Problem, components, problems
-from gosgd.configs.inheritance import extended
+from gosgd.configs.inheritance import merge_documents
 from gosgd.configs.overrides import override
-from gosgd.configs.references import References, escaped
+from gosgd.configs.references import References, escape_references
 from gosgd.configs.schema_base import Config
 from gosgd.configs.yaml_document import CORE_SCALARS, MAX_BYTES, TAG, Document, parse
 from gosgd.utils.errors import ConfigError, clip, describe, dotted, suggestion
@@ -26,7 +26,7 @@ Schema = TypeVar("Schema", bound=Config)
 RECIPES = Path(__file__).parent
 RESOLVED = "config.resolved.yaml"
 """File name of a run's fully resolved configuration. `${...}` in this file is always treated as plain text."""
-_LITERAL = "# References are resolved: while this is the first line, ${...} is plain text.\n"
+_RESOLVED_HEADER = "# References are resolved: while this is the first line, ${...} is plain text.\n"
 
 
 @dataclass(frozen=True)
@@ -97,21 +97,21 @@ def read_document(
         ConfigError: the file cannot be read, or is not a mapping in plain YAML.
     """
     path, raw = _read(source)
-    stored_objects.search_in(path.parent)
+    stored_objects.add_to_search_path(path.parent)
     text = _decode(path, raw)
     document = parse(text, lambda line: f"{path}:{line}")
     if not isinstance(document.data, dict):
         got = "an empty file" if document.data is None else describe(document.data, kind=True)
         keys = ", ".join(schema.model_fields)
         raise ConfigError(f"{document.place(())[1]}: got {got}, expected a mapping with keys among {keys}")
-    if path.name == RESOLVED or text.startswith(_LITERAL):
-        document.data = escaped(document.data)
+    if path.name == RESOLVED or text.startswith(_RESOLVED_HEADER):
+        document.data = escape_references(document.data)
     if "extends" in document.data and "extends" not in schema.model_fields:
-        document = _with_base(path, document, schema, extended_by)
+        document = _merge_with_base(path, document, schema, extended_by)
     return path, text, document
 
 
-def _with_base(path: Path, document: Document, schema: type[Config], extended_by: Sequence[Path]) -> Document:
+def _merge_with_base(path: Path, document: Document, schema: type[Config], extended_by: Sequence[Path]) -> Document:
     name = document.data.pop("extends")
     location = f"{document.place(('extends',))[1]}: extends"
     if not isinstance(name, str):
@@ -125,7 +125,7 @@ def _with_base(path: Path, document: Document, schema: type[Config], extended_by
         base = read_document(source, schema, [*extended_by, path])[2]
     except ConfigError as error:
         raise ConfigError(f"{location}: {error}") from None
-    return extended(base, document)
+    return merge_documents(base, document)
 
 
 def validate(
@@ -140,17 +140,17 @@ def validate(
     except ValidationError as error:
         problems_by_path = {problem.path: problem for problem in problems(error, schema)} | problems_by_path
     if problems_by_path:
-        raise ConfigError(*_located(document, list(problems_by_path.values())))
+        raise ConfigError(*_format_with_locations(document, list(problems_by_path.values())))
     registries = components(schema)
     paths = {key: (key, registries[key].key) if key in registries else (key,) for key in schema.model_fields}
     locations = {dotted(key): location for key, location in document.places.items() if location.startswith("override ")}
     locations |= {key: document.place(paths[key])[1] for key in paths}
     return LoadedConfig(
-        config, path, text, references.data, locations, warnings=_located(document, references.warnings)
+        config, path, text, references.data, locations, warnings=_format_with_locations(document, references.warnings)
     )
 
 
-def _located(document: Document, issues: Sequence[Problem]) -> list[str]:
+def _format_with_locations(document: Document, issues: Sequence[Problem]) -> list[str]:
     """Return messages that begin with the file and line, in the order of the document."""
     located = sorted({(*document.place(problem.path), problem.text) for problem in issues})
     return [f"{location}: {text}" for _, location, text in located]
@@ -159,7 +159,7 @@ def _located(document: Document, issues: Sequence[Problem]) -> list[str]:
 def dump(config: Config) -> str:
     """Serialize a configuration, including defaults, to YAML that round-trips through `load`."""
     text = yaml.dump(config.model_dump(mode="json"), Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120)
-    return _LITERAL + text if "${" in text else text
+    return _RESOLVED_HEADER + text if "${" in text else text
 
 
 def dump_value(value: Any) -> str:

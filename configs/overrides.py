@@ -7,7 +7,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from gosgd.configs.component_registry import Registry
-from gosgd.configs.error_messages import member
+from gosgd.configs.error_messages import child_annotation
 from gosgd.configs.yaml_document import Document, parse
 from gosgd.utils.errors import ConfigError, KeyPath, clip, describe, dotted
 
@@ -44,16 +44,16 @@ def override(document: Document, text: str, schema: type[BaseModel]) -> None:
         if child is None:
             child = [] if next_part == "0" else {}
             _set_item(section, item_key, child)
-            document.set_place(path, location)
+            document.set_location(path, location)
         if not isinstance(child, dict | list):
             raise ConfigError(f"{location}: {dotted(path)}: got {describe(child, kind=True)}, expected a section")
         section = child
-        annotation, registry = member(annotation, part)
+        annotation, registry = child_annotation(annotation, part)
         annotation = options_class(annotation, registry, section)
     new = parse(value, lambda _: location, path)
     if " #" in value and isinstance(new.data, str) and "#" not in new.data:
         raise ConfigError(f"{location}: ' #' begins a comment in YAML; write {key}=\"'{value}'\"")
-    if isinstance(new.data, int | float) and member(annotation, item_key)[0] is str:
+    if isinstance(new.data, int | float) and child_annotation(annotation, item_key)[0] is str:
         new.data = value.strip()  # the shell has removed the quotes of name='42'
     obsolete: list[str] = []
     if registry and item_key == registry.key:
@@ -63,10 +63,10 @@ def override(document: Document, text: str, schema: type[BaseModel]) -> None:
     for option in obsolete:
         if not document.places.get((*path[:-1], option), location).startswith("override "):
             del section[option]
-            _remove_places(document, (*path[:-1], option))
-    _remove_places(document, path)
+            _remove_locations(document, (*path[:-1], option))
+    _remove_locations(document, path)
     for new_path in new.places:
-        document.set_place(new_path, location)
+        document.set_location(new_path, location)
     _set_item(section, item_key, new.data)
 
 
@@ -104,7 +104,7 @@ def _set_item(section: Any, item_key: str | int, value: Any) -> None:
         section[item_key] = value
 
 
-def _remove_places(document: Document, path: KeyPath) -> None:
+def _remove_locations(document: Document, path: KeyPath) -> None:
     """Remove the recorded source locations of a key and its descendants."""
     for key_path in [key_path for key_path in document.places if key_path[: len(path)] == path]:
         del document.places[key_path]

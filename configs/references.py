@@ -15,22 +15,22 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
-from gosgd.configs.error_messages import Problem, is_section, member
+from gosgd.configs.error_messages import Problem, child_annotation, is_section
 from gosgd.configs.overrides import options_class
 from gosgd.configs.yaml_document import MAX_BYTES
 from gosgd.utils.errors import KeyPath, describe, dotted, suggestion
 
 _REFERENCE = re.compile(r"(?P<escape>\\?)\$\{(?P<key>[^${}]+)\}")
-_NEVER_TEMPLATES = (("name",), ("run", "dir"))
+_NON_TEMPLATE_KEYS = (("name",), ("run", "dir"))
 """Keys that never hold templates, so an unresolvable `${...}` in them is an error rather than a warning."""
 
 
-def escaped(value: Any) -> Any:
+def escape_references(value: Any) -> Any:
     """Recursively escape every `${...}` in the value, so that it is treated as plain text."""
     if isinstance(value, dict):
-        return {key: escaped(child) for key, child in value.items()}
+        return {key: escape_references(child) for key, child in value.items()}
     if isinstance(value, list):
-        return [escaped(child) for child in value]
+        return [escape_references(child) for child in value]
     return _REFERENCE.sub(r"\\\g<0>", value) if isinstance(value, str) else value
 
 
@@ -50,7 +50,7 @@ class References:
     """
 
     def __init__(self, data: dict[str, Any], schema: type[BaseModel], known: Mapping[str, Any]) -> None:
-        self._given = data
+        self._raw_data = data
         self._schema = schema
         self._known = known
         self._resolved: dict[KeyPath, Any] = {}
@@ -78,9 +78,9 @@ class References:
         self._resolving.append(path)
         try:
             full_match = _REFERENCE.fullmatch(text)
-            if full_match is None or full_match["escape"] or not self._names_key(full_match):
+            if full_match is None or full_match["escape"] or not self._refers_to_schema_key(full_match):
                 return _REFERENCE.sub(lambda match: self._substitute(match, path), text)
-            value = self._value_of(full_match)
+            value = self._referenced_value(full_match)
             needs_text = isinstance(value, int | float) and self._annotation(path) is str
             return str(value) if needs_text else copy.deepcopy(value)
         except (_InvalidReferenceError, RecursionError) as error:
@@ -91,22 +91,22 @@ class References:
         finally:
             self._resolving.pop()
 
-    def _names_key(self, match: re.Match[str]) -> bool:
+    def _refers_to_schema_key(self, match: re.Match[str]) -> bool:
         return _parts(match)[0] in self._schema.model_fields
 
     def _substitute(self, match: re.Match[str], path: KeyPath) -> str:
         """Return the replacement for a `${...}` match inside a longer string."""
         if match["escape"]:
             return match[0][1:]
-        if not self._names_key(match):
-            return self._keep(
+        if not self._refers_to_schema_key(match):
+            return self._keep_as_text(
                 match, path, "refers to an unknown key", suggestion(match["key"], self._schema.model_fields)
             )
         # A custom component may fill in placeholders such as ${name} or ${task} itself.
         may_be_placeholder = len(_parts(match)) == 1 and self._annotation(path) is Any
         if len(_parts(match)) == 1 and not isinstance(self._find(match)[0], str | int | float):
-            return self._keep(match, path, "refers to a whole section")
-        value = self._value_of(match)
+            return self._keep_as_text(match, path, "refers to a whole section")
+        value = self._referenced_value(match)
         if isinstance(value, dict | list):
             raise _InvalidReferenceError(
                 f"got {match[0]} inside a string, but it refers to {describe(value)}; expected a reference to a single"
@@ -116,14 +116,14 @@ class References:
             self.warnings.append(Problem(path, f"{match[0]} becomes {describe(value)}; to keep it, write \\{match[0]}"))
         return str(value)
 
-    def _keep(self, match: re.Match[str], path: KeyPath, reason: str, hint: str = "") -> str:
-        if path in _NEVER_TEMPLATES:
+    def _keep_as_text(self, match: re.Match[str], path: KeyPath, reason: str, hint: str = "") -> str:
+        if path in _NON_TEMPLATE_KEYS:
             raise _InvalidReferenceError(f"got {match[0]}, which {reason}, expected a key such as ${{seed}}{hint}")
         advice = hint or f"; write \\{match[0]} if that is intended"
         self.warnings.append(Problem(path, f"{match[0]} {reason}, so it stays as text{advice}"))
         return match[0]
 
-    def _value_of(self, match: re.Match[str]) -> Any:
+    def _referenced_value(self, match: re.Match[str]) -> Any:
         if (key := ".".join(_parts(match))) in self._known:
             return self._known[key]
         value = self._resolve(*self._find(match))
@@ -137,26 +137,26 @@ class References:
 
     def _find(self, match: re.Match[str]) -> tuple[Any, KeyPath]:
         """Look up the referenced key, and return its unresolved value (or schema default) and its path."""
-        value: Any = self._given
+        value: Any = self._raw_data
         annotation: Any = self._schema
         path: KeyPath = ()
         for part in _parts(match):
             if isinstance(value, str):  # the section is a reference itself
-                value = escaped(self._resolve(value, path))
+                value = escape_references(self._resolve(value, path))
             entries = _entries(value, annotation)
             if part not in entries:
                 raise _InvalidReferenceError(f"got {match[0]}, expected an existing key{suggestion(part, entries)}")
             path = (*path, int(part) if isinstance(value, list) else part)
             value = entries[part]
-            annotation = options_class(*member(annotation, part), value)
+            annotation = options_class(*child_annotation(annotation, part), value)
         return value, path
 
     def _annotation(self, path: KeyPath) -> Any:
-        value: Any = self._given
+        value: Any = self._raw_data
         annotation: Any = self._schema
         for part in path:
             value = value[part]
-            annotation = options_class(*member(annotation, part), value)
+            annotation = options_class(*child_annotation(annotation, part), value)
         return annotation
 
 

@@ -26,15 +26,15 @@ FOLDER = "objects"
 PICKLE_SUFFIX = f".{sys.implementation.cache_tag}.pickle"
 _REFERENCE = re.compile(rf"{re.escape(MODULE)}:(\w+)")
 
-searched: list[Path] = []
+search_path: list[Path] = []
 """Directories whose objects/ subfolder is searched. Later entries take precedence."""
 
 
-def search_in(directory: Path) -> None:
+def add_to_search_path(directory: Path) -> None:
     """Give `directory`/objects the highest priority in the search path for stored objects."""
     if (directory / FOLDER).is_dir():
         directory = directory.absolute()
-        searched[:] = [*(other for other in searched if other != directory), directory]
+        search_path[:] = [*(other for other in search_path if other != directory), directory]
 
 
 @functools.cache
@@ -44,7 +44,7 @@ def load(name: str) -> Any:
     Raises:
         UserError: its file is missing or damaged, or is for another version of Python.
     """
-    files = {file.name.removeprefix(name): file for file in _files_of(name) if file.suffix != ".txt"}
+    files = {file.name.removeprefix(name): file for file in _find_files(name) if file.suffix != ".txt"}
     if not files:
         raise UserError(
             f"cannot load {MODULE}:{name}: its file is not in {FOLDER}/ next to the configuration file; use the"
@@ -67,13 +67,13 @@ def load(name: str) -> Any:
 def copy_into(directory: Path, config: str) -> None:
     """Copy the stored objects that a configuration refers to into `directory`, making the run self-contained."""
     for name in set(_REFERENCE.findall(config)):
-        for file in _files_of(name):
+        for file in _find_files(name):
             if not (copy := directory / FOLDER / file.name).exists():
                 write_atomically(copy, functools.partial(shutil.copyfile, file))
 
 
-def _files_of(name: str) -> list[Path]:
-    for directory in reversed(searched):
+def _find_files(name: str) -> list[Path]:
+    for directory in reversed(search_path):
         if files := [file for file in directory.glob(f"{FOLDER}/*") if file.name.partition(".")[0] == name]:
             return files
     return []

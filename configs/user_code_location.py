@@ -13,11 +13,13 @@ from gosgd import utils
 from gosgd.utils.errors import UserError
 
 _ROOT = Path(__file__).resolve().parent.parent
-_OURS = {_ROOT / name for name in ("configs", "gossip", "regularizers", "trainers", "launch", "benchmarks")}
-_OURS.add(Path(utils.__file__).resolve().parents[1])  # the gosgd/ directory, which is separate in a source checkout
-_PYTHON = {Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", "platstdlib")}
-_INSTALLED = {"site-packages", "dist-packages"}
-_FROM_LOADER = "\nOriginal Traceback (most recent call last):\n"
+_GOSGD_DIRS = {_ROOT / name for name in ("configs", "gossip", "regularizers", "trainers", "launch", "benchmarks")}
+_GOSGD_DIRS.add(
+    Path(utils.__file__).resolve().parents[1]
+)  # the gosgd/ directory, which is separate in a source checkout
+_STDLIB_DIRS = {Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", "platstdlib")}
+_SITE_PACKAGE_DIRS = {"site-packages", "dist-packages"}
+_DATALOADER_TRACEBACK = "\nOriginal Traceback (most recent call last):\n"
 """Marks the start of the traceback that torch embeds in an error re-raised from a DataLoader worker."""
 _FRAME = re.compile(r'^  File "(.+)", line (\d+), in ', re.MULTILINE)
 
@@ -32,18 +34,18 @@ class CodeOrigin(Enum):
 
 
 @functools.cache
-def origin_of(filename: str) -> CodeOrigin:
+def code_origin(filename: str) -> CodeOrigin:
     if filename.startswith("<"):  # the import system, or generated code
         return CodeOrigin.PYTHON
     file = Path(filename).resolve()
-    if _OURS & {*file.parents}:
+    if _GOSGD_DIRS & {*file.parents}:
         return CodeOrigin.GOSGD
-    if _INSTALLED & {*file.parts}:
+    if _SITE_PACKAGE_DIRS & {*file.parts}:
         return CodeOrigin.LIBRARY
-    return CodeOrigin.PYTHON if _PYTHON & {*file.parents} else CodeOrigin.USER
+    return CodeOrigin.PYTHON if _STDLIB_DIRS & {*file.parents} else CodeOrigin.USER
 
 
-def is_mistake(error: BaseException) -> bool:
+def is_user_error(error: BaseException) -> bool:
     """Whether an error is the user's mistake: a `UserError`, or a `ValueError` that the user's code raised."""
     return isinstance(error, UserError) or (isinstance(error, ValueError) and in_users_code(error))
 
@@ -56,7 +58,7 @@ def in_users_code(error: BaseException) -> bool:
 def message(error: BaseException, whole: bool = True) -> str:
     """Return the error message (only its first line unless `whole`), followed by its location in user code."""
     text = str(error).strip()
-    if _FROM_LOADER in text:  # the last line of that traceback is "package.module.Type: message"
+    if _DATALOADER_TRACEBACK in text:  # the last line of that traceback is "package.module.Type: message"
         text = text.rpartition("\n")[2].partition(f"{type(error).__name__}: ")[2]
     return f"{text if whole else text.partition(chr(10))[0]}{_location(error)}"
 
@@ -69,11 +71,11 @@ def _location(error: BaseException) -> str:
     if isinstance(error, SyntaxError):
         return ""
     frames = [(frame.filename, str(frame.lineno)) for frame in traceback.extract_tb(error.__traceback__)]
-    if _FROM_LOADER in str(error):
+    if _DATALOADER_TRACEBACK in str(error):
         frames += _FRAME.findall(str(error))
     for name, line in reversed(frames):
-        if origin_of(name) is CodeOrigin.GOSGD:
+        if code_origin(name) is CodeOrigin.GOSGD:
             return ""
-        if origin_of(name) is CodeOrigin.USER:
+        if code_origin(name) is CodeOrigin.USER:
             return f" ({name}, line {line})"
     return ""

@@ -57,7 +57,7 @@ class Document:
     _positions: dict[KeyPath, int] = field(default_factory=dict, init=False, repr=False)
     _counter: Iterator[int] = field(default_factory=itertools.count, init=False, repr=False, compare=False)
 
-    def set_place(self, path: KeyPath, place: str) -> None:
+    def set_location(self, path: KeyPath, place: str) -> None:
         """Record a key's source location. New keys sort after all existing keys."""
         if path not in self.places:
             self._positions[path] = next(self._counter)
@@ -105,7 +105,7 @@ class _Loader(yaml.SafeLoader):
 
     def __init__(self, text: str, place: Callable[[int], str]) -> None:
         super().__init__(text)
-        self._place = place
+        self._format_location = place
         self._document = Document()
         self._depth = 0
         self._parsed_values = 0
@@ -120,8 +120,8 @@ class _Loader(yaml.SafeLoader):
         except ValueError as error:  # from chr() for an escape such as "\U00110000"
             if isinstance(error, ConfigError):
                 raise
-            raise ConfigError(f"{self._place(1)}: got broken YAML: {error}") from None
-        self._document.set_place(at, self._place(1 if node is None else node.start_mark.line + 1))
+            raise ConfigError(f"{self._format_location(1)}: got broken YAML: {error}") from None
+        self._document.set_location(at, self._format_location(1 if node is None else node.start_mark.line + 1))
         self._document.data = None if node is None else self._value(node, at, ())
         return self._document
 
@@ -142,7 +142,7 @@ class _Loader(yaml.SafeLoader):
 
     def _error(self, node: yaml.Node | yaml.Event, path: KeyPath, text: str) -> ConfigError:
         line = node.start_mark.line + 1 if node.start_mark else 1
-        return ConfigError(": ".join([self._place(line), *([dotted(path)] if path else []), text]))
+        return ConfigError(": ".join([self._format_location(line), *([dotted(path)] if path else []), text]))
 
     def _value(self, node: yaml.Node, path: KeyPath, parents: tuple[yaml.Node, ...]) -> Any:
         self._count(node, path, parents)
@@ -152,7 +152,7 @@ class _Loader(yaml.SafeLoader):
         if isinstance(node, yaml.SequenceNode):
             entries = []
             for index, entry in enumerate(node.value):
-                self._document.set_place((*path, index), self._place(entry.start_mark.line + 1))
+                self._document.set_location((*path, index), self._format_location(entry.start_mark.line + 1))
                 entries.append(self._value(entry, (*path, index), ancestors))
             return entries
         return self._scalar(node, path)
@@ -181,7 +181,7 @@ class _Loader(yaml.SafeLoader):
                 raise self._error(key_node, path, f"got {describe(key)} without a value, expected a space after ':'")
             if key not in data:
                 lines[key] = key_node.start_mark.line + 1
-                self._document.set_place((*path, key), self._place(lines[key]))
+                self._document.set_location((*path, key), self._format_location(lines[key]))
                 data[key] = self._value(value_node, (*path, key), ancestors)
             elif is_explicit:
                 text = f"got a duplicate key, also given on line {lines[key]}, expected it once"

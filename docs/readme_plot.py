@@ -7,8 +7,8 @@ from pathlib import Path
 
 from gosgd.launch.output import load_pyplot
 from gosgd.launch.report import tables
-from gosgd.launch.report.colors import color_of
-from gosgd.launch.report.curves import band_of, evaluation_curve
+from gosgd.launch.report.colors import group_color
+from gosgd.launch.report.curves import average_curves, evaluation_curve
 from gosgd.launch.report.groups import group_runs
 from gosgd.launch.sweep.comparison import read_runs
 
@@ -21,12 +21,12 @@ def draw(sweep: Path, picture: Path) -> None:
     figure, axis = load_pyplot("docs.readme_plot").subplots(figsize=(9, 2.9), layout="constrained")
     for index, group in enumerate(group_runs(runs)):
         curves = [curve for run in group.finished if (curve := evaluation_curve(run, "test_accuracy"))]
-        mean = band_of(curves, are_complete=True).mean
+        mean = average_curves(curves, are_complete=True).mean
         seconds = tables.statistic(group, "simulated_seconds_to_target")
         label = f"{group.runs[0].variant}: {seconds.mean:.1f} ± {seconds.std:.1f} s"
         if seconds.runs < len(group.runs):
             label += f"\n({seconds.runs} of {len(group.runs)} seeds reach it)"
-        axis.plot(mean.seconds, 100 * mean.values, color=color_of(index), label=label)
+        axis.plot(mean.seconds, 100 * mean.values, color=group_color(index), label=label)
     axis.axhline(100 * target.value, color="grey", linestyle=":")
     axis.set(xlabel="simulated seconds", ylabel="consensus model:\ntest accuracy, %", xlim=(0, 40), ylim=(70, 100))
     axis.spines[["top", "right"]].set_visible(False)

@@ -186,12 +186,12 @@ class Mix(MixingOp):
 
     @property
     def vectors(self) -> int:
-        if self.all_reduce_shares is not None:
-            return 2 * (len(self.all_reduce_shares) - 1)
+        if self.all_reduce_coefficients is not None:
+            return 2 * (len(self.all_reduce_coefficients) - 1)
         return len(self.messages[0])
 
     @functools.cached_property
-    def all_reduce_shares(self) -> Matrix | None:
+    def all_reduce_coefficients(self) -> Matrix | None:
         """Coefficients c [M] if a weighted all-reduce can apply K (K[r, s] = c[s] > 0 for all r != s), else None."""
         workers = len(self.rows) - 1
         if workers <= 2 or list(self.rows) != list(range(workers + 1)) or self.uses_center or isinstance(self, Push):
@@ -230,7 +230,7 @@ class Mix(MixingOp):
     @functools.cached_property
     def preserves_mean(self) -> bool:
         """Whether the columns sum to 1."""
-        return are_ones(self.matrix.sum(0))
+        return all_close_to_one(self.matrix.sum(0))
 
     @property
     def uses_center(self) -> bool:
@@ -323,14 +323,14 @@ class SyncMixing(MixingRule):
         return [(1 / self.exchanges.steps, op) for op in self.exchanges.moves]
 
     @functools.cached_property
-    def exchanges(self) -> periods.Exchanges[Any]:
+    def exchanges(self) -> periods.ExchangeSequence[Any]:
         """The mixing operations in one period of the schedule, or in its first steps if no period is detected."""
-        return self.search(periods.MOST_MOVES)
+        return self.search(periods.MAX_MIXING_OPS)
 
-    def search(self, most_moves: int) -> periods.Exchanges[Any]:
+    def search(self, most_moves: int) -> periods.ExchangeSequence[Any]:
         """Detect the schedule's period, inspecting at most the given number of mixing operations."""
         if self.period is not None:
-            return periods.of_known_period(self.at, self._due_steps(), self.period)
+            return periods.exchanges_in_period(self.at, self._due_steps(), self.period)
         return periods.search(self.at, self._due_steps(), most_moves)
 
     def _due_steps(self) -> Iterator[int]:
@@ -370,7 +370,7 @@ class PeerMixing(MixingRule):
 Schedule = Sequence[MixingRule]
 
 
-def all_workers(workers: int) -> range:
+def worker_rows(workers: int) -> range:
     """Return the row indices of all workers. Row 0 is reserved for the central weights."""
     return range(1, workers + 1)
 
@@ -397,7 +397,7 @@ def matrix_at(schedule: Schedule, step: int, workers: int) -> Matrix | None:
     return matrix(active_ops, workers) if active_ops else None
 
 
-def as_one_rule(schedule: Schedule, workers: int) -> SyncMixing:
+def combine_rules(schedule: Schedule, workers: int) -> SyncMixing:
     """Combine a synchronous schedule into one rule that applies a single full-size mixing matrix per step."""
     rows = range(workers + 1)
     first = schedule[0] if len(schedule) == 1 else None
@@ -424,7 +424,7 @@ def is_sequence_of_matrices(schedule: Schedule) -> bool:
     return is_synchronous and any(callable(rule.move) for rule in schedule)
 
 
-def are_ones(sums: NDArray[Any]) -> bool:
+def all_close_to_one(sums: NDArray[Any]) -> bool:
     """Return whether the sums of rows or columns are 1, up to the rounding of float32."""
     return bool(np.abs(sums - 1).max() <= _TOLERANCE)
 

@@ -10,15 +10,15 @@ from typing import Generic, Protocol, TypeVar
 
 from gosgd.utils.errors import UserError
 
-MOST_MOVES = 10_000
-_CALLS_PER_MOVE = 10
+MAX_MIXING_OPS = 10_000
+_MAX_STEPS_PER_OP = 10
 """Steps without an exchange are cheap to inspect, so the step limit is this multiple of the operation limit."""
-_MOST_CHANGES = 2000
+_MAX_CHANGES = 2000
 """Limit on how often the matrix may change. It stops the search early for random schedules, which are slow to build."""
-_MOST_ENTRIES = 30_000_000
+_MAX_ENTRIES = 30_000_000
 """Limit on the total number of matrix entries inspected, which bounds time and memory with many workers."""
-_FEWEST_MOVES = 64
-_REPETITIONS = 3
+_MIN_MIXING_OPS = 64
+_MIN_REPETITIONS = 3
 """Number of times that a pattern must repeat to count as the period."""
 
 
@@ -26,7 +26,7 @@ class ScheduleEndedError(UserError):
     """A communication schedule has no entry for a step. This is harmless if training ends before that step."""
 
 
-class Comparable(Protocol):
+class ComparableOp(Protocol):
     """The part of `MixingOp` that period detection uses."""
 
     @property
@@ -39,11 +39,11 @@ class Comparable(Protocol):
     def is_identity(self) -> bool: ...
 
 
-AnyMove = TypeVar("AnyMove", bound=Comparable)
+MixingOpT = TypeVar("MixingOpT", bound=ComparableOp)
 
 
 @dataclass(frozen=True)
-class Exchanges(Generic[AnyMove]):
+class ExchangeSequence(Generic[MixingOpT]):
     """The exchanges in one period of a schedule, or all inspected exchanges if the schedule is not periodic.
 
     Attributes:
@@ -52,28 +52,32 @@ class Exchanges(Generic[AnyMove]):
         searched: number of steps inspected, or None if the period was given.
     """
 
-    moves: Sequence[AnyMove]
+    moves: Sequence[MixingOpT]
     intervals: Sequence[int]
     steps: int
     is_periodic: bool
     searched: int | None
 
 
-def of_known_period(op_at: Callable[[int], AnyMove | None], steps: Iterable[int], period: int) -> Exchanges[AnyMove]:
+def exchanges_in_period(
+    op_at: Callable[[int], MixingOpT | None], steps: Iterable[int], period: int
+) -> ExchangeSequence[MixingOpT]:
     """Return the exchanges in the first period. `steps` lists the candidate steps in ascending order."""
     op_by_step = {step: op_at(step) for step in itertools.takewhile(lambda step: step < period, steps)}
     ops = {step: op for step, op in op_by_step.items() if op is not None and not op.is_identity}
-    return Exchanges(list(ops.values()), _intervals(ops, period + min(ops, default=0)), period, True, None)
+    return ExchangeSequence(list(ops.values()), _intervals(ops, period + min(ops, default=0)), period, True, None)
 
 
-def search(op_at: Callable[[int], AnyMove | None], steps: Iterable[int], most_moves: int) -> Exchanges[AnyMove]:
+def search(
+    op_at: Callable[[int], MixingOpT | None], steps: Iterable[int], most_moves: int
+) -> ExchangeSequence[MixingOpT]:
     """Inspect a prefix of `steps`, which must be ascending, and return the exchanges of the shortest period."""
-    ops: dict[int, AnyMove] = {}
-    unique_ops: dict[Hashable, AnyMove] = {}
+    ops: dict[int, MixingOpT] = {}
+    unique_ops: dict[Hashable, MixingOpT] = {}
     searched = count = changes = entries = 0
     last_key: Hashable = None
     with contextlib.suppress(ScheduleEndedError):
-        for step in itertools.islice(steps, _CALLS_PER_MOVE * most_moves):
+        for step in itertools.islice(steps, _MAX_STEPS_PER_OP * most_moves):
             op = op_at(step)
             searched = step + 1
             if op is None:
@@ -84,17 +88,17 @@ def search(op_at: Callable[[int], AnyMove | None], steps: Iterable[int], most_mo
             changes += op.key != last_key
             last_key = op.key
             entries += op.entries
-            is_too_large = entries > _MOST_ENTRIES and count >= _FEWEST_MOVES
-            if is_too_large or count >= most_moves or changes >= _MOST_CHANGES:
+            is_too_large = entries > _MAX_ENTRIES and count >= _MIN_MIXING_OPS
+            if is_too_large or count >= most_moves or changes >= _MAX_CHANGES:
                 break
     seen, intervals = list(ops.values()), _intervals(ops, searched)
     # The end of the search truncates the last interval, so it may be shorter than the period predicts.
     length = _shortest_period([(op.key, interval) for op, interval in zip(seen[:-1], intervals, strict=False)])
-    if 0 < _REPETITIONS * length <= len(seen):
+    if 0 < _MIN_REPETITIONS * length <= len(seen):
         tail_matches = seen[-1] is seen[-1 - length] and intervals[-1] <= intervals[-1 - length]
         if tail_matches:
-            return Exchanges(seen[:length], intervals[:length], sum(intervals[:length]), True, searched)
-    return Exchanges(seen, intervals, searched, False, searched)
+            return ExchangeSequence(seen[:length], intervals[:length], sum(intervals[:length]), True, searched)
+    return ExchangeSequence(seen, intervals, searched, False, searched)
 
 
 def _intervals(steps: Iterable[int], end: int) -> list[int]:

@@ -12,17 +12,17 @@ from gosgd.configs import suggestion
 from gosgd.launch.errors import INVALID_INPUT
 
 NOT_RESUMED = "never"
-_UNITS = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0}
-_CHOICE = re.compile(r"argument (\S+): invalid choice: '(.*)' \(choose from (.*)\)")
-_NUMBER = re.compile(r"argument (\S+): invalid (int|float) value: (.*)")
-_WIDE = 30
+_SECONDS_PER_UNIT = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0}
+_INVALID_CHOICE_ERROR = re.compile(r"argument (\S+): invalid choice: '(.*)' \(choose from (.*)\)")
+_INVALID_NUMBER_ERROR = re.compile(r"argument (\S+): invalid (int|float) value: (.*)")
+_MAX_HELP_POSITION = 30
 
 
-class Help(argparse.RawDescriptionHelpFormatter):
+class WideHelpFormatter(argparse.RawDescriptionHelpFormatter):
     """Help formatter that widens the option column and preserves line breaks in the epilog."""
 
     def __init__(self, prog: str) -> None:
-        super().__init__(prog, max_help_position=_WIDE)
+        super().__init__(prog, max_help_position=_MAX_HELP_POSITION)
 
 
 class Parser(argparse.ArgumentParser):
@@ -30,17 +30,17 @@ class Parser(argparse.ArgumentParser):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         options.setdefault("allow_abbrev", False)
-        options.setdefault("formatter_class", Help)
+        options.setdefault("formatter_class", WideHelpFormatter)
         super().__init__(*arguments, **options)
 
     def error(self, message: str) -> NoReturn:
         """Print the actual and the expected value with a suggestion, and exit with code 2."""
-        if choice := _CHOICE.fullmatch(message):
+        if choice := _INVALID_CHOICE_ERROR.fullmatch(message):
             names = choice[3].replace("'", "").split(", ")
             message = (
                 f"{choice[1]}: got {choice[2]!r}, expected one of {', '.join(names)}{suggestion(choice[2], names)}"
             )
-        elif number := _NUMBER.fullmatch(message):
+        elif number := _INVALID_NUMBER_ERROR.fullmatch(message):
             kind = "a whole number" if number[2] == "int" else "a number"
             message = f"{number[1]}: got {number[3]}, expected {kind}"
         self.exit(INVALID_INPUT, f"{self.prog}: {message}; see {self.prog} --help\n")
@@ -64,7 +64,7 @@ def add_config(parser: argparse.ArgumentParser, required: bool = True) -> None:
     )
 
 
-def add_value(
+def add_option_with_default(
     parser: argparse.ArgumentParser, name: str, default: float | str, metavar: str | None, text: str, **options: Any
 ) -> None:
     """Add an option whose help text shows its default. The type is inferred from the default unless specified."""
@@ -81,7 +81,7 @@ def add_resume(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def add_script_choices(parser: argparse._ActionsContainer) -> None:
+def add_script_options(parser: argparse._ActionsContainer) -> None:
     """Add the training options for user scripts, which all default to None."""
     parser.add_argument(
         "--steps",
@@ -138,4 +138,4 @@ def duration(text: str) -> float:
     match = re.fullmatch(r"(\d+(?:\.\d+)?)([smh]?)", text)
     if match is None:
         raise argparse.ArgumentTypeError(f"got {text!r}, expected a time such as 30s, 10m or 1.5h")
-    return float(match[1]) * _UNITS[match[2]]
+    return float(match[1]) * _SECONDS_PER_UNIT[match[2]]

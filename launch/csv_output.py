@@ -12,31 +12,31 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import IO
 
-from gosgd.launch.output import complete_or_removed
+from gosgd.launch.output import remove_on_write_error
 
 Row = Sequence[str | float | None]
 
-_FORMULA_STARTS = ("=", "+", "-", "@")
+_FORMULA_PREFIXES = ("=", "+", "-", "@")
 _NEGATIVE_NUMBER = re.compile(r"-\d+([.,]\d+)?([eE][+-]?\d+)?")
 _BLOCK_BYTES = 2**16
 
 
-def spreadsheet_text(text: str) -> str:
+def escape_formula(text: str) -> str:
     """Prefix an apostrophe if a spreadsheet would evaluate the text as a formula. Negative numbers are left as is."""
-    is_formula = text.lstrip().startswith(_FORMULA_STARTS) and not _NEGATIVE_NUMBER.fullmatch(text)
+    is_formula = text.lstrip().startswith(_FORMULA_PREFIXES) and not _NEGATIVE_NUMBER.fullmatch(text)
     return f"'{text}" if is_formula else text
 
 
 def write_rows(stream: IO[str], rows: Iterable[Row]) -> None:
     """Write rows as they arrive. Text is quoted, so that it stays one cell in a spreadsheet of any locale."""
     writer = csv.writer(stream, quoting=csv.QUOTE_NONNUMERIC, lineterminator="\n")
-    writer.writerows([spreadsheet_text(cell) if isinstance(cell, str) else cell for cell in row] for row in rows)
+    writer.writerows([escape_formula(cell) if isinstance(cell, str) else cell for cell in row] for row in rows)
 
 
 def write_csv(path: Path, rows: Iterable[Row]) -> None:
     """Stream rows to a temporary file, and then to `path`, so that an error in a late row leaves no partial result."""
     is_pipe = path.exists() and not path.is_file()
-    with complete_or_removed(path), tempfile.TemporaryFile(dir=None if is_pipe else path.parent) as temp_file:
+    with remove_on_write_error(path), tempfile.TemporaryFile(dir=None if is_pipe else path.parent) as temp_file:
         text = io.TextIOWrapper(temp_file, "utf-8", errors="backslashreplace", newline="")
         write_rows(text, rows)
         text.flush()

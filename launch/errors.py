@@ -15,10 +15,18 @@ from collections.abc import Iterator
 from typing import Any
 
 DONE, FAILED, INVALID_INPUT = 0, 1, 2
-UNSAVED = 74
+CHECKPOINT_FAILED = 74
 """Exit code of a worker that shut down but failed to write its final checkpoint. Only the launcher sees this code."""
-_LONGEST = 1000
-_UNUSABLE_PATH = (errno.ENAMETOOLONG, errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EISDIR, errno.ELOOP)
+_MAX_DETAIL_LENGTH = 1000
+_UNUSABLE_PATH_ERRNOS = (
+    errno.ENAMETOOLONG,
+    errno.EACCES,
+    errno.EPERM,
+    errno.EROFS,
+    errno.ENOTDIR,
+    errno.EISDIR,
+    errno.ELOOP,
+)
 
 
 class RunFailedError(Exception):
@@ -36,7 +44,7 @@ def convert_path_errors() -> Iterator[None]:
         yield
     except OSError as error:
         cwd_deleted = error.filename is None and error.errno == errno.ENOENT and not _has_working_directory()
-        if not cwd_deleted and (error.filename is None or error.errno not in _UNUSABLE_PATH):
+        if not cwd_deleted and (error.filename is None or error.errno not in _UNUSABLE_PATH_ERRNOS):
             raise
         from gosgd.utils.errors import UserError
 
@@ -51,7 +59,7 @@ def convert_path_errors() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def deprecations_in_one_line() -> Iterator[None]:
+def concise_deprecation_warnings() -> Iterator[None]:
     """Print each deprecation warning of gosgd once, as a message without a line of source code."""
     from gosgd.utils.deprecation import GosgdDeprecationWarning
 
@@ -84,9 +92,9 @@ def report(error: Exception) -> int:
 
     Invalid input and failed runs print one or two lines. Any other exception is a bug and prints a full traceback.
     """
-    from gosgd.configs.user_code_location import is_mistake, message
+    from gosgd.configs.user_code_location import is_user_error, message
 
-    if is_mistake(error):
+    if is_user_error(error):
         print_message(message(error))
         return INVALID_INPUT
     if isinstance(error, RunFailedError):
@@ -109,7 +117,11 @@ def print_message(text: str) -> None:
     first, *remaining_lines = [line.strip() for line in text.splitlines() if line.strip()] or ["failed"]
     second = " ".join(remaining_lines)
     with contextlib.suppress(OSError):  # the terminal may have been closed
-        print("\n".join([f"gosgd: {first}", *([second[:_LONGEST]] if second else [])]), file=sys.stderr, flush=True)
+        print(
+            "\n".join([f"gosgd: {first}", *([second[:_MAX_DETAIL_LENGTH]] if second else [])]),
+            file=sys.stderr,
+            flush=True,
+        )
 
 
 def last_message(log: str) -> str:

@@ -13,7 +13,7 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import install_command
 
 
-def figure_format(name: str) -> str:
+def metric_format(name: str) -> str:
     """Return the format spec for a metric. Accuracies are shown as percentages."""
     if name.removeprefix("test_").removeprefix("local_") in ("mae", "rmse"):  # these have the target's scale
         return ".6g"
@@ -76,7 +76,7 @@ def check_plot_file(path: Path) -> None:
 
 
 @contextlib.contextmanager
-def complete_or_removed(path: Path) -> Iterator[None]:
+def remove_on_write_error(path: Path) -> Iterator[None]:
     """On an `OSError`, delete the partially written file if it is new, and add its path to the error."""
     is_new = not path.exists()
     try:
@@ -89,7 +89,7 @@ def complete_or_removed(path: Path) -> Iterator[None]:
         raise
 
 
-def write_here(path: Path, content: bytes) -> None:
+def write_no_follow(path: Path, content: bytes) -> None:
     """Write a file without following a symlink, because the run directory may belong to another user."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
     with os.fdopen(os.open(path, flags, 0o666), "wb") as file:

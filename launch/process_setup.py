@@ -26,24 +26,24 @@ from typing import Any, NoReturn
 
 import gosgd
 
-SUPERVISOR = "GOSGD_SUPERVISOR"
+SUPERVISOR_ENV = "GOSGD_SUPERVISOR"
 """Environment variable with the launcher's process id; workers end when that process ends."""
 
-DETACHED = "GOSGD_DETACHED"
+DETACHED_ENV = "GOSGD_DETACHED"
 """Environment variable with the process id of a launcher whose workers continue when it ends (`--detach`)."""
 
-GRACE = "GOSGD_GRACE_S"
+GRACE_PERIOD_ENV = "GOSGD_GRACE_S"
 """Environment variable with the grace period, in seconds, for a worker to checkpoint after its launcher dies."""
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR2, signal.SIGHUP, signal.SIGQUIT)
 """Signals that the launcher handles."""
 
 PR_SET_PDEATHSIG = 1
-_OWN = "GOSGD_OWN_"
-_INSTALLED = ("site-packages", "dist-packages")
+_SAVED_ENV_PREFIX = "GOSGD_OWN_"
+_SITE_PACKAGE_DIRS = ("site-packages", "dist-packages")
 _DEFAULT_GRACE_S = 5.0
-_IMPORT_S = 60.0
-_imported = threading.Event()
+_IMPORT_TIMEOUT_S = 60.0
+_imports_done = threading.Event()
 
 
 def is_worker() -> bool:
@@ -53,10 +53,10 @@ def is_worker() -> bool:
 
 def is_child_of_torchrun() -> bool:
     """Whether torchrun started this process directly, rather than through a gosgd supervisor."""
-    return "TORCHELASTIC_RUN_ID" in os.environ and "LOCAL_WORLD_SIZE" in os.environ and SUPERVISOR not in os.environ
+    return "TORCHELASTIC_RUN_ID" in os.environ and "LOCAL_WORLD_SIZE" in os.environ and SUPERVISOR_ENV not in os.environ
 
 
-def may_have_own_gpu() -> bool:
+def may_use_virtual_local_rank() -> bool:
     """Whether this process appears to run under `torchrun --virtual-local-rank`, where each rank sees only its GPU."""
     devices = os.environ.get("CUDA_VISIBLE_DEVICES", "")
     return is_child_of_torchrun() and os.environ["LOCAL_RANK"] == "0" and devices != "" and "," not in devices
@@ -113,7 +113,7 @@ def add_working_directory_to_path() -> None:
     """
     cwd, gosgd_root = Path.cwd(), Path(gosgd.__path__[0]).parent
     rest = [entry for entry in sys.path if entry and Path(entry) != cwd]
-    installed = [entry for entry in rest if Path(entry) == gosgd_root or Path(entry).name in _INSTALLED]
+    installed = [entry for entry in rest if Path(entry) == gosgd_root or Path(entry).name in _SITE_PACKAGE_DIRS]
     stdlib_end = next((index + 1 for index, entry in enumerate(rest) if Path(entry).name == "lib-dynload"), 0)
     # PYTHONPATH can put site-packages ahead of the standard library; move such entries after it.
     early = [entry for entry in rest[:stdlib_end] if entry in installed]
@@ -130,26 +130,26 @@ def add_working_directory_to_path() -> None:
 def python_path() -> dict[str, str]:
     """Return environment variables that give a child interpreter this `sys.path`; see `restore_python_path`."""
     path = {"PYTHONSAFEPATH": "1", "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-    return path | {f"{_OWN}{name}": os.environ.get(name, "") for name in path}
+    return path | {f"{_SAVED_ENV_PREFIX}{name}": os.environ.get(name, "") for name in path}
 
 
 def restore_python_path() -> None:
     """Restore the environment variables replaced by `python_path`, so that subprocesses inherit the user's values."""
     for name in ("PYTHONSAFEPATH", "PYTHONPATH"):
-        if (original := os.environ.pop(f"{_OWN}{name}", None)) is not None:
+        if (original := os.environ.pop(f"{_SAVED_ENV_PREFIX}{name}", None)) is not None:
             os.environ[name] = original  # Python ignores an empty value
 
 
-def end_with_launcher() -> None:
+def exit_when_launcher_dies() -> None:
     """Ask the kernel to send this worker SIGTERM when its launcher dies.
 
     A worker that is still running after the grace period is killed together with its DataLoader workers.
     """
-    if SUPERVISOR not in os.environ or os.environ[SUPERVISOR] == os.environ.get(DETACHED):
+    if SUPERVISOR_ENV not in os.environ or os.environ[SUPERVISOR_ENV] == os.environ.get(DETACHED_ENV):
         return
     with contextlib.suppress(OSError, AttributeError):  # not Linux
         prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
-    if orphaned():  # the launcher died before the call
+    if is_orphaned():  # the launcher died before the call
         sys.exit(128 + signal.SIGTERM)
     threading.Thread(target=_kill_when_orphaned, name="gosgd-orphan", daemon=True).start()
 
@@ -171,9 +171,9 @@ def end_process(code: int) -> NoReturn:
     os._exit(code)
 
 
-def orphaned() -> bool:
+def is_orphaned() -> bool:
     """Whether the launcher of this process has ended."""
-    return SUPERVISOR in os.environ and os.getppid() != int(os.environ[SUPERVISOR])
+    return SUPERVISOR_ENV in os.environ and os.getppid() != int(os.environ[SUPERVISOR_ENV])
 
 
 def reap_orphans(own: Container[int | None]) -> None:
@@ -199,7 +199,7 @@ def signals_blocked() -> Iterator[None]:
     try:
         yield
     finally:
-        _imported.set()
+        _imports_done.set()
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
@@ -207,16 +207,16 @@ def exit_on_signals() -> None:
     """Turn stop signals into `SystemExit` outside the training loop, so that cleanup code runs."""
     from gosgd.utils.stop_signals import handle_stop_signals
 
-    handle_stop_signals(_leave)
+    handle_stop_signals(_exit_on_signal)
 
 
-def _leave(signum: int, frame: FrameType | None) -> NoReturn:
+def _exit_on_signal(signum: int, frame: FrameType | None) -> NoReturn:
     sys.exit(128 + signum if signum == signal.SIGINT else 0)  # outside training there is no unsaved progress
 
 
 def clean_up_after_launcher(run_directory: Path) -> None:
     """If the launcher has died, remove this process's files. The last process also removes the job's shared files."""
-    if not orphaned():
+    if not is_orphaned():
         return
     from gosgd.utils.stop_signals import STOP_SIGNALS
 
@@ -235,8 +235,8 @@ def clean_up_after_launcher(run_directory: Path) -> None:
 
 
 def _kill_when_orphaned() -> None:
-    while not orphaned():
+    while not is_orphaned():
         time.sleep(1.0)
-    _imported.wait(_IMPORT_S)
-    time.sleep(float(os.environ.get(GRACE, _DEFAULT_GRACE_S)))
+    _imports_done.wait(_IMPORT_TIMEOUT_S)
+    time.sleep(float(os.environ.get(GRACE_PERIOD_ENV, _DEFAULT_GRACE_S)))
     os.killpg(0, signal.SIGKILL)

@@ -20,26 +20,26 @@ from torch.utils.hooks import RemovableHandle
 
 from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.schema_base import Config
-from gosgd.regularizers.data_flow import Flow, HookPoint, trace
+from gosgd.regularizers.data_flow import ForwardTrace, HookPoint, trace
 from gosgd.regularizers.layer_batching import weighted_sum
 from gosgd.regularizers.layer_selection import (
     Layers,
-    arguments_of,
-    check_reached,
-    factors,
+    adapter_aware_layers,
+    at_least_float32,
+    check_layers_called,
+    layer_loss_weights,
     linear_layers,
     named_layers,
     preactivation_layers,
-    whole_layers,
-    widened,
+    to_args_kwargs,
 )
-from gosgd.regularizers.placement import activated_layers, describe_place, places_of
+from gosgd.regularizers.placement import activated_layers, choose_hook_points, describe_hook_point
 from gosgd.regularizers.recorder import Observation, Recorder
 from gosgd.utils.errors import UserError
 
-At = Literal["activation", "layer"]
+RegularizedTensor = Literal["activation", "layer"]
 _TRACED_SAMPLES = 2
-_CHECKED_EVERY = 50
+_FINITE_CHECK_INTERVAL = 50
 """On accelerators, check that the loss is finite only once per this many calls, because the check synchronizes."""
 
 
@@ -60,7 +60,7 @@ class RegularizerConfig(Config):
     weight: float = Field(default=1e-4, ge=0)
     layers: list[str] | None = Field(default=None, min_length=1)
     layer_weights: dict[str, Annotated[float, Field(ge=0)]] = Field(default_factory=dict)
-    at: At = "activation"
+    at: RegularizedTensor = "activation"
 
 
 class CustomRegularizer(Custom):
@@ -68,16 +68,16 @@ class CustomRegularizer(Custom):
 
     earlier_values: ClassVar[Mapping[str, Any]] = RegularizerConfig.earlier_values
 
-    at: At = "activation"
+    at: RegularizedTensor = "activation"
 
 
 REGULARIZERS: Registry[type[Regularizer]] = Registry("regularizer", custom=CustomRegularizer)
 """Regularizers by their names in the configuration."""
-_defaults: ContextVar[tuple[Any, At] | None] = ContextVar("defaults", default=None)
+_defaults: ContextVar[tuple[Any, RegularizedTensor] | None] = ContextVar("defaults", default=None)
 
 
 @contextlib.contextmanager
-def default_arguments(example_inputs: Any, at: At) -> Iterator[None]:
+def default_arguments(example_inputs: Any, at: RegularizedTensor) -> Iterator[None]:
     """Supply `example_inputs` and `at` to `Regularizer.__init__`, even if a subclass does not forward them."""
     token = _defaults.set((example_inputs, at))
     try:
@@ -121,7 +121,7 @@ class Regularizer(nn.Module):
                 options.setdefault("at", defaults[1])
         self.options = self.Options.of(**options)
         self._calls = 0
-        self._flow: Flow | None = None
+        self._flow: ForwardTrace | None = None
         self._relative_length: Tensor | None = None
         # Layout and padding mask of the tensor that is currently being passed to `observe`.
         self._has_units_last = False
@@ -131,7 +131,7 @@ class Regularizer(nn.Module):
         if self._follows and example_inputs is not None:
             # Tracing can fail if the model needs a GPU or a task-specific call. The first batch is then traced instead.
             with contextlib.suppress(Exception):
-                self._flow = trace(model, *arguments_of(example_inputs), _TRACED_SAMPLES)
+                self._flow = trace(model, *to_args_kwargs(example_inputs), _TRACED_SAMPLES)
         try:
             self._choose_layers()
         except UserError:
@@ -152,7 +152,7 @@ class Regularizer(nn.Module):
 
         With `at: layer`, and until the model has run, the default is all layers before the classifier.
         """
-        find_candidates = whole_layers if self._follows else linear_layers
+        find_candidates = adapter_aware_layers if self._follows else linear_layers
         if self.options.layers is not None:
             return named_layers(model, self.options.layers, find_candidates)
         if not self._follows or self._flow is None:
@@ -170,11 +170,11 @@ class Regularizer(nn.Module):
     def _choose_layers(self) -> None:
         model, flow = self._recorder.model, self._flow or {}
         self.layers: Layers = self.find(model)
-        self._places = {name: places_of(flow[name], self._follows) for name in self.layers if name in flow}
+        self._places = {name: choose_hook_points(flow[name], self._follows) for name in self.layers if name in flow}
         unselected: Layers = {}
         if self._follows and flow and self.options.layers is None:
-            unselected = {name: layer for name, layer in whole_layers(model).items() if name not in self.layers}
-        self._factors = factors([*self.layers, *unselected], self.options.layer_weights)
+            unselected = {name: layer for name, layer in adapter_aware_layers(model).items() if name not in self.layers}
+        self._factors = layer_loss_weights([*self.layers, *unselected], self.options.layer_weights)
         for pattern in self.options.layer_weights:
             if not any(fnmatchcase(name, pattern) for name in self.layers):
                 self._recorder.warn_once(
@@ -199,9 +199,9 @@ class Regularizer(nn.Module):
                     "got no example_inputs, expected a batch, which is needed to infer the output shapes of"
                     f" {', '.join(self.layers)}; pass example_inputs=x, where x is the input of any training batch"
                 )
-            self._flow = trace(self._recorder.model, *arguments_of(example_inputs))
+            self._flow = trace(self._recorder.model, *to_args_kwargs(example_inputs))
             self._choose_layers()
-        check_reached([name for name in self.layers if name not in self._places])
+        check_layers_called([name for name in self.layers if name not in self._places])
 
     def _places_of(self, layer: str) -> list[HookPoint]:
         """Return the hook point of each regularized call of `layer` in the traced forward pass."""
@@ -212,7 +212,7 @@ class Regularizer(nn.Module):
         fallback = "its own output" if self._recorder.before_first_pass is None else "decided in the first step"
         descriptions = {}
         for name in self.layers:
-            texts = [describe_place(self._recorder.model, name, point) for point in self._places_of(name)]
+            texts = [describe_hook_point(self._recorder.model, name, point) for point in self._places_of(name)]
             descriptions[name] = "; ".join(dict.fromkeys(texts)) or fallback
         return descriptions
 
@@ -244,8 +244,8 @@ class Regularizer(nn.Module):
 
     def _own_copy(self, tensor: Tensor, mask: Tensor | None) -> Tensor:
         if mask is not None and tensor.shape[:2] == mask.shape:
-            return widened(self._recorder.padding.tokens_of(tensor, mask))
-        return widened(tensor, copy=True)
+            return at_least_float32(self._recorder.padding.select_tokens(tensor, mask))
+        return at_least_float32(tensor, copy=True)
 
     def scale(self, layer: str, output: Tensor, terms: int = 1) -> float:
         """Return the factor by which `observe` should scale a precomputed gradient: the loss weight, or 1 if that is 0.
@@ -346,7 +346,7 @@ class Regularizer(nn.Module):
     def _finite(self, found: dict[str, Tensor], total: Tensor) -> bool:
         """Return whether the loss is finite, and warn once if it is not. Return True when the check is skipped."""
         self._calls += 1
-        if torch.compiler.is_compiling() or (total.device.type != "cpu" and self._calls % _CHECKED_EVERY != 1):
+        if torch.compiler.is_compiling() or (total.device.type != "cpu" and self._calls % _FINITE_CHECK_INTERVAL != 1):
             return True
         finite = bool(total.isfinite())
         if not finite:

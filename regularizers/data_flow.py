@@ -23,30 +23,32 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
 from gosgd.regularizers.layer_selection import (
-    in_evaluation,
-    preferring_float32,
-    tensor_of,
-    units_last,
-    whole_layers,
+    adapter_aware_layers,
+    eval_mode,
+    extract_tensor,
+    is_features_last,
+    try_without_cpu_autocast,
 )
 
 
-def _functions_called(*names: str) -> frozenset[Any]:
+def _torch_functions_named(*names: str) -> frozenset[Any]:
     """Return the torch functions and tensor methods with these names, including their in-place variants."""
     forms = [*names, *(f"{name}_" for name in names)]
     owners = (torch, nn.functional, Tensor)
     return frozenset(getattr(owner, form) for owner in owners for form in forms if hasattr(owner, form))
 
 
-_ACTIVATIONS = _functions_called(
+_ACTIVATIONS = _torch_functions_named(
     *("relu", "relu6", "leaky_relu", "prelu", "rrelu", "threshold", "elu", "selu", "celu", "gelu", "erf", "silu"),
     *("glu", "mish", "hardswish", "hardtanh", "hardsigmoid", "softplus", "softsign", "sigmoid", "logsigmoid", "tanh"),
     "sin",
 )
-_CLAMPS = _functions_called("clamp", "clamp_min", "clip")
-_MIXES_UNITS = re.compile(r"(bi)?linear|conv.*|.*mm|r?matmul|einsum|tensordot|.*attention.*|.*softmax|(lstm|gru|rnn).*")
-_ARITHMETIC = re.compile(r"[ri]?(add|sub|mul|div|truediv|pow)|neg|square|to|float|clone|contiguous")
-_NORMALIZES = re.compile(r".*norm|r?sqrt")
+_CLAMPS = _torch_functions_named("clamp", "clamp_min", "clip")
+_FEATURE_MIXING_OPS = re.compile(
+    r"(bi)?linear|conv.*|.*mm|r?matmul|einsum|tensordot|.*attention.*|.*softmax|(lstm|gru|rnn).*"
+)
+_ELEMENTWISE_OPS = re.compile(r"[ri]?(add|sub|mul|div|truediv|pow)|neg|square|to|float|clone|contiguous")
+_NORMALIZATION_OPS = re.compile(r".*norm|r?sqrt")
 
 
 class _Tracing(threading.local):
@@ -75,7 +77,7 @@ class HookPoint(NamedTuple):
 
 
 @dataclass
-class Call:
+class TracedModuleCall:
     """One traced call of a module. Only the outputs of linear and convolution layers are tracked downstream.
 
     Attributes:
@@ -90,12 +92,12 @@ class Call:
     activated: HookPoint | None = None
 
 
-Flow = dict[str, list[Call]]
+ForwardTrace = dict[str, list[TracedModuleCall]]
 """Maps each module name to its traced calls. Calls that returned no tensor are omitted."""
 
 
 @dataclass(eq=False)
-class _Value:
+class _TensorInfo:
     """Provenance of a tensor in the traced forward pass.
 
     Attributes:
@@ -107,12 +109,12 @@ class _Value:
             tanh(c (x + 0.044715 x³)), but the pre-activation is x.
     """
 
-    source: Call | None
+    source: TracedModuleCall | None
     depth: int
     axis: int | None
     is_normalized: bool = False
     place: HookPoint | None = None
-    argument: _Value | None = None
+    argument: _TensorInfo | None = None
 
 
 def activation_input(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor | None:
@@ -126,7 +128,7 @@ def activation_input(function: Callable[..., Any], args: tuple[Any, ...], kwargs
     return args[0] if args else kwargs.get("input")
 
 
-def _name_of(function: Callable[..., Any]) -> str:
+def _op_name(function: Callable[..., Any]) -> str:
     """Return an operation's name without surrounding underscores, so `add`, `add_` and `__add__` all match."""
     return getattr(function, "__name__", "").strip("_")
 
@@ -135,7 +137,7 @@ def _tensors(values: Any) -> list[Tensor]:
     return [value for value in tree_leaves(values) if isinstance(value, Tensor)]
 
 
-def _axis_in(result: Tensor, operand: Tensor, axis: int | None) -> int | None:
+def _feature_axis_after_op(result: Tensor, operand: Tensor, axis: int | None) -> int | None:
     """Return the feature dimension of an operation's result. In a view, it is identified by its size and stride."""
     if axis is None or axis >= operand.dim():
         return None
@@ -149,14 +151,14 @@ def _axis_in(result: Tensor, operand: Tensor, axis: int | None) -> int | None:
 class _Tracer(TorchFunctionMode):
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
-        self.flow: Flow = {}
-        self._layers = whole_layers(model)
+        self.flow: ForwardTrace = {}
+        self._layers = adapter_aware_layers(model)
         self._values: Any = WeakIdKeyDictionary()  # type: ignore[no-untyped-call, unused-ignore]
         self._events: list[Event] = []
-        self._running: list[tuple[str, _Value | None]] = []
+        self._running: list[tuple[str, _TensorInfo | None]] = []
         """Stack of the modules that are currently executing, with their inputs."""
 
-    def _place(self, event: Event, tensor: Tensor, value: _Value) -> HookPoint:
+    def _hook_point(self, event: Event, tensor: Tensor, value: _TensorInfo) -> HookPoint:
         """Return the hook point for `event`. Call this before appending the event to the log."""
         skipped = self._events[value.source.time :].count(event) if value.source else 0
         features_last = tensor.dim() > 2 and value.axis == tensor.dim() - 1
@@ -165,24 +167,24 @@ class _Tracer(TorchFunctionMode):
     def enter(self, name: str, module: nn.Module, inputs: tuple[Any, ...]) -> None:
         value = self._values.get(inputs[0]) if inputs and isinstance(inputs[0], Tensor) else None
         if value is not None and (value.argument or value).place is None:
-            value.place, value.argument = self._place(("input", name), inputs[0], value), None
+            value.place, value.argument = self._hook_point(("input", name), inputs[0], value), None
         self._events.append(("input", name))
         self._running.append((name, value))
 
     def leave(self, name: str, module: nn.Module, inputs: Any, result: Any) -> None:
         _, input_info = self._running.pop()
-        if (output := tensor_of(result)) is not None:
+        if (output := extract_tensor(result)) is not None:
             self._record_output(name, module, output, input_info)
         self._events.append(("output", name))
 
-    def _record_output(self, name: str, module: nn.Module, output: Tensor, input_info: _Value | None) -> None:
-        value = self._values.get(output) or _Value(None, 0, None)
+    def _record_output(self, name: str, module: nn.Module, output: Tensor, input_info: _TensorInfo | None) -> None:
+        value = self._values.get(output) or _TensorInfo(None, 0, None)
         if name in self._layers:
-            value = _Value(None, value.depth + 1, 1)
-        if units_last(module, output):
+            value = _TensorInfo(None, value.depth + 1, 1)
+        if is_features_last(module, output):
             value.axis = output.dim() - 1
-        point = self._place(("output", name), output, value)
-        call = Call(len(self._events) + 1, point._replace(skipped=0))
+        point = self._hook_point(("output", name), output, value)
+        call = TracedModuleCall(len(self._events) + 1, point._replace(skipped=0))
         self.flow.setdefault(name, []).append(call)
         if name in self._layers:
             value.source = call
@@ -199,32 +201,36 @@ class _Tracer(TorchFunctionMode):
             self._record_activation(activated)
         result = func(*args, **kwargs)
         if versions:
-            name = _name_of(func)
-            stops_tracking = activated is not None or bool(_MIXES_UNITS.fullmatch(name))
+            name = _op_name(func)
+            stops_tracking = activated is not None or bool(_FEATURE_MIXING_OPS.fullmatch(name))
             for tensor in _tensors(args[0] if name == "setitem" else result):
                 if versions.get(id(tensor)) != tensor._version:  # skip operands that were returned unchanged
-                    self._values[tensor] = self._derive(tensor, name, operands, stops_tracking)
+                    self._values[tensor] = self._propagate(tensor, name, operands, stops_tracking)
         return result
 
     def _record_activation(self, tensor: Tensor) -> None:
         value = self._values.get(tensor)
         if value is not None and value.source is not None and value.source.activated is None:
             caller, _ = self._running[-1]
-            value.source.activated = (value.argument or value).place or self._place(("function", caller), tensor, value)
+            value.source.activated = (value.argument or value).place or self._hook_point(
+                ("function", caller), tensor, value
+            )
         self._events += [("function", name) for name, _ in self._running]
 
-    def _derive(self, result: Tensor, name: str, operands: list[Tensor], stops_tracking: bool) -> _Value:
+    def _propagate(self, result: Tensor, name: str, operands: list[Tensor], stops_tracking: bool) -> _TensorInfo:
         """Propagate provenance from an operation's operands to its result."""
         tracked = [(tensor, self._values[tensor]) for tensor in operands if tensor in self._values]
         operand, deepest = max(tracked, key=lambda pair: (pair[1].source is not None, pair[1].depth))
         values = [value for _, value in tracked]
-        derived = _Value(None, max(value.depth for value in values), _axis_in(result, operand, deepest.axis))
+        derived = _TensorInfo(
+            None, max(value.depth for value in values), _feature_axis_after_op(result, operand, deepest.axis)
+        )
         if stops_tracking or not result.is_floating_point():
             return derived
         arguments = {value.argument or value for value in values}
-        if _ARITHMETIC.fullmatch(name) and len(arguments) == 1 and len(tracked) == len(operands):
+        if _ELEMENTWISE_OPS.fullmatch(name) and len(arguments) == 1 and len(tracked) == len(operands):
             derived.argument = arguments.pop()
-        is_normalized = bool(_NORMALIZES.fullmatch(name)) or any(value.is_normalized for value in values)
+        is_normalized = bool(_NORMALIZATION_OPS.fullmatch(name)) or any(value.is_normalized for value in values)
         return replace(derived, source=deepest.source, is_normalized=is_normalized)
 
 
@@ -236,14 +242,14 @@ def _without_side_effects(model: nn.Module) -> Iterator[None]:
         tracing.is_active = True
         stack.callback(setattr, tracing, "is_active", False)
         stack.callback(torch.clear_autocast_cache)  # weights cached under no_grad would get no gradient
-        stack.enter_context(in_evaluation(model))
+        stack.enter_context(eval_mode(model))
         stack.enter_context(torch.random.fork_rng(list(gpus)))
         if "torch._dynamo" in sys.modules:  # otherwise nothing is compiled, and the import takes a second
             stack.enter_context(torch.compiler.set_stance("force_eager"))
         yield
 
 
-def trace(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], samples: int | None = None) -> Flow:
+def trace(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], samples: int | None = None) -> ForwardTrace:
     """Run the model in evaluation mode, and return where the output of each module goes.
 
     Args:
@@ -252,13 +258,13 @@ def trace(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], sampl
     if samples is not None:
         with contextlib.suppress(Exception):  # errors unrelated to the batch size are raised again below
             flow = trace(model, *tree_map_only(Tensor, lambda tensor: tensor[:samples], (args, kwargs)))
-            if whole_layers(model).keys() <= flow.keys():
+            if adapter_aware_layers(model).keys() <= flow.keys():
                 return flow
     with _without_side_effects(model):
-        return preferring_float32(partial(_run, model, args, kwargs))
+        return try_without_cpu_autocast(partial(_run_traced, model, args, kwargs))
 
 
-def _run(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Flow:
+def _run_traced(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ForwardTrace:
     args, kwargs = tree_map_only(Tensor, Tensor.clone, (args, kwargs))  # the model may modify its inputs in place
     tracer = _Tracer(model)
     with contextlib.ExitStack() as hooks:

@@ -9,7 +9,7 @@ from pydantic import Field
 from torch import Tensor, nn
 
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
-from gosgd.regularizers.layer_selection import Layers, widened, width
+from gosgd.regularizers.layer_selection import Layers, at_least_float32, output_width
 from gosgd.utils.errors import UserError
 
 
@@ -74,9 +74,11 @@ class Edm(Regularizer):
         layers = super().find(model)
         if self.options.layers is not None:
             return layers
-        wide_layers = {name: layer for name, layer in layers.items() if (width(layer) or 0) >= self.options.groups}
+        wide_layers = {
+            name: layer for name, layer in layers.items() if (output_width(layer) or 0) >= self.options.groups
+        }
         if not wide_layers:
-            sizes = ", ".join(f"{name} ({width(layer)} units)" for name, layer in layers.items())
+            sizes = ", ".join(f"{name} ({output_width(layer)} units)" for name, layer in layers.items())
             raise UserError(
                 f"got groups={self.options.groups}, but every layer has fewer units than that: {sizes}; lower `groups`"
             )
@@ -85,9 +87,9 @@ class Edm(Regularizer):
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
         """Return the mean activation of each group of units, shape [samples, groups]."""
         if self._token_mask is not None:
-            output = self._recorder.padding.tokens_of(output, self._token_mask)
+            output = self._recorder.padding.select_tokens(output, self._token_mask)
         units = output.flatten(1, -2).mT if self._has_units_last and output.dim() > 2 else output
-        return group_means(widened(units), self.options.groups)
+        return group_means(at_least_float32(units), self.options.groups)
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
         """Loss of each layer over the samples of all its calls.

@@ -34,14 +34,14 @@ class _LossWithGradient(torch.autograd.Function):
         gradient, parameter_gradient = ctx.saved_tensors
         if parameter_gradient is not None:
             parameter_gradient = parameter_gradient * factor
-        if not _is_expected(factor, ctx.scale):
+        if not _matches_scale(factor, ctx.scale):
             # Rescale in float32, because a small factor would lose precision in float16.
             upcast = gradient.float() if gradient.dtype == torch.float16 else gradient
             gradient = upcast * (factor if ctx.scale == 1 else factor / ctx.scale)
         return gradient.to(ctx.dtype), parameter_gradient, *[None] * 4
 
 
-def _is_expected(grad_output: Tensor, scale: float) -> bool:
+def _matches_scale(grad_output: Tensor, scale: float) -> bool:
     """Return whether the incoming gradient equals `scale`. Always False on accelerators, to avoid synchronizing."""
     return (
         grad_output.device.type == "cpu"

@@ -16,12 +16,12 @@ BUCKET_ELEMENTS = {"cuda": 1 << 24}
 """Maximum bucket size by device type. CPUs use no buckets, because single layers fit the cache better."""
 
 
-def is_small(tensor: Tensor) -> bool:
+def is_worth_bucketing(tensor: Tensor) -> bool:
     """Return whether copying a tensor into a bucket is cheaper than launching kernels for it alone."""
     return not torch.compiler.is_compiling() and 4 * tensor.numel() <= BUCKET_ELEMENTS.get(tensor.device.type, 0)
 
 
-def buckets(items: Iterable[Item], describe: Callable[[Item], tuple[Tensor, Hashable]]) -> list[list[Item]]:
+def make_buckets(items: Iterable[Item], describe: Callable[[Item], tuple[Tensor, Hashable]]) -> list[list[Item]]:
     """Group items whose tensors can be concatenated to one matrix [rows, columns] of a bounded size.
 
     Args:
@@ -41,14 +41,14 @@ def buckets(items: Iterable[Item], describe: Callable[[Item], tuple[Tensor, Hash
     return all_buckets
 
 
-def side_by_side(tensors: Sequence[Tensor]) -> Tensor:
+def concat_columns(tensors: Sequence[Tensor]) -> Tensor:
     """Concatenate tensors [rows, ...] to [rows, columns]. The result for a single tensor may be a view of it."""
     matrices = [tensor.reshape(len(tensor), -1) for tensor in tensors]
     return matrices[0] if len(matrices) == 1 else torch.cat(matrices, 1)
 
 
 def copy_columns(matrix: Tensor, targets: list[Tensor]) -> None:
-    """Split a matrix by columns into contiguous `targets`, undoing `side_by_side`. Uses a single kernel on CUDA."""
+    """Split a matrix by columns into contiguous `targets`, undoing `concat_columns`. Uses a single kernel on CUDA."""
     widths = [target.shape[1] for target in targets]
     if matrix.is_cuda and not torch.compiler.is_compiling():
         torch.split_with_sizes_copy(matrix, widths, dim=1, out=targets)
@@ -57,7 +57,7 @@ def copy_columns(matrix: Tensor, targets: list[Tensor]) -> None:
         target.copy_(part)
 
 
-def vector(
+def device_vector(
     values: Sequence[float | Tensor], dtype: torch.dtype, device: torch.device, repeats: Sequence[int] | None = None
 ) -> Tensor:
     """Build a vector from numbers or scalar tensors without a GPU sync. It may be cached, so do not modify it.
@@ -67,21 +67,23 @@ def vector(
     """
     repeats = repeats or [1] * len(values)
     if not torch.compiler.is_compiling() and not any(isinstance(value, Tensor) for value in values):
-        return _constant(tuple(values), tuple(repeats), dtype, device)
+        return _cached_vector(tuple(values), tuple(repeats), dtype, device)
     scalars = [x if isinstance(x, Tensor) else torch.full((), x, dtype=dtype, device=device) for x in values]
     return torch.cat([scalar.expand(count) for scalar, count in zip(scalars, repeats, strict=True)]).to(dtype)
 
 
 @functools.lru_cache(maxsize=128)
-def _constant(values: tuple[float, ...], repeats: tuple[int, ...], dtype: torch.dtype, device: torch.device) -> Tensor:
+def _cached_vector(
+    values: tuple[float, ...], repeats: tuple[int, ...], dtype: torch.dtype, device: torch.device
+) -> Tensor:
     cpu_tensor = torch.tensor(values, dtype=dtype, device="cpu").repeat_interleave(torch.tensor(repeats, device="cpu"))
     return _upload(cpu_tensor, device)
 
 
 @functools.lru_cache(maxsize=32)
-def neuron_of_column(neurons: tuple[int, ...], positions: tuple[int, ...], device: torch.device) -> Tensor:
+def column_to_neuron_index(neurons: tuple[int, ...], positions: tuple[int, ...], device: torch.device) -> Tensor:
     """Map each column to its neuron index, for layers [batch, neurons, positions] concatenated column-wise."""
-    columns = _constant(positions, neurons, torch.int32, torch.device("cpu"))
+    columns = _cached_vector(positions, neurons, torch.int32, torch.device("cpu"))
     return _upload(torch.repeat_interleave(columns), device)
 
 
@@ -96,16 +98,16 @@ def segment_sums(matrix: Tensor, lengths: Tensor) -> Tensor:
     return torch.segment_reduce(matrix, "sum", lengths=lengths.expand(len(matrix), -1), axis=1, unsafe=True)
 
 
-def added(values: Iterable[Any]) -> Any:
+def sum_tensors(values: Iterable[Any]) -> Any:
     """Like `sum`, but avoids the extra kernel that adds the first tensor to 0."""
     return functools.reduce(operator.add, values)
 
 
 def layer_means(calls: Mapping[str, Sequence[tuple[Tensor, float | Tensor]]]) -> dict[str, Tensor]:
     """Return each layer's mean loss from the (sum, count) pairs of its calls."""
-    totals = torch.stack([added(total for total, _ in layer_calls) for layer_calls in calls.values()])
-    counts = [added(count for _, count in layer_calls) for layer_calls in calls.values()]
-    return dict(zip(calls, (totals / vector(counts, totals.dtype, totals.device)).unbind(), strict=True))
+    totals = torch.stack([sum_tensors(total for total, _ in layer_calls) for layer_calls in calls.values()])
+    counts = [sum_tensors(count for _, count in layer_calls) for layer_calls in calls.values()]
+    return dict(zip(calls, (totals / device_vector(counts, totals.dtype, totals.device)).unbind(), strict=True))
 
 
 def weighted_sum(losses: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
@@ -114,5 +116,5 @@ def weighted_sum(losses: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
         return sum((weight * x for weight, x in zip(weights, losses, strict=True)), start=torch.zeros((), device="cpu"))
     stacked = torch.stack(list(losses))
     if any(weight != 1 for weight in weights):
-        stacked = stacked * vector(weights, stacked.dtype, stacked.device)
+        stacked = stacked * device_vector(weights, stacked.dtype, stacked.device)
     return stacked.sum()

@@ -10,14 +10,14 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.hooks import RemovableHandle
 
 from gosgd.regularizers.data_flow import Event, HookPoint, activation_input
-from gosgd.regularizers.layer_selection import Layers, tensor_of
+from gosgd.regularizers.layer_selection import Layers, extract_tensor
 from gosgd.utils.errors import UserError
 
-Places = Mapping[str, Sequence[HookPoint | None]]
+HookPointsByLayer = Mapping[str, Sequence[HookPoint | None]]
 """Maps a layer name to one hook point per call (None skips the call). Extra calls reuse the last entry."""
 
 
-def hook_of(owner: nn.Module, action: Callable[..., None]) -> Callable[..., None]:
+def make_module_hook(owner: nn.Module, action: Callable[..., None]) -> Callable[..., None]:
     """Return a hook that passes its arguments, without the module, to `action`.
 
     The hook is a closure, so deep-copying the model does not copy the regularizer. It is a no-op in such a copy.
@@ -30,7 +30,7 @@ def hook_of(owner: nn.Module, action: Callable[..., None]) -> Callable[..., None
     return hook
 
 
-class _ActivationCalls(TorchFunctionMode):
+class _ActivationInterceptor(TorchFunctionMode):
     """Intercepts functional activations in a module, because module hooks cannot see the input of `F.relu(a + b)`."""
 
     def __init__(self, report: Callable[[Tensor], None]) -> None:
@@ -72,7 +72,7 @@ class LayerHooks:
         self,
         model: nn.Module,
         layers: Layers,
-        places: Places,
+        places: HookPointsByLayer,
         wants: Callable[[str], bool],
         receive: Callable[[str, tuple[Any, ...], Tensor, HookPoint | None], None],
     ) -> None:
@@ -80,7 +80,7 @@ class LayerHooks:
         self._calls: dict[str, int] = {}
         self._waiting: list[tuple[str, tuple[Any, ...], HookPoint, int]] = []
         """Pending captures, as (layer name, inputs, hook point, remaining events to skip)."""
-        self.functions_of_model: _ActivationCalls | None = None
+        self.functions_of_model: _ActivationInterceptor | None = None
         self._handles: list[RemovableHandle] = []
         for name, layer in layers.items():
             self._watch_layer(name, layer)
@@ -94,25 +94,27 @@ class LayerHooks:
             self._watch_event(event, model.get_submodule(event[1]))
 
     def _watch_layer(self, name: str, layer: nn.Module) -> None:
-        hook = hook_of(layer, lambda inputs, output: self._after_layer(name, inputs, output))
+        hook = make_module_hook(layer, lambda inputs, output: self._after_layer(name, inputs, output))
         self._handles.append(layer.register_forward_hook(hook))
 
     def _watch_event(self, event: Event, module: nn.Module) -> None:
         kind, name = event
         if kind == "output":
-            hook = hook_of(module, lambda inputs, output: self._at_event(event, output))
+            hook = make_module_hook(module, lambda inputs, output: self._on_event(event, output))
             self._handles.append(module.register_forward_hook(hook))
         elif kind == "input":
-            hook = hook_of(module, lambda inputs: self._at_event(event, inputs))
+            hook = make_module_hook(module, lambda inputs: self._on_event(event, inputs))
             self._handles.append(module.register_forward_pre_hook(hook))
         elif name:
-            interceptor = _ActivationCalls(lambda tensor: self._at_event(event, tensor))
+            interceptor = _ActivationInterceptor(lambda tensor: self._on_event(event, tensor))
             self._handles += [
-                module.register_forward_pre_hook(hook_of(module, interceptor.start)),
-                module.register_forward_hook(hook_of(module, interceptor.stop), prepend=True, always_call=True),
+                module.register_forward_pre_hook(make_module_hook(module, interceptor.start)),
+                module.register_forward_hook(
+                    make_module_hook(module, interceptor.stop), prepend=True, always_call=True
+                ),
             ]
         else:
-            self.functions_of_model = _ActivationCalls(lambda tensor: self._at_event(event, tensor))
+            self.functions_of_model = _ActivationInterceptor(lambda tensor: self._on_event(event, tensor))
 
     def _after_layer(self, name: str, inputs: tuple[Any, ...], output: Any) -> None:
         places, call_index = self._places.get(name, ()), 0
@@ -127,7 +129,7 @@ class LayerHooks:
         elif point is not None:
             self._waiting = [*self._waiting, (name, inputs, point, point.skipped)]
 
-    def _at_event(self, event: Event, result: Any) -> None:
+    def _on_event(self, event: Event, result: Any) -> None:
         waiting, self._waiting = self._waiting, []
         for name, inputs, point, to_skip in waiting:
             if point.event != event:
@@ -138,7 +140,7 @@ class LayerHooks:
                 self._deliver(name, inputs, result, point)
 
     def _deliver(self, name: str, inputs: tuple[Any, ...], result: Any, point: HookPoint | None) -> None:
-        tensor = tensor_of(result)
+        tensor = extract_tensor(result)
         if tensor is None:
             raise UserError(
                 f"got a {type(result).__name__} from layer {name!r}, expected a tensor; leave this layer out of"

@@ -43,7 +43,7 @@ def _is_dense(layer: nn.Module) -> bool:
     return isinstance(layer, nn.Linear) or (hasattr(layer, "nf") and hasattr(layer, "weight"))
 
 
-def whole_layers(model: nn.Module) -> Layers:
+def adapter_aware_layers(model: nn.Module) -> Layers:
     """Return the linear and convolution layers, including GPT-2's `Conv1D`. A PEFT wrapper counts as one layer."""
     layers: Layers = {}
     covered: set[nn.Module] = set()
@@ -74,7 +74,7 @@ def preactivation_layers(model: nn.Module, among: Callable[[nn.Module], Layers] 
     Raises:
         UserError: the model has no such layer.
     """
-    layers = _without_head(among(model)) or _without_head(whole_layers(model))
+    layers = _without_head(among(model)) or _without_head(adapter_aware_layers(model))
     if not layers:
         raise UserError(
             f"{type(model).__name__} has no linear or convolution layers before its classifier; select modules with"
@@ -101,18 +101,18 @@ def named_layers(
             [pattern] if pattern in all_modules else [name for name in others if fnmatchcase(name, pattern)]
         )
         if not matches:
-            raise UserError(unknown_pattern(pattern, known))
+            raise UserError(unmatched_pattern_message(pattern, known))
         selected.update(matches)
     return {name: module for name, module in all_modules.items() if name in selected}
 
 
-def unknown_pattern(pattern: str, known: Iterable[str]) -> str:
+def unmatched_pattern_message(pattern: str, known: Iterable[str]) -> str:
     return (
         f"got layer pattern {pattern!r}, which matches no layer; expected one that matches any of: {', '.join(known)}"
     )
 
 
-def factors(layers: Iterable[str], weights: dict[str, float]) -> dict[str, float]:
+def layer_loss_weights(layers: Iterable[str], weights: dict[str, float]) -> dict[str, float]:
     """Return each layer's loss weight, taken from the last pattern that matches its name (default 1).
 
     Raises:
@@ -121,7 +121,7 @@ def factors(layers: Iterable[str], weights: dict[str, float]) -> dict[str, float
     names = list(layers)
     for pattern in weights:
         if not any(fnmatchcase(name, pattern) for name in names):
-            raise UserError(unknown_pattern(pattern, names))
+            raise UserError(unmatched_pattern_message(pattern, names))
     return {
         name: next((factor for pattern, factor in reversed(weights.items()) if fnmatchcase(name, pattern)), 1.0)
         for name in names
@@ -133,7 +133,7 @@ def attribute_name(name: str) -> str:
     return name.replace(".", "/") or "/"
 
 
-def width(layer: nn.Module) -> int | None:
+def output_width(layer: nn.Module) -> int | None:
     """Number of units or channels of a layer's output; None if unknown."""
     for attribute in ("out_features", "out_channels", "num_features", "nf"):
         if isinstance(count := getattr(layer, attribute, None), int):
@@ -141,14 +141,14 @@ def width(layer: nn.Module) -> int | None:
     return None
 
 
-def units_last(layer: nn.Module, output: Tensor) -> bool:
+def is_features_last(layer: nn.Module, output: Tensor) -> bool:
     """Return whether this layer type puts the features in the last dimension of its output."""
     layer = _without_adapter(layer)
     normalizes_tokens = output.dim() == 3 and hasattr(layer, "normalized_shape")
     return _is_dense(layer) or normalizes_tokens or isinstance(layer, (nn.Embedding, nn.RNNBase, nn.MultiheadAttention))
 
 
-def tensor_of(result: Any) -> Tensor | None:
+def extract_tensor(result: Any) -> Tensor | None:
     """Extract the main tensor from a module's output, which may be a tuple or a Hugging Face output object."""
     if isinstance(result, dict):
         result = result.get("logits", result.get("last_hidden_state"))
@@ -157,15 +157,15 @@ def tensor_of(result: Any) -> Tensor | None:
     return result if isinstance(result, Tensor) else None
 
 
-def widened(tensor: Tensor, copy: bool = False) -> Tensor:
+def at_least_float32(tensor: Tensor, copy: bool = False) -> Tensor:
     """Upcast a low-precision floating-point tensor to float32, and leave other dtypes unchanged."""
     dtype = torch.promote_types(tensor.dtype, torch.float32) if tensor.is_floating_point() else tensor.dtype
     return tensor.to(dtype, copy=copy)
 
 
-def units_second(layer: nn.Module, output: Tensor) -> Tensor:
+def to_channels_first(layer: nn.Module, output: Tensor) -> Tensor:
     """Move the feature dimension of a layer's output to dimension 1, as in [batch, features, positions]."""
-    return output.flatten(1, -2).mT if units_last(layer, output) and output.dim() > 2 else output
+    return output.flatten(1, -2).mT if is_features_last(layer, output) and output.dim() > 2 else output
 
 
 def device_and_dtype(layer: nn.Module, model: nn.Module) -> tuple[torch.device, torch.dtype]:
@@ -176,7 +176,7 @@ def device_and_dtype(layer: nn.Module, model: nn.Module) -> tuple[torch.device, 
 
 
 @contextmanager
-def in_evaluation(model: nn.Module) -> Iterator[None]:
+def eval_mode(model: nn.Module) -> Iterator[None]:
     """Run the model in eval mode without gradients, then restore each module's training flag."""
     modes = [(module, module.training) for module in model.modules()]
     model.eval()
@@ -188,7 +188,7 @@ def in_evaluation(model: nn.Module) -> Iterator[None]:
             module.training = training
 
 
-def arguments_of(inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def to_args_kwargs(inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Convert a tensor, a sequence or a mapping of model inputs to (args, kwargs)."""
     if isinstance(inputs, Tensor):
         return (inputs,), {}
@@ -197,11 +197,11 @@ def arguments_of(inputs: Any) -> tuple[tuple[Any, ...], dict[str, Any]]:
 
 def call(model: nn.Module, inputs: Any) -> Any:
     """Call a model with a tensor, a sequence of positional inputs or a mapping of keyword inputs."""
-    args, kwargs = arguments_of(inputs)
+    args, kwargs = to_args_kwargs(inputs)
     return model(*args, **kwargs)
 
 
-def preferring_float32(run: Callable[[], Result]) -> Result:
+def try_without_cpu_autocast(run: Callable[[], Result]) -> Result:
     """Try a forward pass without CPU autocast, which is very slow on many CPUs. Retry with autocast if that fails."""
     try:
         with torch.autocast("cpu", enabled=False):
@@ -215,7 +215,7 @@ def preferring_float32(run: Callable[[], Result]) -> Result:
 def run_with_hooks(model: nn.Module, inputs: Any, handles: Iterable[RemovableHandle]) -> None:
     """Run one forward pass in evaluation mode, then remove the hooks."""
     try:
-        with in_evaluation(model):
+        with eval_mode(model):
             call(model, inputs)
     finally:
         for handle in handles:
@@ -251,12 +251,12 @@ def probe(model: nn.Module, layers: Layers, example_inputs: Tensor) -> dict[str,
         handles = [layer.register_forward_hook(make_hook(name)) for name, layer in layers.items()]
         run_with_hooks(model, example_inputs, handles)
 
-    preferring_float32(run)
-    check_reached([name for name, calls in recorded.items() if not calls])
+    try_without_cpu_autocast(run)
+    check_layers_called([name for name, calls in recorded.items() if not calls])
     return recorded
 
 
-def check_reached(missed: list[str]) -> None:
+def check_layers_called(missed: list[str]) -> None:
     """Raise a `UserError` if the forward pass on `example_inputs` skipped any selected layer."""
     if missed:
         raise UserError(

@@ -10,8 +10,8 @@ from torch import Tensor
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
 from gosgd.regularizers.gradient_injection import loss_with_gradient
 from gosgd.regularizers.layer_batching import layer_means
-from gosgd.regularizers.layer_selection import widened
-from gosgd.regularizers.padding import for_elements
+from gosgd.regularizers.layer_selection import at_least_float32
+from gosgd.regularizers.padding import broadcastable_mask
 
 
 class MeanSquareConfig(RegularizerConfig):
@@ -22,7 +22,7 @@ class MeanSquareConfig(RegularizerConfig):
 
 def mean_square_loss(y: Tensor) -> Tensor:
     """Return the mean of the squared pre-activations, computed in at least float32."""
-    return widened(y).square().mean()
+    return at_least_float32(y).square().mean()
 
 
 @REGULARIZERS.register(MeanSquareConfig)
@@ -38,8 +38,8 @@ class MeanSquare(Regularizer):
         scale = self.scale(layer, output, count) / count  # the loss is this sum divided by `count`
         y, mask = output.detach(), self._token_mask
         if mask is not None:
-            y = torch.where(for_elements(mask, y), y, 0.0)
-        total = loss_with_gradient(output, widened(y).square().sum(), y * (2 * scale), scale=scale)
+            y = torch.where(broadcastable_mask(mask, y), y, 0.0)
+        total = loss_with_gradient(output, at_least_float32(y).square().sum(), y * (2 * scale), scale=scale)
         return total, count if mask is None else mask.sum().clamp_min(1) * (count // mask.numel())
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:

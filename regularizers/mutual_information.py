@@ -15,11 +15,11 @@ from torch.nn import functional
 
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
 from gosgd.regularizers.layer_selection import Layers, attribute_name, device_and_dtype, probe
-from gosgd.regularizers.mutual_information_critic import Critic, CriticTrainer, donsker_varadhan, paired
-from gosgd.regularizers.padding import for_elements
+from gosgd.regularizers.mutual_information_critic import Critic, CriticTrainer, donsker_varadhan, split_joint_marginal
+from gosgd.regularizers.padding import broadcastable_mask
 from gosgd.utils.errors import UserError
 
-INPUT_SIDE = 32
+MAX_INPUT_RESOLUTION = 32
 """Larger input images are average-pooled to this side length before they are passed to the critic."""
 
 
@@ -51,7 +51,7 @@ class MutualInformationConfig(RegularizerConfig):
     exchange_critic: bool = False
 
 
-def features(batch: Tensor, side: int) -> Tensor:
+def flatten_for_critic(batch: Tensor, side: int) -> Tensor:
     """Flatten each sample to a float32 or float64 vector, first average-pooling feature maps larger than `side`."""
     x = batch if batch.dtype == torch.float64 else batch.float()
     if x.dim() == 4:
@@ -84,14 +84,14 @@ class MutualInformation(Regularizer):
             )
         ((x, logits),) = probe(model, {"": model}, example_inputs)[""]
         self._classes = logits.shape[1]
-        size = features(x, INPUT_SIDE).shape[1] if self.options.toward == "input" else self._classes
+        size = flatten_for_critic(x, MAX_INPUT_RESOLUTION).shape[1] if self.options.toward == "input" else self._classes
         critics: dict[str, Critic] = {}
         self._trainers: dict[str, CriticTrainer] = {}
         for name, layer in self.layers.items():
             device, dtype = device_and_dtype(layer, model)
             with torch.random.fork_rng(devices=[]):
                 torch.manual_seed(0)  # the initial critic is the same in all workers
-                width = features(
+                width = flatten_for_critic(
                     torch.zeros(1, *self._places_of(name)[0].shape[1:], device="cpu"), self.options.side
                 ).shape[1]
                 critics[name] = Critic(size, width, self.options.hidden, self.options.rank).to(device, dtype)
@@ -129,8 +129,8 @@ class MutualInformation(Regularizer):
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor:
         """Return the flattened activations plus Gaussian noise, shape [batch, features]."""
         if self._token_mask is not None:
-            output = torch.where(for_elements(self._token_mask, output), output, 0.0)
-        clean = features(output.clone(), self.options.side)  # later layers may change `output` in place
+            output = torch.where(broadcastable_mask(self._token_mask, output), output, 0.0)
+        clean = flatten_for_critic(output.clone(), self.options.side)  # later layers may change `output` in place
         scale: float = self.options.variance**0.5
         return clean + scale * torch.randn_like(clean)
 
@@ -150,7 +150,7 @@ class MutualInformation(Regularizer):
             x, sign = functional.one_hot(targets, self._classes), -1.0
         else:
             assert self._input is not None
-            x, self._input = features(self._input, INPUT_SIDE), None
+            x, self._input = flatten_for_critic(self._input, MAX_INPUT_RESOLUTION), None
         layer_losses: dict[str, Tensor] = {}
         for name, calls in seen.items():
             bounds = [self._bound(name, x.to(t.dtype), t) for t in calls]
@@ -165,7 +165,7 @@ class MutualInformation(Regularizer):
         # Clone the parameters, because the critic is updated in place before the model's backward pass.
         frozen_params = {key: parameter.detach().clone() for key, parameter in critic.named_parameters()}
         scores: Tensor = functional_call(critic, frozen_params, (x, t))
-        return donsker_varadhan(*paired(scores))
+        return donsker_varadhan(*split_joint_marginal(scores))
 
     def update(self) -> None:
         """Train the critics on the last batch."""

@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-EVALUATIONS = 10
+EVAL_BATCHES = 10
 """Number of batches over which an estimate is averaged."""
-CHECKS = 10
+NUM_VALIDATIONS = 10
 """Number of times that `estimate` evaluates the critic on held-out samples during training."""
 
 
@@ -33,7 +33,7 @@ def donsker_varadhan(joint: Tensor, marginal: Tensor) -> Tensor:
     return joint.mean() - log_mean_exp(marginal)
 
 
-def moved_average(log_average: Tensor, marginal: Tensor, rate: float) -> Tensor:
+def update_log_ema(log_average: Tensor, marginal: Tensor, rate: float) -> Tensor:
     """Update the exponential moving average of mean(exp(marginal)) in log space, without gradients.
 
     Args:
@@ -58,7 +58,7 @@ def corrected_bound(joint: Tensor, marginal: Tensor, log_average: Tensor) -> Ten
     return value + surrogate - surrogate.detach()
 
 
-def paired(scores: Tensor) -> tuple[Tensor, Tensor]:
+def split_joint_marginal(scores: Tensor) -> tuple[Tensor, Tensor]:
     """Split a score matrix [K, K] into positive pairs (the diagonal) and negative pairs (all other entries)."""
     count = len(scores)
     # After dropping the first element and reshaping to rows of K + 1, the diagonal is the last column.
@@ -85,7 +85,7 @@ class Critic(nn.Module):
         self.tops = nn.ModuleList(nn.Linear(hidden, rank + 1) for _ in range(2))
         self._hidden, self._rank = hidden, rank
 
-    def _embedded(self, batch: Tensor, side: int) -> tuple[Tensor, Tensor]:
+    def _embed(self, batch: Tensor, side: int) -> tuple[Tensor, Tensor]:
         hidden, linear_part = self.sides[side](batch).split([self._hidden, self._rank], 1)
         nonlinear_part, unary_term = self.tops[side](torch.nn.functional.silu(hidden)).split([self._rank, 1], 1)
         embedding = linear_part + nonlinear_part
@@ -93,8 +93,8 @@ class Critic(nn.Module):
 
     def forward(self, x: Tensor, t: Tensor) -> Tensor:
         """Scores of every x with every t: [K, inputs], [L, features] -> [K, L]."""
-        left, x_term = self._embedded(x, 0)
-        right, t_term = self._embedded(t, 1)
+        left, x_term = self._embed(x, 0)
+        right, t_term = self._embed(t, 1)
         scores: Tensor = left @ right.mT + x_term + t_term.mT
         return scores
 
@@ -115,8 +115,8 @@ class CriticTrainer:
     @torch.enable_grad()
     def step(self, x: Tensor, t: Tensor) -> Tensor:
         """Take one step that increases the corrected bound, and return the bound before the step."""
-        joint, marginal = paired(self.critic(x.detach(), t.detach()))
-        self.log_average = moved_average(self.log_average.to(marginal), marginal, self.rate)
+        joint, marginal = split_joint_marginal(self.critic(x.detach(), t.detach()))
+        self.log_average = update_log_ema(self.log_average.to(marginal), marginal, self.rate)
         bound = corrected_bound(joint, marginal, self.log_average)
         torch.autograd.backward(-bound)
         for parameter in self.critic.parameters():
@@ -167,12 +167,12 @@ def estimate(
         for group in trainer.optimizer.param_groups:
             group["lr"] = 0.5 * lr * (1 + math.cos(math.pi * step / steps))
         trainer.step(*sample(batch_size))
-        if unseen is not None and (step + 1) % max(1, steps // CHECKS) == 0:
-            best = max(best, _bound(critic, unseen, batch_size))
-    return _bound(critic, sample, batch_size) if unseen is None else best
+        if unseen is not None and (step + 1) % max(1, steps // NUM_VALIDATIONS) == 0:
+            best = max(best, _evaluate_bound(critic, unseen, batch_size))
+    return _evaluate_bound(critic, sample, batch_size) if unseen is None else best
 
 
 @torch.no_grad()
-def _bound(critic: nn.Module, sample: Callable[[int], tuple[Tensor, Tensor]], batch_size: int) -> float:
-    bounds = [donsker_varadhan(*paired(critic(*sample(batch_size)))) for _ in range(EVALUATIONS)]
+def _evaluate_bound(critic: nn.Module, sample: Callable[[int], tuple[Tensor, Tensor]], batch_size: int) -> float:
+    bounds = [donsker_varadhan(*split_joint_marginal(critic(*sample(batch_size)))) for _ in range(EVAL_BATCHES)]
     return float(torch.stack(bounds).mean())

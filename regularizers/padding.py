@@ -9,12 +9,12 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from gosgd.regularizers.layer_hooks import hook_of
+from gosgd.regularizers.layer_hooks import make_module_hook
 
-MASK = "attention_mask"
+MASK_ARGUMENT = "attention_mask"
 
 
-class Padding:
+class PaddingMaskTracker:
     """Captures the `attention_mask` argument of a model and of any Hugging Face submodels.
 
     The most recently passed mask applies, so an encoder and a decoder each use their own mask.
@@ -33,31 +33,33 @@ class Padding:
         self._indexed: tuple[Tensor, tuple[Tensor, ...]] | None = None
         for module in model.modules():
             if not isinstance(module, torch.jit.ScriptModule):
-                names = list(inspect.signature(type(module).forward).parameters)[1:] if _has_code(module) else []
-                if module is model or {MASK, "input_ids"} <= set(names):
-                    self._watch(module, names, module is model)
+                names = (
+                    list(inspect.signature(type(module).forward).parameters)[1:] if _has_python_forward(module) else []
+                )
+                if module is model or {MASK_ARGUMENT, "input_ids"} <= set(names):
+                    self._register_hook(module, names, module is model)
 
-    def _watch(self, module: nn.Module, names: list[str], is_outermost: bool) -> None:
-        position = names.index(MASK) if MASK in names else None
+    def _register_hook(self, module: nn.Module, names: list[str], is_outermost: bool) -> None:
+        position = names.index(MASK_ARGUMENT) if MASK_ARGUMENT in names else None
 
         def capture_mask(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
             if is_outermost:
                 self._argument, self._is_passed = None, False
-            mask = args[position] if position is not None and position < len(args) else kwargs.get(MASK)
+            mask = args[position] if position is not None and position < len(args) else kwargs.get(MASK_ARGUMENT)
             if mask is None:
                 self._argument = None
             elif isinstance(mask, Tensor) and mask.dim() == 2:  # ignore masks expanded from an earlier 2D mask
                 self._argument = mask != 0
                 self._is_passed = self.has_seen_mask = True
 
-        self.handles.append(module.register_forward_pre_hook(hook_of(module, capture_mask), with_kwargs=True))
+        self.handles.append(module.register_forward_pre_hook(make_module_hook(module, capture_mask), with_kwargs=True))
 
     @property
     def mask(self) -> Tensor | None:
         """The mask [batch, seq] for the currently executing layers; False marks padding."""
         return self._argument if self._is_passed else self.given
 
-    def tokens_of(self, tensor: Tensor, mask: Tensor) -> Tensor:
+    def select_tokens(self, tensor: Tensor, mask: Tensor) -> Tensor:
         """Gather the non-padding positions: [batch, seq, ...] -> [tokens, ...]. Synchronizes once per mask."""
         if self._indexed is None or self._indexed[0] is not mask:
             self._indexed = mask, mask.nonzero(as_tuple=True)
@@ -68,10 +70,10 @@ class Padding:
         self._is_passed = False
 
 
-def _has_code(module: nn.Module) -> bool:
+def _has_python_forward(module: nn.Module) -> bool:
     return inspect.isfunction(getattr(type(module), "forward", None))
 
 
-def for_elements(mask: Tensor, tensor: Tensor) -> Tensor:
+def broadcastable_mask(mask: Tensor, tensor: Tensor) -> Tensor:
     """Append singleton dimensions to a mask, so that it broadcasts with `tensor`."""
     return mask.reshape(mask.shape + (1,) * (tensor.dim() - mask.dim()))

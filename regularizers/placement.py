@@ -6,20 +6,20 @@ from collections.abc import Sequence
 
 from torch import nn
 
-from gosgd.regularizers.data_flow import Call, Flow, HookPoint
-from gosgd.regularizers.layer_selection import Layers, is_head, whole_layers
+from gosgd.regularizers.data_flow import ForwardTrace, HookPoint, TracedModuleCall
+from gosgd.regularizers.layer_selection import Layers, adapter_aware_layers, is_head
 
 
-def activated_layers(model: nn.Module, flow: Flow) -> Layers:
+def activated_layers(model: nn.Module, flow: ForwardTrace) -> Layers:
     """Return the layers that feed an activation function, excluding the logits even if a sigmoid follows them."""
-    layers = {name: layer for name, layer in whole_layers(model).items() if name in flow}
+    layers = {name: layer for name, layer in adapter_aware_layers(model).items() if name in flow}
     last = max(layers, key=lambda name: flow[name][-1].time, default=None)
     if last is not None and is_head(layers[last]) and len(flow[last]) == 1:
         del layers[last]
     return {name: layer for name, layer in layers.items() if any(call.activated for call in flow[name])}
 
 
-def places_of(calls: Sequence[Call], at_activation: bool) -> list[HookPoint | None]:
+def choose_hook_points(calls: Sequence[TracedModuleCall], at_activation: bool) -> list[HookPoint | None]:
     """Return the hook point for each call of a layer.
 
     Args:
@@ -33,7 +33,7 @@ def places_of(calls: Sequence[Call], at_activation: bool) -> list[HookPoint | No
     return [call.normalized or call.output for call in calls]
 
 
-def describe_place(model: nn.Module, layer: str, place: HookPoint) -> str:
+def describe_hook_point(model: nn.Module, layer: str, place: HookPoint) -> str:
     """Describe a hook point, for example `16 units, the output of bn1 (BatchNorm2d)`."""
     kind, name = place.event
     module = f"{name or 'the model'} ({type(model.get_submodule(name)).__name__})"

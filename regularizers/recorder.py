@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from gosgd.regularizers.data_flow import HookPoint, tracing
-from gosgd.regularizers.layer_hooks import LayerHooks, Places, hook_of
-from gosgd.regularizers.layer_selection import Layers, units_last
-from gosgd.regularizers.padding import Padding
+from gosgd.regularizers.layer_hooks import HookPointsByLayer, LayerHooks, make_module_hook
+from gosgd.regularizers.layer_selection import Layers, is_features_last
+from gosgd.regularizers.padding import PaddingMaskTracker
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -44,7 +44,7 @@ class Recorder:
 
     def __init__(self, model: nn.Module, observe: Callable[[Observation], Any]) -> None:
         self.model = model
-        self.padding = Padding(model)
+        self.padding = PaddingMaskTracker(model)
         self.before_first_pass: Callable[[tuple[Any, ...], dict[str, Any]], None] | None = None
         self.masked: set[str] = set()
         self._observe = observe
@@ -58,11 +58,11 @@ class Recorder:
         self._has_run = self._has_gradients = False
         self._warned: set[str] = set()
         self._handles = [
-            model.register_forward_pre_hook(hook_of(model, self._begin), prepend=True, with_kwargs=True),
-            model.register_forward_hook(hook_of(model, self._end), always_call=True),
+            model.register_forward_pre_hook(make_module_hook(model, self._begin), prepend=True, with_kwargs=True),
+            model.register_forward_hook(make_module_hook(model, self._end), always_call=True),
         ]
 
-    def watch(self, layers: Layers, places: Places, untraced: Layers, includes_frozen: bool) -> None:
+    def watch(self, layers: Layers, places: HookPointsByLayer, untraced: Layers, includes_frozen: bool) -> None:
         """Install hooks on `layers`, replacing the previous layer hooks.
 
         Args:
@@ -76,8 +76,8 @@ class Recorder:
     def _begin(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if tracing.is_active:
             return
-        if torch.is_grad_enabled() and _is_unprepared(self):
-            _prepare(self, *args, **kwargs)
+        if torch.is_grad_enabled() and _needs_first_pass_callback(self):
+            _run_first_pass_callback(self, *args, **kwargs)
         self._clear()
         self._has_gradients = torch.is_grad_enabled()
         if self._hooks.functions_of_model is not None:
@@ -113,7 +113,7 @@ class Recorder:
         return name not in self._untraced
 
     def _receive(self, name: str, inputs: tuple[Any, ...], output: Tensor, point: HookPoint | None) -> None:
-        features_last = units_last(self._layers[name], output) if point is None else point.axis == -1
+        features_last = is_features_last(self._layers[name], output) if point is None else point.axis == -1
         # Defer `observe` in a checkpointed block, whose recomputation must match in saved tensors and RNG use.
         if torch.compiler.is_compiling() or self._deferred or _has_saved_tensors_hooks():
             self._deferred.append(Observation(name, inputs, output.clone(), features_last, self.padding.mask))
@@ -125,12 +125,12 @@ class Recorder:
             return  # a mixture-of-experts layer that received no samples
         # Disable torch function modes, so that `LayerHooks` ignores activation functions in the regularizer itself.
         with torch.autocast(observation.output.device.type, enabled=False), torch._C.DisableTorchFunction():
-            observation = self._with_fitting_mask(observation)
+            observation = self._align_mask(observation)
             if observation.mask is not None:
                 self.masked.add(observation.layer)
             self._seen.setdefault(observation.layer, []).append(self._observe(observation))
 
-    def _with_fitting_mask(self, observation: Observation) -> Observation:
+    def _align_mask(self, observation: Observation) -> Observation:
         layer, _, output, has_units_last, mask = observation
         if mask is None or (has_units_last and output.dim() > 2 and output.shape[:2] == mask.shape):
             return observation
@@ -187,7 +187,7 @@ class Recorder:
         self._clear()
 
 
-def _runs_while_compiling(function: Function) -> Function:
+def _assume_constant_result(function: Function) -> Function:
     """Let `torch.compile` call a function with real tensors, and leave it out of the graph.
 
     This is `torch.compiler.assume_constant_result` without its import of the compiler, which takes a second.
@@ -196,13 +196,13 @@ def _runs_while_compiling(function: Function) -> Function:
     return function
 
 
-@_runs_while_compiling
-def _is_unprepared(recorder: Recorder) -> bool:
+@_assume_constant_result
+def _needs_first_pass_callback(recorder: Recorder) -> bool:
     return recorder.before_first_pass is not None
 
 
-@_runs_while_compiling
-def _prepare(recorder: Recorder, /, *args: Any, **kwargs: Any) -> bool:
+@_assume_constant_result
+def _run_first_pass_callback(recorder: Recorder, /, *args: Any, **kwargs: Any) -> bool:
     if recorder.before_first_pass is not None:
         torch.compiler.disable(recorder.before_first_pass)(args, kwargs)  # type: ignore[no-untyped-call, unused-ignore]
         recorder.before_first_pass = None

@@ -15,20 +15,20 @@ from torch.utils.hooks import RemovableHandle
 
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
 from gosgd.regularizers.densities import VARIANCE_FLOOR, log_density
-from gosgd.regularizers.layer_hooks import hook_of
+from gosgd.regularizers.layer_hooks import make_module_hook
 from gosgd.regularizers.layer_selection import (
     Layers,
+    adapter_aware_layers,
+    at_least_float32,
+    extract_tensor,
     is_head,
     linear_layers,
     named_layers,
-    tensor_of,
-    whole_layers,
-    widened,
 )
 from gosgd.regularizers.row_space import FactoredLinear, row_space
 from gosgd.utils.errors import UserError
 
-ONE_CLASS = (
+PER_TOKEN_TARGETS_MESSAGE = (
     "REVE needs one class for each sample. A language model has one for each token, and more classes than dimensions:"
     " its classifier uses the whole representation, so there is no part Z to single out, and each draw of noise would"
     " need all logits again. Use shade or vcl"
@@ -44,7 +44,7 @@ def max_plus_min(scores: Tensor) -> Tensor:
     return scores.amax(-2) + scores.amin(-2)
 
 
-def reve_of_samples(
+def reve_loss_from_samples(
     z: Tensor,
     weight: Tensor,
     bias: Tensor | None,
@@ -100,7 +100,7 @@ def reve_loss(
     if variable == "z":
         basis = row_space(weight.detach())
         y = (y @ basis) @ basis.mT
-    return reve_of_samples(y, weight, bias, targets, mixture=mixture, floor=floor)
+    return reve_loss_from_samples(y, weight, bias, targets, mixture=mixture, floor=floor)
 
 
 class ReveConfig(RegularizerConfig):
@@ -128,7 +128,7 @@ class ReveConfig(RegularizerConfig):
     variance_floor: float = Field(default=VARIANCE_FLOOR, gt=0)
 
 
-class _Scored(NamedTuple):
+class _PerTokenLogits(NamedTuple):
     """Input h [batch, seq, features], logits [batch, seq, classes] and padding mask of a per-token classifier."""
 
     h: Tensor
@@ -163,7 +163,7 @@ class Reve(Regularizer):
         self._basis: Tensor | None = None  # not a buffer: averaging it across workers would not give a basis
         self._logits: Tensor | None = None
         self._selects_token: bool | None = None
-        self._handles.append(model.register_forward_hook(hook_of(model, self._keep_logits)))
+        self._handles.append(model.register_forward_hook(make_module_hook(model, self._keep_logits)))
 
     @property
     def _follows(self) -> bool:
@@ -177,7 +177,7 @@ class Reve(Regularizer):
         return {self._name: "its input"}
 
     def _keep_logits(self, inputs: Any, result: Any) -> None:
-        logits = tensor_of(result)
+        logits = extract_tensor(result)
         self._logits = logits.detach() if logits is not None and logits.dim() == 2 else None
 
     @property
@@ -205,7 +205,7 @@ class Reve(Regularizer):
                 f"REVE applies to a single layer, but got layers {', '.join(layers)}; name only the layer that returns"
                 " the logits"
             )
-        if name not in whole_layers(model) or hasattr(layers[name], "base_layer"):
+        if name not in adapter_aware_layers(model) or hasattr(layers[name], "base_layer"):
             raise UserError(
                 f"REVE needs a classifier with a single weight matrix, but {name!r} has an adapter; add that layer to"
                 " modules_to_save to fine-tune it fully"
@@ -219,16 +219,16 @@ class Reve(Regularizer):
 
         return hook
 
-    def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor | _Scored:
+    def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor | _PerTokenLogits:
         """Input of the classifier, [K, D] or [K, positions, D]."""
-        h = widened(inputs[0])
+        h = at_least_float32(inputs[0])
         if not isinstance(self.layers[layer], nn.Linear):
             return h.flatten(2).mT
         if h.dim() == 3:
-            return _Scored(h, output.detach(), self._token_mask)
+            return _PerTokenLogits(h, output.detach(), self._token_mask)
         return h.flatten(1, -2) if h.dim() > 2 else h
 
-    def _representation(self, observed: Tensor | _Scored) -> Tensor:
+    def _representation(self, observed: Tensor | _PerTokenLogits) -> Tensor:
         """Return the classifier's input, restricted to the token whose logits the model returned, if there is one.
 
         GPT-2 and Llama sequence classifiers compute logits for all tokens, but return only the last token's logits.
@@ -258,7 +258,9 @@ class Reve(Regularizer):
             UserError: another layer was called after the classifier, or there is a target for each token.
         """
         if targets.numel() != len(targets):
-            raise UserError(f"got targets of shape {list(targets.shape)}, expected [{len(targets)}]: {ONE_CLASS}")
+            raise UserError(
+                f"got targets of shape {list(targets.shape)}, expected [{len(targets)}]: {PER_TOKEN_TARGETS_MESSAGE}"
+            )
         if self._order_hooks and self._last_called != self._name:
             raise UserError(
                 f"cannot identify the classifier: layer {self._last_called!r} is called after {self._name!r}, which"
@@ -272,7 +274,7 @@ class Reve(Regularizer):
 
     def _loss(self, h: Tensor, targets: Tensor) -> Tensor:
         options, head = self.options, self.layers[self._name]
-        weight, bias = _affine(head)
+        weight, bias = _weight_and_bias(head)
         scale = options.variance**0.5
         if options.variable == "y":
             z = h + scale * torch.randn(options.draws, *h.shape, dtype=h.dtype, device=h.device)
@@ -282,7 +284,7 @@ class Reve(Regularizer):
             coordinates = h @ basis
             noise = torch.randn(options.draws, *coordinates.shape, dtype=h.dtype, device=h.device)
             z = (coordinates + scale * noise) @ basis.mT
-        return reve_of_samples(
+        return reve_loss_from_samples(
             z,
             weight.to(h.dtype),
             None if bias is None else bias.to(h.dtype),
@@ -296,7 +298,7 @@ class Reve(Regularizer):
         if isinstance(head, FactoredLinear):
             return head.right.detach()
         if self._basis is None or self._batches % self.options.refresh == 0:
-            self._basis = row_space(_affine(head)[0].detach())
+            self._basis = row_space(_weight_and_bias(head)[0].detach())
         return self._basis
 
     def update(self) -> None:
@@ -310,7 +312,7 @@ class Reve(Regularizer):
         self._batches, self._basis = state["batches"], state["basis"]
 
 
-def _affine(head: nn.Module) -> tuple[Tensor, Tensor | None]:
+def _weight_and_bias(head: nn.Module) -> tuple[Tensor, Tensor | None]:
     """Weights [C, D] and bias [C] of a linear layer or a 1×1 convolution."""
     assert isinstance(head, (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)), head
     return head.weight.flatten(1), head.bias

@@ -8,7 +8,7 @@ from torch.nn import functional
 
 from gosgd.utils.errors import UserError
 
-ITERATIONS = 5
+NEWTON_SCHULZ_STEPS = 5
 """A few Newton-Schulz iterations suffice, because convergence is quadratic and one SGD step adds little error."""
 
 
@@ -65,7 +65,7 @@ def _row_space_without_sync(weight: Tensor, rtol: float) -> Tensor:
 
 
 @torch.no_grad()
-def orthogonal(matrix: Tensor) -> Tensor:
+def orthogonalize(matrix: Tensor) -> Tensor:
     """Nearest matrix with orthonormal columns, by Newton-Schulz iterations instead of an SVD.
 
     Args:
@@ -75,7 +75,7 @@ def orthogonal(matrix: Tensor) -> Tensor:
     # Scale the eigenvalues to at most 1, so that the iteration converges. The largest absolute row sum bounds them.
     matrix = matrix / gram.abs().sum(1).max().clamp_min(1).sqrt()
     eye = torch.eye(matrix.shape[1], dtype=matrix.dtype, device=matrix.device)
-    for _ in range(ITERATIONS):
+    for _ in range(NEWTON_SCHULZ_STEPS):
         matrix = matrix @ (1.5 * eye - 0.5 * (matrix.mT @ matrix))
     return matrix
 
@@ -123,7 +123,7 @@ class FactoredLinear(nn.Linear):
         with torch.autocast(self.left.device.type, enabled=False):
             for factor in (self.left, self.right):
                 if factor.requires_grad:
-                    factor.data.copy_(orthogonal(factor.double() if factor.is_cuda else factor))
+                    factor.data.copy_(orthogonalize(factor.double() if factor.is_cuda else factor))
 
     def forward(self, x: Tensor) -> Tensor:
         if self.training:

@@ -12,17 +12,17 @@ from torch import Tensor, nn
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
 from gosgd.regularizers.gradient_injection import loss_with_gradient
 from gosgd.regularizers.layer_batching import (
-    added,
-    buckets,
+    column_to_neuron_index,
+    concat_columns,
     copy_columns,
-    is_small,
+    device_vector,
+    is_worth_bucketing,
     layer_means,
-    neuron_of_column,
+    make_buckets,
     segment_sums,
-    side_by_side,
-    vector,
+    sum_tensors,
 )
-from gosgd.regularizers.layer_selection import attribute_name, device_and_dtype, width
+from gosgd.regularizers.layer_selection import attribute_name, device_and_dtype, output_width
 from gosgd.utils.compile_with_fallback import CompiledWithFallback
 from gosgd.utils.errors import UserError
 
@@ -47,7 +47,7 @@ class ShadeConfig(RegularizerConfig):
     decay: float = Field(default=0.8, ge=0, lt=1)
 
 
-def modes(y: Tensor, form: Form = "exp") -> tuple[Tensor, Tensor]:
+def mode_probabilities(y: Tensor, form: Form = "exp") -> tuple[Tensor, Tensor]:
     """Return the probabilities p(B = 0 | y) and p(B = 1 | y) that each pre-activation is inactive or active."""
     if form == "sigmoid":
         return torch.sigmoid(-y), torch.sigmoid(y)
@@ -67,7 +67,7 @@ def shade_loss(y: Tensor, mu0: Tensor, mu1: Tensor, form: Form = "exp", reductio
         reduction: how to reduce over the samples.
     """
     low, high = (_broadcastable(mu.detach(), y) for mu in (mu0, mu1))
-    p0, p1 = modes(y, form)
+    p0, p1 = mode_probabilities(y, form)
     total = (p0 * (y - low).square() + p1 * (y - high).square()).sum()
     return total / (y.numel() // mu0.numel()) if reduction == "mean" else total
 
@@ -96,7 +96,7 @@ def _loss_and_statistics(
     x = y.to(mu0.dtype)
     if row_mask is not None:
         x = torch.where(row_mask > 0, x, 0.0)  # padding may hold any value
-    p0, p1 = modes(x, "sigmoid" if sigmoid else "exp")
+    p0, p1 = mode_probabilities(x, "sigmoid" if sigmoid else "exp")
     if row_mask is not None:
         p0, p1 = p0 * row_mask, p1 * row_mask  # this masks every term below, since each has p0 or p1 as a factor
     slope = p0 * p1 if sigmoid else p0 * (x > 0)  # derivative of p(1 | y) with respect to y
@@ -112,16 +112,16 @@ def _loss_and_statistics(
 
 
 _compiled_loss = CompiledWithFallback(_loss_and_statistics)
-_PART = 1 << 20
+_CPU_CHUNK_NUMEL = 1 << 20
 """Chunk size in elements on the CPU, chosen so that a chunk and its intermediate results fit in the cache."""
 
 
-def _loss_in_parts(
+def _chunked_loss(
     y: Tensor, mu0: Tensor, mu1: Tensor, scale: float, form: Form, row_mask: Tensor | None = None
 ) -> tuple[Tensor, Tensor]:
     """Return the gradient and the sums of `_loss_and_statistics`, computed in cache-sized chunks on the CPU."""
     gradient = torch.empty_like(y)
-    rows = len(y) if y.device.type != "cpu" else max(1, _PART * len(y) // max(1, y.numel()))
+    rows = len(y) if y.device.type != "cpu" else max(1, _CPU_CHUNK_NUMEL * len(y) // max(1, y.numel()))
     factor = None if scale == 1 else torch.full((), scale, dtype=mu0.dtype, device=y.device)
     if rows >= len(y):
         return gradient, _compiled_loss(y, mu0, mu1, factor, gradient, form == "sigmoid", row_mask)
@@ -150,7 +150,7 @@ class _Activations(NamedTuple):
     def positions(self) -> int:
         return self.y.shape[2] if self.y.dim() == 3 else 1
 
-    def counted_rows(self) -> tuple[Tensor | None, int | Tensor]:
+    def row_mask_and_count(self) -> tuple[Tensor | None, int | Tensor]:
         """Return a [K, 1] row mask that is 0 for padding (None without a mask), and the number of valid rows."""
         if self.mask is None:
             return None, len(self.y)
@@ -167,27 +167,27 @@ class _ModeSums(NamedTuple):
     samples: int | Tensor
 
 
-def _sums_of_call(call: _Activations, form: Form, scale: float) -> _ModeSums:
+def _process_call(call: _Activations, form: Form, scale: float) -> _ModeSums:
     """Compute one layer call's loss and statistics without copying activations. `scale` pre-scales the gradient."""
-    row_mask, rows = call.counted_rows()
+    row_mask, rows = call.row_mask_and_count()
     with torch.no_grad():
-        gradient, sums = _loss_in_parts(call.y.detach(), call.mu[0], call.mu[1], scale, form, row_mask)
+        gradient, sums = _chunked_loss(call.y.detach(), call.mu[0], call.mu[1], scale, form, row_mask)
     samples = rows * call.positions if row_mask is None else rows
     return _ModeSums(loss_with_gradient(call.y, sums[0].sum(), gradient, scale=scale), sums[1:], samples)
 
 
-def _sums_of_bucket(calls: Sequence[_Activations], form: Form) -> list[_ModeSums]:
+def _process_bucket(calls: Sequence[_Activations], form: Form) -> list[_ModeSums]:
     """Compute the losses and statistics of several layer calls at once, by concatenating them column-wise."""
-    row_mask, rows = calls[0].counted_rows()
+    row_mask, rows = calls[0].row_mask_and_count()
     neurons = [call.y.shape[1] for call in calls]
     positions = tuple(call.positions for call in calls)
     with torch.no_grad():
-        y = side_by_side([call.y.detach() for call in calls])
-        mu = side_by_side([call.mu for call in calls])
-        mu = mu.index_select(1, neuron_of_column(tuple(neurons), positions, y.device))
-        gradient, by_column = _loss_in_parts(y, mu[0], mu[1], 1.0, form, row_mask)
-        by_neuron = segment_sums(by_column, vector(positions, torch.int64, y.device, repeats=neurons))
-        (losses,) = segment_sums(by_neuron[:1], vector(neurons, torch.int64, y.device))
+        y = concat_columns([call.y.detach() for call in calls])
+        mu = concat_columns([call.mu for call in calls])
+        mu = mu.index_select(1, column_to_neuron_index(tuple(neurons), positions, y.device))
+        gradient, by_column = _chunked_loss(y, mu[0], mu[1], 1.0, form, row_mask)
+        by_neuron = segment_sums(by_column, device_vector(positions, torch.int64, y.device, repeats=neurons))
+        (losses,) = segment_sums(by_neuron[:1], device_vector(neurons, torch.int64, y.device))
     gradients = torch.split(gradient, [call.y.shape[1:].numel() for call in calls], dim=1)
     statistics = torch.split(by_neuron[1:], neurons, dim=1)
     results = []
@@ -231,7 +231,7 @@ class Shade(Regularizer):
         super().__init__(model, example_inputs=example_inputs, **options)
         self._batch: dict[str, tuple[Tensor, int | Tensor]] = {}
         self._collected: dict[str, tuple[Tensor, Tensor]] = {}
-        lacks_width = None in map(width, self.layers.values()) and self._recorder.before_first_pass is None
+        lacks_width = None in map(output_width, self.layers.values()) and self._recorder.before_first_pass is None
         if self.options.statistics == "position" or lacks_width:
             self._require_shapes(example_inputs)
         self._create_averages()
@@ -253,7 +253,7 @@ class Shade(Regularizer):
     def _neurons(self, layer: str) -> tuple[int, ...]:
         """Shape of the statistics of a layer."""
         if not (points := self._places_of(layer)):
-            return (width(self.layers[layer]) or 0,)
+            return (output_width(self.layers[layer]) or 0,)
         first = points[0]
         return first.shape[1:] if self.options.statistics == "position" else (first.shape[first.axis],)
 
@@ -278,12 +278,12 @@ class Shade(Regularizer):
         """Process a large layer immediately. Defer small layers to `losses`, which batches them into fewer kernels."""
         state = self.get_buffer(attribute_name(layer))
         call = _Activations(self._samples(layer, output, state), state[:2].flatten(1), self._token_mask)
-        if is_small(output):  # clone, because an in-place activation could overwrite the output
+        if is_worth_bucketing(output):  # clone, because an in-place activation could overwrite the output
             return call._replace(y=call.y.clone(memory_format=torch.contiguous_format))
         terms = len(call.y) * call.positions if self.options.reduction == "mean" else 1
         # Pre-scale the gradient only on the CPU, where backward can verify the scale without a device sync.
         scale = self.scale(layer, output, terms) / terms if output.device.type == "cpu" else 1.0
-        return _sums_of_call(call, self.options.form, scale)
+        return _process_call(call, self.options.form, scale)
 
     def _samples(self, layer: str, output: Tensor, state: Tensor) -> Tensor:
         """Reshape an output to [K, D] or [K, C, positions]."""
@@ -312,14 +312,17 @@ class Shade(Regularizer):
         """Return each layer's SHADE loss over the samples of all its calls."""
         layer_sums = {name: [call for call in calls if isinstance(call, _ModeSums)] for name, calls in seen.items()}
         deferred = [(name, call) for name, calls in seen.items() for call in calls if isinstance(call, _Activations)]
-        for bucket in buckets(deferred, lambda entry: (entry[1].y, id(entry[1].mask))):
+        for bucket in make_buckets(deferred, lambda entry: (entry[1].y, id(entry[1].mask))):
             names, activations = zip(*bucket, strict=True)
-            for name, sums in zip(names, _sums_of_bucket(activations, self.options.form), strict=True):
+            for name, sums in zip(names, _process_bucket(activations, self.options.form), strict=True):
                 layer_sums[name].append(sums)
         for name, calls in layer_sums.items():
-            self._batch[name] = added(call.statistics for call in calls), added(call.samples for call in calls)
+            self._batch[name] = (
+                sum_tensors(call.statistics for call in calls),
+                sum_tensors(call.samples for call in calls),
+            )
         if self.options.reduction == "sum":
-            return {name: added(call.loss for call in calls) for name, calls in layer_sums.items()}
+            return {name: sum_tensors(call.loss for call in calls) for name, calls in layer_sums.items()}
         return layer_means({name: [(call.loss, call.samples) for call in calls] for name, calls in layer_sums.items()})
 
     def share_of(self, start: int, fraction: float) -> float:
@@ -362,8 +365,8 @@ class Shade(Regularizer):
             states = [buffers[name] for name in names]
             sums, counts = zip(*(batch[name] for name in names), strict=True)
             neurons = [state.shape[1] for state in states]
-            before = side_by_side(states)
-            means = side_by_side(sums) / vector(counts, dtype, before.device, repeats=neurons)
+            before = concat_columns(states)
+            means = concat_columns(sums) / device_vector(counts, dtype, before.device, repeats=neurons)
             after = decay * before
             mu, p = after[:2], after[2:]
             p.add_(means[:2], alpha=momentum)

@@ -11,12 +11,12 @@ from torch import Tensor, nn
 
 from gosgd.regularizers.base import REGULARIZERS, Regularizer, RegularizerConfig
 from gosgd.regularizers.gradient_injection import loss_with_gradient
-from gosgd.regularizers.layer_batching import buckets, layer_means, side_by_side
-from gosgd.regularizers.layer_selection import arguments_of, attribute_name, device_and_dtype
-from gosgd.regularizers.padding import for_elements
+from gosgd.regularizers.layer_batching import concat_columns, layer_means, make_buckets
+from gosgd.regularizers.layer_selection import attribute_name, device_and_dtype, to_args_kwargs
+from gosgd.regularizers.padding import broadcastable_mask
 from gosgd.utils.errors import UserError
 
-FLOOR = 1e-3
+MIN_BETA = 1e-3
 """Lower bound on beta, which keeps the variance ratio finite for a unit with constant output."""
 
 
@@ -85,7 +85,7 @@ def _losses_and_gradients(x: Tensor, beta: Tensor) -> tuple[Tensor, Tensor, Tens
     return error.square_(), centred.flatten(0, 1), grad_var2
 
 
-class _Call(NamedTuple):
+class _SavedActivations(NamedTuple):
     """The activations that VCL saves from one call of a layer.
 
     Attributes:
@@ -99,12 +99,12 @@ class _Call(NamedTuple):
     complete: Tensor | None
 
 
-def _sums_of_bucket(calls: Sequence[_Call]) -> Iterator[tuple[Tensor, int | Tensor]]:
+def _process_bucket(calls: Sequence[_SavedActivations]) -> Iterator[tuple[Tensor, int | Tensor]]:
     """Process several layer calls in one concatenated tensor. Yield each call's summed loss and its unit count."""
     shapes = [call.rows.shape[1:] for call in calls]
     with torch.no_grad():
-        (beta,) = side_by_side([call.beta.expand(1, *shape) for call, shape in zip(calls, shapes, strict=True)])
-        results = _losses_and_gradients(side_by_side([call.rows for call in calls]), beta)
+        (beta,) = concat_columns([call.beta.expand(1, *shape) for call, shape in zip(calls, shapes, strict=True)])
+        results = _losses_and_gradients(concat_columns([call.rows for call in calls]), beta)
     by_call = [torch.split(result, [shape.numel() for shape in shapes], dim=-1) for result in results]
     for call, shape, losses, grad_rows, grad_beta in zip(calls, shapes, *by_call, strict=True):
         units: int | Tensor = shape.numel()
@@ -139,14 +139,14 @@ class VarianceConstancy(Regularizer):
     def __init__(self, model: nn.Module, *, example_inputs: Any = None, **options: Any) -> None:
         super().__init__(model, example_inputs=example_inputs, **options)
         self._require_shapes(example_inputs)
-        args, kwargs = arguments_of(example_inputs)
+        args, kwargs = to_args_kwargs(example_inputs)
         if isinstance(first := [*args, *kwargs.values()][0], Tensor):
             self._check_batch(first)
         for name, layer in self.layers.items():
             device, dtype = device_and_dtype(layer, model)
             for point in self._places_of(name):
                 shape = point.shape[-1:] if point.axis == -1 and self.options.share_beta else point.shape[1:]
-                if not hasattr(self, key := _key(name, shape)):
+                if not hasattr(self, key := _beta_name(name, shape)):
                     self.register_parameter(key, nn.Parameter(torch.ones(shape, device=device, dtype=dtype)))
 
     def _check_batch(self, output: Tensor) -> None:
@@ -171,7 +171,7 @@ class VarianceConstancy(Regularizer):
 
     @torch.no_grad()
     def _apply_floor(self) -> None:
-        torch._foreach_clamp_min_(list(self.parameters()), FLOOR)
+        torch._foreach_clamp_min_(list(self.parameters()), MIN_BETA)
 
     def beta(self, layer: str, output: Tensor) -> Tensor:
         """Return beta for the units of a layer's output [N, ...].
@@ -179,9 +179,11 @@ class VarianceConstancy(Regularizer):
         Raises:
             UserError: the output shape differs from the shape traced with `example_inputs`.
         """
-        parameter = getattr(self, _key(layer, output.shape[1:]), None)
+        parameter = getattr(self, _beta_name(layer, output.shape[1:]), None)
         if parameter is None:
-            parameter = getattr(self, _key(layer, output.shape[-1:]), None)  # shared by the positions of a sequence
+            parameter = getattr(
+                self, _beta_name(layer, output.shape[-1:]), None
+            )  # shared by the positions of a sequence
         if not isinstance(parameter, Tensor):
             raise UserError(
                 f"got an output of shape {tuple(output.shape)} from layer {layer!r}, expected the same shape per sample"
@@ -189,26 +191,26 @@ class VarianceConstancy(Regularizer):
             )
         return parameter
 
-    def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> _Call:
+    def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> _SavedActivations:
         """Copy the first 2n samples, so that `losses` can process all layers together."""
         self._check_batch(output)
         beta = self.beta(layer, output)
         rows = output[: 2 * self.options.n].to(beta.dtype, memory_format=torch.contiguous_format, copy=True)
         if self._token_mask is None:
-            return _Call(layer, rows, beta, None)
-        valid_positions = for_elements(self._token_mask[: len(rows)].all(0), rows[0])
-        return _Call(layer, torch.where(valid_positions, rows, 0.0), beta, valid_positions)
+            return _SavedActivations(layer, rows, beta, None)
+        valid_positions = broadcastable_mask(self._token_mask[: len(rows)].all(0), rows[0])
+        return _SavedActivations(layer, torch.where(valid_positions, rows, 0.0), beta, valid_positions)
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
         """Return each layer's loss, averaged over its units and calls."""
         self._apply_floor()
         sums: dict[str, list[tuple[Tensor, int | Tensor]]] = {name: [] for name in seen}
-        for bucket in buckets([call for calls in seen.values() for call in calls], lambda call: (call.rows, None)):
-            for call, result in zip(bucket, _sums_of_bucket(bucket), strict=True):
+        for bucket in make_buckets([call for calls in seen.values() for call in calls], lambda call: (call.rows, None)):
+            for call, result in zip(bucket, _process_bucket(bucket), strict=True):
                 sums[call.layer].append(result)
         return layer_means(sums)
 
 
-def _key(layer: str, shape: tuple[int, ...]) -> str:
+def _beta_name(layer: str, shape: tuple[int, ...]) -> str:
     """Return the parameter name of beta. A layer has a separate beta for each distinct output shape."""
     return f"{attribute_name(layer)} {'x'.join(str(side) for side in shape)}"

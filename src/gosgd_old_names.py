@@ -89,10 +89,10 @@ def install() -> None:
 def train() -> int:
     """Run `python -m launch.train ARGUMENTS` as `gosgd train ARGUMENTS`."""
     from gosgd.launch.cli.main import main
-    from gosgd.launch.errors import deprecations_in_one_line
+    from gosgd.launch.errors import concise_deprecation_warnings
     from gosgd.utils.deprecation import warn_deprecated
 
-    with deprecations_in_one_line():
+    with concise_deprecation_warnings():
         warn_deprecated("`-m launch.train`", "`-m gosgd train`")
     sys.argv.insert(1, "train")
     return main()

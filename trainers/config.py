@@ -27,7 +27,7 @@ from gosgd.trainers.torch_settings.precision import PrecisionName
 from gosgd.trainers.torch_settings.profiling import ProfileOptions
 from gosgd.utils.errors import InvalidKeyError, UserError, describe
 
-_DEFAULT_CAPACITY, _LARGEST_CAPACITY = 64, 1024
+_DEFAULT_CAPACITY, _MAX_CAPACITY = 64, 1024
 
 
 class Train(Config):
@@ -115,7 +115,7 @@ class Train(Config):
         return self
 
     @model_validator(mode="after")
-    def _check_graphs(self) -> Self:
+    def _check_cuda_graphs(self) -> Self:
         if self.compile == "reduce-overhead" and self.grad_accum_steps > 1:
             raise UserError(
                 f"compile=reduce-overhead cannot be used with grad_accum_steps={self.grad_accum_steps}, because its"
@@ -154,7 +154,7 @@ class RunOptions(Config):
     workers: int = Field(default=1, ge=1)
     device: Literal["auto", "cpu", "cuda"] = "auto"
     workers_per_device: Literal["auto"] | Annotated[int, Field(ge=1)] = "auto"
-    max_workers: int = Field(default=_DEFAULT_CAPACITY, ge=1, le=_LARGEST_CAPACITY)
+    max_workers: int = Field(default=_DEFAULT_CAPACITY, ge=1, le=_MAX_CAPACITY)
     restarts: int = Field(default=3, ge=0)
     grace_s: float = Field(default=30.0, gt=0)
     log_every: int = Field(default=50, ge=1)
@@ -174,8 +174,8 @@ class RunOptions(Config):
         return max(self.workers, _DEFAULT_CAPACITY)
 
     def check_workers(self) -> None:
-        if not 1 <= self.workers <= _LARGEST_CAPACITY:
-            raise UserError(f"got {self.workers} workers, expected 1 to {_LARGEST_CAPACITY}")
+        if not 1 <= self.workers <= _MAX_CAPACITY:
+            raise UserError(f"got {self.workers} workers, expected 1 to {_MAX_CAPACITY}")
         if self.workers > self.capacity:
             raise UserError(
                 f"got {self.workers} workers, expected at most run.max_workers = {self.max_workers}; raise"
@@ -219,7 +219,7 @@ class RunConfig(Config):
 
     @field_validator("task", mode="before")
     @classmethod
-    def _name_task(cls, task: Any, info: ValidationInfo) -> Any:
+    def _infer_task_name(cls, task: Any, info: ValidationInfo) -> Any:
         """Let `task.label_smoothing=0.1` work without `task.name`."""
         if not isinstance(task, dict) or "name" in task:
             return task
@@ -269,14 +269,14 @@ def evaluates_local_models(run: RunConfig) -> bool:
     return split_options(run.data).partition is not None if run.run.eval_local is None else run.run.eval_local
 
 
-def method_options_of_run(run: RunConfig) -> Any:
+def get_method_options(run: RunConfig) -> Any:
     """Return the exchange method's `Options` with defaults filled in, for both built-in and custom methods."""
     return METHODS.get(run.exchange.method).Options.of(**options(run.exchange, "method"))
 
 
-def method_kind_of_run(run: RunConfig) -> MethodTraits:
+def get_method_traits(run: RunConfig) -> MethodTraits:
     """Return the exchange method's traits, which determine how its processes are started and connected."""
-    method_options = method_options_of_run(run)
+    method_options = get_method_options(run)
     return METHODS.get(run.exchange.method).variant(method_options).supervision(run.exchange.method, method_options)
 
 

@@ -11,7 +11,7 @@ from gosgd.gossip.runtime.lifecycle.gathering import gather
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Batches, CustomData, Data, split_options
 from gosgd.trainers.data.sampling.partitions import OwnConfig
-from gosgd.trainers.data.shards import ShardContents, contents_of, shard_indices
+from gosgd.trainers.data.shards import ShardContents, count_shard_samples, shard_indices
 from gosgd.trainers.data.target_pooling import pooled_scale, target_moments
 from gosgd.trainers.evaluation.held_out_sets import Fingerprint, HeldOutSets, fingerprint
 from gosgd.trainers.run_data import store_pooled_target_scale
@@ -28,12 +28,12 @@ class JobShards:
         self._directory = directory
         self._data = data
         self._job = job = exchange.job
-        self._kind = exchange.kind
+        self._method_traits = exchange.kind
         self._partition = split_options(run.data).partition
         is_first_process = job.shard is None or job.shard.index == 0
-        self._writes = job.rank == min(job.local_ranks) and is_first_process
+        self._writes_shard_file = job.rank == min(job.local_ranks) and is_first_process
         self._fingerprints: list[Fingerprint | None] = []
-        self._warns = job.rank == 0 and is_first_process
+        self._logs_warnings = job.rank == 0 and is_first_process
 
     def agree_on_epoch(self, batches: Batches) -> None:
         """Set `batches.job_epoch` to the workers' mean epoch length, if they may have loaded different data.
@@ -44,18 +44,18 @@ class JobShards:
             UserError: the workers have different data, but the method splits one global batch among them.
             TimeoutError: a required worker did not load its data in time.
         """
-        if self._run.train.epochs is None or not self._may_differ():
+        if self._run.train.epochs is None or not self._epoch_lengths_may_differ():
             return
         lengths = [length for length in gather(self._job, "epoch", batches.job_epoch) if length is not None]
         if missing := self._job.workers - len(lengths):
             problem = f"{missing} of {self._job.workers} workers have not loaded their data in time"
-            if self._kind.steps_together and not self._kind.rejoins:
+            if self._method_traits.steps_together and not self._method_traits.rejoins:
                 raise TimeoutError(problem)
             self._warn(f"{problem}; the epoch length is averaged over the other workers")
         batches.job_epoch = fmean(lengths)
         if self._partition is None and min(lengths) < max(lengths):
             mismatch = f"epochs of {min(lengths):,} to {max(lengths):,} batches"
-            if self._kind.divides_batches:
+            if self._method_traits.divides_batches:
                 raise UserError(
                     f"got {mismatch} across the workers, expected the same data on every worker, because they split one"
                     " global batch; if each worker loads its own shard, set data.partition.name=own and"
@@ -66,12 +66,14 @@ class JobShards:
                 " loads its own shard, set data.partition.name=own"
             )
 
-    def _may_differ(self) -> bool:
+    def _epoch_lengths_may_differ(self) -> bool:
         if self._partition is not None and not isinstance(self._partition, OwnConfig):
             return False
         if self._job.elastic:  # in elastic jobs, a joining host's launcher checks the epoch length instead
             return False
-        return isinstance(self._run.data, CustomData) or (self._job.hosts is not None and not self._kind.rejoins)
+        return isinstance(self._run.data, CustomData) or (
+            self._job.hosts is not None and not self._method_traits.rejoins
+        )
 
     def pool_target_scale(self) -> None:
         """Standardize regression targets with statistics pooled over all workers' data shards, once per run."""
@@ -93,21 +95,21 @@ class JobShards:
         """
         shards = []
         if isinstance(self._partition, OwnConfig):
-            shards = self._gather_own_shards()
-        elif self._partition is not None and self._writes:
+            shards = self._gather_shard_contents()
+        elif self._partition is not None and self._writes_shard_file:
             indices = shard_indices(self._data, self._partition, self._job.workers, self._run.seed)
-            shards = [contents_of(self._data, shard) for shard in indices]
-        if self._writes:
+            shards = [count_shard_samples(self._data, shard) for shard in indices]
+        if self._writes_shard_file:
             write_shards(self._directory, shards, self._data.class_names)
 
     def held_out_sets(self) -> HeldOutSets:
         """Return the workers' held-out sets. Call `record` first, which gathers their fingerprints."""
         return HeldOutSets(self._run, self._data, self._job.rank, self._fingerprints, self._directory.add_notice)
 
-    def _gather_own_shards(self) -> list[ShardContents]:
+    def _gather_shard_contents(self) -> list[ShardContents]:
         data = self._data
         local_report: dict[str, Any] = {
-            "contents": dataclasses.asdict(contents_of(data)),
+            "contents": dataclasses.asdict(count_shard_samples(data)),
             "classes": data.classes,
             "test": fingerprint(data),
         }
@@ -122,5 +124,5 @@ class JobShards:
         return [ShardContents(**report["contents"]) if report else ShardContents(None, None) for report in reports]
 
     def _warn(self, text: str) -> None:
-        if self._warns:
+        if self._logs_warnings:
             self._directory.add_notice(f"warning: {text}")

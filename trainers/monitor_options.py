@@ -12,14 +12,14 @@ from gosgd.configs.schema_base import Config
 from gosgd.utils.errors import ConfigError, UserError, suggestion
 
 Mode = Literal["min", "max"]
-_MINIMIZED = ("loss", "mae", "rmse", "perplexity", "bits_per_byte", "bits_per_token")
+_MINIMIZED_METRICS = ("loss", "mae", "rmse", "perplexity", "bits_per_byte", "bits_per_token")
 
 
-def usual_mode(metric: str) -> Mode | None:
+def default_metric_mode(metric: str) -> Mode | None:
     """Return whether a built-in metric is minimized or maximized, or None for a custom metric."""
     if metric.endswith("accuracy"):
         return "max"
-    return "min" if metric in _MINIMIZED else None
+    return "min" if metric in _MINIMIZED_METRICS else None
 
 
 class MonitorOptions(Config):
@@ -38,15 +38,15 @@ class MonitorOptions(Config):
 
     @model_validator(mode="after")
     def _check_mode(self) -> Self:
-        if self.mode is None and usual_mode(self.metric) is None:
-            hint = suggestion(self.metric, ["accuracy", *_MINIMIZED])
+        if self.mode is None and default_metric_mode(self.metric) is None:
+            hint = suggestion(self.metric, ["accuracy", *_MINIMIZED_METRICS])
             raise UserError(f"got the custom metric {self.metric!r} without a mode, expected mode: min or max{hint}")
         return self
 
     @property
     def direction(self) -> Mode:
         """The effective mode, "min" or "max", inferred from the metric if `mode` is not set."""
-        mode = self.mode or usual_mode(self.metric)
+        mode = self.mode or default_metric_mode(self.metric)
         assert mode is not None
         return mode
 

@@ -17,28 +17,28 @@ from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.sharded_replicas import GROUP_TIMEOUT, group_of_replica
+from gosgd.gossip.weights.sharded_replicas import GROUP_TIMEOUT, create_replica_group
 from gosgd.regularizers import Regularizer
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
-from gosgd.trainers.config import RunConfig, method_kind_of_run, options
+from gosgd.trainers.config import RunConfig, get_method_traits, options
 from gosgd.trainers.data.base import Batches
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.device_and_threads import choose_device
 from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model, worker_batches
-from gosgd.trainers.run_data import data_of_worker, load_pooled_target_scale
+from gosgd.trainers.run_data import load_pooled_target_scale, load_worker_data
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.tasks import Task
 from gosgd.trainers.torch_settings.profiling import Profile
 
-_LOAD, _STEP, _FIGURES, _GATHER, _END = range(5)
+_LOAD_STATE, _STEP, _REDUCE_METRICS, _GATHER_STATES, _END = range(5)
 """Commands that the leader process broadcasts to its DDP followers."""
 
 
 def replicate(run: RunConfig, modules: Sequence[nn.Module], job: Job, device: torch.device) -> Replication:
     """Create the worker's DDP process group, and build the exchange for `modules` in the leader process."""
-    method_kind_of_run(run).join_group_of_shards(job, device)
-    group = group_of_replica(run.train.replicate, GROUP_TIMEOUT)
+    get_method_traits(run).join_group_of_shards(job, device)
+    group = create_replica_group(run.train.replicate, GROUP_TIMEOUT)
     method = METHODS.get(run.exchange.method)
     return Replication(method, modules, group, job=job, seed=run.seed, **options(run.exchange, "method"))
 
@@ -64,21 +64,21 @@ class ReplicatedTrainer(LocalTrainer):
         wrapped = replication.wrap(model, run.train.find_unused_parameters)
         super().__init__(run, wrapped, model, batches, device, regularizers, profile, task, replication.shard)
         self._replication = replication
-        self._restored_processes: list[dict[str, Any]] = []
+        self._restored_follower_states: list[dict[str, Any]] = []
         replication.overlap(self.optimizer)
 
     def gather_process_states(self) -> list[dict[str, Any]]:
-        self._replication.share((_GATHER, None))
+        self._replication.share((_GATHER_STATES, None))
         return super().gather_process_states()
 
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
         """Restore this process's state, and keep the followers' states for `begin` to broadcast."""
         super().load_state_dict(state, optimizer, own)
-        self._restored_processes = state.get("processes", []) if own else []
+        self._restored_follower_states = state.get("processes", []) if own else []
 
     def begin(self) -> None:
         """Broadcast the leader's state to the followers, once any checkpoint is loaded and the exchange has started."""
-        trainer_state = self.state_dict() | {"processes": self._restored_processes}
+        trainer_state = self.state_dict() | {"processes": self._restored_follower_states}
         # Send large optimizer tensors separately from the pickle. Copy the state dicts, which the optimizer still uses.
         states = {index: dict(state) for index, state in trainer_state["optimizer"].get("state", {}).items()}
         large_tensor_keys = [
@@ -89,7 +89,7 @@ class ReplicatedTrainer(LocalTrainer):
             trainer_state["optimizer"] = trainer_state["optimizer"] | {"state": states}
         packed = io.BytesIO()
         torch.save((trainer_state, local_state(self.bare, self._replication.flat), large_tensor_keys), packed)
-        self._replication.share((_LOAD, packed.getvalue()))
+        self._replication.share((_LOAD_STATE, packed.getvalue()))
         self._replication.share_tensors(tensors)
 
     def _load(self, packed: bytes) -> None:
@@ -99,21 +99,21 @@ class ReplicatedTrainer(LocalTrainer):
         for (index, name), tensor in zip(large_tensor_keys, self._replication.share_tensors(), strict=True):
             trainer_state["optimizer"]["state"][index][name] = tensor
         self._restore_regularizers(trainer_state["regularizers"])
-        with regularizer_setup.keeping_exchanged_tensors(self.run, self.bare, self.regularizers):
+        with regularizer_setup.preserve_exchanged_tensors(self.run, self.bare, self.regularizers):
             self.load_state_dict(trainer_state)
         load_local_state(self.bare, model_state)
 
     def step(self, step: int) -> None:
         self._replication.share((_STEP, step))
-        self._step_together(step)
+        self._ddp_step(step)
 
-    def _step_together(self, step: int) -> None:
+    def _ddp_step(self, step: int) -> None:
         super().step(step)
         self._replication.average_buffers()
 
     def figures(self) -> dict[str, Any]:
         """Return the training metrics, reduced over the worker's DDP processes."""
-        self._replication.share((_FIGURES, None))
+        self._replication.share((_REDUCE_METRICS, None))
         return super().figures()
 
     def end(self) -> None:
@@ -125,22 +125,22 @@ class ReplicatedTrainer(LocalTrainer):
         while True:
             message: tuple[int, Any] = self._replication.share()
             command, argument = message
-            if command == _LOAD:
+            if command == _LOAD_STATE:
                 self._load(argument)
             elif command == _STEP:
-                self._step_together(argument)
-            elif command == _FIGURES:
+                self._ddp_step(argument)
+            elif command == _REDUCE_METRICS:
                 super().figures()
-            elif command == _GATHER:
+            elif command == _GATHER_STATES:
                 super().gather_process_states()
             else:
                 return
 
 
-def follow_first_process(run: RunConfig, directory: RunDirectory, job: Job) -> None:
+def run_ddp_follower(run: RunConfig, directory: RunDirectory, job: Job) -> None:
     """Entry point of a follower, which is any DDP process of a worker except the first."""
     device = choose_device(run, job)
-    data = data_of_worker(run, directory, job, device)
+    data = load_worker_data(run, directory, job, device)
     model = initial_model(run, data, device)
     regularizers = regularizer_setup.build(run, model, data)
     replication = replicate(run, regularizer_setup.exchanged_modules(run, model, regularizers), job, device)

@@ -7,16 +7,16 @@ import torch
 from gosgd.configs.component_registry import Custom
 from gosgd.gossip.runtime.job import Job
 from gosgd.trainers import data as datasets
-from gosgd.trainers.checkpoints.warm_start import kept_encoding
+from gosgd.trainers.checkpoints.warm_start import load_source_encoding
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import CustomData, Data, split_options
-from gosgd.trainers.data.files.numbers import number
+from gosgd.trainers.data.files.numbers import parse_number
 from gosgd.trainers.data.images.image_folder import ImageFolderConfig
 from gosgd.trainers.data.preprocessing import Encoding, TargetScale
 from gosgd.trainers.data.sampling.loader_process import default_loader_workers
 from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.data.shared_dataset import map_shared_dataset
-from gosgd.trainers.data.summary_line import listed
+from gosgd.trainers.data.summary_line import name_list
 from gosgd.trainers.data.tables.classes import FractionalTargetError
 from gosgd.trainers.data.tables.options import TableConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -26,12 +26,12 @@ from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError, clip, one_line
 from gosgd.utils.usable_processors import usable_processors
 
-_FILE = "encoding.json"
-_MANY_CLASSES = 20
+_ENCODING_FILE = "encoding.json"
+_SUSPICIOUS_CLASS_COUNT = 20
 """A numeric target with at least this many distinct values, other than 0, 1, 2, ..., is probably continuous."""
 
 
-def data_of_run(
+def load_run_data(
     run: RunConfig,
     encoding: Encoding | None = None,
     *,
@@ -50,7 +50,7 @@ def data_of_run(
     """
     config = run.data
     if encoding is None and run.train.keep_encoding:
-        encoding = kept_encoding(run)
+        encoding = load_source_encoding(run)
     task = _import_task(run)
     target_type = config.target_type if isinstance(config, TableConfig) else None
     is_regression = (
@@ -90,13 +90,13 @@ def _import_task(run: RunConfig) -> object:
     return None if run.task is None else TASKS.get(run.task.name)
 
 
-def data_of_worker(run: RunConfig, directory: RunDirectory, job: Job, device: torch.device) -> Data:
+def load_worker_data(run: RunConfig, directory: RunDirectory, job: Job, device: torch.device) -> Data:
     """Memory-map the dataset that the launcher shares, or else load the data with the run's stored encoding."""
     if job.supervised and (shared := map_shared_dataset()) is not None:
         _import_task(run)
         return shared.to(device)
     processes = len(job.local_ranks) * run.train.processes
-    return data_of_run(run, stored_encoding(directory), device=device, processes=processes)
+    return load_run_data(run, stored_encoding(directory), device=device, processes=processes)
 
 
 def store_pooled_target_scale(data: Data, directory: RunDirectory, scale: TargetScale) -> None:
@@ -118,24 +118,24 @@ def _set_target_scale(data: Data, scale: TargetScale | None) -> None:
 def _warn_of_renumbered_targets(run: RunConfig, data: Data) -> None:
     """Warn if numeric targets were mapped to class indices although the user did not declare them as classes."""
     table = data.preprocessing.table
-    values = [number(name, None if table is None else table.decimal) for name in data.class_names]
+    values = [parse_number(name, None if table is None else table.decimal) for name in data.class_names]
     if None in values or values == list(range(len(values))):
         return
-    change = f"the class indices 0 to {data.classes - 1} in place of the targets {listed(data.class_names)}"
+    change = f"the class indices 0 to {data.classes - 1} in place of the targets {name_list(data.class_names)}"
     if isinstance(run.task, Custom):
         fix = "set has_classes = True in the task if they are classes"
         if table is not None:
             fix = "set data.target_type=numbers for their values, or data.target_type=classes to confirm"
         data.renumbering = f"task {run.task.path!r} gets {change}; {fix}"
         data.warnings = [*data.warnings, data.renumbering]
-    elif table is not None and data.classes >= _MANY_CLASSES:
+    elif table is not None and data.classes >= _SUSPICIOUS_CLASS_COUNT:
         fix = "set task.name=regression if they are continuous values, or task.name=classification to confirm"
         data.warnings = [*data.warnings, f"the model learns {change}; {fix}"]
 
 
 def store_encoding(directory: RunDirectory, encoding: str) -> None:
     """Write the result of `Encoding.to_json` before the workers start."""
-    write_atomically(directory.path / _FILE, lambda temp_path: temp_path.write_text(encoding + "\n"))
+    write_atomically(directory.path / _ENCODING_FILE, lambda temp_path: temp_path.write_text(encoding + "\n"))
 
 
 def stored_encoding(directory: RunDirectory) -> Encoding | None:
@@ -144,7 +144,7 @@ def stored_encoding(directory: RunDirectory) -> Encoding | None:
     Raises:
         UserError: the file is damaged.
     """
-    file = directory.path / _FILE
+    file = directory.path / _ENCODING_FILE
     try:
         return Encoding.from_json(file.read_text()) if file.is_file() else None
     except ValueError as error:

@@ -17,7 +17,7 @@ from gosgd.gossip.simulation.cluster import SimulatedCluster
 from gosgd.gossip.simulation.simulated_clock import SimulatedClock
 from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.gossip.simulation.synchronous_clock import SynchronousClock
-from gosgd.trainers.config import RunConfig, method_kind_of_run, method_options_of_run
+from gosgd.trainers.config import RunConfig, get_method_options, get_method_traits
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import Deviation, RunSummary
 from gosgd.utils.atomic_files import to_json, write_atomically
@@ -44,7 +44,7 @@ def check_simulation(run: RunConfig) -> None:
             f"the custom exchange.method {run.exchange.method} cannot run in simulated time; use a built-in method,"
             " write yours as an exchange.rule for exchange.method=matrix, or set simulate=null"
         )
-    method_options_of_run(run).check_simulated_time()
+    get_method_options(run).check_simulated_time()
 
 
 def _has_custom_code(method: type[Exchange]) -> bool:
@@ -66,11 +66,11 @@ def check_one_host(run: RunConfig, cause: str) -> None:
         )
 
 
-def clock_of(run: RunConfig, job: Job, device: torch.device, batch_size: int) -> Clock:
+def create_clock(run: RunConfig, job: Job, device: torch.device, batch_size: int) -> Clock:
     if run.simulate is None:
         return WALL_CLOCK
     micro_batches, processes = run.train.grad_accum_steps, run.train.replicate
-    if method_kind_of_run(run).steps_together:
+    if get_method_traits(run).steps_together:
         return SynchronousClock(run.simulate, job, run.seed, device, batch_size, micro_batches, processes)
     return AsynchronousClock(run.simulate, job, run.seed, micro_batches, processes)
 
@@ -105,11 +105,11 @@ class SimulationRecords:
             max(view.status(worker_id).earlier_steps for worker_id in view.all_members()) // self._exchange.job.workers
         )
 
-    def of_worker(self) -> dict[str, float]:
+    def worker_time_metrics(self) -> dict[str, float]:
         """Return this worker's simulated time as a metrics entry."""
         return {} if self._clock is None else {"simulated_seconds": self._clock.now()}
 
-    def of_consensus(self) -> dict[str, float]:
+    def consensus_time_metrics(self) -> dict[str, float]:
         """Return the latest simulated time across workers, as a metrics entry for the consensus model."""
         return {} if self._clock is None else {"simulated_seconds": max(self._clock.times())}
 

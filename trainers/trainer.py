@@ -25,7 +25,7 @@ from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
 from gosgd.trainers.checkpoints.tensor_file import Writers
-from gosgd.trainers.config import RunConfig, method_kind_of_run, options
+from gosgd.trainers.config import RunConfig, get_method_traits, options
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.evaluation.consensus_evaluation import ConsensusEvaluation
 from gosgd.trainers.job_shards import JobShards
@@ -34,17 +34,17 @@ from gosgd.trainers.local_step.balanced_step import BalancedTrainer
 from gosgd.trainers.local_step.device_and_threads import choose_device, describe_devices
 from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model, worker_batches
 from gosgd.trainers.replicated_trainer import ReplicatedTrainer, replicate
-from gosgd.trainers.run_data import data_of_worker
+from gosgd.trainers.run_data import load_worker_data
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.simulation import SimulationRecords, clock_of
+from gosgd.trainers.simulation import SimulationRecords, create_clock
 from gosgd.trainers.torch_settings.profiling import Profile
 from gosgd.trainers.worker_checkpoints import WorkerCheckpoints
 from gosgd.utils.stop_signals import handle_stop_signals
 
 _log = logging.getLogger("gosgd")
-_PATIENCE_S = 1.0
-_PATIENCE_STEPS = 4
+_LEAVE_TIMEOUT_S = 1.0
+_LEAVE_TIMEOUT_STEPS = 4
 """Timeout for an interrupted worker to hand its push-sum mass to peers, in seconds and steps. The longer applies."""
 
 
@@ -54,7 +54,7 @@ def _build_model(run: RunConfig, data: Data, job: Job, device: torch.device) -> 
         return initial_model(run, data, device), job
     from gosgd.trainers.local_step.model_sharding import sharded_model  # lazy, because importing FSDP2 takes a second
 
-    return sharded_model(run, data, job, device, method_kind_of_run(run))
+    return sharded_model(run, data, job, device, get_method_traits(run))
 
 
 def _build_exchange(
@@ -69,7 +69,7 @@ def _build_exchange(
     return replication.exchange, replication
 
 
-def _incarnation(job_number: int, generation: int) -> int:
+def _unique_restart_id(job_number: int, generation: int) -> int:
     """Return a sampler seed component that is unique to each restart of a rank, across all jobs of a run."""
     if generation == 0:
         return 0
@@ -99,16 +99,16 @@ class Worker:
         self._first_step = 0
         self._logged_step = 0
         self._logged_bytes = 0
-        self._job_step = 0
-        self._last_job_step = 0
+        self._global_step = 0
+        self._previous_global_step = 0
         self._position = 0
         self._start_time = 0.0
         self._last_log_time = 0.0
         self._longest_exchange_s = 0.0
 
         device = choose_device(run, job)
-        self.data = data_of_worker(run, directory, job, device)
-        job = dataclasses.replace(job, clock=clock_of(run, job, device, self.data.batch_size))
+        self.data = load_worker_data(run, directory, job, device)
+        job = dataclasses.replace(job, clock=create_clock(run, job, device, self.data.batch_size))
         model, job = _build_model(run, self.data, job, device)
         regularizers = regularizer_setup.build(run, model, self.data)
         modules = regularizer_setup.exchanged_modules(run, model, regularizers)
@@ -120,7 +120,7 @@ class Worker:
         load_initial_personal_layers(run, model, self.exchange.flat, rank)
         # Use shard 0's restart count. The shards' counts can differ if the worker was killed during start-up.
         (generation,) = shard.agree(self.exchange.me.generation)
-        sampler_id = WorkerId(rank, _incarnation(directory.job_number(), generation))
+        sampler_id = WorkerId(rank, _unique_restart_id(directory.job_number(), generation))
         data_shards = JobShards(run, directory, self.exchange, self.data)
         data_shards.record()
         data_shards.pool_target_scale()
@@ -212,7 +212,7 @@ class Worker:
         if not complete:
             self.job.clock.close()  # leave simulated time, so workers checkpoint in parallel within the grace period
         self._evaluation.end_training()
-        self._save_last_steps(failed)
+        self._save_final_state(failed)
         if not failed:
             self.local.end()
         if self._worker_hooks.can_leave(complete):
@@ -250,22 +250,22 @@ class Worker:
             self.directory.add_to_environment(**devices, samples_per_step=samples, steps=self.local.steps)
         self._evaluation.evaluate_initial_weights()
         self._stop_if_evaluation_aborted()
-        self._job_step = self._read_job_step()
+        self._global_step = self._read_global_step()
         # Rejoining a running job does not count as resuming: the other workers have handled earlier evaluations.
         is_resumed = self._first_step > 0 and (self._resume or not self._worker_hooks.rejoins)
         if is_resumed:
-            self._evaluation.resume(self._job_step)
+            self._evaluation.resume(self._global_step)
         # Check this before starting the monitor, because a faster worker may log the missing evaluation in between.
-        lacks_evaluation = is_resumed and self._evaluation.is_missing(self._job_step)
+        lacks_evaluation = is_resumed and self._evaluation.is_missing(self._global_step)
         if self._monitor is not None:
-            self._monitor.start(self._job_step)
-        self.local.batches.join(self._job_step * self.run.train.grad_accum_steps)
+            self._monitor.start(self._global_step)
+        self.local.batches.join(self._global_step * self.run.train.grad_accum_steps)
         self.local.begin()
         self._start_time = time.monotonic()
         self._last_log_time = self._start_time
         if lacks_evaluation:
-            self._evaluation.check_patience_alone(self._job_step)
-            self._evaluate_and_log(is_evaluated=True)
+            self._evaluation.check_early_stopping_locally(self._global_step)
+            self._evaluate_and_log(should_evaluate=True)
 
     def _stop_if_evaluation_aborted(self) -> None:
         """Stop at this step even if the signal has not arrived here yet, so that a resume can redo the evaluation."""
@@ -289,9 +289,9 @@ class Worker:
         return True
 
     def _evaluate_final_local_model(self) -> dict[str, Any]:
-        return self._evaluation.of_local_model(min(self._position, self.local.steps), is_final=True)
+        return self._evaluation.evaluate_local_model(min(self._position, self.local.steps), is_final=True)
 
-    def _save_last_steps(self, failed: bool) -> None:
+    def _save_final_state(self, failed: bool) -> None:
         """Write the metrics and the checkpoint of the last step. The weights after a failed step are not saved."""
         steps = self.exchange.steps
         files = self._checkpoints.files
@@ -302,10 +302,10 @@ class Worker:
         files.finish()
         (unsaved,) = self._shard.agree(steps not in (self._first_step, files.saved))
         if unsaved and not failed and self._has_good_weights():
-            self._checkpoints.save(self._last_job_step, wait=True)
+            self._checkpoints.save(self._previous_global_step, wait=True)
             self.unsaved = files.saved != steps
 
-    def _read_job_step(self) -> int:
+    def _read_global_step(self) -> int:
         """Return the global step, which schedules evaluations and checkpoints.
 
         Also update the step that drives the learning rate and ends training: the local step if `train.stop` is `each`,
@@ -327,36 +327,36 @@ class Worker:
         with self.local.profile.range("exchange"):
             exchange.step()
         self._longest_exchange_s = max(self._longest_exchange_s, time.perf_counter() - exchange_start)
-        self._last_job_step = self._job_step
-        self._job_step = self._read_job_step()
+        self._previous_global_step = self._global_step
+        self._global_step = self._read_global_step()
 
         def due(every: int) -> bool:
-            return every > 0 and self._job_step // every > self._last_job_step // every
+            return every > 0 and self._global_step // every > self._previous_global_step // every
 
-        should_evaluate = due(run.eval_every) and self._job_step < self.local.steps
+        should_evaluate = due(run.eval_every) and self._global_step < self.local.steps
         if should_evaluate and self._worker_hooks.steps_together:  # ignore evaluation steps skipped by rejoining
-            should_evaluate = self._job_step % run.eval_every == 0
+            should_evaluate = self._global_step % run.eval_every == 0
         self._evaluate_and_log(should_evaluate)
         if due(run.checkpoint_every) and self._has_good_weights():
-            self._worker_hooks.checkpoint_is_due(self._job_step)
-            self._checkpoints.save(self._last_job_step)
+            self._worker_hooks.checkpoint_is_due(self._global_step)
+            self._checkpoints.save(self._previous_global_step)
 
-    def _evaluate_and_log(self, is_evaluated: bool) -> None:
+    def _evaluate_and_log(self, should_evaluate: bool) -> None:
         run = self.run.run
-        eval_step = self._job_step - self._job_step % (run.eval_every or 1)
+        eval_step = self._global_step - self._global_step % (run.eval_every or 1)
         local_metrics = {}
         if self._position >= self.local.steps:
             local_metrics = self._evaluate_final_local_model()
-        elif is_evaluated:
-            local_metrics = self._evaluation.of_local_model(eval_step, is_final=False)
+        elif should_evaluate:
+            local_metrics = self._evaluation.evaluate_local_model(eval_step, is_final=False)
         if local_metrics or self.exchange.steps % run.log_every == 0:
             self._write_metrics(self.exchange.steps, **local_metrics)
-        if is_evaluated:  # excludes the final model, which `_leave` evaluates
+        if should_evaluate:  # excludes the final model, which `_leave` evaluates
             self._evaluation.begin(eval_step)
             self._stop_if_evaluation_aborted()
         self._evaluation.poll()
         if self._monitor is not None:
-            self._monitor.update(all_workers=is_evaluated)
+            self._monitor.update(all_workers=should_evaluate)
 
     def _write_metrics(self, step: int, **local_metrics: float) -> None:
         now = time.monotonic()
@@ -369,7 +369,7 @@ class Worker:
         samples = metrics.pop("samples")
         metrics["seconds"] = now - self._last_log_time
         metrics["samples_per_second"] = samples / max(metrics["seconds"], 1e-9)
-        metrics["job_step"] = self._job_step
+        metrics["job_step"] = self._global_step
         metrics["learning_rate"] = self.local.optimizer.param_groups[0]["lr"]
         metrics["exchange"] = stats = self.exchange.stats() | {"longest_ms": 1e3 * self._longest_exchange_s}
         if (sent := stats.get("sent_bytes")) is not None:
@@ -392,7 +392,7 @@ class Worker:
             )
         if self._checkpoints.files.failures:
             metrics["checkpoints_failed"] = self._checkpoints.files.failures
-        self._metrics.write(step, metrics | local_metrics | self._simulation.of_worker())
+        self._metrics.write(step, metrics | local_metrics | self._simulation.worker_time_metrics())
         self._last_log_time = now
 
     def _leave(self, job_start_time: float) -> None:
@@ -402,7 +402,7 @@ class Worker:
         (interrupted,) = self._shard.agree(self._interrupted)
         if interrupted:
             step_s = (time.monotonic() - self._start_time) / max(1, exchange.steps - self._first_step)
-            timeout_s = min(self.run.run.grace_s / 2, max(_PATIENCE_S, _PATIENCE_STEPS * step_s))
+            timeout_s = min(self.run.run.grace_s / 2, max(_LEAVE_TIMEOUT_S, _LEAVE_TIMEOUT_STEPS * step_s))
         personal_layers = self._checkpoints.personal
         if personal_layers is not None:
             personal_layers.save_final()
@@ -413,7 +413,7 @@ class Worker:
         )
         if is_last_worker:
             if personal_layers is not None:
-                personal_layers.take_those_of_worker_0()
+                personal_layers.load_from_worker_0()
             try:
                 self._evaluation.finish(job_start_time, bool(interrupted))
             except OSError as error:  # a full disk, or held-out data that cannot be read

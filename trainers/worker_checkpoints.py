@@ -13,27 +13,27 @@ from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints.file_format import CheckpointMetadata
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
 from gosgd.trainers.checkpoints.personal_layers import PersonalLayers
-from gosgd.trainers.checkpoints.selection import Checkpoints, find_common_step, job_step_of
+from gosgd.trainers.checkpoints.selection import Checkpoints, estimate_global_step, find_common_step
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.train_step import LocalTrainer
-from gosgd.trainers.run_files.run_directory import RunDirectory, packages
+from gosgd.trainers.run_files.run_directory import RunDirectory, package_versions
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 
 Checkpoint = tuple[CheckpointMetadata, dict[str, Any]]
 
-_SAME_TIME_STEPS = 10
+_MAX_WEIGHT_LAG_STEPS = 10
 """A worker resumes from its own weights if they lag the newest checkpoint by at most this many global steps."""
-_CENTER = ("center", "version")
+_SERVER_STATE_KEYS = ("center", "version")
 """Exchange state keys for the parameter server's central weights, which are not specific to any worker."""
 
 
-def _center_of(state: dict[str, Any]) -> dict[str, Any]:
+def _server_state(state: dict[str, Any]) -> dict[str, Any]:
     """Extract the central weights and their version from a checkpoint, or {} if there is no parameter server."""
     stored = state["exchange"]
-    return {name: stored[name] for name in _CENTER} if "version" in stored else {}
+    return {name: stored[name] for name in _SERVER_STATE_KEYS} if "version" in stored else {}
 
 
 class WorkerCheckpoints:
@@ -55,7 +55,7 @@ class WorkerCheckpoints:
         self._run = run
         self._directory = directory
         self._exchange = exchange
-        self._local = local
+        self._trainer = local
         self.files = Checkpoints(
             directory.checkpoints,
             exchange.me.rank,
@@ -66,32 +66,32 @@ class WorkerCheckpoints:
         )
         self.simulated_times: list[float] = []
         self.personal = PersonalLayers(local.bare, exchange, directory) if exchange.flat.local_ids() else None
-        self._number = max(0, directory.job_number())
+        self._job_number = max(0, directory.job_number())
 
-    def save(self, began_at: int, wait: bool = False) -> None:
+    def save(self, start_global_step: int, wait: bool = False) -> None:
         """Copy the state and write it in the background; with `wait`, return when it is written.
 
         Args:
-            began_at: global step at which this worker began its last local step. The weights may lack other workers'
-                later updates.
+            start_global_step: global step at which this worker began its last local step. The weights may lack other
+                workers' later updates.
         """
         exchange = self._exchange
         global_step = exchange.job_step
-        trainer = self._local
+        trainer = self._trainer
         full_vector = exchange.flat.whole(exchange.flat.vector)
         metadata = CheckpointMetadata(
             step=exchange.steps,
             worker=exchange.me.rank,
             workers=exchange.job.workers,
             incarnation=exchange.me.generation,
-            job=self._number,
+            job=self._job_number,
             method=self._run.exchange.method,
-            optimizer=self._optimizer,
+            optimizer=self._optimizer_name,
             fingerprint=exchange.flat.fingerprint,
             dimension=full_vector.shape.numel(),
-            packages=packages(),
+            packages=package_versions(),
             job_step=global_step,
-            weights_step=min(global_step, began_at + 1),
+            weights_step=min(global_step, start_global_step + 1),
         )
         state: dict[str, Any] = {
             "vector": full_vector,
@@ -122,7 +122,7 @@ class WorkerCheckpoints:
         checkpoint = worker_hooks.find_checkpoint(self, resume)
         if checkpoint is None:
             if resume:
-                self._check_that_there_is_none()
+                self._check_no_checkpoints_exist()
             if self.personal is not None and worker_hooks.rejoins and exchange.me.generation > 0:
                 self.personal.restore(self.files.newest_own())  # shared weights come from a peer or the server
             return 0
@@ -134,8 +134,10 @@ class WorkerCheckpoints:
                 " run.dir"
             )
         if "model" not in state:  # old checkpoint format, which lacks the global step
-            worker_hooks.add_job_step(state["exchange"], lambda: job_step_of(self._directory.checkpoints, metadata.job))
-        scale = self._scale_of_steps(state["local"])
+            worker_hooks.add_job_step(
+                state["exchange"], lambda: estimate_global_step(self._directory.checkpoints, metadata.job)
+            )
+        scale = self._step_rescale_factor(state["local"])
         if "job_step" in state["exchange"]:
             state["exchange"]["job_step"] = round(scale * state["exchange"]["job_step"])
         steps = round(scale * metadata.step)
@@ -150,7 +152,7 @@ class WorkerCheckpoints:
             steps if saved_by_this_worker else None, state["exchange"].get("job_step", steps)
         )
 
-    def _check_that_there_is_none(self) -> None:
+    def _check_no_checkpoints_exist(self) -> None:
         """Raise an error if checkpoints exist but none could be read, rather than silently restarting from step 0."""
         rank = self._exchange.me.rank
         rank_pattern = rank if self._exchange.coordination.own_checkpoints_only else "*"
@@ -161,16 +163,16 @@ class WorkerCheckpoints:
             )
         _log.info("worker %d: no checkpoint found, starts at step 0", rank)
 
-    def _scale_of_steps(self, stored: dict[str, Any]) -> float:
+    def _step_rescale_factor(self, stored: dict[str, Any]) -> float:
         """Return the factor for saved step counts that preserves epoch progress when the epoch length has changed."""
         saved_epoch_steps = stored.get("epoch_steps")
-        epoch_steps = self._local.epoch_steps
+        epoch_steps = self._trainer.epoch_steps
         return epoch_steps / saved_epoch_steps if saved_epoch_steps and epoch_steps else 1.0
 
     def _load(self, checkpoint: Checkpoint) -> None:
         metadata, state = checkpoint
         exchange = self._exchange
-        trainer = self._local
+        trainer = self._trainer
         exchange.flat.load_part(state["vector"])
         # Copy the memory-mapped tensors, except for the large optimizer state, which is copied to the device later.
         trainer_state = {
@@ -178,7 +180,7 @@ class WorkerCheckpoints:
         }
         if not exchange.coordination.takes_state_of(metadata.worker):
             trainer.batches.load_state_dict(trainer_state["batches"])  # new workers start at the job's data position
-            if self.has_same_method(checkpoint) and (center := _center_of(state)):
+            if self.has_same_method(checkpoint) and (center := _server_state(state)):
                 exchange.load_state_dict(self._map_vectors(exchange.flat.part, center, metadata.dimension))
             return
         if "model" in state:
@@ -187,7 +189,7 @@ class WorkerCheckpoints:
             trainer.bare.load_state_dict(trainer_state["counters"], strict=False)
         saved_by_this_worker = metadata.worker == exchange.me.rank
         trainer.load_state_dict(
-            trainer_state, optimizer=metadata.optimizer == self._optimizer, own=saved_by_this_worker
+            trainer_state, optimizer=metadata.optimizer == self._optimizer_name, own=saved_by_this_worker
         )
         if self.has_same_method(checkpoint):
             exchange.load_state_dict(self._map_vectors(exchange.flat.part, state["exchange"], metadata.dimension))
@@ -204,16 +206,20 @@ class WorkerCheckpoints:
         if checkpoint is None:
             return None
         metadata, state = checkpoint
-        newer = self.files.with_newer_weights(metadata, _SAME_TIME_STEPS if self._exchange.resumes_own_weights else 0)
+        newer = self.files.with_newer_weights(
+            metadata, _MAX_WEIGHT_LAG_STEPS if self._exchange.resumes_own_weights else 0
+        )
         if newer is None:
             return checkpoint
         source, newer_state = newer
         _log.info("worker %d: loading the newer weights of worker %d", self._exchange.me.rank, source.worker)
         method_state = state["exchange"]
         if "job_step" in method_state:
-            if _center_of(state) or _center_of(newer_state):  # drop unpushed updates, which refer to the old weights
+            if _server_state(state) or _server_state(
+                newer_state
+            ):  # drop unpushed updates, which refer to the old weights
                 method_state = max(
-                    _center_of(state), _center_of(newer_state), key=lambda center: center.get("version", -1)
+                    _server_state(state), _server_state(newer_state), key=lambda center: center.get("version", -1)
                 )
             method_state = method_state | {"job_step": max(metadata.job_step, source.job_step)}
         return metadata, state | {
@@ -248,5 +254,5 @@ class WorkerCheckpoints:
         }
 
     @property
-    def _optimizer(self) -> str:
+    def _optimizer_name(self) -> str:
         return getattr(self._run.optimizer, "name", type(self._run.optimizer).__name__)

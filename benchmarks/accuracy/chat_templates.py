@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 
 from benchmarks.accuracy.chat_forms import FORMS, WORDS, WRITTEN, Form, Row
 from benchmarks.common import command_line, report
-from gosgd.trainers.data.summary_line import counted
+from gosgd.trainers.data.summary_line import pluralize
 from gosgd.trainers.data.text.corpus.chats.chat_tokens import conversation_arrays
 from gosgd.trainers.data.text.corpus.document_types import ReadOptions, ReadStats
-from gosgd.trainers.data.text.corpus.documents import documents_in
+from gosgd.trainers.data.text.corpus.documents import rows_to_documents
 from gosgd.trainers.hub import hub_loading as hub
 from gosgd.trainers.hub.tokenizer import Tokenizer, byte_tokenizer
 from gosgd.utils.errors import UserError
@@ -54,7 +54,9 @@ def tokenizer_for(template: str) -> Tokenizer:
 def of_gosgd(row: Row, tokenizer: Tokenizer) -> tuple[Sample | None, list[str]]:
     """Return gosgd's sample and warnings. The sample is None if it is refused."""
     account = ReadStats()
-    documents: Any = documents_in([("row", dict(row))], "row", ReadOptions(None, None, None, as_bytes=False), account)
+    documents: Any = rows_to_documents(
+        [("row", dict(row))], "row", ReadOptions(None, None, None, as_bytes=False), account
+    )
     try:
         (arrays,) = conversation_arrays(documents, tokenizer, False, account)
     except UserError as error:
@@ -184,7 +186,7 @@ def main(arguments: list[str] | None = None) -> None:
     cases = [(reason, f"{name}, {form}") for name, forms in outcomes.items() for form, reason in forms.items()]
     counts = Counter(reason for reason, _ in cases)
     examples = dict(reversed(cases))
-    print(f"{counted(len(outcomes), 'template')}, {len(FORMS)} forms, {counts[SILENT]} cases wrong without a message")
+    print(f"{pluralize(len(outcomes), 'template')}, {len(FORMS)} forms, {counts[SILENT]} cases wrong without a message")
     rows = [[reason, str(count), examples[reason]] for reason, count in counts.most_common()]
     print(report.table(["outcome", "cases", "first case"], rows))
     versions = {name: hub.require(name, "the comparison").__version__ for name in ("trl", "transformers")}

@@ -127,7 +127,7 @@ def show_levels(found: list[dict[str, Any]]) -> None:
 
 
 def equal_messages() -> list[tuple[str, MethodConfig]]:
-    """Every method at `MESSAGES` vectors per worker and step, or the nearest rate with a whole period."""
+    """Every method at `P2P_OPERATIONS` vectors per worker and step, or the nearest rate with a whole period."""
     meeting = 2 * (WORKERS - 1) / WORKERS
     return [
         ("gosgd", GoSGDConfig(rho=MESSAGES)),

@@ -18,7 +18,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks.common import command_line, paired_training, report
-from gosgd.gossip.analysis.simulator import ConsensusSimConfig, Turn
+from gosgd.gossip.analysis.simulator import ActiveWorkers, ConsensusSimConfig
 from gosgd.gossip.methods.gosgd.consensus_simulation import GossipSimulation
 from gosgd.gossip.methods.gosgd.peer_selection import exponential
 from gosgd.trainers import data as datasets
@@ -106,7 +106,7 @@ class Workers(GossipSimulation):
             self.step(step, no_updates)
         return self.consensus()
 
-    def before_update(self, turn: Turn) -> None:
+    def before_update(self, turn: ActiveWorkers) -> None:
         """Merge the received messages, and make a local step of every worker."""
         super().before_update(turn)
         points = self._weights.detach()

@@ -20,7 +20,7 @@ from gosgd.trainers.data import DATA
 from gosgd.trainers.data.images.cifar import Cifar10Config
 from gosgd.trainers.data.normalization import moments
 from gosgd.trainers.data.sampling.samples import TensorSource
-from gosgd.trainers.data.sampling.stratified_split import first_samples
+from gosgd.trainers.data.sampling.stratified_split import balanced_subset
 from gosgd.trainers.models import parameter_count
 from gosgd.trainers.models.cnn import CnnConfig
 
@@ -39,7 +39,7 @@ CLAIM = "the thesis' table 3.1: MaxMin ahead at every parameter count, by 2.6 to
 def images(root: str, samples: int, validation: int, device: torch.device) -> dict[str, tuple[Tensor, Tensor]]:
     """Training, validation and test images, normalised with the training images."""
     sets = DATA.get("cifar10")(Cifar10Config(root=root))
-    pool = first_samples(sets.train, samples + validation)
+    pool = balanced_subset(sets.train, samples + validation)
     assert isinstance(pool, TensorSource) and isinstance(sets.test, TensorSource)
     # The files are in random order, so the first samples are a random subset.
     halves = {

@@ -20,7 +20,7 @@ from gosgd.regularizers import REGULARIZERS, Regularizer
 from gosgd.trainers import models
 from gosgd.trainers.data.images.mnist_m import MnistMConfig, mnist_m
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
-from gosgd.trainers.data.sampling.stratified_split import first_samples
+from gosgd.trainers.data.sampling.stratified_split import balanced_subset
 from gosgd.trainers.models.lenet import LeNetConfig
 
 BATCH_SIZE = 50
@@ -55,7 +55,7 @@ class Images:
 
     def train(self, count: int) -> tuple[Tensor, Tensor]:
         """Nested subset of `count` samples."""
-        return self._ready(first_samples(self._sets["test"].train, count))
+        return self._ready(balanced_subset(self._sets["test"].train, count))
 
     def held_out(self, half: str, most: int | None = None) -> tuple[Tensor, Tensor]:
         """Validation or test data."""

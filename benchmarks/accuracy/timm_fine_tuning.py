@@ -25,7 +25,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.trainers import models
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data import DATA
-from gosgd.trainers.data.sampling.sample_order import Order, Reader
+from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
@@ -82,7 +82,9 @@ def with_timm(root: Path, seed: int, given: Namespace, pretrained: bool = True) 
     order = None
     if given.paired:
         run = _job(root, seed, given).config
-        order = Order(len(train), _BATCH_SIZE, Reader(0, 1, seed, 0, run.train.sampling)).permutation(0).tolist()
+        order = (
+            SampleOrder(len(train), _BATCH_SIZE, SamplerSpec(0, 1, seed, 0, run.train.sampling)).permutation(0).tolist()
+        )
         torch.manual_seed(seed)
         initial: Any = models.build(run.model, (3, given.size, given.size), 10)
         model.get_classifier().load_state_dict(initial.timm_model.get_classifier().state_dict())

@@ -15,7 +15,7 @@ from typing import Any
 
 from benchmarks.common import report
 from gosgd.configs import suggestion
-from gosgd.launch.argument_parser import Help, Parser
+from gosgd.launch.argument_parser import Parser, WideHelpFormatter
 from gosgd.launch.errors import INVALID_INPUT
 from gosgd.trainers.data.files.downloads import MissingFilesError
 from gosgd.utils.errors import UserError
@@ -27,7 +27,7 @@ def parser(name: str, description: str | None) -> Parser:
     Args:
         name: name of the benchmark's module within the package `benchmarks`.
     """
-    made = Parser(prog=f"python -m benchmarks.{name}", description=description, formatter_class=Help)
+    made = Parser(prog=f"python -m benchmarks.{name}", description=description, formatter_class=WideHelpFormatter)
     made.add_argument("--json", type=output, metavar="FILE", help="write all measurements to FILE")
     made.add_argument("--quick", action="store_true", help="run at a small size, to check that the script works")
     return made

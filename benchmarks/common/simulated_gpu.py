@@ -89,27 +89,27 @@ class SimulatedGpu:
         """Wait for the stream that computes, as `Tensor.item` does."""
         self.record().synchronize()
 
-    def copy(self, to: Tensor, of: Tensor, aside: int = 0) -> None:
+    def copy(self, to: Tensor, of: Tensor, stream_index: int = 0) -> None:
         to.copy_(of)
         self._own_slots.add(to.untyped_storage().data_ptr())
-        self._transfer(to, self._bus.bytes_per_s if self._bus.host_memory else MEMORY_BYTES_PER_S, aside)
+        self._transfer(to, self._bus.bytes_per_s if self._bus.host_memory else MEMORY_BYTES_PER_S, stream_index)
 
     def read(self, message: Tensor) -> None:
         """Request the kernel that merges a message. It reads over the bus unless the message is in this GPU."""
         own = message.untyped_storage().data_ptr() in self._own_slots
         self._transfer(message, MEMORY_BYTES_PER_S if own else self._bus.bytes_per_s, 0)
 
-    def record(self, aside: int = 0) -> SimulatedEvent:
-        return SimulatedEvent(self._busy_until[aside])
+    def record(self, stream_index: int = 0) -> SimulatedEvent:
+        return SimulatedEvent(self._busy_until[stream_index])
 
     def record_time(self) -> SimulatedEvent:
         """Return an event for timing. On a stream without work it completes now, not when the last work has ended."""
         return SimulatedEvent(max(time.monotonic(), self._busy_until[0]))
 
-    def wait(self, event: SimulatedEvent, aside: int = 0) -> None:
-        seconds = event.at - max(time.monotonic(), self._busy_until[aside])
+    def wait(self, event: SimulatedEvent, stream_index: int = 0) -> None:
+        seconds = event.at - max(time.monotonic(), self._busy_until[stream_index])
         if seconds > 0:
-            self._occupy(aside, seconds)
+            self._occupy(stream_index, seconds)
 
     def _transfer(self, tensor: Tensor, bytes_per_s: float, stream: int) -> None:
         self._occupy(stream, self._magnification * tensor.nbytes / bytes_per_s)

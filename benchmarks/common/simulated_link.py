@@ -111,7 +111,7 @@ class _LinkedMemory(SharedMemory):
         self._inboxes = [self._index(self.me.rank, block) for block in range(self.blocks)]
 
     def _index(self, receiver: int, block: int) -> int:
-        return control_block.announcement(self._mailboxes.of(receiver, block))
+        return control_block.announcement_index(self._mailboxes.of(receiver, block))
 
     def _send(self, receiver: int, block: int) -> None:
         index = self._index(receiver, block)

@@ -10,7 +10,7 @@ from PIL import Image
 
 from benchmarks.common.synthetic_files import images
 from gosgd.trainers.hub import hub_loading as hub
-from gosgd.trainers.hub.image_processor import ModelImages, save_image_processor
+from gosgd.trainers.hub.image_processor import ImageInputSpec, save_image_processor
 
 _CLASSES = 6
 _TRAIN = 48
@@ -55,7 +55,7 @@ def write_small_resnet(folder: Path) -> None:
     transformers = hub.require("transformers", "model 'pretrained'")
     config = transformers.ResNetConfig(embedding_size=4, hidden_sizes=[8] * 4, depths=[1] * 4, num_labels=_CLASSES)
     transformers.ResNetForImageClassification(config).save_pretrained(folder)
-    save_image_processor(ModelImages([0.5] * 3, [0.25] * 3, 224), 256, folder)
+    save_image_processor(ImageInputSpec([0.5] * 3, [0.25] * 3, 224), 256, folder)
 
 
 def _images(count: int) -> Iterator[tuple[int, str, Image.Image]]:

@@ -26,7 +26,7 @@ from benchmarks.speed.message_precision import Messages
 from gosgd.configs import load
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.divergence import MEASURED_EVERY, DivergenceWatch
+from gosgd.gossip.weights.divergence import NORM_CHECK_INTERVAL, DivergenceMonitor
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.launch.tools.worker_pool import WorkerPool
@@ -96,7 +96,7 @@ def cost(name: str, batch: int | None, steps: int, compiled: bool) -> dict[str, 
     network = NETWORKS[name]
     model = network.build()
     flat = FlatParameters(model)
-    watch = DivergenceWatch(flat, Shard())
+    watch = DivergenceMonitor(flat, Shard())
     train = (lambda: None) if batch is None else Loop(model, network.shape, seed=0, batch=batch).step
     messages = Messages(flat, "float32")
     writes = {"unchecked": messages.write, "at first": messages.write_and_measure}
@@ -166,7 +166,7 @@ def main(arguments: list[str] | None = None) -> None:
     )
     parser.add_argument("--batch", type=command_line.COUNT, default=64, help="batch size for the cost")
     parser.add_argument(
-        "--rounds", type=command_line.COUNT, default=10, help=f"of {MEASURED_EVERY} steps, for the cost"
+        "--rounds", type=command_line.COUNT, default=10, help=f"of {NORM_CHECK_INTERVAL} steps, for the cost"
     )
     given, found = command_line.begin(
         parser, arguments, seeds=1, steps=100, networks="200k", large="200k", batch=8, rounds=1
@@ -175,7 +175,9 @@ def main(arguments: list[str] | None = None) -> None:
     cases = [*((name, given.batch) for name in given.networks.split(",")), (given.large, None)]
     results = {
         "runs": accuracies(given.seeds, given.steps),
-        "costs": [cost(name, batch, given.rounds * MEASURED_EVERY, compiled=not given.quick) for name, batch in cases],
+        "costs": [
+            cost(name, batch, given.rounds * NORM_CHECK_INTERVAL, compiled=not given.quick) for name, batch in cases
+        ],
     }
     show(results)
     report.finish(given, found, results)

@@ -30,7 +30,7 @@ _JOINS_AT, _KILLED_AT = 0.4, 0.5
 
 
 class PacedMuon(MuonAdamW):
-    """Muon whose steps are `_STEP_S` apart, or `_HELD_STEP_S` while the file `hold` exists."""
+    """Muon whose steps are `_DEFAULT_STEP_TIME_S` apart, or `_HELD_STEP_S` while the file `hold` exists."""
 
     def __init__(self, params: Iterable[Tensor], lr: float, hold: str) -> None:
         hidden: list[Tensor] = []

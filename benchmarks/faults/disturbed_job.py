@@ -19,12 +19,12 @@ from gosgd.configs import load
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.supervisor import Supervisor
-from gosgd.launch.tools.chaos.comparison import changed
+from gosgd.launch.tools.chaos.comparison import with_run_overrides
 from gosgd.launch.tools.chaos.fault_injector import FaultInjector
 from gosgd.launch.tools.chaos.fault_schedule import Fault, FaultRates
 from gosgd.launch.tools.chaos.plot import draw
-from gosgd.launch.tools.chaos.results import JobRecord, figures
-from gosgd.launch.tools.chaos.results import report as format_results
+from gosgd.launch.tools.chaos.results import JobRecord, compare_runs
+from gosgd.launch.tools.chaos.results import format_results as format_results
 from gosgd.trainers.config import RunConfig
 
 WORKERS = 16
@@ -63,7 +63,7 @@ def run_one(name: str, folder: Path, workers: int, steps: int, sleep_s: float, s
     )
     injector = FaultInjector(schedule)
     with ForkServer() as fork_server:
-        plan = make_plan(changed(load(str(config), [], RunConfig), steps, folder / name), "never")
+        plan = make_plan(with_run_overrides(load(str(config), [], RunConfig), steps, folder / name), "never")
         code = Supervisor(plan, fork_server, injector).run()
     if code:
         raise RuntimeError(f"the {name} job ended with code {code}")
@@ -91,7 +91,7 @@ def measure(
             for process in multiprocessing.active_children():
                 process.terminate()  # otherwise the pool waits until the other job has ended
             raise
-    found = figures(undisturbed, disturbed)
+    found = compare_runs(undisturbed, disturbed)
     found["scheduled"] = len(schedule)
     found["steps_of_sleep_alone"] = workers * found["seconds"] / sleep_s
     found["accuracy_of_seeds"] = []

@@ -88,7 +88,7 @@ def snapshot(view: JobMembers, workers: int, ledger: bool) -> Snapshot:
     words = [view.open(WorkerId(rank, 0)) for rank in range(workers)]
     merged = [
         [
-            control_block.sequence_of(words[to][control_block.acknowledgement(view.capacity, sender)])
+            control_block.unpack_sequence(words[to][control_block.acknowledgement_index(view.capacity, sender)])
             for to in range(workers)
         ]
         for sender in range(workers)
@@ -99,7 +99,7 @@ def snapshot(view: JobMembers, workers: int, ledger: bool) -> Snapshot:
             balanced = audit(view, workers).balanced
         except TimeoutError:
             balanced = None
-    return Snapshot(time.monotonic(), merged, [own[control_block.DONE] for own in words], balanced)
+    return Snapshot(time.monotonic(), merged, [own[control_block.PROCESS_STEPS] for own in words], balanced)
 
 
 def take_snapshots(view: JobMembers, workers: int, seconds: float, ledger: bool = True) -> list[Snapshot]:

@@ -60,9 +60,9 @@ def counted(view: JobMembers, logs: Path) -> dict[str, int]:
 def _confirmed(view: JobMembers, member: WorkerId, message_id: MessageId) -> bool:
     words = view.open(member)
     if message_id.sender == member:
-        word = words[control_block.announcement(message_id.receiver.rank)]
-        return bool(word & FLAG) or control_block.sequence_of(word) > message_id.sequence
-    acknowledgement = words[control_block.acknowledgement(view.capacity, message_id.sender.rank)] & ~FLAG
+        word = words[control_block.announcement_index(message_id.receiver.rank)]
+        return bool(word & FLAG) or control_block.unpack_sequence(word) > message_id.sequence
+    acknowledgement = words[control_block.acknowledgement_index(view.capacity, message_id.sender.rank)] & ~FLAG
     return acknowledgement >= control_block.pack(message_id.sequence, message_id.sender.generation)
 
 

@@ -26,7 +26,7 @@ from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue import first_weights
-from gosgd.gossip.communication.queue.mass import share_out, split
+from gosgd.gossip.communication.queue.mass import initial_masses, split
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.queue.message import MessageId
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
@@ -78,8 +78,8 @@ class StressWorker:
         self._founders = directory.founders
         self._worker_id, self._words = self._transport.me, self._transport.words
         self._generator = random.Random(repr((seed, *self._worker_id)))
-        mass = share_out(self._founders)[rank] if self._worker_id.generation == 0 else 0
-        self._words[control_block.INITIAL] = mass
+        mass = initial_masses(self._founders)[rank] if self._worker_id.generation == 0 else 0
+        self._words[control_block.INITIAL_MASS] = mass
         self._words[control_block.STATE] = State.ACTIVE if mass else State.JOINING
         name = f"{self._worker_id.rank}-{self._worker_id.generation}"
         self._log, self._torn = (
@@ -98,7 +98,7 @@ class StressWorker:
                 queue.push(self._generator.choice(peers), split(queue.mass)[1], self._step)
             receiving.poll(queue, self._step)
             joining = self._words[control_block.STATE] == State.JOINING
-            if joining and first_weights.weights_are_lost(queue) and first_weights.must_begin(queue):
+            if joining and first_weights.weights_are_lost(queue) and first_weights.must_restart_training(queue):
                 self._words[control_block.STATE] = State.ACTIVE
 
     def leave(self, flags: SharedCounters) -> None:

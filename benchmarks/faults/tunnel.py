@@ -12,7 +12,7 @@ from benchmarks.common import command_line, network_namespaces, report, wireguar
 from benchmarks.common.joining_hosts import joinable_job, settings
 from benchmarks.common.network_namespaces import Network
 from benchmarks.common.train_command import Settings, lines
-from gosgd.trainers.checkpoints.final_model import TENSORS
+from gosgd.trainers.checkpoints.final_model import WEIGHTS_FILE
 from gosgd.utils.errors import UserError
 
 _HIDDEN = [256, 256]
@@ -39,7 +39,7 @@ def disturbed(net: Network, job: Settings) -> dict[str, Any]:
         first.kill()
         remaining = {"B": second, "C": returned}
         summaries = {name: host.wait() for name, host in remaining.items()}
-        models = {(host.directory.final / TENSORS).read_bytes() for host in remaining.values()}
+        models = {(host.directory.final / WEIGHTS_FILE).read_bytes() for host in remaining.values()}
         return {
             "summaries": summaries,
             "ledgers": {name: lines(host.directory.metrics)[-1]["ledger"] for name, host in remaining.items()},

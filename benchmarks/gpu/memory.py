@@ -17,7 +17,7 @@ from benchmarks.common.report import spread
 from benchmarks.common.training_loops import NETWORKS
 from benchmarks.speed.message_precision import Messages
 from gosgd.gossip.communication.queue.copy_backends import backend_for
-from gosgd.gossip.communication.transports.cuda_ipc import ipc_of
+from gosgd.gossip.communication.transports.cuda_ipc import get_cuda_ipc
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 _SLOTS = 8  # more than fits into a cache
@@ -79,7 +79,7 @@ def measure(device: torch.device, models: list[str], rounds: int) -> dict[str, A
         flat = FlatParameters(model)
         vector = flat.vector
         rounded[name] = {wire: Messages(flat, wire) for wire in _ROUNDED}
-        ipc = ipc_of(vector) if device.type == "cuda" else None
+        ipc = get_cuda_ipc(vector) if device.type == "cuda" else None
         found["shared"] |= ipc is not None
         made = [
             torch.empty_like(vector) if ipc is None else ipc.make(len(vector), vector.dtype)[0] for _ in range(_SLOTS)

@@ -17,7 +17,7 @@ from benchmarks.speed import regularizers
 from benchmarks.speed.trainer import PlainLoop, TrainerLoop, batches, images
 from gosgd.gossip.runtime.job import Job
 from gosgd.trainers import models
-from gosgd.trainers.local_step.train_step import compiled, to_channels_last
+from gosgd.trainers.local_step.train_step import maybe_compile, to_channels_last
 from gosgd.trainers.models import ModelConfig
 from gosgd.trainers.models.cnn import CnnConfig
 from gosgd.trainers.models.gpt import GptConfig
@@ -43,7 +43,7 @@ class FastLoop(PlainLoop):
         model = build(name, device)
         super().__init__(model, images(32, SAMPLES), batch)
         self.x = self.x.contiguous(memory_format=torch.channels_last)
-        self.model = compiled(model, compile_it)
+        self.model = maybe_compile(model, compile_it)
 
     def loss(self) -> Tensor:
         """Forward pass of the next batch."""

@@ -24,7 +24,7 @@ from benchmarks.scripts import jobs, launchers
 from gosgd.gossip.communication.membership import shm_directory
 from gosgd.gossip.communication.store.signed_records import SECRET
 from gosgd.gossip.methods.balanced_sync.split import divide
-from gosgd.launch.supervisor.fork_server import METHOD
+from gosgd.launch.supervisor.fork_server import START_METHOD_ENV
 
 _POLL_S = 0.02
 _PATIENCE_S = 180.0
@@ -47,7 +47,7 @@ class _Job:
         self._environment = jobs.environment(jobs.Launcher([]), jobs.Pace(trial.steps, "Embedding", sample_s), folder)
         self._environment["PYTHONPATH"] += os.pathsep + str(Path(__file__).parents[2])
         self._environment |= {SECRET: secrets.token_hex(32), "GLOO_SOCKET_IFNAME": "eth0" if self._network else "lo"}
-        self._environment[METHOD] = "spawn"  # as on a GPU, where a restart cannot be a fork
+        self._environment[START_METHOD_ENV] = "spawn"  # as on a GPU, where a restart cannot be a fork
         if trial.engine == "torchrun" and trial.conditions.kills:
             # Otherwise its restarted workers read the addresses of their predecessors, and fail.
             self._environment["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"

@@ -14,7 +14,7 @@ from benchmarks.common import evaluation_curves, paired_training, train_command
 from benchmarks.papers.consensus_readings import consensus_ratio
 from benchmarks.papers.recipe import Task
 from gosgd.regularizers import Reve, VarianceConstancy
-from gosgd.regularizers.analysis.binary_activations import binarized, relus, tune
+from gosgd.regularizers.analysis.binary_activations import binarize, fine_tune, relus
 from gosgd.regularizers.analysis.neuron_modes import fit_modes
 from gosgd.trainers import models
 from gosgd.trainers.config import RunConfig
@@ -114,10 +114,10 @@ def binary(folder: Path, summary: Summary, task: Task) -> dict[str, float]:
     steps = max(_LEAST_FINE_TUNING_STEPS, round(_FINE_TUNING_SHARE * summary["steps"]))
     for name in chosen:
         stream = finished.data.batches(rank=0, world_size=1, seed=task.seed)
-        changed, parameters = binarized(finished.model, name, [next(stream) for _ in range(16)])
+        changed, parameters = binarize(finished.model, name, [next(stream) for _ in range(16)])
         if parameters:
             for lr in _FINE_TUNING_RATES:
-                tune(changed, parameters, (next(stream) for _ in range(steps)), lr)
+                fine_tune(changed, parameters, (next(stream) for _ in range(steps)), lr)
         stream.close()
         found[f"layer {names.index(name) + 1}"] = (
             100 * evaluate(finished.task, changed, finished.data.test_batches())["accuracy"]

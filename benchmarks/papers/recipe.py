@@ -16,7 +16,7 @@ import yaml
 from pydantic import Field
 
 from gosgd.configs.schema_base import Config
-from gosgd.launch.sweep.combinations import merged
+from gosgd.launch.sweep.combinations import merge_settings
 from gosgd.utils.errors import UserError
 
 RECIPES = Path(__file__).parent / "recipes"
@@ -172,7 +172,7 @@ class Task(NamedTuple):
 
     def with_change(self, change: Settings) -> Task:
         """The same run with a change of its job."""
-        return self._replace(settings=merged(self.settings, change))
+        return self._replace(settings=merge_settings(self.settings, change))
 
 
 def names() -> list[str]:
@@ -198,7 +198,7 @@ def _written(name: str) -> Settings:
     own: Settings = yaml.safe_load(path.read_text())
     if "like" not in own:
         return own
-    return merged({key: value for key, value in _written(own["like"]).items() if key not in _OWN}, own)
+    return merge_settings({key: value for key, value in _written(own["like"]).items() if key not in _OWN}, own)
 
 
 def tasks(recipe: Recipe, scale: str) -> Iterator[Task]:
@@ -213,7 +213,7 @@ def tasks(recipe: Recipe, scale: str) -> Iterator[Task]:
 def candidates(recipe: Recipe, scale: str, row: str, arm: str, inherited: Settings) -> list[Task]:
     """Runs of the search for one arm, on top of the `inherited` hyperparameters of the control."""
     assert recipe.search is not None
-    job = merged(merged(recipe.job, recipe.search.change), {"data": {"held_out": "validation"}})
+    job = merge_settings(merge_settings(recipe.job, recipe.search.change), {"data": {"held_out": "validation"}})
     base = _task(recipe, scale, row, arm, 0, job).with_change(inherited)
     return [
         base.with_change(change)._replace(candidate=label, also=())
@@ -231,7 +231,7 @@ def best_candidate(recipe: Recipe, runs: Iterable[Mapping[str, Any]]) -> str | N
 def _task(recipe: Recipe, scale: str, row: str, arm: str, seed: int, settings: Settings) -> Task:
     extent = recipe.scales[scale]  # type: ignore[index]
     for change in (extent.change, recipe.rows[row], recipe.arms[arm], extent.over):
-        settings = merged(settings, change)
+        settings = merge_settings(settings, change)
     settings = settings | {"name": "thesis", "seed": seed}
     also = tuple(read(name).measure for name, arms in recipe.also.items() if arm in arms)
     return Task(row, arm, seed, settings, settings.get("run", {}).get("workers", 1), also=also)

@@ -24,7 +24,7 @@ from gosgd.configs.loader import dump_value, validate
 from gosgd.configs.yaml_document import parse
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.sweep.checks import check_runs
-from gosgd.launch.sweep.combinations import Combination, merged
+from gosgd.launch.sweep.combinations import Combination, merge_settings
 from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
 from gosgd.launch.sweep.runs import State, SweepRun
 from gosgd.launch.sweep.scheduler import Machine, Scheduler
@@ -122,7 +122,7 @@ class Workplace:
         model = task.settings["model"]
         if model["name"] == "pretrained" and (self._root / model["path"]).is_dir():
             model = model | {"path": str((self._root / model["path"]).resolve())}
-        return merged(task.settings, {"data": found, "model": model, **timed})
+        return merge_settings(task.settings, {"data": found, "model": model, **timed})
 
     def _located_images(self, data: Settings) -> Settings:
         """Without the file of labels, the held-out images must have been sorted into folders, as is common."""
@@ -195,7 +195,7 @@ def with_search(wanted: Recipe, scale: str, tasks: list[Task], results: Callable
         if len(complete) == len(candidates):
             if (best := recipe.best_candidate(wanted, complete)) is None:
                 raise RuntimeError(f"all candidates of {arm} have diverged")
-            selected[row, arm] = merged(inherited, wanted.search.candidates[arm][best])
+            selected[row, arm] = merge_settings(inherited, wanted.search.candidates[arm][best])
     ready = [task.with_change(selected[task.row, task.arm]) for task in tasks if (task.row, task.arm) in selected]
     return records + results(ready)
 

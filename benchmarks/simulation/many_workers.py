@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import command_line, report
-from gosgd.launch.diagnosis.local_ranks import children_of
+from gosgd.launch.diagnosis.local_ranks import child_pids
 
 METHODS = {"gosgd": {"method": "gosgd", "rho": 0.25}, "ring": {"method": "matrix", "schedule": "ring"}}
 PLAIN_LOOP = "plain_loop"
@@ -44,7 +44,7 @@ def memory_of(pid: int) -> int:
     """Return the proportional set size of a process and its descendants, in which shared pages count once."""
     with contextlib.suppress(OSError, IndexError):  # it has just ended
         kilobytes = Path(f"/proc/{pid}/smaps_rollup").read_text().partition("Pss:")[2].split()[0]
-        return 1024 * int(kilobytes) + sum(map(memory_of, children_of(pid)))
+        return 1024 * int(kilobytes) + sum(map(memory_of, child_pids(pid)))
     return 0
 
 

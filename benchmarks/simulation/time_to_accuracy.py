@@ -21,8 +21,8 @@ from benchmarks.common.train_command import Settings
 from gosgd.launch.errors import DONE, FAILED
 from gosgd.launch.output import load_pyplot
 from gosgd.launch.report import tables
-from gosgd.launch.report.colors import color_of
-from gosgd.launch.report.curves import band_of, evaluation_curve
+from gosgd.launch.report.colors import group_color
+from gosgd.launch.report.curves import average_curves, evaluation_curve
 from gosgd.launch.report.groups import SeedGroup, group_runs
 from gosgd.launch.sweep.comparison import read_runs
 from gosgd.utils.byte_sizes import size
@@ -172,8 +172,8 @@ def plot(results: Mapping[Trial, SeedGroup], path: Path) -> None:
         for trial, group in results.items():
             curves = [curve for run in group.finished if (curve := evaluation_curve(run, "test_accuracy"))]
             if curves and (trial.cluster == cluster or trial.method == ALONE):
-                mean = band_of(curves, are_complete=True).mean
-                color = color_of(list(METHODS).index(trial.method))
+                mean = average_curves(curves, are_complete=True).mean
+                color = group_color(list(METHODS).index(trial.method))
                 (handles[trial.method],) = axis.plot(mean.seconds, 100 * mean.values, color=color)
         axis.axhline(100 * TARGET, color="grey", linestyle=":")
         axis.set(title=cluster, xlabel="simulated seconds", ylabel="test accuracy, %", xlim=(0, 70), ylim=(74, 86))
@@ -197,7 +197,7 @@ def main(arguments: list[str] | None = None) -> None:
     if given.plot:
         plot(results, given.plot)
     figures = [
-        trial._asdict() | {key: tables.values(group, key) for key in (_TIME, _BYTES, "accuracy")}
+        trial._asdict() | {key: tables.metric_values(group, key) for key in (_TIME, _BYTES, "accuracy")}
         for trial, group in results.items()
     ]
     report.finish(given, machine, figures)

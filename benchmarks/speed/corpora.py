@@ -20,7 +20,7 @@ from pydoc_data.topics import topics
 from typing import Any
 
 from benchmarks.common import command_line, peak_memory, report
-from gosgd.trainers.data.text.corpus.cache import FOLDER_VARIABLE
+from gosgd.trainers.data.text.corpus.cache import CACHE_DIR_ENV_VAR
 from gosgd.trainers.data.text.text_dataset import TextConfig, text
 from gosgd.trainers.hub.tokenizer import BYTES
 
@@ -67,7 +67,7 @@ def _read(path: Path, tokenizer: str) -> dict[str, float]:
 
 def _measure_here(small: Path, path: Path, tokenizer: str) -> dict[str, dict[str, float]]:
     with tempfile.TemporaryDirectory(dir=path.parent) as cache:
-        os.environ[FOLDER_VARIABLE] = cache
+        os.environ[CACHE_DIR_ENV_VAR] = cache
         _read(small, tokenizer)
         first = _read(path, tokenizer)
         return {"first": first, "cached": _read(path, tokenizer)}

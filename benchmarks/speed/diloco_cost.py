@@ -23,7 +23,7 @@ from benchmarks.common.training_loops import NETWORKS
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods.async_diloco import sign_compression
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
-from gosgd.gossip.methods.async_diloco.outer_step import matrices_of
+from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
 from gosgd.gossip.methods.async_diloco.packets import Header
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.flat_parameters import FlatParameters
@@ -94,8 +94,8 @@ class _Kernels(TorchDispatchMode):  # type: ignore[no-untyped-call]
 def count_operations(network: str, options: dict[str, Any], workers: int, tokens: int) -> dict[str, float]:
     """Return the work of one worker in a period, and the time that a GPU would need for it and for the steps."""
     flat = FlatParameters(NETWORKS[network].build())
-    with mock.patch.object(sign_compression, "_CPU_PIECE", sign_compression._GPU_PIECE):
-        base = BaseWeights(flat.vector, flat.parameter_size, matrices_of(flat))
+    with mock.patch.object(sign_compression, "_CPU_CHUNK_NUMEL", sign_compression._GPU_CHUNK_NUMEL):
+        base = BaseWeights(flat.vector, flat.parameter_size, find_hidden_matrices(flat))
     base._compression.selects_groups = False
     flat.vector.normal_()
     header = Header(1 / workers, options["bits"], final=False)

@@ -20,7 +20,7 @@ from benchmarks.common.report import spread
 from benchmarks.common.training_loops import NETWORKS
 from gosgd.gossip.communication.queue.copying import WeightCopier
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec, default_blocks, with_block
-from gosgd.gossip.methods.gosgd.options import WIRES
+from gosgd.gossip.methods.gosgd.options import WIRE_DTYPES
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
 COPY = "plain copy"
@@ -37,7 +37,7 @@ class Messages:
     def __init__(self, flat: FlatParameters, wire_dtype: str, compiled: bool = False) -> None:
         blocks = default_blocks(flat.dimension)
         buffers = flat.dimension - flat.parameter_size
-        spec = VectorSpec(flat.dimension, wire_dtype=WIRES[wire_dtype], blocks=blocks, buffers=buffers)
+        spec = VectorSpec(flat.dimension, wire_dtype=WIRE_DTYPES[wire_dtype], blocks=blocks, buffers=buffers)
         self.nbytes = spec.message_bytes()
         parts = [spec.part(block) for block in range(blocks)]
         self._copier = WeightCopier(flat, 0, parts=parts, compile_after=0 if compiled else sys.maxsize)
@@ -67,7 +67,7 @@ class Messages:
 def measure(network: str, rounds: int, compiled: bool) -> dict[str, Any]:
     """Time all operations in turns; returns their seconds in each round, and the bytes of the messages."""
     flat = FlatParameters(NETWORKS[network].build())
-    messages = {wire_dtype: Messages(flat, wire_dtype) for wire_dtype in WIRES}
+    messages = {wire_dtype: Messages(flat, wire_dtype) for wire_dtype in WIRE_DTYPES}
     if compiled:
         messages["int8, compiled"] = Messages(flat, "int8", compiled=True)
     operations: dict[str, Callable[[], object]] = {COPY: partial(torch.zeros_like(flat.vector).copy_, flat.vector)}

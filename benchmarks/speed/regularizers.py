@@ -19,7 +19,7 @@ from benchmarks.common import command_line, report
 from benchmarks.common.report import spread
 from benchmarks.common.training_loops import CLASSES, Network
 from gosgd.regularizers import MeanSquare, Reve, Shade, VarianceConstancy
-from gosgd.regularizers.shade import modes
+from gosgd.regularizers.shade import mode_probabilities
 from gosgd.regularizers.vcl import vcl_loss
 from gosgd.trainers.models.cnn import CnnConfig
 from gosgd.trainers.models.gpt import Gpt, GptConfig, Mlp
@@ -92,7 +92,7 @@ class PlainShade(PlainRegularizer):
         total = torch.zeros(())
         for y, averages in zip(self.take(), self._averages, strict=True):
             samples = (0, *range(2, y.dim()))
-            for mode, p in enumerate(modes(y)):
+            for mode, p in enumerate(mode_probabilities(y)):
                 mu, share = averages[mode]
                 total = total + (p * (y - mu).square()).sum() * (y.shape[1] / y.numel())
                 with torch.no_grad():

@@ -31,7 +31,7 @@ def write_atomically(
         OSError: the file cannot be written. The error's `filename` is `path`.
     """
     if create_folder:
-        private_folder(path.parent)
+        make_private_dir(path.parent)
     # The suffix is random because a PID is not unique across threads, containers and hosts.
     temp_path = path.with_name(f".{path.name}.{secrets.token_hex(6)}")
     try:
@@ -43,9 +43,9 @@ def write_atomically(
         if replace:
             temp_path.replace(path)
         else:
-            publish_once(temp_path, path)
+            rename_if_absent(temp_path, path)
         if flush:
-            _flush_folder(path.parent)
+            _fsync_directory(path.parent)
     except BaseException as error:
         with contextlib.suppress(OSError):
             temp_path.unlink()
@@ -55,7 +55,7 @@ def write_atomically(
     return result
 
 
-def write_text_in_job(path: Path, text: str, replace: bool = True) -> None:
+def write_shm_text(path: Path, text: str, replace: bool = True) -> None:
     """Atomically write a file in a shared-memory directory. Does nothing if the job has ended and removed it."""
     with contextlib.suppress(FileNotFoundError):
         write_atomically(
@@ -63,7 +63,7 @@ def write_text_in_job(path: Path, text: str, replace: bool = True) -> None:
         )
 
 
-def publish_once(temp_path: Path, path: Path) -> None:
+def rename_if_absent(temp_path: Path, path: Path) -> None:
     """Move a complete temporary file to `path`. If `path` already exists, only delete the temporary file."""
     try:
         os.link(temp_path, path)
@@ -78,18 +78,18 @@ def to_json(value: Any, indent: int | None = None) -> str:
     try:
         return json.dumps(value, indent=indent, allow_nan=False)
     except ValueError:
-        return json.dumps(_finite(value), indent=indent, allow_nan=False)
+        return json.dumps(_replace_non_finite(value), indent=indent, allow_nan=False)
 
 
-def _finite(value: Any) -> Any:
+def _replace_non_finite(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _finite(item) for name, item in value.items()}
+        return {name: _replace_non_finite(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_finite(item) for item in value]
+        return [_replace_non_finite(item) for item in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
-def private_folder(path: Path) -> Path:
+def make_private_dir(path: Path) -> Path:
     """Create a directory with mode 0700. An existing directory keeps its permissions."""
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     return path
@@ -125,7 +125,7 @@ def append(descriptor: int, line: bytes) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def _flush_folder(folder: Path) -> None:
+def _fsync_directory(folder: Path) -> None:
     """Flush a folder to disk, so that a rename in it survives a power failure."""
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:

@@ -15,9 +15,9 @@ from torch import Tensor
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
-SMALL = 1 << 16
+MIN_COMPILE_NUMEL = 1 << 16
 """Tensors with fewer elements run eagerly, because compiling would cost more time than it saves."""
-PAYS_OFF = 1 << 33
+COMPILE_BREAK_EVEN_NUMEL = 1 << 33
 """After processing this many elements, eager execution has wasted about as much time as a compilation takes."""
 
 
@@ -27,7 +27,7 @@ class CompiledWithFallback:
     Args:
         function: takes its largest tensor first. Its only side effects may be in-place updates of its arguments.
         fallback: alternative eager implementation, for example to avoid large temporary tensors.
-        small: tensors with fewer elements always run eagerly. Defaults to `SMALL`.
+        small: tensors with fewer elements always run eagerly. Defaults to `MIN_COMPILE_NUMEL`.
         after: compilation is deferred until calls on large tensors have processed this many elements in total.
     """
 
@@ -39,22 +39,22 @@ class CompiledWithFallback:
         after: int = 0,
     ) -> None:
         self._function = function
-        self._plain = fallback or function
-        self._small = small
-        self._elements_to_go = after
+        self._eager = fallback or function
+        self._min_numel = small
+        self._numel_until_compile = after
         self._compiled: Callable[..., Any] | None = None
         self._failed = False
 
     def __call__(self, largest: Tensor, *others: Any) -> Any:
-        if self._failed or largest.numel() < (self._small or SMALL) or torch.compiler.is_compiling():
-            return self._plain(largest, *others)
-        if self._elements_to_go > 0:
-            self._elements_to_go -= largest.numel()
-            return self._plain(largest, *others)
+        if self._failed or largest.numel() < (self._min_numel or MIN_COMPILE_NUMEL) or torch.compiler.is_compiling():
+            return self._eager(largest, *others)
+        if self._numel_until_compile > 0:
+            self._numel_until_compile -= largest.numel()
+            return self._eager(largest, *others)
         try:
             if self._compiled is None:
                 check_compiler_cache()
-                announce_compilation(f"a kernel of {self._function.__module__}")
+                log_compilation_start(f"a kernel of {self._function.__module__}")
                 self._compiled = torch.compile(self._function, dynamic=True, fullgraph=True)
             return self._compiled(largest, *others)
         except Exception as error:  # missing and broken compilers raise different errors on each platform
@@ -64,10 +64,10 @@ class CompiledWithFallback:
                 self._function.__name__,
                 str(getattr(error, "inner_exception", error)).strip().partition("\n")[0],
             )
-            return self._plain(largest, *others)
+            return self._eager(largest, *others)
 
 
-def announce_compilation(subject: str) -> None:
+def log_compilation_start(subject: str) -> None:
     """Log the start of a compilation. Uses a warning if logging is not configured, because INFO is hidden then."""
     level = logging.INFO if _log.hasHandlers() else logging.WARNING
     _log.log(level, "compiling %s with torch.compile; this can take minutes", subject)

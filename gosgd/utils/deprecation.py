@@ -7,7 +7,7 @@ import sys
 import warnings
 from types import FrameType
 
-_NOT_THE_CALLER = ("gosgd", "gosgd_old_names", "pydantic", "importlib")
+_INTERNAL_PACKAGES = ("gosgd", "gosgd_old_names", "pydantic", "importlib")
 
 
 class GosgdDeprecationWarning(FutureWarning):
@@ -20,7 +20,7 @@ def warn_deprecated(old: str, replacement: str) -> None:
         return
     frame: FrameType | None = sys._getframe()
     level = 1
-    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_CALLER:
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _INTERNAL_PACKAGES:
         # The warnings module does not count the frames of the import machinery.
         if not frame.f_code.co_filename.startswith("<frozen importlib._bootstrap"):
             level += 1

@@ -23,7 +23,7 @@ def install_command(extra: str) -> str:
 
     gosgd is not on PyPI, so its name alone would install nothing, or somebody else's package.
     """
-    origin = _origin()
+    origin = _install_origin()
     if vcs := origin.get("vcs_info"):
         requirement = f"gosgd[{extra}] @ {vcs['vcs']}+{origin['url']}@{vcs['commit_id']}"
         return f"pip install {shlex.quote(requirement)}"
@@ -35,7 +35,7 @@ def install_command(extra: str) -> str:
     return f"pip install '.[{extra}]' in a checkout of gosgd"
 
 
-def _origin() -> dict[str, Any]:
+def _install_origin() -> dict[str, Any]:
     """Return the installer's record of where gosgd was installed from (PEP 610), or an empty dict."""
     try:
         record = metadata.distribution("gosgd").read_text("direct_url.json")

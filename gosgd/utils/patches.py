@@ -13,7 +13,7 @@ from typing import Any, cast
 
 from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import installed_version
-from gosgd.utils.replaced_attributes import NOT_IN_ALL_VERSIONS, is_listed
+from gosgd.utils.replaced_attributes import OPTIONAL_ATTRIBUTES, is_listed
 
 _log = logging.getLogger("gosgd")
 
@@ -38,9 +38,9 @@ def patch(package: str, target: object, /, **attributes: Any) -> None:
 
 
 def warn_if_missing(package: str, target: object, name: str) -> None:
-    """Warn if the installed library lacks an attribute, giving the consequence listed in `NOT_IN_ALL_VERSIONS`."""
+    """Warn if the installed library lacks an attribute, giving the consequence listed in `OPTIONAL_ATTRIBUTES`."""
     if not hasattr(target, name):
-        _log.warning("%s %s has no %s, so %s", package, installed_version(package), name, NOT_IN_ALL_VERSIONS[name])
+        _log.warning("%s %s has no %s, so %s", package, installed_version(package), name, OPTIONAL_ATTRIBUTES[name])
 
 
 def wrap(package: str, target: object, name: str) -> Callable[[Callable[..., Any]], None]:
@@ -63,10 +63,10 @@ def when_imported(name: str, adapt: Callable[[Any], None]) -> None:
     if name in sys.modules:
         adapt(sys.modules[name])
     else:
-        sys.meta_path.insert(0, _AfterImport(name, adapt))
+        sys.meta_path.insert(0, _PostImportHook(name, adapt))
 
 
-class _AfterImport(MetaPathFinder):
+class _PostImportHook(MetaPathFinder):
     def __init__(self, name: str, adapt: Callable[[Any], None]) -> None:
         self._name = name
         self._adapt = adapt

@@ -91,7 +91,7 @@ REPLACED = {
     ),
 }
 
-NOT_IN_ALL_VERSIONS = {
+OPTIONAL_ATTRIBUTES = {
     "_run_epoch": "with local steps, load balancing is off",
     "_finalize_training": "with load balancing, the final train_loss is not averaged over all ranks",
     "_accelerator_graph_capture_health_check": "its older name is replaced",

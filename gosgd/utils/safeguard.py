@@ -6,12 +6,12 @@ import logging
 from collections.abc import Callable
 
 _log = logging.getLogger("gosgd")
-_LONGEST_TEXT = 200
+_MAX_MESSAGE_LENGTH = 200
 
 
 def describe_error(error: BaseException) -> str:
     """Format an exception as a single line with its type and truncated message."""
-    text = " ".join(str(error).split())[:_LONGEST_TEXT]
+    text = " ".join(str(error).split())[:_MAX_MESSAGE_LENGTH]
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 

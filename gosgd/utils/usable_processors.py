@@ -22,15 +22,15 @@ def usable_processors() -> int:
     cpu_limit = os.environ.get(CPUS) or str(affinity)
     if not cpu_limit.isdecimal() or int(cpu_limit) < 1:
         raise UserError(f"got {CPUS}={cpu_limit!r} in the environment, expected a number of CPUs such as 4")
-    return min(affinity, int(cpu_limit), *_quotas())
+    return min(affinity, int(cpu_limit), *_cgroup_cpu_quotas())
 
 
-def overload(workers: int) -> float:
+def oversubscription_factor(workers: int) -> float:
     """Return the multiplier (at least 1) for polling intervals and timeouts when the CPUs are oversubscribed."""
     return max(1.0, workers / (_WORKERS_PER_CPU * usable_processors()))
 
 
-def _quotas() -> Iterator[int]:
+def _cgroup_cpu_quotas() -> Iterator[int]:
     """Yield each cgroup quota in CPUs. It is rounded down, because exceeding it throttles all threads."""
     for file in cgroup_files("cpu", "cpu.max", "cpu.cfs_quota_us"):
         if not file.is_file():

@@ -29,34 +29,34 @@ from gosgd.gossip.communication_matrices import (
     Schedule,
     ServerMixing,
     SyncMixing,
-    all_workers,
-    as_one_rule,
+    combine_rules,
     expected_matrix,
     is_sequence_of_matrices,
     matrix,
     spectral_gap,
     symmetrized,
+    worker_rows,
 )
 
-_LONGEST_PERIOD = 100_000
-_MOST_WORKERS = 2000
+_MAX_PERIOD = 100_000
+_MAX_WORKERS = 2000
 """Maximum number of workers for which the [M + 1, M + 1] covariance matrix is computed."""
-_MOST_PEERS = 64
+_MAX_PAIRWISE_WORKERS = 64
 """Maximum number of workers for which all M (M - 1) pairwise exchanges are enumerated."""
-_DOUBLINGS = 40
-_CONVERGED = 1e-9
+_MAX_SQUARINGS = 40
+_CONVERGENCE_RTOL = 1e-9
 _SIMULATED_DIMENSION = 16
 _SIMULATED_REPEATS = 32
 _SIMULATED_WORKERS = 256
 """Target for workers * repeats. More workers per run reduce the sampling noise just as more repeats do."""
-_MOST_EVENTS = 12_000_000
+_MAX_EVENTS = 12_000_000
 
 
 Alternatives = Sequence[tuple[float, MixingOp]]
 """Mutually exclusive mixing operations with their probabilities, which may sum to less than 1."""
 
 
-class Level(NamedTuple):
+class SteadyStateError(NamedTuple):
     """The steady-state consensus error, divided by the parameter count and the update variance.
 
     Attributes:
@@ -77,13 +77,13 @@ def expected(
     what a step is (see gosgd.gossip.analysis.simulator).
     """
     schedule = method.exchanges(workers)
-    if (averages := _averages(schedule)) is not None:
-        errors = (workers - 1) * _since_average(averages, workers, steps, clock)
-    elif _known(schedule, workers, clock):
-        errors = Recursion(schedule, workers, clock).expected(steps)
-    elif is_sequence_of_matrices(schedule) and workers <= matrix_error.MOST_WORKERS:
+    if (averages := _averaging_rules(schedule)) is not None:
+        errors = (workers - 1) * _steps_since_average(averages, workers, steps, clock)
+    elif _has_exact_recursion(schedule, workers, clock):
+        errors = CovarianceRecursion(schedule, workers, clock).expected(steps)
+    elif is_sequence_of_matrices(schedule) and workers <= matrix_error.MAX_WORKERS:
         errors = matrix_error.expected(
-            as_one_rule(schedule, workers), workers, steps, workers if clock == "tick" else 1
+            combine_rules(schedule, workers), workers, steps, workers if clock == "tick" else 1
         )
     else:
         return None
@@ -92,31 +92,33 @@ def expected(
 
 def stationary(
     method: Method, workers: int, clock: Clock = "round", delivery: DeliveryName = "instant"
-) -> Level | None:
+) -> SteadyStateError | None:
     """Return the steady-state consensus error, or None if it has no exact value and is too slow to simulate."""
     schedule = method.exchanges(workers)
     if workers == 1:
-        return Level(0.0, None)
-    if is_sequence_of_matrices(schedule) and workers <= matrix_error.MOST_WORKERS and clock == "round":
-        combined = as_one_rule(schedule, workers)
+        return SteadyStateError(0.0, None)
+    if is_sequence_of_matrices(schedule) and workers <= matrix_error.MAX_WORKERS and clock == "round":
+        combined = combine_rules(schedule, workers)
         level = matrix_error.stationary(combined.exchanges, workers, combined.delay)
-        return None if level is None else Level(*level)
+        return None if level is None else SteadyStateError(*level)
     rates = [sum(rate for rate, _ in rule.moves()) for rule in schedule]
     if not any(rates):
-        return Level(math.inf, None)
-    if (averages := _averages(schedule)) is not None:
-        if min(rates) * _LONGEST_PERIOD < 1:
+        return SteadyStateError(math.inf, None)
+    if (averages := _averaging_rules(schedule)) is not None:
+        if min(rates) * _MAX_PERIOD < 1:
             return None
-        steps = min(_LONGEST_PERIOD, _period(schedule)) * (workers if clock == "tick" else 1)
+        steps = min(_MAX_PERIOD, _period(schedule)) * (workers if clock == "tick" else 1)
         start = max(rule.delay for rule in averages) * (workers if clock == "tick" else 1)
-        ages = _since_average(averages, workers, start + steps, clock)[start:]
-        return Level(float((workers - 1) * ages.mean()), None)
-    if _known(schedule, workers, clock) and _period(schedule) <= _LONGEST_PERIOD:
-        return Level(Recursion(schedule, workers, clock).stationary(), None)
-    return _simulated(method, workers, clock, delivery, min(rates))
+        ages = _steps_since_average(averages, workers, start + steps, clock)[start:]
+        return SteadyStateError(float((workers - 1) * ages.mean()), None)
+    if _has_exact_recursion(schedule, workers, clock) and _period(schedule) <= _MAX_PERIOD:
+        return SteadyStateError(CovarianceRecursion(schedule, workers, clock).stationary(), None)
+    return _simulate_steady_state(method, workers, clock, delivery, min(rates))
 
 
-def _simulated(method: Method, workers: int, clock: Clock, delivery: DeliveryName, rate: float) -> Level | None:
+def _simulate_steady_state(
+    method: Method, workers: int, clock: Clock, delivery: DeliveryName, rate: float
+) -> SteadyStateError | None:
     """Estimate the steady-state error from the second half of a simulation. A few i.i.d. coordinates are enough."""
     rounds = math.ceil(max(200, 40 / rate, _settling_rounds(method, workers, rate)))
     steps = rounds * workers if clock == "tick" else rounds
@@ -124,13 +126,13 @@ def _simulated(method: Method, workers: int, clock: Clock, delivery: DeliveryNam
     events *= max(1, math.ceil(rate))  # a rate above 1 sends several messages per step
     if getattr(method, "peers", None) == "adaptive":  # adaptive peer selection scans all workers per message
         events *= max(1, workers // 32)
-    if events > _MOST_EVENTS:
+    if events > _MAX_EVENTS:
         return None
     repeats = min(_SIMULATED_REPEATS, max(4, _SIMULATED_WORKERS // workers))  # at least 4 for the standard error
     settings = ConsensusSimConfig(workers, _SIMULATED_DIMENSION, steps, clock, delivery, repeats=repeats)
     stride = max(1, steps // 2000) | 1
     value, sem = simulate(method, settings, range(steps // 2, steps + 1, stride)).level()
-    return Level(value / _SIMULATED_DIMENSION, None if sem is None else sem / _SIMULATED_DIMENSION)
+    return SteadyStateError(value / _SIMULATED_DIMENSION, None if sem is None else sem / _SIMULATED_DIMENSION)
 
 
 def _settling_rounds(method: Method, workers: int, rate: float) -> float:
@@ -138,7 +140,7 @@ def _settling_rounds(method: Method, workers: int, rate: float) -> float:
     if getattr(method, "peers", None) == "ring":  # an exchange damps the ring's slowest mode by about 9 / M^2
         return workers**2 / rate
     schedule = method.exchanges(workers)
-    if workers <= _MOST_WORKERS and all(isinstance(rule, SyncMixing) for rule in schedule):
+    if workers <= _MAX_WORKERS and all(isinstance(rule, SyncMixing) for rule in schedule):
         return 6 / max(1e-9, spectral_gap(expected_matrix(schedule, workers)))
     return 0.0
 
@@ -147,13 +149,13 @@ def _period(schedule: Schedule) -> int:
     return math.lcm(*(Fraction(rule.rate).denominator for rule in schedule if not isinstance(rule, PeerMixing)))
 
 
-def _averages(schedule: Schedule) -> list[SyncMixing] | None:
+def _averaging_rules(schedule: Schedule) -> list[SyncMixing] | None:
     """Return the schedule's rules if all of them are global averages, otherwise None."""
     averages = [rule for rule in schedule if isinstance(rule, SyncMixing) and isinstance(rule.move, Average)]
     return averages if len(averages) == len(schedule) else None
 
 
-def _since_average(averages: Sequence[SyncMixing], workers: int, steps: int, clock: Clock) -> NDArray[np.float64]:
+def _steps_since_average(averages: Sequence[SyncMixing], workers: int, steps: int, clock: Clock) -> NDArray[np.float64]:
     """Return, for each step, the mean number of local steps since the last completed global average started."""
     ages, last = np.empty(steps), 0
     per_round = workers if clock == "tick" else 1
@@ -166,29 +168,29 @@ def _since_average(averages: Sequence[SyncMixing], workers: int, steps: int, clo
     return ages
 
 
-def _known(schedule: Schedule, workers: int, clock: Clock) -> bool:
-    """Return whether `Recursion` is exact, which requires stateless mixing that is symmetric in the workers."""
+def _has_exact_recursion(schedule: Schedule, workers: int, clock: Clock) -> bool:
+    """Return whether `CovarianceRecursion` is exact, which requires stateless mixing, symmetric in the workers."""
 
     def is_exact(rule: MixingRule) -> bool:
         if isinstance(rule, ServerMixing):  # under `tick` the order of the workers is random
             return clock == "round" or rule.rate == 1
         if isinstance(rule, PeerMixing):
-            return rule.exact and (clock == "tick" or workers <= _MOST_PEERS)
+            return rule.exact and (clock == "tick" or workers <= _MAX_PAIRWISE_WORKERS)
         return not callable(rule.move) and np.allclose(k := matrix([rule.move], workers), symmetrized(k))
 
-    return 1 < workers <= _MOST_WORKERS and all(is_exact(rule) for rule in schedule)
+    return 1 < workers <= _MAX_WORKERS and all(is_exact(rule) for rule in schedule)
 
 
-class Recursion:
+class CovarianceRecursion:
     """Propagates the weight covariance to get the expected consensus error per coordinate, for unit update variance.
 
-    Requires at least two workers and a schedule for which `_known` is true.
+    Requires at least two workers and a schedule for which `_has_exact_recursion` is true.
     """
 
     def __init__(self, schedule: Schedule, workers: int, clock: Clock) -> None:
         self._schedule, self._workers, self._ticks = schedule, workers, clock == "tick"
         self._accumulates = any(isinstance(op, Flush) for rule in schedule for _, op in rule.moves())
-        self._groups = _groups(workers, self._accumulates)
+        self._groups = _symmetry_masks(workers, self._accumulates)
         self._maps: dict[tuple[bool, ...], NDArray[np.float64]] = {}
         self._consensus = np.array([*np.zeros(len(self._groups)), 1.0])
 
@@ -196,7 +198,7 @@ class Recursion:
         """Return the expected consensus error after each step, starting from equal weights."""
         state, errors = self._consensus, np.empty(steps)
         for step in range(steps):
-            state = self._map(step) @ state
+            state = self._step_map(step) @ state
             errors[step] = self._error(state)
         return errors
 
@@ -205,28 +207,28 @@ class Recursion:
         steps = _period(self._schedule) * (self._workers if self._ticks else 1)
         period, total = np.eye(len(self._consensus)), np.zeros(2 * [len(self._consensus)])
         for step in range(steps):
-            period = self._map(step) @ period
+            period = self._step_map(step) @ period
             total += period
         level = math.inf
-        for _ in range(_DOUBLINGS):
+        for _ in range(_MAX_SQUARINGS):
             period = period @ period
             before, level = level, self._error(total @ period @ self._consensus) / steps
-            if abs(level - before) <= _CONVERGED * level:
+            if abs(level - before) <= _CONVERGENCE_RTOL * level:
                 return level
         return math.inf
 
     def _error(self, state: NDArray[np.float64]) -> float:
         return float((self._workers - 1) * (state[1] - state[2]))
 
-    def _map(self, step: int) -> NDArray[np.float64]:
+    def _step_map(self, step: int) -> NDArray[np.float64]:
         """Return one step's affine map of the distinct covariance entries, as a matrix in homogeneous coordinates."""
         due = tuple(self._due(rule, step) for rule in self._schedule)
         if due not in self._maps:
             rules = [rule for rule, is_due in zip(self._schedule, due, strict=True) if is_due]
             affine_map = np.eye(len(self._consensus))
-            affine_map[:-1, -1] = self._stepped(np.zeros(self._groups[0].shape), rules)
+            affine_map[:-1, -1] = self._step_covariance(np.zeros(self._groups[0].shape), rules)
             for column, group in enumerate(self._groups):
-                affine_map[:-1, column] = self._stepped(group.astype(np.float64), rules) - affine_map[:-1, -1]
+                affine_map[:-1, column] = self._step_covariance(group.astype(np.float64), rules) - affine_map[:-1, -1]
             self._maps[due] = affine_map
         return self._maps[due]
 
@@ -238,21 +240,21 @@ class Recursion:
         rounds, rest = divmod(step + 1, self._workers)
         return rest == 0 and rule.due(rounds - 1)
 
-    def _stepped(self, covariance: NDArray[np.float64], rules: Schedule) -> NDArray[np.float64]:
+    def _step_covariance(self, covariance: NDArray[np.float64], rules: Schedule) -> NDArray[np.float64]:
         """Advance the covariance by one step, and return its distinct entries averaged over worker permutations."""
-        active = [1] if self._ticks else all_workers(self._workers)
+        active = [1] if self._ticks else worker_rows(self._workers)
         for before in (True, False):
             for alternatives in [
-                choices for rule in rules if rule.before == before for choices in self._moves(rule, active)
+                choices for rule in rules if rule.before == before for choices in self._op_alternatives(rule, active)
             ]:
-                covariance = _mixed(covariance, alternatives)
+                covariance = _expected_covariance(covariance, alternatives)
             if before:
                 for worker in active:
                     rows = [worker, worker + self._workers] if self._accumulates else [worker]
                     covariance[np.ix_(rows, rows)] += 1.0
         return np.array([covariance[group].mean() for group in self._groups])
 
-    def _moves(self, rule: MixingRule, active: Sequence[int]) -> list[Alternatives]:
+    def _op_alternatives(self, rule: MixingRule, active: Sequence[int]) -> list[Alternatives]:
         if isinstance(rule, SyncMixing):
             return [[(1.0, rule.move)]]
         if isinstance(rule, ServerMixing):
@@ -263,7 +265,7 @@ class Recursion:
         return [[(probability, rule.move(worker, other)) for other in active if other != worker] for worker in active]
 
 
-def _groups(workers: int, accumulates: bool) -> list[NDArray[np.bool_]]:
+def _symmetry_masks(workers: int, accumulates: bool) -> list[NDArray[np.bool_]]:
     """Return masks of the covariance entries that are equal by symmetry.
 
     The first three select the variance of the central weights, each worker's variance, and inter-worker covariances.
@@ -278,17 +280,17 @@ def _groups(workers: int, accumulates: bool) -> list[NDArray[np.bool_]]:
     return [mask for mask in masks if mask.any()]
 
 
-def _mixed(covariance: NDArray[np.float64], alternatives: Alternatives) -> NDArray[np.float64]:
+def _expected_covariance(covariance: NDArray[np.float64], alternatives: Alternatives) -> NDArray[np.float64]:
     """Return the expected covariance after applying one random alternative. May overwrite `covariance`."""
     if alternatives[0][0] == 1.0:
-        return _moved(covariance, alternatives[0][1])
+        return _mix_covariance(covariance, alternatives[0][1])
     total = (1.0 - sum(probability for probability, _ in alternatives)) * covariance
     for probability, op in alternatives:
-        total += probability * _moved(covariance.copy(), op)
+        total += probability * _mix_covariance(covariance.copy(), op)
     return total
 
 
-def _moved(covariance: NDArray[np.float64], op: MixingOp) -> NDArray[np.float64]:
+def _mix_covariance(covariance: NDArray[np.float64], op: MixingOp) -> NDArray[np.float64]:
     """Transform the covariance C to K C K^T in place, where K is the operation's mixing matrix."""
     op.apply(covariance)
     op.apply(covariance.T)

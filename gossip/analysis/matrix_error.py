@@ -14,16 +14,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gosgd.gossip.communication_matrices import Matrix, Mix, Push, SyncMixing
-from gosgd.gossip.periods import Exchanges
-from gosgd.gossip.schedules.mixing import centered, rate_of, reads_center
+from gosgd.gossip.periods import ExchangeSequence
+from gosgd.gossip.schedules.mixing import centered, mixing_rate, reads_center
 from gosgd.gossip.schedules.push_sum import Masses
 
-MOST_WORKERS = 1024
+MAX_WORKERS = 1024
 """Bounds the run time, because updating the covariance costs 4 M^3 operations per exchange."""
-_SETTLED = 1e-3
+_STEADY_STATE_RTOL = 1e-3
 """Measurement starts once the error is within this relative distance of its steady-state value."""
 _BATCHES = 10
-_DOUBLINGS = 50
+_MAX_SQUARINGS = 50
 
 
 class _Covariance:
@@ -49,7 +49,7 @@ class _Covariance:
         self.matrix = factor @ before @ factor.T
         return factor
 
-    def sums(self, exchanges: Exchanges[Mix]) -> NDArray[np.float64]:
+    def sums(self, exchanges: ExchangeSequence[Mix]) -> NDArray[np.float64]:
         """Apply all exchanges, and return the error summed over the steps between each exchange and the next."""
         sums = []
         for index, op in enumerate(exchanges.moves):
@@ -79,21 +79,21 @@ def expected(rule: SyncMixing, workers: int, steps: int, per_round: int) -> NDAr
     return errors
 
 
-def stationary(exchanges: Exchanges[Mix], workers: int, delay: int = 0) -> tuple[float, float | None] | None:
+def stationary(exchanges: ExchangeSequence[Mix], workers: int, delay: int = 0) -> tuple[float, float | None] | None:
     """Return the steady-state consensus error and, for an aperiodic schedule, its standard error.
 
     Returns None if there are too few exchanges to reach the steady state.
     """
-    factor = rate_of(exchanges).factor
+    factor = mixing_rate(exchanges).factor
     if factor == 1:
         return math.inf, None
     covariance = _Covariance(workers, reads_center(exchanges.moves), delay)
     if exchanges.is_periodic:
-        return _periodic(covariance, exchanges), None
+        return _periodic_steady_state(covariance, exchanges), None
     half = len(exchanges.moves) // 2
     if exchanges.intervals[-1] > exchanges.steps / 2:  # the schedule has stopped communicating
         return math.inf, None
-    if half < _BATCHES or factor ** (2 * half) > _SETTLED:
+    if half < _BATCHES or factor ** (2 * half) > _STEADY_STATE_RTOL:
         return None
     sums, steps = covariance.sums(exchanges), np.array(exchanges.intervals)
     batches = np.array_split(np.arange(half, len(sums)), _BATCHES)
@@ -101,14 +101,14 @@ def stationary(exchanges: Exchanges[Mix], workers: int, delay: int = 0) -> tuple
     return float(sums[half:].sum() / steps[half:].sum()), float(np.std(means, ddof=1) / math.sqrt(_BATCHES))
 
 
-def _periodic(covariance: _Covariance, exchanges: Exchanges[Mix]) -> float:
+def _periodic_steady_state(covariance: _Covariance, exchanges: ExchangeSequence[Mix]) -> float:
     """Return the steady-state error. One period maps C to A C A^T + B; repeated squaring finds the fixed point."""
     if any(isinstance(op, Push) for op in exchanges.moves):
         covariance.masses.settle(exchanges.moves)
     period = np.eye(len(covariance.matrix))
     for index, op in enumerate(exchanges.moves):
         period = covariance.exchange(exchanges.intervals[index - 1], op) @ period
-    for _ in range(_DOUBLINGS):
+    for _ in range(_MAX_SQUARINGS):
         if np.abs(period).max() < np.finfo(np.float64).eps:
             break
         covariance.matrix += period @ covariance.matrix @ period.T

@@ -41,14 +41,14 @@ class Trace:
         about: the header event, with metadata of the job.
         events: all events after the header.
         next: index of the next event to replay.
-        parts_moved: number of parameter-server shards to which the next event has already been applied.
+        shards_updated: number of parameter-server shards to which the next event has already been applied.
     """
 
     name: str
     about: Event
     events: list[Event]
     next: int = 0
-    parts_moved: int = 0
+    shards_updated: int = 0
 
     @property
     def event(self) -> Event | None:
@@ -76,7 +76,7 @@ def read(folder: Path) -> list[Trace]:
 
 
 def _read(path: Path) -> Trace:
-    events = list(_lines(path))
+    events = list(_read_events(path))
     if not events or events[0].get("do") != "begin":
         raise UserError(f"{path}: got a file without a start record, expected the trace of a worker")
     header = events[0]
@@ -94,11 +94,11 @@ def _read(path: Path) -> Trace:
         for event, vector in zip(vector_events, stored, strict=True):
             event["vector"] = vector
     if header.get(format_versions.KEY, 1) == 1:
-        _complete_version_1(events, numel)
+        _upgrade_version_1(events, numel)
     return Trace(f"{header['member'][0]}.{header['member'][1]}", header, events[1:])
 
 
-def _complete_version_1(events: list[Event], numel: int) -> None:
+def _upgrade_version_1(events: list[Event], numel: int) -> None:
     """Fill in the fields missing from format version 1. Unversioned traces may be version 2 and already have them."""
     for event in events:
         if event["do"] == "update":
@@ -107,7 +107,7 @@ def _complete_version_1(events: list[Event], numel: int) -> None:
             event.setdefault("part", [0, numel])  # in version 1 every message contained all weights
 
 
-def _lines(path: Path) -> Iterator[Event]:
+def _read_events(path: Path) -> Iterator[Event]:
     for line in path.read_bytes().splitlines(keepends=True):
         if not line.endswith(b"\n"):
             return  # the worker was killed while it wrote this line
@@ -148,31 +148,33 @@ class Replay:
         self._dtype = next((vector.dtype for vector in self.state.values()), np.dtype(np.float64))
         self.moves: Counter[str] = Counter()
         self.deviations: list[Deviation] = []
-        self._turn = 0
-        self._central: Counter[int] = Counter()  # number of updates applied to each parameter-server shard
+        self._collective_count = 0
+        self._server_update_counts: Counter[int] = Counter()  # number of updates applied to each parameter-server shard
         self._accumulates = any(event["do"] == "flush" for trace in traces for event in trace.events)
-        self._moves_before_updates = any("order" in event for trace in traces for event in trace.events)
-        self._before: dict[str, Array] = {}
+        self._mixes_before_update = any("order" in event for trace in traces for event in trace.events)
+        self._pre_step_weights: dict[str, Array] = {}
         # A message is merged twice if its receiver died before acknowledging it and the sender then reclaimed it.
         merges = (event for trace in traces for event in trace.events if event["do"] == "merge")
-        self._readers = Counter(event["message"] for event in merges)
+        self._pending_merges = Counter(event["message"] for event in merges)
 
     def run(self) -> None:
         """Replay all events. Raises `UserError` if the traces do not come from one complete job."""
         while waiting := [trace for trace in self._traces.values() if trace.event is not None]:
-            server_updates = self._central.total()
-            replayed = sum([self._advance(trace) for trace in waiting]) or self._central.total() > server_updates
-            if not replayed and not self._collective_move(waiting):
-                raise UserError(self._contradiction(waiting))
+            server_updates = self._server_update_counts.total()
+            replayed = (
+                sum([self._advance(trace) for trace in waiting]) or self._server_update_counts.total() > server_updates
+            )
+            if not replayed and not self._replay_collective(waiting):
+                raise UserError(self._describe_inconsistency(waiting))
 
     def merge(self, weights: Array, received: Array, weight: float) -> None:
         """Merge a received message into weights, in place."""
         weights += weight * (received - weights)
 
-    def _contradiction(self, waiting: list[Trace]) -> str:
+    def _describe_inconsistency(self, waiting: list[Trace]) -> str:
         server_events = [event for trace in waiting for event in trace.events[trace.next :] if "at" in event]
-        for index, parts in enumerate(zip(*map(_central_parts, server_events), strict=True)):
-            missing = self._central[index] + 1
+        for index, parts in enumerate(zip(*map(_server_shards, server_events), strict=True)):
+            missing = self._server_update_counts[index] + 1
             if all(number != missing for number, _ in parts) and any(number > missing for number, _ in parts):
                 killed = "its worker was killed before it recorded the update"
                 expected = "expected a run in which no worker was killed during a update"
@@ -195,22 +197,22 @@ class Replay:
         if "turn" in event:
             return False
         if "at" in event:
-            return self._central_move(trace, event)
+            return self._replay_server_event(trace, event)
         if event_type == "place":
-            self._place(row, event["vector"])
+            self._load_weights(row, event["vector"])
         elif event_type == "center":
             self._set(CENTER, event["vector"])
         elif event_type == "update":
             self._update(row, event)
         elif event_type == "push":
-            if self._readers[event["message"]]:
+            if self._pending_merges[event["message"]]:
                 self._set(event["message"], self.state[row][slice(*event["part"])])
         elif event_type == "merge":
             if event["message"] not in self.state:
                 return False
             self.merge(self.state[row][slice(*event["part"])], self.state[event["message"]], event["weight"])
-            self._readers[event["message"]] -= 1
-            if not self._readers[event["message"]]:
+            self._pending_merges[event["message"]] -= 1
+            if not self._pending_merges[event["message"]]:
                 del self.state[event["message"]]
         elif event_type == "blend":
             others = [self._traces[name] for name in event["terms"] if name != row]
@@ -226,7 +228,7 @@ class Replay:
             )
         return True
 
-    def _place(self, row: str, vector: Array) -> None:
+    def _load_weights(self, row: str, vector: Array) -> None:
         self._set(row, vector)
         if self._accumulates:
             self._set(_accumulator(row), np.zeros_like(vector))
@@ -241,8 +243,8 @@ class Replay:
 
     def _update(self, row: str, event: Event) -> None:
         before, update = self.state[row].copy(), event.get("vector")
-        if self._moves_before_updates:
-            self._before[row] = before
+        if self._mixes_before_update:
+            self._pre_step_weights[row] = before
         if isinstance(update, np.ndarray):
             self.state[row] += update
         elif self._local is not None:
@@ -255,30 +257,30 @@ class Replay:
         if self._accumulates:
             self.state[_accumulator(row)] += update
 
-    def _central_move(self, trace: Trace, event: Event) -> bool:
+    def _replay_server_event(self, trace: Trace, event: Event) -> bool:
         """Apply an event to each server shard where it is next in sequence. Return whether all shards are done."""
-        parts = _central_parts(event)
+        parts = _server_shards(event)
         for index, (number, coordinates) in enumerate(parts):
-            if number == self._central[index] + 1:
-                for part, op in _central_moves(trace.name, event, coordinates):
+            if number == self._server_update_counts[index] + 1:
+                for part, op in _server_ops(trace.name, event, coordinates):
                     self._move([trace.name], event, op, part)
-                self._central[index] = number
-                trace.parts_moved += 1
-        if trace.parts_moved < len(parts):
+                self._server_update_counts[index] = number
+                trace.shards_updated += 1
+        if trace.shards_updated < len(parts):
             return False
-        trace.parts_moved = 0
+        trace.shards_updated = 0
         return True
 
-    def _collective_move(self, waiting: list[Trace]) -> bool:
+    def _replay_collective(self, waiting: list[Trace]) -> bool:
         """Replay a collective operation if it is the next event of every worker."""
         events = [trace.event for trace in waiting if trace.event is not None]
         turns = {event.get("turn") for event in events}
         workers = waiting[0].about["workers"]
-        if len(waiting) < workers or turns != {self._turn + 1}:
+        if len(waiting) < workers or turns != {self._collective_count + 1}:
             return False
         rows = [trace.name for trace in waiting]
-        self._move(rows, events[0], _common_move(rows, events[0]))
-        self._turn += 1
+        self._move(rows, events[0], _collective_op(rows, events[0]))
+        self._collective_count += 1
         self.moves[events[0]["do"]] += 1
         for trace in waiting:
             trace.next += 1
@@ -290,9 +292,9 @@ class Replay:
         state = {row: vector[part] for row, vector in self.state.items()}
         updates = {}
         if event.get("order") == "before":
-            updates = {row: state[row] - self._before[row][part] for row in rows}
+            updates = {row: state[row] - self._pre_step_weights[row][part] for row in rows}
             for row in rows:
-                state[row][...] = self._before[row][part]
+                state[row][...] = self._pre_step_weights[row][part]
         op.apply(state)
         for row, update in updates.items():
             state[row] += update
@@ -303,7 +305,7 @@ class Replay:
         self.deviations.append(Deviation(row, largest, largest / max(float(np.abs(recorded).max()), 1e-300)))
 
 
-def _central_parts(event: Event) -> list[tuple[int, slice]]:
+def _server_shards(event: Event) -> list[tuple[int, slice]]:
     """Return the event's sequence number and weight slice for each parameter-server shard.
 
     Only version 1 traces have several shards (`exchange.server: sharded`), each with its own update order.
@@ -313,7 +315,7 @@ def _central_parts(event: Event) -> list[tuple[int, slice]]:
     return [(number, slice(*ends)) for number, ends in zip(event["at"], pairwise(event["cuts"]), strict=True)]
 
 
-def _central_moves(row: str, event: Event, part: slice) -> list[tuple[slice, MixingOp]]:
+def _server_ops(row: str, event: Event, part: slice) -> list[tuple[slice, MixingOp]]:
     """Return (slice, mixing operation) pairs for a server event. A flush sums parameters but averages buffers."""
     if event["do"] == "elastic":
         return [(part, Elastic([row], CENTER, event["alpha"]))]
@@ -325,7 +327,7 @@ def _central_moves(row: str, event: Event, part: slice) -> list[tuple[slice, Mix
     return [(added, Flush(CENTER, _accumulator(row))), (averaged, Merge(CENTER, row, event["share"]))]
 
 
-def _common_move(rows: list[str], event: Event) -> MixingOp:
+def _collective_op(rows: list[str], event: Event) -> MixingOp:
     if event["do"] == "average":
         return Average(rows)
     if event["do"] == "elastic":

@@ -30,9 +30,9 @@ Clock = Literal["round", "tick"]
 DeliveryName = Literal["instant", "queued"]
 Pair = tuple[int, int]
 """A (repeat index, worker index) pair, both zero-based."""
-_BLOCK = 1 << 18
+_CHUNK_NUMEL = 1 << 18
 """Elements per chunk when measuring errors or drawing noise for the `tick` clock, chosen to fit the CPU cache."""
-_FEW = 1000
+_FLOAT64_WORKER_THRESHOLD = 1000
 """With more workers than this, their weights are summed in float64 to limit rounding errors."""
 
 
@@ -71,7 +71,7 @@ class ConsensusSimConfig:
             raise UserError(f"got variance={self.variance}, expected a finite number of 0 or more")
 
 
-class Turn:
+class ActiveWorkers:
     """The workers that are active in one simulation step: all, all except the straggler, or one per repeat.
 
     Args:
@@ -166,7 +166,7 @@ class Simulation:
         """
         start_time = time.thread_time()
         first = int(active is None and step % self.settings.slow > 0)
-        turn = Turn(step, self._counts, self._generator, active, first)
+        turn = ActiveWorkers(step, self._counts, self._generator, active, first)
         updates = updates[:, first:] if active is None else updates
         if not self._push_sum.are_equal:
             updates = updates / self._push_sum.values[turn.rows[1], None].astype(updates.dtype)
@@ -179,19 +179,19 @@ class Simulation:
         self.events += updates.size // self.settings.dimension
         self.seconds += time.thread_time() - start_time
 
-    def before_update(self, turn: Turn) -> None:
+    def before_update(self, turn: ActiveWorkers) -> None:
         """Exchange before the local step."""
         for rule in self._schedule:
             if rule.before:
                 self._exchange(rule, turn)
 
-    def after_update(self, turn: Turn) -> None:
+    def after_update(self, turn: ActiveWorkers) -> None:
         """Exchange after the local step."""
         for rule in self._schedule:
             if not rule.before:
                 self._exchange(rule, turn)
 
-    def _exchange(self, rule: MixingRule, turn: Turn) -> None:
+    def _exchange(self, rule: MixingRule, turn: ActiveWorkers) -> None:
         workers = self.settings.workers
         if isinstance(rule, SyncMixing):
             op = rule.at(turn.round or 0) if rule.always or turn.round is not None else None
@@ -232,7 +232,7 @@ class Simulation:
 
     def error(self) -> NDArray[np.float64]:
         """Return the consensus error sum_m ||w_m - mean||^2 of each repeat (thesis section 2.5.1)."""
-        repeats_per_chunk = max(1, _BLOCK // self.weights[0].size)
+        repeats_per_chunk = max(1, _CHUNK_NUMEL // self.weights[0].size)
         starts = range(0, len(self.weights), repeats_per_chunk)
         return np.concatenate([_errors(self.weights[start : start + repeats_per_chunk]) for start in starts])
 
@@ -241,7 +241,7 @@ def _errors(weights: NDArray[Any]) -> NDArray[np.float64]:
     """Return the consensus error of each repeat, for weights of shape [repeats, workers, D]."""
     # Subtract the first worker's weights to avoid cancellation in sum ||g_m||^2 - ||sum g_m||^2 / M.
     gaps = weights - weights[:, :1]
-    total = gaps.sum(1, dtype=gaps.dtype if gaps.shape[1] <= _FEW else np.float64)
+    total = gaps.sum(1, dtype=gaps.dtype if gaps.shape[1] <= _FLOAT64_WORKER_THRESHOLD else np.float64)
     squares = np.einsum("rmd,rmd->rm", gaps, gaps).sum(1, dtype=np.float64)
     mean_square = np.einsum("rd,rd->r", total, total).astype(np.float64) / gaps.shape[1]
     return np.asarray(np.maximum(0.0, squares - mean_square))
@@ -324,7 +324,7 @@ def compare(
     errors: list[list[NDArray[np.float64]]] = [[] for _ in simulations]
     effective: list[list[float]] = [[] for _ in simulations]
     due = {*measured}
-    for step, (updates, active) in enumerate(_updates(settings)):
+    for step, (updates, active) in enumerate(_random_updates(settings)):
         for simulation, method_errors, workers in zip(simulations, errors, effective, strict=True):
             simulation.step(step, updates, active)
             if step + 1 in due:
@@ -345,7 +345,7 @@ def compare(
 
 
 @contextlib.contextmanager
-def _one_free_processor() -> Iterator[None]:
+def _reserve_one_cpu() -> Iterator[None]:
     """Keep one CPU free of BLAS threads, which busy-wait between matrix products."""
     blas = ThreadpoolController().select(user_api="blas")
     threads = min([usable_processors() - 1, *(library["num_threads"] for library in blas.info())])
@@ -353,11 +353,11 @@ def _one_free_processor() -> Iterator[None]:
         yield
 
 
-def _updates(settings: ConsensusSimConfig) -> Iterator[tuple[NDArray[Any], NDArray[Any] | None]]:
+def _random_updates(settings: ConsensusSimConfig) -> Iterator[tuple[NDArray[Any], NDArray[Any] | None]]:
     """Yield each step's random updates and, with the `tick` clock, the active worker of each repeat."""
     generator = np.random.Generator(np.random.SFC64([settings.seed, 0]))
     ticks = settings.clock == "tick"
-    block = max(1, min(settings.steps, _BLOCK // (settings.repeats * settings.dimension))) if ticks else 1
+    block = max(1, min(settings.steps, _CHUNK_NUMEL // (settings.repeats * settings.dimension))) if ticks else 1
     shape = (block, settings.repeats, *([] if ticks else [settings.workers]), settings.dimension)
     buffers = itertools.cycle(np.empty((2, *shape), settings.dtype))
     choices = (settings.workers - 1) * settings.slow + 1  # the straggler is drawn `slow` times less often than others
@@ -370,8 +370,8 @@ def _updates(settings: ConsensusSimConfig) -> Iterator[tuple[NDArray[Any], NDArr
         return noise, None if draws is None else -(-draws // settings.slow)
 
     # Generating noise takes half the time of a large simulation, so a background thread prefetches the next block.
-    is_large = math.prod(shape) > _BLOCK
-    with ThreadPoolExecutor(1) as thread, _one_free_processor() if is_large else contextlib.nullcontext():
+    is_large = math.prod(shape) > _CHUNK_NUMEL
+    with ThreadPoolExecutor(1) as thread, _reserve_one_cpu() if is_large else contextlib.nullcontext():
         prefetched = None
         for start in range(0, settings.steps, block):
             noise, active = prefetched.result() if prefetched else draw(next(buffers))

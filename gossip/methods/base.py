@@ -22,8 +22,8 @@ from typing_extensions import Self
 
 from gosgd.configs.component_registry import Registry
 from gosgd.gossip.communication.membership.member import StopReason, WorkerId
-from gosgd.gossip.communication.membership.published_weights import Published, Publisher
-from gosgd.gossip.communication.queue.mass import share_out
+from gosgd.gossip.communication.membership.published_weights import PublishedWeights, Publisher
+from gosgd.gossip.communication.queue.mass import initial_masses
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
@@ -34,10 +34,10 @@ from gosgd.gossip.runtime.consensus.consensus_reader import ConsensusReader
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.hooks import after_each_step, before_training_pass
-from gosgd.gossip.runtime.lifecycle.listener import Listener, StoppedByPeer, listener_of
+from gosgd.gossip.runtime.lifecycle.listener import Listener, StoppedByPeer, create_listener
 from gosgd.gossip.runtime.lifecycle.startup import check_models
 from gosgd.gossip.runtime.traits.base import MethodTraits
-from gosgd.gossip.runtime.traits.flags import flags_of, with_flags
+from gosgd.gossip.runtime.traits.flags import legacy_flags, with_flags
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard, find_shard
@@ -62,10 +62,10 @@ class Methods(Registry[type["Exchange"]]):
 
     def listed(self, predicate: Callable[[MethodTraits], object]) -> str:
         """Format the names of the methods whose traits satisfy a predicate as `a, b or c`, for error messages."""
-        *others, last = (name for name in self.names() if predicate(self._default_kind(name)))
+        *others, last = (name for name in self.names() if predicate(self._default_traits(name)))
         return f"{', '.join(others)} or {last}" if others else last
 
-    def _default_kind(self, name: str) -> MethodTraits:
+    def _default_traits(self, name: str) -> MethodTraits:
         """Return a method's traits under its default options. Other options may select a different subclass."""
         method = self.get(name)
         return method.variant(method.Options.model_construct()).kind
@@ -210,7 +210,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """
         if self._closed:
             raise UserError("step() was called after close(); build a new exchange to continue training")
-        self._consensus.refuse_in_block("a step")
+        self._consensus.raise_if_consensus_loaded("a step")
         if self.steps == 0 and not self.status.started:
             self.start()
         if self.flat.mirrors_outdated:
@@ -252,11 +252,11 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         if "kind" not in vars(cls):
-            flags = {name: getattr(cls, name) for name in flags_of(cls.kind)}
-            if flags == flags_of(cls.kind):
+            flags = {name: getattr(cls, name) for name in legacy_flags(cls.kind)}
+            if flags == legacy_flags(cls.kind):
                 return
             cls.kind = with_flags(cls.kind, flags)
-        for name, value in flags_of(cls.kind).items():
+        for name, value in legacy_flags(cls.kind).items():
             setattr(cls, name, value)
 
     def __init__(
@@ -298,7 +298,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def make_listener(exchange, model: nn.Module) -> Listener:  # noqa: N805 (the parameter name is public API)
         """Return the `listener` of a new exchange and its model."""
-        return listener_of(exchange, model)
+        return create_listener(exchange, model)
 
     @classmethod
     def variant(cls, options: MethodConfig) -> type[Exchange]:
@@ -337,7 +337,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         initial_world_size = self.job.directory.founders
         if restarted or self.me.rank >= initial_world_size:
             return 0
-        return share_out(initial_world_size)[self.me.rank]
+        return initial_masses(initial_world_size)[self.me.rank]
 
     def _start_at_first_forward_pass(self) -> RemovableHandle:
         """Register a hook that calls `start` before the first step (after the first step for a compiled model)."""
@@ -368,7 +368,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
     @property
     def exchanges_further_tensors(self) -> bool:
         """Whether tensors outside the vector are exchanged too, such as parameters that are unfrozen later."""
-        return self._runtime.added.exchanges_them
+        return self._runtime.added.exchanges_added_tensors
 
     @property
     def further_groups(self) -> AddedTensorSearch:
@@ -506,7 +506,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         Raises:
             DivergedError: no healthy weights exist, or this worker has diverged too often. The worker has left the job.
         """
-        return self._consensus.in_model or self._runtime.guard.check(self.steps)
+        return self._consensus.is_loaded or self._runtime.guard.check(self.steps)
 
     def _trains(self) -> bool:
         return self.status.started and not (self._left or self._closed)
@@ -529,7 +529,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def evaluates(self) -> bool:
         """Return whether this worker should evaluate the consensus model: it is the lowest rank still training."""
-        return self.view.evaluates(self.me) and not self.listener.leaves_evaluation_to_another()
+        return self.view.evaluates(self.me) and not self.listener.peer_evaluates()
 
     @contextlib.contextmanager
     def consensus_weights(self) -> Iterator[list[int]]:
@@ -559,7 +559,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
 
     def publish(self) -> None:
         """Publish a copy of the weights for the worker that evaluates."""
-        self._consensus.schedule.leave_to_script()
+        self._consensus.schedule.disable_unless_explicit()
         self._consensus.publish()
 
     def publish_regularly(self, on: bool = True) -> None:
@@ -579,7 +579,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Allocate the shared memory for published weights now, instead of at the first publication."""
         self.publishing.allocate()
 
-    def published(self, block: int = 0) -> list[Published]:
+    def published(self, block: int = 0) -> list[PublishedWeights]:
         """Return the newest published version of a block, from each worker that is alive or has finished."""
         return self.publishing.published(block)
 
@@ -639,7 +639,7 @@ class Exchange(contextlib.AbstractContextManager["Exchange"], ABC):
         """Run the final exchange (the first phase of `close`). Published weights stay readable until `release`."""
         if self._left or self._closed:
             return self.holds_consensus
-        self._consensus.refuse_in_block("close()")
+        self._consensus.raise_if_consensus_loaded("close()")
         self.listener.leaves()
         self.job.clock.finish()
         if not self.status.started:

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from gosgd.gossip.communication.membership.published_weights import Published
+from gosgd.gossip.communication.membership.published_weights import PublishedWeights
 from gosgd.gossip.methods.base import Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
@@ -130,7 +130,7 @@ class Collective(Exchange):
         central = self.central()
         return consensus if consensus is None or central is None else consensus._replace(vector=central)
 
-    def published(self, block: int = 0) -> list[Published]:
+    def published(self, block: int = 0) -> list[PublishedWeights]:
         """Return a block of the weights that all workers have published at this step."""
         return [snapshot for snapshot in super().published(block) if snapshot.step == self.steps]
 

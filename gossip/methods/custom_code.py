@@ -14,16 +14,16 @@ def custom_class(method: type[Exchange]) -> type | None:
         if cls in Exchange.__mro__ or cls.__module__.startswith("gosgd.gossip.methods."):
             continue
         for name, attribute in vars(cls).items():
-            if name != "Options" and _is_code(name, attribute):
+            if name != "Options" and _is_method_or_property(name, attribute):
                 return cls
     return None
 
 
-def _is_code(name: str, attribute: object) -> bool:
+def _is_method_or_property(name: str, attribute: object) -> bool:
     return not name.startswith("__annotate") and (callable(attribute) or isinstance(attribute, property | classmethod))
 
 
-def code_without_theory(method: type[Exchange], options: MethodConfig) -> str:
+def describe_unmodelled_code(method: type[Exchange], options: MethodConfig) -> str:
     """Describe the update rule or subclass that the method's schedule does not account for, or return ""."""
     if isinstance(options, MatrixConfig | GoSGDConfig) and (rule := options.update_rule()) is not None:
         return f"the rule {type(rule).__name__}"

@@ -17,7 +17,7 @@ from pydantic import Field, model_validator
 from torch import Tensor
 from typing_extensions import Self
 
-from gosgd.gossip.communication_matrices import CENTER, Elastic, Schedule, ServerMixing, SyncMixing, all_workers
+from gosgd.gossip.communication_matrices import CENTER, Elastic, Schedule, ServerMixing, SyncMixing, worker_rows
 from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.server_based import ServerBased, ServerBasedConfig
@@ -47,7 +47,7 @@ class EASGDConfig(ServerBasedConfig):
     order: Literal["after_step", "before_gradient"] = "after_step"
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
+    def _check_alpha_or_beta(self) -> Self:
         if self.alpha is not None and self.beta is not None:
             raise UserError(
                 f"got alpha={self.alpha:g} and beta={self.beta:g}, expected one of them but not both, because each"
@@ -79,7 +79,7 @@ class EASGDConfig(ServerBasedConfig):
     def exchanges(self, workers: int) -> Schedule:
         alpha, rate, before_gradient = self.rate(workers), Fraction(1, self.tau), self.order == "before_gradient"
         if self.mode == "sync":
-            mixing_op = Elastic(all_workers(workers), CENTER, alpha, replicated=True)
+            mixing_op = Elastic(worker_rows(workers), CENTER, alpha, replicated=True)
             return [
                 SyncMixing(f"elastic averaging of all workers, alpha = {alpha:g}", mixing_op, rate, before_gradient)
             ]

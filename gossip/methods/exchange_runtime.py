@@ -16,13 +16,13 @@ from gosgd.gossip.runtime.consensus.publishing import Publishing
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.runtime.health.weight_guard import WeightGuard
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.lifecycle.shared_memory_space import make_room, shared_memory
+from gosgd.gossip.runtime.lifecycle.shared_memory_space import choose_tensor_directory, shared_memory
 from gosgd.gossip.runtime.tracer import Tracer
 from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.weights.added_tensors import AddedTensors
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
-from gosgd.gossip.weights.weight_checks import CHECKED_EVERY, WeightChecks
+from gosgd.gossip.weights.weight_checks import CHECK_INTERVAL, WeightChecks
 
 _log = logging.getLogger("gosgd")
 
@@ -36,7 +36,7 @@ def reserve_shared_memory(job: Job, kind: MethodTraits, options: MethodConfig, f
     processes = len(job.local_ranks) * (job.shard or Shard()).count
     blocks = options.blocks_of(flat.dimension)
     required_memory = shared_memory(processes, job.directory.capacity, flat.vector.nbytes, slots, kind.servers, blocks)
-    if warning := make_room(required_memory, job.directory, required=job.supervised):
+    if warning := choose_tensor_directory(required_memory, job.directory, required=job.supervised):
         _log.warning("%s", warning.replace("\n", "; "))
 
 
@@ -81,8 +81,8 @@ class ExchangeRuntime:
     def after_step(self, steps: int, process_steps: int, exchanges_added: bool) -> None:
         """Publish the step counts, record the update in the trace, and check the weights."""
         self.status.set_steps(steps, process_steps)
-        if process_steps % CHECKED_EVERY == 0 and not exchanges_added:
-            self._checks.during_training()
+        if process_steps % CHECK_INTERVAL == 0 and not exchanges_added:
+            self._checks.check_all_exchanged()
         self.tracer.update(steps)
         self.guard.after_step(steps, process_steps)
         self.added.after_step(process_steps)

@@ -12,14 +12,14 @@ from typing import ClassVar, Literal
 
 from torch import Tensor, nn
 
-from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, SyncMixing, all_workers
+from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, SyncMixing, worker_rows
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.collective import Collective
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.devices.data_parallel import data_parallel
 from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.simulation.central_all_reduce import central_average_hook
-from gosgd.gossip.weights.added_tensors import CHANGED, KEPT
+from gosgd.gossip.weights.added_tensors import CHANGED, OPTIMIZER_COPY
 from gosgd.gossip.weights.sharded_replicas import average_gradients
 from gosgd.gossip.weights.weight_means import all_reduce_bytes
 from gosgd.utils.errors import UserError
@@ -38,7 +38,7 @@ class FullySyncConfig(MethodConfig):
     averages_gradients: ClassVar[bool] = True
 
     def exchanges(self, workers: int) -> Schedule:
-        return [SyncMixing("every step", Average(all_workers(workers), CENTER), always=True)]
+        return [SyncMixing("every step", Average(worker_rows(workers), CENTER), always=True)]
 
 
 @METHODS.register(FullySyncConfig)
@@ -69,7 +69,7 @@ class FullySync(Collective):
     def _weights_ready(self) -> None:
         """Configure FSDP2 to average the gradients of a sharded model over all replicas."""
         super()._weights_ready()
-        self._runtime.added.harmless = {CHANGED, KEPT}  # such tensors are identical on all workers
+        self._runtime.added.harmless = {CHANGED, OPTIMIZER_COPY}  # such tensors are identical on all workers
         if self.job.shard is not None:
             self._wrapped = True
             for module in (self._model, *self._other_modules):

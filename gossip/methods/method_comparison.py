@@ -55,7 +55,7 @@ def alternatives(config: MethodConfig, workers: int) -> Iterator[tuple[str, Meth
     for new_rate in sorted({rate / 2, min(config.highest_rate(workers), 2 * rate)} - {rate}):
         if overrides := config.at_rate(new_rate):
             candidate = config.model_copy(update=overrides)
-            yield named(candidate, overrides), candidate
+            yield format_method(candidate, overrides), candidate
     for variant in variants().values():
         is_same_method = isinstance(config, variant.config)
         if is_same_method and all(getattr(config, key) == value for key, value in variant.options.items()):
@@ -67,10 +67,10 @@ def alternatives(config: MethodConfig, workers: int) -> Iterator[tuple[str, Meth
         rate_options = variant.config.at_rate(1.0)
         if max_messages and (message_rate or is_same_method or not rate_options):
             candidate = variant.at(float(f"{min(max_rate, message_rate / max_messages):.3g}"))
-            yield named(candidate, {**rate_options, **variant.options}), candidate
+            yield format_method(candidate, {**rate_options, **variant.options}), candidate
 
 
-def named(config: MethodConfig, shown: Iterable[str] = ()) -> str:
+def format_method(config: MethodConfig, shown: Iterable[str] = ()) -> str:
     """Format a method config in YAML style, listing non-default options and the options in `shown`."""
     parts = [f"method: {getattr(config, 'method', type(config).__name__)}"]
     defaults = {key: field.default for key, field in type(config).model_fields.items()}

@@ -29,10 +29,10 @@ def check_overlap(options: MethodConfig, rate: Fraction | float) -> None:
             f" starts; lower overlap_steps, or use tau={steps}"
         )
     if steps and options.trace != "off":
-        raise _no_trace()
+        raise _trace_unsupported_error()
 
 
-def _no_trace() -> UserError:
+def _trace_unsupported_error() -> UserError:
     return UserError(
         "got a trace with overlap_steps, expected trace: off or overlap_steps: 0; gosgd replay multiplies the current"
         " weights by each matrix, and cannot apply a delayed exchange"
@@ -57,7 +57,7 @@ class Overlapping(Collective):
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         if self._overlap_steps:
-            raise _no_trace()
+            raise _trace_unsupported_error()
         super().record(folder, updates, job_step)
 
     def _weights_ready(self) -> None:

@@ -11,17 +11,17 @@ from gosgd.gossip.communication.membership.member import JobPhase, State
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.peers import Peers
 from gosgd.gossip.methods.base import Exchange, log
-from gosgd.gossip.runtime.lifecycle.startup import agree_on_weights, polling_period, wait_for_founders
+from gosgd.gossip.runtime.lifecycle.startup import broadcast_initial_weights, polling_period, wait_for_initial_workers
 from gosgd.gossip.runtime.traits.peers import GossipTraits
 from gosgd.utils.errors import UserError
-from gosgd.utils.usable_processors import overload
+from gosgd.utils.usable_processors import oversubscription_factor
 
-_STAY_PERIOD_S = 0.002
-_WAIT_TO_BEGIN_S = 5.0
+_SHUTDOWN_POLL_S = 0.002
+_RESTART_TIMEOUT_S = 5.0
 """If no worker has weights, a joining worker waits this long for the designated worker to restart training."""
 
 
-def pause_after(waited_s: float) -> float:
+def poll_backoff_s(waited_s: float) -> float:
     """Back off while polling for the initial weights, which can take minutes to arrive over a slow link."""
     return min(0.05, 0.001 + waited_s / 50)
 
@@ -62,17 +62,17 @@ class PeerExchange(Exchange):
         self._interrupted = interrupted
         if self.status.state == State.ACTIVE:  # already started by the first forward pass
             return False
-        deadline = time.monotonic() + self.options.start_timeout_s * overload(len(self.job.local_ranks))
+        deadline = time.monotonic() + self.options.start_timeout_s * oversubscription_factor(len(self.job.local_ranks))
         poll_s = polling_period(self.job)
         is_initial_worker = self.initial > 0 and not self.view.has_begun()
         if is_initial_worker:
             self.transport.appear()
             keep_local_weights = steps > 0 and self.resumes_own_weights
-            agree_on_weights(
+            broadcast_initial_weights(
                 self.transport, self.queue.joining, self.flat.vector, keep_local_weights, deadline, interrupted, poll_s
             )
             if not self.transport.slots():  # the initial workers must agree on whether to buffer in GPU memory
-                wait_for_founders(self.transport, self.queue.joining, deadline, interrupted, poll_s, ready=False)
+                wait_for_initial_workers(self.transport, self.queue.joining, deadline, interrupted, poll_s, ready=False)
         self.transport.reserve()
         self._weights_ready()
         if is_initial_worker:
@@ -81,7 +81,7 @@ class PeerExchange(Exchange):
         else:
             self.status.become_joining()
             self.transport.appear()
-        wait_for_founders(self.transport, self.queue.joining, deadline, interrupted, poll_s)
+        wait_for_initial_workers(self.transport, self.queue.joining, deadline, interrupted, poll_s)
         received = not is_initial_worker and self._join(interrupted)
         if self.status.state == State.JOINING:
             return False  # interrupted before any weights arrived
@@ -108,11 +108,11 @@ class PeerExchange(Exchange):
                 raise first_weights.JobOverError(
                     f"worker {self.me.rank} started after all others had left: the job is already over"
                 )
-            elif now - weights_last_seen > _WAIT_TO_BEGIN_S or self._is_first_to_begin():
+            elif now - weights_last_seen > _RESTART_TIMEOUT_S or self._is_first_to_begin():
                 if self.queue.joining.may_begin_with_own_weights() or self.publishing.newest_weights() is not None:
                     self._continue_from_published()
                     break
-                if now - weights_last_seen > 2 * _WAIT_TO_BEGIN_S:
+                if now - weights_last_seen > 2 * _RESTART_TIMEOUT_S:
                     raise UserError(
                         "cannot join the job: there is no reachable worker to copy the weights from; if all hosts have"
                         " failed, resume the job from the run directory of any one host"
@@ -122,14 +122,14 @@ class PeerExchange(Exchange):
                 log.warning(
                     "worker %d: has waited %.0f s for a peer to send the model weights", self.me.rank, now - start_time
                 )
-            time.sleep(pause_after(now - start_time))
+            time.sleep(poll_backoff_s(now - start_time))
         return False
 
     def _is_first_to_begin(self) -> bool:
         """Return whether this worker is designated to restart training when no worker has weights."""
         # Initial workers on other hosts are discovered with a delay, and one of them may have priority.
         all_known = all(self.view.has_joined(rank) for rank in range(self.job.directory.founders))
-        return all_known and first_weights.must_begin(self.queue)
+        return all_known and first_weights.must_restart_training(self.queue)
 
     def _continue_from_published(self) -> None:
         """Restart from the newest published weights, or from the local weights if nothing was published."""
@@ -150,7 +150,7 @@ class PeerExchange(Exchange):
     def leave(self, timeout_s: float = 60.0, stay: bool = True) -> bool:
         """Leave the job. Skip the final exchange if this worker has no weights, or is unstarted and `stay` is False."""
         if stay:  # otherwise the shutdown grace period is a hard limit
-            timeout_s *= overload(len(self.job.local_ranks))
+            timeout_s *= oversubscription_factor(len(self.job.local_ranks))
         gets_weights = self._runtime.guard.recovery.pending or (stay and self._gets_weights_while_it_stays())
         if not self.status.started and not stay and self.transport.capacity > 1:
             self._weights_ready()
@@ -184,7 +184,7 @@ class PeerExchange(Exchange):
                     len(training_peers),
                 )
                 break
-            self.job.clock.idle(_STAY_PERIOD_S)
+            self.job.clock.idle(_SHUTDOWN_POLL_S)
         if self.publishing.allocated:
             self.publish()
 

@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 from pydantic import Field, field_validator
 
-from gosgd.gossip.communication_matrices import Average, Schedule, SyncMixing, all_workers
+from gosgd.gossip.communication_matrices import Average, Schedule, SyncMixing, worker_rows
 from gosgd.gossip.methods.base import METHODS
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping import Overlapping, check_overlap
@@ -23,7 +23,7 @@ from gosgd.gossip.weights.weight_means import all_reduce_bytes
 def _synchronisation(tau: int | None, rho: float | None, workers: int, delay: int) -> SyncMixing:
     # Parse rho as an exact decimal, because 0.29 * 100 is less than 29 in floating point.
     rate = Fraction(str(rho)) if tau is None else Fraction(1, tau)
-    return SyncMixing("a synchronisation", Average(all_workers(workers)), rate, delay=delay)
+    return SyncMixing("a synchronisation", Average(worker_rows(workers)), rate, delay=delay)
 
 
 class PerSynConfig(MethodConfig):

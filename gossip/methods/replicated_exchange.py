@@ -15,7 +15,7 @@ from gosgd.gossip.methods.replication import Replication
 from gosgd.gossip.runtime.lifecycle.hooks import after_each_step, before_training_pass
 from gosgd.utils.errors import UserError
 
-_ROUNDING = 1e-4
+_GRAD_NORM_RTOL = 1e-4
 """Relative tolerance for comparing gradient norms, which different GPU models may round differently."""
 
 
@@ -93,7 +93,7 @@ class ReplicatedExchange(Replication):
         gradients = [p.grad for p in parameters if p.grad is not None and not p.grad.is_sparse]
         local_norm = float(get_total_norm(gradients))
         first_process_norm = self.share(local_norm)
-        if any(self.shard.sum(abs(local_norm - first_process_norm) > _ROUNDING * first_process_norm)):
+        if any(self.shard.sum(abs(local_norm - first_process_norm) > _GRAD_NORM_RTOL * first_process_norm)):
             raise UserError(
                 "got different gradients in the processes of a worker, expected DistributedDataParallel to average them"
                 " over process_group; use `model = exchange.wrap(model)` and run the forward pass on the wrapped model"

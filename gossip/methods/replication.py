@@ -37,7 +37,7 @@ from gosgd.utils.errors import UserError
 
 Result = TypeVar("Result")
 
-_SHARED_ERRORS = (UserError, DivergedError, JobOverError, TimeoutError)
+_BROADCAST_ERRORS = (UserError, DivergedError, JobOverError, TimeoutError)
 
 
 def supports_replication(method: type[Exchange]) -> bool:
@@ -104,7 +104,7 @@ class Replication:
         self._recoveries = 0
         self._optimizers: list[Optimizer] = []
         self.exchange: Exchange | None = None
-        self.rank, self.workers, fingerprint = self._result_of_first(
+        self.rank, self.workers, fingerprint = self._run_on_first_process(
             lambda: self._build(method, job, seed, options), self._broadcast
         )
         self.flat = FlatParameters(model) if self.exchange is None else self.exchange.flat
@@ -243,20 +243,20 @@ class Replication:
 
         A `UserError`, `DivergedError`, `JobOverError` or `TimeoutError` is re-raised in all processes.
         """
-        return self._result_of_first(lambda: call(cast(Exchange, self.exchange)), self.share)
+        return self._run_on_first_process(lambda: call(cast(Exchange, self.exchange)), self.share)
 
-    def _result_of_first(self, call: Callable[[], Result], send: Callable[[Any], Any]) -> Result:
+    def _run_on_first_process(self, call: Callable[[], Result], send: Callable[[Any], Any]) -> Result:
         try:
             result = call() if self.shard.index == 0 else None
-        except _SHARED_ERRORS as error:
+        except _BROADCAST_ERRORS as error:
             error_index = next(
-                error_index for error_index, error_type in enumerate(_SHARED_ERRORS) if isinstance(error, error_type)
+                error_index for error_index, error_type in enumerate(_BROADCAST_ERRORS) if isinstance(error, error_type)
             )
             send((str(error), error_index))
             raise
         result, raised_index = send((result, None))
         if raised_index is not None:
-            raise _SHARED_ERRORS[raised_index](result)
+            raise _BROADCAST_ERRORS[raised_index](result)
         return cast(Result, result)
 
     def _broadcast(self, value: Any) -> Any:

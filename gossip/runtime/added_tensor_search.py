@@ -10,8 +10,8 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.added_tensors import AddedTensor, AddedTensors
 
 _log = logging.getLogger("gosgd")
-_SEARCHED_EVERY = 20
-_COMPARED_EVERY = 100
+_SEARCH_INTERVAL = 20
+_COMPARE_INTERVAL = 100
 """Steps between checks that frozen parameters are unchanged. They are also checked after steps 1, 2, 4, 8 and 16."""
 
 
@@ -22,7 +22,7 @@ class AddedTensorSearch:
         harmless: `AddedTensor.reason` values that need no warning, because such tensors stay equal on all workers.
     """
 
-    exchanges_them = False
+    exchanges_added_tensors = False
 
     def __init__(self, job: Job, tensors: AddedTensors) -> None:
         self._job = job
@@ -43,8 +43,8 @@ class AddedTensorSearch:
 
     def after_step(self, process_steps: int) -> None:
         early = process_steps in (1, 2, 4, 8, 16)
-        if early or process_steps % _SEARCHED_EVERY == 0:
-            self.update(compare_values=early or process_steps % _COMPARED_EVERY == 0)
+        if early or process_steps % _SEARCH_INTERVAL == 0:
+            self.update(compare_values=early or process_steps % _COMPARE_INTERVAL == 0)
 
     def update(self, compare_values: bool) -> None:
         """Search for added tensors now. This is skipped in jobs that are limited to a single worker."""

@@ -26,10 +26,10 @@ from torch.distributed.rendezvous import rendezvous
 from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.relayed_store import supervised_hosts
-from gosgd.gossip.communication.store.rendezvous import PATIENCE_S, Hosts, group_by_host, interface
+from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S, Hosts, group_by_host, interface
 from gosgd.gossip.communication.store.signed_records import SECRET, job_key
-from gosgd.gossip.communication.store.time_limit import call_within
-from gosgd.gossip.runtime.devices.device_assignment import find_accelerators, own_device
+from gosgd.gossip.communication.store.time_limit import call_with_timeout
+from gosgd.gossip.runtime.devices.device_assignment import assign_device, find_accelerators
 from gosgd.gossip.weights.sharded_replicas import GROUP_TIMEOUT, Shard
 from gosgd.utils.errors import UserError
 
@@ -42,21 +42,21 @@ REPLICA = "GOSGD_REPLICA"
 """Environment variable with the rendezvous directory for the processes of one worker in a multi-host job."""
 
 _log = logging.getLogger("gosgd")
-_SLOW_S = 10.0
-_FEW_WORKERS = 16
-SILENCE_S = 300.0
+_SLOW_RENDEZVOUS_S = 10.0
+_LARGE_SIMULATION_THRESHOLD = 16
+COLLECTIVE_TIMEOUT_S = 300.0
 """Timeout of collective operations, in seconds."""
 
 _stores: list[Store] = []
 """Keeps each exchange's rendezvous store alive, because rank 0's store object may own the TCPStore server."""
 
 
-_provided: list[Callable[[], Job]] = []
+_job_factories: list[Callable[[], Job]] = []
 
 
 def provide_job(factory: Callable[[], Job]) -> None:
     """Override `Job.from_environment` with a factory, for when the environment variables are set up for a script."""
-    _provided.append(factory)
+    _job_factories.append(factory)
 
 
 @dataclass(frozen=True)
@@ -96,19 +96,19 @@ class Job:
             UserError: the environment is incomplete, or the store at MASTER_ADDR cannot be reached.
             TimeoutError: a worker has not started, or the store does not answer.
         """
-        if _provided and shard is None:
-            return _provided[-1]()
-        rank, workers = _integer("RANK", 0), _integer("WORLD_SIZE", 1)
+        if _job_factories and shard is None:
+            return _job_factories[-1]()
+        rank, workers = _env_int("RANK", 0), _env_int("WORLD_SIZE", 1)
         joined = JOB in os.environ and rank >= workers > 0  # this worker was added to a running job
         if not (joined or 0 <= rank < workers):
             raise UserError(f"got RANK={rank} and WORLD_SIZE={workers}, expected 0 <= RANK < WORLD_SIZE")
         count = shard.count if shard else 1
-        local_rank, replicas = _integer("LOCAL_RANK", rank) // count, workers // count
+        local_rank, replicas = _env_int("LOCAL_RANK", rank) // count, workers // count
         if JOB in os.environ:
             directory = ShmDirectory.open(os.environ[JOB])
             launcher_hosts = supervised_hosts(directory, rank // count, shard.index if shard else 0)
             if shard and shard.index:
-                directory = directory.of_shard(shard.index)
+                directory = directory.shard_directory(shard.index)
             return cls(
                 rank // count, replicas, local_rank, directory, supervised=True, hosts=launcher_hosts, shard=shard
             )
@@ -122,7 +122,7 @@ class Job:
             if shard and workers > 1:
                 _log.warning("all %d ranks form a single worker, so there is no peer to exchange weights with", workers)
             return cls(0, 1, local_rank, ShmDirectory.create(1, 1), supervised=False, shard=shard)
-        directory, hosts = _agree(rank, workers, shard)
+        directory, hosts = _rendezvous(rank, workers, shard)
         is_multi_host = len(hosts.ranks) > 1
         return cls(rank // count, replicas, local_rank, directory, False, hosts if is_multi_host else None, shard)
 
@@ -139,11 +139,11 @@ class Job:
     @property
     def is_large_simulation(self) -> bool:
         """Whether this is a simulation with so many workers that all-to-all communication would dominate CPU time."""
-        return self.clock.simulated and self.workers > _FEW_WORKERS
+        return self.clock.simulated and self.workers > _LARGE_SIMULATION_THRESHOLD
 
     def started_at(self) -> float:
         """Return the Unix time at which training started. The first worker to call this records the current time."""
-        return self.directory.record_beginning(time.time())
+        return self.directory.record_start_time(time.time())
 
     def abort(self) -> None:
         """Remove the shared-memory directory after a failure, unless a launcher is responsible for it."""
@@ -154,7 +154,7 @@ class Job:
         """The accelerator of this worker, or the CPU if the host has none; workers share accelerators if necessary."""
         if self.local_rank == 0 and (unusable := find_accelerators().unusable):
             _log.warning("not used: %s", unusable)
-        return own_device(self.local_rank, len(self.local_ranks))
+        return assign_device(self.local_rank, len(self.local_ranks))
 
     def store(self, name: str, own_replica: bool = False) -> Store:
         """A key-value store that all processes of the job share until they are restarted.
@@ -165,12 +165,12 @@ class Job:
         """
         if self.hosts is None or self.supervised or own_replica:  # torchrun's store may be on a host that fails
             # Use a separate file per store, because a process killed during a write blocks all readers of that file.
-            folder = Path(os.environ.get(REPLICA) or self.directory.of_all_shards().path)
+            folder = Path(os.environ.get(REPLICA) or self.directory.top_level_directory().path)
             path = folder / f"store-{name}"
             path.touch(mode=0o600)  # FileStore would create the file world-readable
             return FileStore(str(path))
         # torchrun's store survives restarts, so a per-attempt prefix hides the addresses of dead workers.
-        return PrefixStore(f"{_attempt(None)}/{name}", _stores[-1])
+        return PrefixStore(f"{_key_prefix(None)}/{name}", _stores[-1])
 
     def process_group(self, device: torch.device, own_replica: bool = False) -> None:
         """Initialize the default process group, with NCCL if every process has its own GPU and with gloo otherwise.
@@ -202,7 +202,7 @@ class Job:
             device_id=device if has_exclusive_gpu else None,
             rank=rank,
             world_size=size,
-            timeout=GROUP_TIMEOUT if own_replica or self.workers == 1 else timedelta(seconds=SILENCE_S),
+            timeout=GROUP_TIMEOUT if own_replica or self.workers == 1 else timedelta(seconds=COLLECTIVE_TIMEOUT_S),
         )
 
     def _has_own_gpu(self, device: torch.device, store: Store, rank: int, size: int) -> bool:
@@ -217,7 +217,7 @@ class Job:
         return len(all_devices) == size and not any(name.endswith(b"/cpu") for name in all_devices)
 
 
-def _integer(name: str, default: int) -> int:
+def _env_int(name: str, default: int) -> int:
     text = os.environ.get(name, str(default))
     try:
         return int(text)
@@ -225,13 +225,13 @@ def _integer(name: str, default: int) -> int:
         raise UserError(f"got {name}={text!r} in the environment, expected a whole number") from None
 
 
-def _attempt(shard: Shard | None) -> str:
+def _key_prefix(shard: Shard | None) -> str:
     """Return a store key prefix that is unique to this restart attempt and the most recently created exchange."""
     exchange = f"{len(_stores)}.{shard.index}" if shard else str(len(_stores))
     return f"gosgd/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}/{exchange}"
 
 
-def _agree(rank: int, workers: int, shard: Shard | None) -> tuple[ShmDirectory, Hosts]:
+def _rendezvous(rank: int, workers: int, shard: Shard | None) -> tuple[ShmDirectory, Hosts]:
     """Rendezvous through torchrun's store and create this exchange's shared-memory directory on each host."""
     if "MASTER_ADDR" not in os.environ or "MASTER_PORT" not in os.environ:
         raise UserError(
@@ -240,48 +240,52 @@ def _agree(rank: int, workers: int, shard: Shard | None) -> tuple[ShmDirectory, 
         )
     key = job_key()
     # torchrun's store is up before any worker starts. Otherwise rank 0 hosts the store and may start much later.
-    connect_s = PATIENCE_S if _torchrun_serves() else dist.constants.default_pg_timeout.total_seconds()
+    connect_s = RENDEZVOUS_TIMEOUT_S if _torchrun_hosts_store() else dist.constants.default_pg_timeout.total_seconds()
     with _warn_if_slow(rank, workers):
         try:
-            store, _, _ = _use_store(rank, connect_s, lambda: next(iter(rendezvous("env://", rank, workers))))
+            store, _, _ = _call_store(rank, connect_s, lambda: next(iter(rendezvous("env://", rank, workers))))
         except dist.DistError as error:
             reason = str(error).partition("\n")[0]
             raise UserError(
-                f"the rendezvous at {_where()} failed ({reason}); check MASTER_ADDR and MASTER_PORT"
+                f"the rendezvous at {_address()} failed ({reason}); check MASTER_ADDR and MASTER_PORT"
             ) from None
         _stores.append(store)
         count = shard.count if shard else 1
-        group = partial(group_by_host, store, key, _attempt(shard), rank // count, workers // count)
-        return _use_store(rank, 3 * PATIENCE_S, group)  # outlasts the inner timeouts, which name the missing workers
+        group = partial(group_by_host, store, key, _key_prefix(shard), rank // count, workers // count)
+        return _call_store(
+            rank, 3 * RENDEZVOUS_TIMEOUT_S, group
+        )  # outlasts the inner timeouts, which name the missing workers
 
 
-def _use_store(rank: int, seconds: float, call: Callable[[], Result]) -> Result:
+def _call_store(rank: int, seconds: float, call: Callable[[], Result]) -> Result:
     """Run a store operation with a timeout, because an unresponsive store or DNS resolver would block forever."""
     timeout_error = TimeoutError(
-        f"worker {rank}: the store at {_where()} has not answered within {seconds:.0f} s; check that this host can"
+        f"worker {rank}: the store at {_address()} has not answered within {seconds:.0f} s; check that this host can"
         " resolve MASTER_ADDR, and that torchrun or worker 0, which hosts the rendezvous store, is running there"
     )
-    return call_within(seconds, call, timeout_error)
+    return call_with_timeout(seconds, call, timeout_error)
 
 
-def _torchrun_serves() -> bool:
+def _torchrun_hosts_store() -> bool:
     """Return whether the store belongs to torchrun, and so outlives worker 0."""
     return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
 
 
-def _where() -> str:
+def _address() -> str:
     return f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
 
 
 @contextlib.contextmanager
 def _warn_if_slow(rank: int, workers: int) -> Iterator[None]:
     """Log a warning if the rendezvous inside this context is slow."""
-    hosts_store = rank == 0 and not _torchrun_serves()
-    text = f"worker {rank}: waiting at {_where()} for the others of {workers} workers, expected all to be started with"
+    hosts_store = rank == 0 and not _torchrun_hosts_store()
+    text = (
+        f"worker {rank}: waiting at {_address()} for the others of {workers} workers, expected all to be started with"
+    )
     text += f" the same WORLD_SIZE, MASTER_ADDR, MASTER_PORT and {SECRET}"
     if hosts_store:
         text += "; worker 0 cannot rejoin a running job alone: end the other workers and restart all"
-    timer = threading.Timer(_SLOW_S, _log.warning, [text])
+    timer = threading.Timer(_SLOW_RENDEZVOUS_S, _log.warning, [text])
     timer.daemon = True
     timer.start()
     try:

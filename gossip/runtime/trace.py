@@ -69,15 +69,15 @@ class Recorder:
         self._lines = (folder / f"{name}.jsonl").open("wb", buffering=0)
         self._vectors = (folder / f"{name}.vectors").open("wb", buffering=0)
         self._updates, self._job_step = updates, job_step
-        self._broken = False
-        self._before = torch.empty(0, device="cpu")
+        self._write_failed = False
+        self._previous_weights = torch.empty(0, device="cpu")
         header = {"do": "begin", format_versions.KEY: TRACE.version, "member": list(member), "updates": updates}
         self._write(header | about)
 
     def place(self, vector: Tensor, step: int) -> None:
         """Record weights that were loaded directly, such as the initial weights or a published snapshot."""
         self._write({"do": "place", "step": step}, vector)
-        self._keep(vector)
+        self._save_snapshot(vector)
 
     def center(self, vector: Tensor) -> None:
         """Record the initial central weights of a resumed run."""
@@ -87,8 +87,8 @@ class Recorder:
         """Record a local optimizer step (one-based) and its learning-rate multiplier."""
         job_step = self._job_step() if self._job_step else step - 1
         event = {"do": "update", "step": step, "job_step": job_step, "lr_factor": lr_factor}
-        self._write(event, vector - self._before if self._updates else None)
-        self._keep(vector)
+        self._write(event, vector - self._previous_weights if self._updates else None)
+        self._save_snapshot(vector)
 
     def move(self, event_type: str, vector: Tensor, **fields: Any) -> None:
         """Record a mixing operation (see gosgd.gossip.communication_matrices) that resulted in `vector`.
@@ -99,7 +99,7 @@ class Recorder:
                 sequence numbers of collectives and server updates. `terms` has a blend's coefficients by worker.
         """
         self._write({"do": event_type, **fields})
-        self._keep(vector)
+        self._save_snapshot(vector)
 
     def end(self, vector: Tensor) -> None:
         """Record the final weights, which a replay must reproduce, and close the files."""
@@ -107,13 +107,13 @@ class Recorder:
         self._lines.close()
         self._vectors.close()
 
-    def _keep(self, vector: Tensor) -> None:
+    def _save_snapshot(self, vector: Tensor) -> None:
         """Copy the weights if the next local update will be recorded."""
         if self._updates:
-            self._before = vector.clone()
+            self._previous_weights = vector.clone()
 
     def _write(self, event: dict[str, Any], vector: Tensor | None = None) -> None:
-        if self._broken:
+        if self._write_failed:
             return
         try:
             if vector is not None:
@@ -122,7 +122,7 @@ class Recorder:
             line = json.dumps({**event, "time": time.time()}, default=repr) + "\n"
             _write_all(self._lines, memoryview(line.encode()))
         except OSError as error:
-            self._broken = True
+            self._write_failed = True
             _log.warning(
                 "%s: a write has failed, so the trace ends here and cannot be replayed: %s", self._lines.name, error
             )

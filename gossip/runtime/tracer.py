@@ -23,7 +23,7 @@ class Tracer:
     """
 
     def __init__(self, member: WorkerId, flat: FlatParameters, workers: int) -> None:
-        self._member = member
+        self._worker_id = member
         self._flat = flat
         self._workers = workers
         self._recorder: Recorder | None = None
@@ -51,7 +51,7 @@ class Tracer:
             "dtype": str(dtype).removeprefix("torch."),
             "workers": self._workers,
         }
-        self._recorder = Recorder(folder, self._member, updates, metadata, job_step)
+        self._recorder = Recorder(folder, self._worker_id, updates, metadata, job_step)
 
     def place(self, step: int) -> None:
         """Record weights that did not come from an exchange."""
@@ -60,7 +60,7 @@ class Tracer:
 
     def center(self, center: Tensor, step: int) -> None:
         """Record the initial central weights on worker 0. Skipped at step 0, where they equal the initial weights."""
-        if self._recorder is not None and self._member == WorkerId(0, 0) and step > 0:
+        if self._recorder is not None and self._worker_id == WorkerId(0, 0) and step > 0:
             self._recorder.center(center)
 
     def update(self, step: int) -> None:

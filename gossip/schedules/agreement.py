@@ -19,7 +19,7 @@ _TOLERANCE = 1e-6
 """Checksum tolerance, because different hosts may round the matrix entries differently."""
 
 
-class Agreement:
+class MatrixConsistencyCheck:
     """Compares checksums of the mixing matrices across workers with asynchronous all-reduces.
 
     `group` must be a dedicated gloo group, so that the check neither syncs the GPU nor reorders other collectives.
@@ -28,8 +28,10 @@ class Agreement:
     def __init__(self, workers: int, group: dist.ProcessGroup) -> None:
         self.group = group
         self._pending: deque[tuple[Any, Tensor, str]] = deque()
-        self._factors = np.sin(np.arange((workers + 1) ** 2, dtype=np.float64) ** 2)  # pseudo-random checksum weights
-        self._trains = self._any_trains = True
+        self._checksum_weights = np.sin(
+            np.arange((workers + 1) ** 2, dtype=np.float64) ** 2
+        )  # pseudo-random checksum weights
+        self._is_training = self._any_worker_training = True
 
     def announce(self, moves: Sequence[Mix], error_message: str, settings: object = None) -> Callable[[], None]:
         """Start comparing matrices and settings across workers, and check the comparisons that have completed.
@@ -40,9 +42,9 @@ class Agreement:
         edges, entries = zlib.crc32(repr(settings).encode()), 0.0
         for number, op in enumerate(moves, 1):
             edges = zlib.crc32((op.matrix != 0).tobytes(), edges)
-            entries += float(op.matrix.ravel() @ self._factors) / number
+            entries += float(op.matrix.ravel() @ self._checksum_weights) / number
         # Including the negated values lets one MAX all-reduce compute both the maximum and the minimum.
-        values = torch.tensor([edges, -edges, entries, -entries, self._trains], dtype=torch.float64, device="cpu")
+        values = torch.tensor([edges, -edges, entries, -entries, self._is_training], dtype=torch.float64, device="cpu")
         work = dist.all_reduce(values, dist.ReduceOp.MAX, self.group, async_op=True)
         self._pending.append((work, values, error_message))
         while self._pending and self._pending[0][0].is_completed():
@@ -56,15 +58,15 @@ class Agreement:
 
     def leave(self, error_message: str) -> None:
         """Join the checksum all-reduces until all workers finish, since peers may take extra steps without mixing."""
-        self._trains = False
-        while self._any_trains:
+        self._is_training = False
+        while self._any_worker_training:
             self.announce([], error_message)
             self.wait()
 
     def _check_oldest(self) -> None:
         work, maxima, error_message = self._pending.popleft()
         _check(work, maxima, error_message)
-        self._any_trains = bool(maxima[-1])
+        self._any_worker_training = bool(maxima[-1])
 
 
 def _check(work: Any, maxima: Tensor, error_message: str) -> None:

@@ -58,7 +58,7 @@ class PendingTransfer:
     simulated_ends: list[float] = field(default_factory=list)
 
 
-_STORED = ("due", "mass_ratio", "masses", "simulated_ends")
+_CHECKPOINTED_FIELDS = ("due", "mass_ratio", "masses", "simulated_ends")
 
 
 @dataclass
@@ -143,7 +143,7 @@ class DelayedMixing:
             return {}
         self.wait()
         return {
-            "overlap_transfer": {name: getattr(self.in_flight, name) for name in _STORED},
+            "overlap_transfer": {name: getattr(self.in_flight, name) for name in _CHECKPOINTED_FIELDS},
             "overlap_result": self._result.to("cpu", copy=True),
             "overlap_buffers": self._buffer_snapshot.to("cpu", copy=True),
         }

@@ -91,7 +91,7 @@ def base_graph(workers: int) -> list[Matrix]:
     size = workers // groups
     within = [np.kron(np.eye(groups), matrix) for matrix in _simple_base_graph(size)]
     between = [
-        np.kron(metropolis(_pairs(range(groups), round_index), groups), np.eye(size))
+        np.kron(metropolis(_hypercube_edges(range(groups), round_index), groups), np.eye(size))
         for round_index in range(_log2(groups))
     ]
     return [matrix.astype(np.float64) for matrix in within + between] or [np.eye(1)]
@@ -110,23 +110,25 @@ def _simple_base_graph(workers: int) -> list[Matrix]:
         return []
     num_rounds = _log2(sizes[0])
     matrices = [
-        metropolis([pair for part in parts for pair in _pairs(part, round_index)], workers)
+        metropolis([pair for part in parts for pair in _hypercube_edges(part, round_index)], workers)
         for round_index in range(num_rounds)
     ]
     for round_index in range(num_rounds + 1):
         pairs = [
-            pair for index, part in enumerate(parts[:round_index]) for pair in _pairs(part, round_index - index - 1)
+            pair
+            for index, part in enumerate(parts[:round_index])
+            for pair in _hypercube_edges(part, round_index - index - 1)
         ]
         matrix = metropolis(pairs, workers)
         if round_index < len(parts) - 1:
-            _trade(
+            _mix_with_smaller_groups(
                 matrix, parts[round_index], [worker for part in reversed(parts[round_index + 1 :]) for worker in part]
             )
         matrices.append(matrix)
     return matrices
 
 
-def _trade(matrix: Matrix, part: range, later_workers: list[int]) -> None:
+def _mix_with_smaller_groups(matrix: Matrix, part: range, later_workers: list[int]) -> None:
     """Pair each worker of the smaller groups with a worker of `part`. The rest of `part` averages pairwise."""
     share = len(part) / (len(part) + len(later_workers))
     ranks = list(part)
@@ -143,7 +145,7 @@ def random_matching(step: int, workers: int, seed: int) -> Matrix:
     return metropolis(zip(order[::2], order[1::2], strict=False), workers)
 
 
-def _pairs(ranks: Sequence[int], round_index: int) -> list[Edge]:
+def _hypercube_edges(ranks: Sequence[int], round_index: int) -> list[Edge]:
     """Return the edges along one axis of a hypercube of 2^n workers. Successive rounds cycle through the axes."""
     bit = 1 << round_index % _log2(len(ranks)) if len(ranks) > 1 else 0
     return [(rank, ranks[index ^ bit]) for index, rank in enumerate(ranks)]

@@ -65,7 +65,7 @@ def _read_csv(path: Path) -> NDArray[np.float64]:
     for number, cells in lines:
         if len(cells) != size:
             raise UserError(f"{path}:{number}: got {len(cells)} entries, expected {size} as in line {lines[0].number}")
-        rows.append([_value(cell) for cell in cells])
+        rows.append([_parse_number(cell) for cell in cells])
         if None in rows[-1]:
             column = rows[-1].index(None)
             raise UserError(
@@ -96,7 +96,7 @@ def _split(text: str) -> list[_Line]:
         return lines
 
     def count_numeric_lines(lines: list[_Line]) -> int:
-        return sum(len(cells) > 1 and None not in map(_value, cells[-2:]) for _, cells in lines)
+        return sum(len(cells) > 1 and None not in map(_parse_number, cells[-2:]) for _, cells in lines)
 
     used = [delimiter for delimiter in _DELIMITERS if delimiter in text]
     return max(map(split_at, used or ","), key=count_numeric_lines)
@@ -104,7 +104,7 @@ def _split(text: str) -> list[_Line]:
 
 def _check_order_of_names(path: Path, lines: list[_Line]) -> None:
     """Reject a table whose row and column labels are ordered differently, because entries are read by position."""
-    rows = [cells[0] for _, cells in lines if _value(cells[0]) is None and _value(cells[-1]) is not None]
+    rows = [cells[0] for _, cells in lines if _parse_number(cells[0]) is None and _parse_number(cells[-1]) is not None]
     for number, cells in lines:
         columns = cells[-len(rows) :]
         if columns != rows and sorted(columns) == sorted(rows):
@@ -116,23 +116,25 @@ def _check_order_of_names(path: Path, lines: list[_Line]) -> None:
 
 def _without_labels(lines: list[_Line]) -> list[_Line]:
     """Strip the titles, header row and index column that spreadsheets and pandas add."""
-    lines = [line for line in lines if any(_value(cell) is not None or cell.lower() == "nan" for cell in line.cells)]
+    lines = [
+        line for line in lines if any(_parse_number(cell) is not None or cell.lower() == "nan" for cell in line.cells)
+    ]
     size = len(lines) - 1
     # "0, 1" may be a header or a row of a 2 x 2 matrix. It is a header only if the number of lines is odd.
-    if size > 1 and len(lines[0].cells) - size in (0, 1) and _counts_up(lines[0].cells[-size:]):
+    if size > 1 and len(lines[0].cells) - size in (0, 1) and _is_index_sequence(lines[0].cells[-size:]):
         lines = lines[1:]
     first = [line.cells[0] for line in lines]
-    are_names = all(_value(cell) is None for cell in first)
-    if are_names or (len(lines[0].cells) == len(lines) + 1 and _counts_up(first)):
+    are_names = all(_parse_number(cell) is None for cell in first)
+    if are_names or (len(lines[0].cells) == len(lines) + 1 and _is_index_sequence(first)):
         return [_Line(number, cells[1:]) for number, cells in lines]
     return lines
 
 
-def _counts_up(cells: list[str]) -> bool:
+def _is_index_sequence(cells: list[str]) -> bool:
     return any(cells == [str(first + index) for index in range(len(cells))] for first in (0, 1))
 
 
-def _value(cell: str) -> float | None:
+def _parse_number(cell: str) -> float | None:
     """Parse a number, fraction or percentage. Entries are small, so a comma is always a decimal separator."""
     match = _NUMBER.fullmatch(cell.replace(",", "."))
     if match is None:

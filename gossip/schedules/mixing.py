@@ -11,17 +11,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gosgd.gossip.communication_matrices import Matrix, Mix, Push
-from gosgd.gossip.periods import Exchanges
+from gosgd.gossip.periods import ExchangeSequence
 from gosgd.gossip.schedules.push_sum import Masses
 
-_ZERO = 1e-10
+_EPSILON = 1e-10
 """Norms and spectral gaps below this threshold are treated as zero."""
-_FEWEST_PRODUCTS = 32
+_MIN_PRODUCTS = 32
 """Matrix products to try when testing for exact consensus. A de Bruijn graph, for example, needs several rounds."""
-_NAMED = 4
+_MAX_LISTED_NAMES = 4
 
 
-class Rate(NamedTuple):
+class MixingRate(NamedTuple):
     """The rate at which the differences between the workers shrink.
 
     Attributes:
@@ -49,11 +49,11 @@ def reads_center(moves: Sequence[Mix]) -> bool:
     return any(op.matrix[1:, 0].any() for op in moves)
 
 
-def rate_of(exchanges: Exchanges[Mix]) -> Rate:
+def mixing_rate(exchanges: ExchangeSequence[Mix]) -> MixingRate:
     """Return the rate at which a schedule converges to consensus."""
     ops = exchanges.moves
     if not ops:
-        return Rate(1.0, "product")
+        return MixingRate(1.0, "product")
     with_center = reads_center(ops)
     if any(isinstance(op, Push) for op in ops) and all(op.preserves_mean for op in ops):
         # A column-stochastic matrix preserves the zero-sum subspace, so measure the contraction on that subspace.
@@ -64,11 +64,11 @@ def rate_of(exchanges: Exchanges[Mix]) -> Rate:
     if exchanges.is_periodic:
         rate = _periodic_rate(factors)
     elif _seem_independent(ops):
-        rate = Rate(_root_mean_square(factors), "expectation")
+        rate = MixingRate(_root_mean_square(factors), "expectation")
     else:
         _, logarithms = _product(factors)
-        rate = Rate(math.exp(np.mean(logarithms)), "product")
-    return rate._replace(factor=1.0) if rate.factor > 1 - _ZERO or len(_groups(ops)) > 1 else rate
+        rate = MixingRate(math.exp(np.mean(logarithms)), "product")
+    return rate._replace(factor=1.0) if rate.factor > 1 - _EPSILON or len(_connected_components(ops)) > 1 else rate
 
 
 def _product(factors: Sequence[Matrix]) -> tuple[Matrix, list[float]]:
@@ -78,20 +78,20 @@ def _product(factors: Sequence[Matrix]) -> tuple[Matrix, list[float]]:
     for factor in factors:
         product = factor @ product
         norm = float(np.linalg.norm(product))
-        if norm < _ZERO:
+        if norm < _EPSILON:
             return product, [*logarithms, -math.inf]
         product /= norm
         logarithms.append(math.log(norm))
     return product, logarithms
 
 
-def _periodic_rate(factors: list[Matrix]) -> Rate:
-    _, logarithms = _product(factors * max(2, _FEWEST_PRODUCTS // len(factors)))
+def _periodic_rate(factors: list[Matrix]) -> MixingRate:
+    _, logarithms = _product(factors * max(2, _MIN_PRODUCTS // len(factors)))
     if logarithms[-1] == -math.inf:
-        return Rate(0.0, "period", exact_after=len(logarithms))
+        return MixingRate(0.0, "period", exact_after=len(logarithms))
     product, logarithms = _product(factors)
     radius = float(np.abs(np.linalg.eigvals(product)).max())
-    return Rate(radius ** (1 / len(factors)) * math.exp(np.mean(logarithms)), "period")
+    return MixingRate(radius ** (1 / len(factors)) * math.exp(np.mean(logarithms)), "period")
 
 
 def _seem_independent(ops: Sequence[Mix]) -> bool:
@@ -116,17 +116,17 @@ def _root_mean_square(factors: Sequence[Matrix]) -> float:
     return math.sqrt(max(0.0, float(np.mean(squares))))
 
 
-def problems(exchanges: Exchanges[Mix]) -> list[str]:
+def problems(exchanges: ExchangeSequence[Mix]) -> list[str]:
     """Return a warning message for each reason why the workers would not converge to their mean."""
     ops = exchanges.moves
     scope = "" if exchanges.searched is None else f" in the first {exchanges.searched:,} steps"
     if not ops:
         return [f"the graph is disconnected: there is no exchange{scope}, so each worker trains a model of its own"]
     messages = []
-    groups = _groups(ops)
-    reachable = _closure(_edges(ops))[1:, 1:]
+    groups = _connected_components(ops)
+    reachable = _transitive_closure(_edges(ops))[1:, 1:]
     if len(groups) > 1:
-        names = _listed([f"({_listed([f'w{row}' for row in group])})" for group in groups])
+        names = _join_names([f"({_join_names([f'w{row}' for row in group])})" for group in groups])
         messages.append(
             f"the graph is disconnected{scope}: the {len(groups)} groups {names} train separate models; add edges"
             " between them"
@@ -137,7 +137,7 @@ def problems(exchanges: Exchanges[Mix]) -> list[str]:
             f"the graph is not strongly connected{scope}: the weights of w{source} never reach w{target}; add a path"
             " in this direction"
         )
-    elif exchanges.is_periodic and rate_of(exchanges).factor == 1:
+    elif exchanges.is_periodic and mixing_rate(exchanges).factor == 1:
         messages.append(
             "the graph is connected, but the workers pass their weights around and never agree; give the matrices"
             " positive diagonals"
@@ -162,7 +162,7 @@ def _edges(ops: Sequence[Mix]) -> NDArray[np.bool_]:
     return edges
 
 
-def _closure(edges: NDArray[np.bool_]) -> NDArray[np.bool_]:
+def _transitive_closure(edges: NDArray[np.bool_]) -> NDArray[np.bool_]:
     """Return the transitive closure of an adjacency matrix, computed by repeated squaring."""
     for _ in range(len(edges).bit_length()):
         numbers = edges.astype(np.float32)
@@ -170,11 +170,11 @@ def _closure(edges: NDArray[np.bool_]) -> NDArray[np.bool_]:
     return edges
 
 
-def _groups(ops: Sequence[Mix]) -> list[tuple[int, ...]]:
+def _connected_components(ops: Sequence[Mix]) -> list[tuple[int, ...]]:
     """Return the rows of the workers in each connected component."""
     edges = _edges(ops)
-    return sorted({tuple((np.flatnonzero(row) + 1).tolist()) for row in _closure(edges | edges.T)[1:, 1:]})
+    return sorted({tuple((np.flatnonzero(row) + 1).tolist()) for row in _transitive_closure(edges | edges.T)[1:, 1:]})
 
 
-def _listed(names: list[str]) -> str:
-    return ", ".join(names if len(names) <= _NAMED else [*names[: _NAMED - 1], "..."])
+def _join_names(names: list[str]) -> str:
+    return ", ".join(names if len(names) <= _MAX_LISTED_NAMES else [*names[: _MAX_LISTED_NAMES - 1], "..."])

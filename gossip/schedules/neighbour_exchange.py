@@ -33,7 +33,7 @@ class MixingTraffic(NamedTuple):
     @classmethod
     def of(cls, move: Mix, vector: Tensor) -> MixingTraffic:
         """Return the traffic of `NeighbourExchange.mix`."""
-        if move.all_reduce_shares is None:
+        if move.all_reduce_coefficients is None:
             return cls(move, vector.nbytes, is_all_reduce=False)
         return cls(move, len(vector) * summation_dtype(vector.dtype).itemsize, is_all_reduce=True)
 
@@ -41,7 +41,7 @@ class MixingTraffic(NamedTuple):
         receivers, senders = (np.maximum(rows - 1, 0).tolist() for rows in self.move.messages)
         return senders, receivers
 
-    def messages_of(self, rank: int) -> float:
+    def messages_sent_by(self, rank: int) -> float:
         """Return how many messages of `nbytes` a worker sends. An all-reduce is counted as a ring all-reduce."""
         if self.is_all_reduce:
             return self.move.vectors / (len(self.move.rows) - 1)
@@ -97,8 +97,8 @@ class NeighbourExchange:
 
     def _multiply(self, op: Mix, rows: Mapping[int, Tensor], buffer_bytes: int) -> None:
         vector = rows[self._rank + 1]
-        if op.all_reduce_shares is not None:
-            self._all_reduce(op, vector, float(op.all_reduce_shares[self._rank]), buffer_bytes)
+        if op.all_reduce_coefficients is not None:
+            self._all_reduce(op, vector, float(op.all_reduce_coefficients[self._rank]), buffer_bytes)
             return
         # Senders and receivers must use the same chunk size, so derive it from the maximum in-degree.
         degree = int(np.bincount(op.messages[0]).max(initial=1))

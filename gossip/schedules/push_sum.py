@@ -17,9 +17,9 @@ from numpy.typing import NDArray
 from gosgd.gossip.communication_matrices import Mix, MixingOp, Push
 from gosgd.utils.errors import UserError
 
-_SMALLEST_MASS = 1e-9
+_MIN_MASS = 1e-9
 _SQUARINGS = 40
-AnyMove = TypeVar("AnyMove", bound=MixingOp)
+MixingOpT = TypeVar("MixingOpT", bound=MixingOp)
 
 
 class Masses:
@@ -41,7 +41,7 @@ class Masses:
     def values(self, values: NDArray[np.float64]) -> None:
         self._values, self.are_equal = values, bool((values == 1).all())
 
-    def advance(self, move: AnyMove) -> AnyMove | Mix:
+    def advance(self, move: MixingOpT) -> MixingOpT | Mix:
         """Update the push-sum weights, and return the row-stochastic operation to apply to the model weights.
 
         A matrix that is not column-stochastic resets them to 1. Raises `UserError` if a push-sum weight vanishes.
@@ -54,7 +54,7 @@ class Masses:
         sent = move.matrix * np.append(1.0, self.values)
         received = sent.sum(1)
         self.values = received[1:] / received[1:].mean()  # renormalize so that rounding errors do not accumulate
-        if self.values.min() < _SMALLEST_MASS:
+        if self.values.min() < _MIN_MASS:
             raise UserError(
                 f"the push-sum weight of worker w{self.values.argmin() + 1} has fallen to"
                 f" {self.values.min():.1g}, too small to divide its updates by; use a strongly connected graph, in"

@@ -17,10 +17,10 @@ from gosgd.gossip.communication_matrices import Mix
 from gosgd.gossip.periods import ScheduleEndedError
 from gosgd.gossip.schedules.graphs import GRAPHS, PERIODIC_GRAPHS, RANDOM_GRAPHS
 from gosgd.gossip.schedules.matrix_files import SUFFIXES, read_matrices
-from gosgd.gossip.schedules.stochastic_matrices import as_array, is_networkx_graph, move_of
+from gosgd.gossip.schedules.stochastic_matrices import as_array, is_networkx_graph, to_mixing_op
 from gosgd.utils.errors import UserError, suggestion
 
-_REMEMBERED_MATRICES = 16
+_MAX_CACHED_MATRICES = 16
 
 
 class FixedMatrices:
@@ -30,7 +30,7 @@ class FixedMatrices:
         array = as_array(given, name, workers)
         matrices = array if array.ndim == 3 and len(array) else [array]
         self.moves = [
-            move_of(matrix, workers, f"{name}, matrix {index + 1}" if len(matrices) > 1 else name)
+            to_mixing_op(matrix, workers, f"{name}, matrix {index + 1}" if len(matrices) > 1 else name)
             for index, matrix in enumerate(matrices)
         ]
 
@@ -69,8 +69,8 @@ class MatrixFunction:
             return None
         array = as_array(raw_matrix, error_prefix, self._workers)
         key = array.shape, array.tobytes()
-        op = self._known.get(key) or move_of(array, self._workers, error_prefix)
-        if len(self._known) < _REMEMBERED_MATRICES:
+        op = self._known.get(key) or to_mixing_op(array, self._workers, error_prefix)
+        if len(self._known) < _MAX_CACHED_MATRICES:
             self._known[key] = op
         return op
 
@@ -80,7 +80,7 @@ def is_fixed(schedule: Any) -> bool:
     return isinstance(schedule, np.ndarray | Tensor | list | tuple) or is_networkx_graph(schedule)
 
 
-def name_of(schedule: Any) -> str:
+def schedule_name(schedule: Any) -> str:
     """Return the schedule's display name for error messages."""
     return schedule if isinstance(schedule, str) else getattr(schedule, "__name__", "schedule")
 
@@ -106,7 +106,7 @@ def load(schedule: Any, options: Mapping[str, Any], workers: int, seed: int) -> 
 
     Raises `UserError` if the schedule is unknown, or incompatible with the options or the number of workers.
     """
-    name = name_of(schedule)
+    name = schedule_name(schedule)
     resolved = find(schedule, workers) if isinstance(schedule, str) else schedule
     if callable(resolved):
         return MatrixFunction(name, resolved, options, workers, seed)

@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from gosgd.gossip.communication_matrices import Matrix, Mix, Push, are_ones
+from gosgd.gossip.communication_matrices import Matrix, Mix, Push, all_close_to_one
 from gosgd.gossip.schedules.graphs import metropolis
 from gosgd.utils.errors import UserError
 
@@ -58,13 +58,13 @@ def as_array(given: Any, where: str, workers: int) -> Matrix:
         raise UserError(f"{where}: got {type(given).__name__}, expected a matrix of numbers: {error}") from None
 
 
-def move_of(given: Any, workers: int, where: str) -> Mix:
+def to_mixing_op(given: Any, workers: int, where: str) -> Mix:
     """Validate a user's matrix, and wrap it in `Mix` if it is row-stochastic or in `Push` otherwise."""
-    matrix = checked(given, workers, where)
-    return (Mix if are_ones(matrix.sum(1)) else Push)(range(workers + 1), matrix)
+    matrix = validate_matrix(given, workers, where)
+    return (Mix if all_close_to_one(matrix.sum(1)) else Push)(range(workers + 1), matrix)
 
 
-def checked(given: Any, workers: int, where: str) -> Matrix:
+def validate_matrix(given: Any, workers: int, where: str) -> Matrix:
     """Validate a user's matrix and return it as float64 [M + 1, M + 1], with normalized rows (or else columns).
 
     Normalizing removes rounding errors that would accumulate: with float32 entries of 1/3, the weights would grow by 3%
@@ -85,9 +85,9 @@ def checked(given: Any, workers: int, where: str) -> Matrix:
         row, column = np.argwhere(~(np.isfinite(matrix) & (matrix >= 0)))[0]
         raise UserError(f"{where}: got {matrix[row, column]:g} in row {row}, column {column}, expected 0 or more")
     row_sums, column_sums = matrix.sum(1), matrix.sum(0)
-    if are_ones(row_sums):
+    if all_close_to_one(row_sums):
         matrix /= row_sums[:, None]
-    elif are_ones(column_sums) and not Mix(range(workers + 1), matrix).uses_center:
+    elif all_close_to_one(column_sums) and not Mix(range(workers + 1), matrix).uses_center:
         if not row_sums.all():
             raise UserError(
                 f"{where}: got only zeros in row {np.argmin(row_sums)}, so this worker would lose all its push-sum"

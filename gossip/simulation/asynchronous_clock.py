@@ -17,7 +17,7 @@ from gosgd.gossip.simulation.event_queue import EventQueue
 from gosgd.gossip.simulation.network import Message
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.simulated_clock import SimulatedClock
-from gosgd.gossip.simulation.turns import Turns
+from gosgd.gossip.simulation.turns import TurnScheduler
 
 
 class AsynchronousClock(SimulatedClock):
@@ -29,7 +29,7 @@ class AsynchronousClock(SimulatedClock):
         super().__init__(options, job, seed, micro_batches, processes)
         self._server = self._cluster.server
         self._broadcast_bytes = 0  # updated weights to broadcast to this worker's DDP ranks before the next step
-        self._turns: Turns | None = None
+        self._turns: TurnScheduler | None = None
         self._queue: EventQueue | None = None  # None while another worker holds the event queue
         self._now = 0.0
         self._polling_time = 0.0
@@ -37,14 +37,14 @@ class AsynchronousClock(SimulatedClock):
     def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
         self._worker_id = me.rank, me.generation
         network = self._cluster.network()
-        self._turns = Turns(self._job.directory, view, self._worker_id, EventQueue(self._job.workers, network))
+        self._turns = TurnScheduler(self._job.directory, view, self._worker_id, EventQueue(self._job.workers, network))
         self._trains = True
-        queue = self._own_turn()
+        queue = self._acquire_turn()
         if me.generation == 0 and not queue.skipped:  # resumed workers all start at the latest checkpoint time
             queue.network.advance(max(times))
         queue.wait_until(self._worker_id, queue.network.now)
         self._pass_turn()
-        self._own_turn()
+        self._acquire_turn()
 
     def now(self) -> float:
         return self._now
@@ -54,7 +54,7 @@ class AsynchronousClock(SimulatedClock):
 
     # ---- turn scheduling
 
-    def _own_turn(self) -> EventQueue:
+    def _acquire_turn(self) -> EventQueue:
         """Block until it is this worker's turn, and return the event queue."""
         assert self._turns is not None
         if self._queue is None:
@@ -77,11 +77,11 @@ class AsynchronousClock(SimulatedClock):
         self._broadcast_bytes = 0
         end = start + self._step_seconds(self._job.rank, step)
         self._record("compute", start, end)
-        self._own_turn().wait_until(self._worker_id, end)
+        self._acquire_turn().wait_until(self._worker_id, end)
         self._pass_turn()
 
     def wait_for_turn(self) -> None:
-        self._own_turn()
+        self._acquire_turn()
 
     def idle(self, seconds: float) -> None:
         self._polling_time += seconds
@@ -90,7 +90,7 @@ class AsynchronousClock(SimulatedClock):
         if self._queue is not None:
             self._queue.wait_for_others(self._worker_id)
             self._pass_turn()
-            self._own_turn()
+            self._acquire_turn()
 
     def polling_time(self) -> float:
         return self._polling_time
@@ -123,6 +123,6 @@ class AsynchronousClock(SimulatedClock):
 
     def _wait_for_message(self, sender: int, receiver: int, nbytes: int) -> None:
         if self._trains and (nbytes or self._cluster.latency_s):
-            self._own_turn().wait_for_message(self._worker_id, sender, receiver, self.simulated_bytes(nbytes))
+            self._acquire_turn().wait_for_message(self._worker_id, sender, receiver, self.simulated_bytes(nbytes))
             self._pass_turn()
-            self._own_turn()
+            self._acquire_turn()

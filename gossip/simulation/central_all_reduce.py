@@ -8,14 +8,14 @@ import torch.distributed as dist
 from torch import Tensor
 from torch._C._distributed_c10d import GradBucket
 
-_MOST_GATHERED_BYTES = 2**28
+_MAX_GATHERED_BYTES = 2**28
 _GLOO_SEGMENT_BYTES = 2**20
 
 
 def central_all_reduce(tensor: Tensor, group: dist.ProcessGroup | None) -> None:
     """Sum a contiguous tensor on rank 0 and broadcast it. The result is bitwise identical to `dist.all_reduce`."""
     workers = dist.get_world_size(group)
-    if not tensor.is_cpu or not 0 < workers * tensor.nbytes <= _MOST_GATHERED_BYTES:
+    if not tensor.is_cpu or not 0 < workers * tensor.nbytes <= _MAX_GATHERED_BYTES:
         dist.all_reduce(tensor, group=group)
         return
     flat = tensor.view(-1)

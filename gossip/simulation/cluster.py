@@ -6,7 +6,7 @@ import math
 from collections.abc import Collection
 
 from gosgd.gossip.simulation.network import Network, all_reduce_seconds
-from gosgd.gossip.simulation.options import SimulateConfig, rate_of
+from gosgd.gossip.simulation.options import SimulateConfig, parse_bandwidth
 from gosgd.utils.errors import UserError
 
 
@@ -29,7 +29,7 @@ class SimulatedCluster:
         self.nodes = math.ceil(workers / self.workers_per_node)
         self.server = self.nodes * self.workers_per_node
         self.latency_s = options.latency_s
-        self._intra_node_bytes_per_s = rate_of(options.intra_node_bandwidth)
+        self._intra_node_bytes_per_s = parse_bandwidth(options.intra_node_bandwidth)
         if processes > 1 and workers > 1 and self.nodes == 1 and options.bandwidth is not None:
             raise UserError(
                 f"got simulate.workers_per_node={options.workers_per_node}, which puts all {workers} workers of"
@@ -42,7 +42,7 @@ class SimulatedCluster:
                 f"simulate.bandwidth: got {len(bandwidths)} values, expected one for each of the {self.nodes} nodes;"
                 " change the list, --workers or simulate.workers_per_node"
             )
-        self.bytes_per_s = [rate_of(bandwidth) for bandwidth in [*bandwidths, bandwidths[0]]]
+        self.bytes_per_s = [parse_bandwidth(bandwidth) for bandwidth in [*bandwidths, bandwidths[0]]]
 
     def node_of(self, rank: int) -> int:
         return rank // self.workers_per_node

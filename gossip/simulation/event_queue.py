@@ -13,7 +13,7 @@ Process = tuple[int, int]
 """A worker's (rank, restart count). A plain tuple pickles faster than a `WorkerId`."""
 
 
-class _Agenda:
+class _WorkerPriorityQueue:
     """A priority queue of workers, ordered by time and then by rank.
 
     Entries are packed into one bytearray, because the queue is pickled in every step.
@@ -21,7 +21,7 @@ class _Agenda:
 
     _ENTRY = struct.Struct("dii")
 
-    def __init__(self, copy_of: _Agenda | None = None) -> None:
+    def __init__(self, copy_of: _WorkerPriorityQueue | None = None) -> None:
         self._packed: bytearray = bytearray() if copy_of is None else copy_of._packed.copy()
 
     def __len__(self) -> int:
@@ -57,12 +57,12 @@ class EventQueue:
         self.sent: defaultdict[int, list[tuple[float, float]]] = defaultdict(list)
         self.skipped: dict[Process, int] = {}
         # Schedule every worker at time -inf, so that all workers have started before the first step completes.
-        self._times = _Agenda()
+        self._times = _WorkerPriorityQueue()
         for rank in range(workers):
             self._times.add((rank, 0), -math.inf)
         self._blocked: set[Process] = set()
-        self._idle = _Agenda()
-        self._polling = _Agenda()  # idle workers that have not been woken since the last event
+        self._idle = _WorkerPriorityQueue()
+        self._polling = _WorkerPriorityQueue()  # idle workers that have not been woken since the last event
         self._workers = workers
 
     def __contains__(self, process: Process) -> bool:
@@ -93,10 +93,10 @@ class EventQueue:
             if self._polling and time > self.network.now:
                 return self._pop_idle()
             if not self._deliver_until(time):
-                self._polling = _Agenda(self._idle)
+                self._polling = _WorkerPriorityQueue(self._idle)
                 return self._times.pop()
         self.network.clear()  # training is over, so the remaining messages are delivered instantly
-        self._polling = self._polling or _Agenda(self._idle)
+        self._polling = self._polling or _WorkerPriorityQueue(self._idle)
         return self._pop_idle() if self._polling else None
 
     def _pop_idle(self) -> Process:

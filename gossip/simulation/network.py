@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-_COLUMNS, _LATENCY = 10, 4
+_NUM_COLUMNS, _LATENCY_COLUMN = 10, 4
 
 
 class Message(NamedTuple):
@@ -78,9 +78,9 @@ class Network:
     def clear(self) -> None:
         """Drop all in-flight messages."""
         self.in_flight: list[Hashable] = []
-        # One row per message, vectorized because dense topologies have thousands. See `_plan` for the columns.
-        self._table = np.empty((0, _COLUMNS))
-        self._planned_at = self.now
+        # One array row per message, because dense topologies have thousands. `_update_transfers` names the columns.
+        self._table = np.empty((0, _NUM_COLUMNS))
+        self._last_update_time = self.now
         self._next_event = math.inf
 
     # Asynchronous workers pickle the network in every step, and bytes pickle several times faster than small arrays.
@@ -90,12 +90,12 @@ class Network:
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
-        self._table = np.frombuffer(bytearray(state["_table"])).reshape(-1, _COLUMNS)
+        self._table = np.frombuffer(bytearray(state["_table"])).reshape(-1, _NUM_COLUMNS)
         self._bandwidths = np.frombuffer(bytearray(state["_bandwidths"])).reshape(2, -1)
 
     def set_uplink(self, host: int, bytes_per_s: float) -> None:
         self._bandwidths[0, host] = bytes_per_s
-        self._plan()
+        self._update_transfers()
 
     def send(self, messages: Sequence[Message]) -> None:
         """Add messages that start now or later."""
@@ -114,7 +114,7 @@ class Network:
             for message_to_send in messages
         ]
         self._table = np.vstack([self._table, rows])
-        self._plan()
+        self._update_transfers()
 
     def _route(self, message: Message) -> tuple[int, int, float]:
         """Return the uplink, the downlink and the latency of a message."""
@@ -128,7 +128,7 @@ class Network:
         while self.in_flight and self._next_event <= until:
             self.now = self._next_event
             deliveries = self._take_arrived()
-            self._plan()
+            self._update_transfers()
             if deliveries:
                 return deliveries
         if until < math.inf:
@@ -136,7 +136,7 @@ class Network:
         return []
 
     def _take_arrived(self) -> list[Delivery]:
-        arrived = self._table[:, -1] + self._table[:, _LATENCY] <= self.now
+        arrived = self._table[:, -1] + self._table[:, _LATENCY_COLUMN] <= self.now
         keys = itertools.compress(self.in_flight, arrived)
         deliveries = [
             Delivery(key, int(sender), int(receiver), start_time, self.now)
@@ -147,7 +147,7 @@ class Network:
             self._table = self._table[~arrived]
         return deliveries
 
-    def _plan(self) -> None:
+    def _update_transfers(self) -> None:
         """Update each transfer's progress, reallocate the bandwidth, and compute the time of the next event."""
         if not self.in_flight:
             self.clear()
@@ -156,8 +156,8 @@ class Network:
         sender, receiver, uplink, downlink, latency, start, unsent, rate, first_byte_at, last_byte_at = self._table.T
         is_sent = last_byte_at <= now
         ready = np.flatnonzero((start <= now) & ~is_sent)
-        unsent[ready] -= rate[ready] * (now - self._planned_at)
-        self._planned_at = now
+        unsent[ready] -= rate[ready] * (now - self._last_update_time)
+        self._last_update_time = now
 
         uplinks, downlinks = self._bandwidths
         _, first_of_connection = np.unique(sender[ready] * len(uplinks) + receiver[ready], return_index=True)

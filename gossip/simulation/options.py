@@ -29,7 +29,7 @@ def _parse(text: Any, units: Mapping[str, float]) -> float | None:
     return float(match[1]) * units[match[2]] if match and match[2] in units else None
 
 
-def rate_of(bandwidth: str | None) -> float:
+def parse_bandwidth(bandwidth: str | None) -> float:
     """Convert a validated bandwidth string to bytes per second. None means unlimited and returns infinity."""
     return _parse(bandwidth, _BYTES_PER_S) or math.inf
 
@@ -108,7 +108,7 @@ class SimulateConfig(Config):
     @property
     def bytes_per_s(self) -> float:
         """The bandwidth of the slowest node, or infinity if unlimited."""
-        return min(map(rate_of, self.bandwidth if isinstance(self.bandwidth, list) else [self.bandwidth]))
+        return min(map(parse_bandwidth, self.bandwidth if isinstance(self.bandwidth, list) else [self.bandwidth]))
 
     @property
     def model_bytes(self) -> float | None:

@@ -20,7 +20,7 @@ from gosgd.gossip.weights.bucket_assignment import assign_buckets, ideal_bucket_
 
 TIMELINE_STEPS = 200
 Activity = Literal["compute", "send"]
-_BACKWARD = 2 / 3
+_BACKWARD_FRACTION = 2 / 3
 """Fraction of a micro-batch's time spent in the backward pass, which has twice the FLOPs of the forward pass."""
 
 
@@ -44,7 +44,7 @@ class SimulatedClock(Clock, ABC):
         self._job = job
         self._step_times = StepTimes(options, job.workers, seed, processes)
         self._cluster = SimulatedCluster(options, job.workers, processes)
-        self._overlapping = _BACKWARD / micro_batches
+        self._overlap_fraction = _BACKWARD_FRACTION / micro_batches
         self._model_bytes = options.model_bytes
         self._scale = 1.0
         self._vector_bytes = 0
@@ -95,7 +95,7 @@ class SimulatedClock(Clock, ABC):
         computation = self._step_times.of(rank, step)
         all_reduce_end = 0.0
         for seconds, remaining in self._buckets_in_worker:
-            all_reduce_end = max(all_reduce_end, computation * (1 - self._overlapping * remaining)) + seconds
+            all_reduce_end = max(all_reduce_end, computation * (1 - self._overlap_fraction * remaining)) + seconds
         return max(computation, all_reduce_end)
 
     def _record(self, activity: Activity, start: float, end: float) -> None:

@@ -13,15 +13,17 @@ from gosgd.configs.user_components import check_call, import_callable
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.utils.errors import ConfigError, UserError, describe
 
-_DRAWN_TOGETHER = 256
-_STREAM = int.from_bytes(b"jitter", "big")
+_NOISE_BLOCK_STEPS = 256
+_RNG_STREAM_ID = int.from_bytes(b"jitter", "big")
 """Keeps the jitter independent of other random numbers that derive from the seed."""
 
 
 @lru_cache(maxsize=1)
 def _normal_noise(seed: int, block: int, workers: int, processes: int) -> NDArray[np.float64]:
-    """Return the noise of consecutive steps, shape [workers, _DRAWN_TOGETHER]."""
-    noise = np.random.default_rng([seed, _STREAM, block]).standard_normal((workers, processes, _DRAWN_TOGETHER))
+    """Return the noise of consecutive steps, shape [workers, _NOISE_BLOCK_STEPS]."""
+    noise = np.random.default_rng([seed, _RNG_STREAM_ID, block]).standard_normal(
+        (workers, processes, _NOISE_BLOCK_STEPS)
+    )
     return np.asarray(noise.max(1))
 
 
@@ -35,7 +37,7 @@ class StepTimes:
     """
 
     def __init__(self, options: SimulateConfig, workers: int, seed: int, processes: int = 1) -> None:
-        self._given = step_time = options.step_time
+        self._step_time = step_time = options.step_time
         self._sigma = options.jitter
         self._workers = workers
         self._processes = processes
@@ -51,23 +53,23 @@ class StepTimes:
 
     def of(self, rank: int, step: int) -> float:
         """Return the duration in seconds of a worker's zero-based local step."""
-        if isinstance(self._given, str):
+        if isinstance(self._step_time, str):
             seconds = self._call(rank, step)
         else:
-            seconds = self._given[rank] if isinstance(self._given, list) else self._given
+            seconds = self._step_time[rank] if isinstance(self._step_time, list) else self._step_time
         if not self._sigma:
             return seconds
-        block, index = divmod(step, _DRAWN_TOGETHER)
+        block, index = divmod(step, _NOISE_BLOCK_STEPS)
         noise = _normal_noise(self._seed, block, self._workers, self._processes)[rank, index]
         return seconds * math.exp(self._sigma * noise - self._sigma**2 / 2)
 
-    def of_all(self, step: int) -> NDArray[np.float64]:
+    def for_all_ranks(self, step: int) -> NDArray[np.float64]:
         """Return the duration of this step on every rank, shape [workers]."""
-        if isinstance(self._given, str):
+        if isinstance(self._step_time, str):
             return np.array([self.of(rank, step) for rank in range(self._workers)])
-        seconds = np.full(self._workers, self._given, np.float64)
+        seconds = np.full(self._workers, self._step_time, np.float64)
         if self._sigma:
-            block, index = divmod(step, _DRAWN_TOGETHER)
+            block, index = divmod(step, _NOISE_BLOCK_STEPS)
             noise = _normal_noise(self._seed, block, self._workers, self._processes)[:, index]
             exponents = self._sigma * noise - self._sigma**2 / 2
             seconds *= np.fromiter(map(math.exp, exponents.tolist()), np.float64)  # numpy.exp rounds differently
@@ -75,7 +77,7 @@ class StepTimes:
 
     def _call(self, rank: int, step: int) -> float:
         seconds = self._function(rank, step)
-        call = f"{self._given}({rank}, {step})"
+        call = f"{self._step_time}({rank}, {step})"
         if not isinstance(seconds, Real) or not 0 < float(seconds) < math.inf:
             raise ConfigError(
                 f"simulate.step_time: got {describe(seconds)} from {call}, expected a positive number of seconds"

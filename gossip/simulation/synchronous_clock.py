@@ -39,8 +39,8 @@ class SynchronousClock(SimulatedClock):
         self._in_background = False
         self._times = np.zeros(job.workers)
         self._durations = np.zeros(job.workers)  # each worker's compute time in the current step
-        self._began = 0.0
-        self._members: Collection[int] = range(job.workers)
+        self._step_start_time = 0.0
+        self._active_ranks: Collection[int] = range(job.workers)
 
     def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
         self._times[:] = times if len(times) == len(self._times) else max(times)
@@ -54,13 +54,13 @@ class SynchronousClock(SimulatedClock):
 
     def begin_step(self, step: int) -> None:
         self._step = step
-        self._began = self.now()
+        self._step_start_time = self.now()
         if self._buckets_in_worker:
             self._durations = np.array([self._step_seconds(rank, step) for rank in range(self._job.workers)])
         else:
-            self._durations = self._step_times.of_all(step)
+            self._durations = self._step_times.for_all_ranks(step)
         self._times += self._durations
-        self._record("compute", self._began, self.now())
+        self._record("compute", self._step_start_time, self.now())
 
     # ---- collective operations
 
@@ -72,13 +72,13 @@ class SynchronousClock(SimulatedClock):
     def all_reduce_gradients(self, parameters: Iterable[Tensor]) -> None:
         end = 0.0
         for nbytes, remaining in self._buckets(parameters):
-            ready = self._times - self._overlapping * self._durations * remaining
+            ready = self._times - self._overlap_fraction * self._durations * remaining
             end = self._all_reduce_from(max(end, ready.max()), nbytes, all_processes=True)
         self._times[:] = end
 
     def _all_reduce_from(self, start: float, nbytes: int, all_processes: bool) -> float:
-        end = start + self._cluster.all_reduce_seconds(nbytes, self._members, all_processes)
-        if len(self._members) > 1:
+        end = start + self._cluster.all_reduce_seconds(nbytes, self._active_ranks, all_processes)
+        if len(self._active_ranks) > 1:
             self._record("send", start, end)
         return end
 
@@ -87,7 +87,7 @@ class SynchronousClock(SimulatedClock):
             self._times += self._cluster.broadcast_seconds(self.simulated_bytes(nbytes))
 
     def all_gather(self) -> None:
-        if self._trains and len(self._members) > 1:
+        if self._trains and len(self._active_ranks) > 1:
             self._times[:] = self._times.max() + (self._cluster.latency_s if self._cluster.nodes > 1 else 0.0)
 
     # ---- point-to-point exchanges
@@ -146,16 +146,16 @@ class SynchronousClock(SimulatedClock):
         return float(self._durations[self._job.rank]) * samples / self._samples
 
     def step_began(self) -> float:
-        return self._began
+        return self._step_start_time
 
     def divide_step(self, began: float, seconds: Mapping[int, float]) -> None:
-        if began > self._began:  # the other workers have taken steps while this worker was absent
+        if began > self._step_start_time:  # the other workers have taken steps while this worker was absent
             self.absences.setdefault(self._job.rank, self._step)
         for rank in range(self._job.workers):
             self._durations[rank] = seconds.get(rank, 0.0)
             if rank not in seconds:
                 self.absences.setdefault(rank, self._step)
-        self._members = list(seconds)
+        self._active_ranks = list(seconds)
         self._times = began + self._durations
         if self._step < TIMELINE_STEPS:
             self.timeline["compute"][-1] = began, self.now()

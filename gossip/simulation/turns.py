@@ -26,20 +26,20 @@ from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.simulation.event_queue import EventQueue, Process
-from gosgd.utils.atomic_files import write_text_in_job
+from gosgd.utils.atomic_files import write_shm_text
 
 _log = logging.getLogger("gosgd")
 _POLL_S = 0.25
-_LONGEST_POLL_S = 10.0
-PAUSE_S = 20.0
+_MAX_POLL_S = 10.0
+SUSPEND_TIMEOUT_S = 20.0
 """Timeout for a worker suspended by a signal or debugger. Workers that are merely slow never time out."""
-_START_S = 300.0
+_STARTUP_TIMEOUT_S = 300.0
 """Timeout for a worker that is still starting."""
-_NOBODY = "nobody"
+_NO_HOLDER = "nobody"
 
 
 def _name(process: Process | None) -> str:
-    return _NOBODY if process is None else "{}-{}".format(*process)
+    return _NO_HOLDER if process is None else "{}-{}".format(*process)
 
 
 def _process(name: str) -> Process:
@@ -47,7 +47,7 @@ def _process(name: str) -> Process:
     return int(rank), int(generation)
 
 
-class Turns:
+class TurnScheduler:
     """Gives workers exclusive access to the event queue in turn. The first worker creates it from `initial`."""
 
     def __init__(self, directory: ShmDirectory, view: JobView, me: Process, initial: EventQueue) -> None:
@@ -57,22 +57,22 @@ class Turns:
         self._name = _name(me)
         self._folder = directory.path / "turns"
         self._waiting = self._folder / "waiting"
-        self._own = f"{self._folder}/turn-{self._name}"
-        self._file = f"{self._own}/queue"
-        self._draft = f"{self._own}/{self._name}"
+        self._turn_dir = f"{self._folder}/turn-{self._name}"
+        self._file = f"{self._turn_dir}/queue"
+        self._temp_file = f"{self._turn_dir}/{self._name}"
         # One worker is enough to detect a failure, so higher ranks poll less often. A restarted worker polls quickly,
         # because it has to request its first turn.
         rank, generation = me
-        self._poll_s = _POLL_S if generation else min(_POLL_S * max(1, rank - 2), _LONGEST_POLL_S)
+        self._poll_s = _POLL_S if generation else min(_POLL_S * max(1, rank - 2), _MAX_POLL_S)
         if not self._folder.exists():
             self._create(initial)
         wakeup_pipe = self._folder / f"{self._name}.bell"
         os.mkfifo(wakeup_pipe, 0o600)
-        self._bell = os.open(wakeup_pipe, os.O_RDWR | os.O_NONBLOCK)
-        os.write(self._bell, b"!")  # wake up once, in case the turn arrived before the pipe existed
+        self._wakeup_fd = os.open(wakeup_pipe, os.O_RDWR | os.O_NONBLOCK)
+        os.write(self._wakeup_fd, b"!")  # wake up once, in case the turn arrived before the pipe existed
         self._poll = select.poll()
-        self._poll.register(self._bell, select.POLLIN)
-        write_text_in_job(self._folder / f"{self._name}.pid", str(os.getpid()))
+        self._poll.register(self._wakeup_fd, select.POLLIN)
+        write_shm_text(self._folder / f"{self._name}.pid", str(os.getpid()))
 
     def _create(self, queue: EventQueue) -> None:
         temp_dir = self._folder.with_name(f".turns-{self._name}")
@@ -90,10 +90,10 @@ class Turns:
         next_worker = _name(queue.pop())
         # Our folder is missing if our turn timed out. The next worker's pipe is missing if it is still starting.
         with contextlib.suppress(FileNotFoundError):
-            with open(self._draft, "wb", buffering=0) as temp_file:
+            with open(self._temp_file, "wb", buffering=0) as temp_file:
                 temp_file.write(pickle.dumps(queue))
-            os.replace(self._draft, self._file)
-            os.rename(self._own, f"{self._folder}/turn-{next_worker}")
+            os.replace(self._temp_file, self._file)
+            os.rename(self._turn_dir, f"{self._folder}/turn-{next_worker}")
             wakeup_pipe = os.open(f"{self._folder}/{next_worker}.bell", os.O_RDWR | os.O_NONBLOCK)
             os.write(wakeup_pipe, b"!")
             os.close(wakeup_pipe)
@@ -104,7 +104,7 @@ class Turns:
         last_holder_state, polls, poll_s = None, 0, self._poll_s
         while True:
             if woken := self._poll.poll(1000 * poll_s):
-                os.read(self._bell, 64)
+                os.read(self._wakeup_fd, 64)
             if (queue := self._read()) is not None:
                 return queue
             if woken:
@@ -112,12 +112,12 @@ class Turns:
             (self._waiting / self._name).touch()
             for turn in self._folder.glob("turn-*"):
                 holder = turn.name.removeprefix("turn-")
-                timeout_s = self._patience_with(holder)
+                timeout_s = self._turn_timeout(holder)
                 polls = polls + 1 if last_holder_state == (holder, timeout_s) else 0
                 last_holder_state = holder, timeout_s
-                poll_s = self._poll_s if timeout_s in (None, _START_S) else _POLL_S
+                poll_s = self._poll_s if timeout_s in (None, _STARTUP_TIMEOUT_S) else _POLL_S
                 if timeout_s is not None and polls * poll_s >= timeout_s:
-                    self._take_from(turn, holder)
+                    self._revoke_turn(turn, holder)
 
     def _read(self) -> EventQueue | None:
         """Load the queue and enqueue workers that asked to rejoin. Return None if it is not this worker's turn."""
@@ -133,13 +133,13 @@ class Turns:
                 queue.wait_until(process, queue.network.now)
         return queue
 
-    def _patience_with(self, holder: str) -> float | None:
+    def _turn_timeout(self, holder: str) -> float | None:
         """Return the timeout after which `holder` loses its turn, or None if its process is running normally."""
-        if holder == _NOBODY:
+        if holder == _NO_HOLDER:
             return 0.0
         worker_id = WorkerId(*_process(holder))
         if not self._view.has_joined(worker_id.rank):
-            return 0.0 if self._directory.given_up(worker_id.rank) else _START_S
+            return 0.0 if self._directory.given_up(worker_id.rank) else _STARTUP_TIMEOUT_S
         is_dead = self._view.dead(worker_id)
         # A departing worker is reported dead just before it passes on its last turn, so check its process state below.
         if is_dead and not self._view.status(worker_id).gone:
@@ -148,21 +148,21 @@ class Turns:
             pid = (self._folder / f"{holder}.pid").read_text()
             state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
         except (FileNotFoundError, ProcessLookupError):
-            return 0.0 if is_dead else _START_S
+            return 0.0 if is_dead else _STARTUP_TIMEOUT_S
         if state == "Z":  # zombie: the process has exited but has not been reaped yet
             return 0.0
-        return PAUSE_S if state in ("T", "t") else None
+        return SUSPEND_TIMEOUT_S if state in ("T", "t") else None
 
-    def _take_from(self, turn: Path, holder: str) -> None:
+    def _revoke_turn(self, turn: Path, holder: str) -> None:
         """Take the turn from an unresponsive worker and pass it on, unless another worker does so first."""
         (self._waiting / holder).unlink(missing_ok=True)
         try:
-            turn.rename(self._own)
+            turn.rename(self._turn_dir)
         except FileNotFoundError:
             return
         if (queue := self._read()) is None:
             return
-        if holder != _NOBODY:
+        if holder != _NO_HOLDER:
             skipped = _process(holder)
             queue.skipped.setdefault(skipped, self._view.position() // self._directory.founders)
             _log.warning(
@@ -175,4 +175,4 @@ class Turns:
         self.pass_on(queue)
 
     def close(self) -> None:
-        os.close(self._bell)
+        os.close(self._wakeup_fd)

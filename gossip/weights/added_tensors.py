@@ -16,11 +16,11 @@ from gosgd.gossip.weights.tensor_pieces import as_integers, pieces
 UNFROZEN = "was frozen or did not exist at the start"
 CHANGED = "is frozen, but the script changes it"
 OUTSIDE = "is trained, but outside the exchanged modules"
-KEPT = "is a copy of the weights that the optimizer keeps"
+OPTIMIZER_COPY = "is a copy of the weights that the optimizer keeps"
 
-_SAMPLE = 64
+_SAMPLE_SIZE = 64
 """Number of elements sampled from a frozen parameter to detect whether it has changed."""
-_NEAR = 0.5
+_COPY_RTOL = 0.5
 """An optimizer state counts as a copy of the weights if its relative L2 distance from them is below this value."""
 
 
@@ -66,13 +66,13 @@ class AddedTensors:
                 names[id(parameter)] = name
                 if not self._flat.exchanges(parameter) and _is_plain(parameter):
                     reason = self._reason_for(name, parameter, compare_values)
-                    added.append(AddedTensor(name, partial(_same, parameter), reason))
+                    added.append(AddedTensor(name, partial(_identity, parameter), reason))
         for index, optimizer in enumerate(self.optimizers):
             trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
             for position, tensor in enumerate(trained):
                 if id(tensor) not in names and id(tensor) not in local_ids and _is_plain(tensor):
                     names[id(tensor)] = f"tensor {position} of optimizer {index}"
-                    added.append(AddedTensor(names[id(tensor)], partial(_same, tensor), OUTSIDE))
+                    added.append(AddedTensor(names[id(tensor)], partial(_identity, tensor), OUTSIDE))
         return [*added, *self._copies_of_weights(names)]
 
     def _reason_for(self, name: str, parameter: Tensor, compare_values: bool) -> str:
@@ -97,22 +97,22 @@ class AddedTensors:
                 if (index, key) not in self._is_copy:
                     self._is_copy[index, key] = _resembles_weights(states, key)
                 for tensor in states if self._is_copy[index, key] else ():
-                    find = partial(_state_of, optimizer, tensor, key)
+                    find = partial(_optimizer_state, optimizer, tensor, key)
                     if find() is not None:
-                        yield AddedTensor(f"{key} of {names[id(tensor)]} in optimizer {index}", find, KEPT)
+                        yield AddedTensor(f"{key} of {names[id(tensor)]} in optimizer {index}", find, OPTIMIZER_COPY)
 
 
 def _sample(parameter: Tensor) -> Tensor:
     """Sample evenly spaced elements as raw bits. Avoids `flatten`, which would copy a non-contiguous tensor."""
     size = parameter.numel()
-    return as_integers(parameter).take(torch.arange(0, size, max(1, size // _SAMPLE), device=parameter.device))
+    return as_integers(parameter).take(torch.arange(0, size, max(1, size // _SAMPLE_SIZE), device=parameter.device))
 
 
-def _same(tensor: Tensor) -> Tensor:
+def _identity(tensor: Tensor) -> Tensor:
     return tensor
 
 
-def _state_of(optimizer: Optimizer, parameter: Tensor, key: str) -> Tensor | None:
+def _optimizer_state(optimizer: Optimizer, parameter: Tensor, key: str) -> Tensor | None:
     value = optimizer.state.get(parameter, {}).get(key)
     return value if _is_plain(value) and value.shape == parameter.shape else None
 
@@ -136,4 +136,4 @@ def _resembles_weights(states: dict[Tensor, dict[str, Tensor]], key: str) -> boo
                 weights_fp32 = weights.float()
                 distance += float(torch.dist(state_chunk.to(weights_fp32), weights_fp32)) ** 2
                 norm += float(torch.linalg.vector_norm(weights_fp32)) ** 2
-    return distance < _NEAR**2 * norm
+    return distance < _COPY_RTOL**2 * norm

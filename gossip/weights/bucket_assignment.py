@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-_FIRST_BYTES, _BYTES = 1 << 20, 25 << 20
+_FIRST_BUCKET_BYTES, _BUCKET_BYTES = 1 << 20, 25 << 20
 """DDP's default sizes for the first gradient bucket and for all later buckets."""
 
 
@@ -19,7 +19,7 @@ def assign_buckets(parameters: Sequence[Tensor]) -> list[list[Tensor]]:
         bucket, size = open_buckets.pop(parameter.dtype, ([], 0))
         bucket.append(parameter)
         size += parameter.nbytes
-        if size >= (_BYTES if full_buckets else _FIRST_BYTES):
+        if size >= (_BUCKET_BYTES if full_buckets else _FIRST_BUCKET_BYTES):
             full_buckets.append(bucket)
         else:
             open_buckets[parameter.dtype] = bucket, size
@@ -28,4 +28,7 @@ def assign_buckets(parameters: Sequence[Tensor]) -> list[list[Tensor]]:
 
 def ideal_bucket_sizes(nbytes: int) -> list[int]:
     """Return the bytes of each bucket of a model whose parameters are much smaller than a bucket."""
-    return [min(nbytes, _FIRST_BYTES), *(min(_BYTES, nbytes - start) for start in range(_FIRST_BYTES, nbytes, _BYTES))]
+    return [
+        min(nbytes, _FIRST_BUCKET_BYTES),
+        *(min(_BUCKET_BYTES, nbytes - start) for start in range(_FIRST_BUCKET_BYTES, nbytes, _BUCKET_BYTES)),
+    ]

@@ -11,11 +11,11 @@ from torch import Tensor
 
 from gosgd.gossip.weights.int8_format import GROUP
 
-_PIECE = 1 << 18
+_CHUNK_NUMEL = 1 << 18
 """Number of elements per worker that are processed at a time."""
-_BLOCK, _BLOCKS = GROUP, 64
+_BLOCK_SIZE, _SAMPLED_BLOCKS = GROUP, 64
 """Size and number of the sampled blocks. The size matches the int8 quantization group, so each block has one scale."""
-_LATEST = 64
+_MAX_PENDING = 64
 """Maximum number of unread distances kept on the GPU. Older values are negligible in the moving average."""
 
 
@@ -41,7 +41,7 @@ def consensus_error(weights: Tensor | Sequence[Tensor]) -> float:
             first `FlatParameters.parameter_size` elements of a flat vector.
     """
     error = 0.0
-    for pieces in zip(*(torch.split(vector, _PIECE) for vector in weights), strict=True):
+    for pieces in zip(*(torch.split(vector, _CHUNK_NUMEL) for vector in weights), strict=True):
         mean = sum(piece.double() for piece in pieces) / len(pieces)
         error += float(sum((piece - mean).square().sum() for piece in pieces))
     return error
@@ -61,7 +61,7 @@ class OnlineEstimate:
         self._weight = 0.0
         self._draws = torch.empty(0, dtype=torch.long, device="cpu")
         self._next = 0
-        self._pending: deque[Tensor] = deque(maxlen=_LATEST)
+        self._pending: deque[Tensor] = deque(maxlen=_MAX_PENDING)
 
     def observe(self, own: Tensor, received: Tensor, scales: Tensor | None = None) -> None:
         """Record the distance between the local and received weights before a merge, without a device sync.
@@ -85,21 +85,21 @@ class OnlineEstimate:
         return self._mean / self._weight * (workers - 1) / 2 if self._weight and workers > 1 else None
 
     def _distance(self, local_weights: Tensor, received: Tensor, scales: Tensor | None) -> Tensor:
-        rows = local_weights.numel() // _BLOCK
-        if rows <= _BLOCKS:
+        rows = local_weights.numel() // _BLOCK_SIZE
+        if rows <= _SAMPLED_BLOCKS:
             if scales is not None:
-                received = (received.view(rows, _BLOCK) * scales).flatten()
+                received = (received.view(rows, _BLOCK_SIZE) * scales).flatten()
             return (local_weights - received).float().square().sum()
         if self._next == len(self._draws):  # randint costs as much as the gather, so draw 1000 samples at once
-            draws = torch.randint(rows, (1000, _BLOCKS), generator=self._generator, device="cpu")
+            draws = torch.randint(rows, (1000, _SAMPLED_BLOCKS), generator=self._generator, device="cpu")
             if local_weights.is_cuda:  # a copy from pageable memory would block the host
                 draws = draws.pin_memory()
             self._draws = draws.to(local_weights.device, non_blocking=True)
             self._next = 0
         sample = self._draws[self._next]
         self._next += 1
-        received_sample = received[: rows * _BLOCK].view(rows, _BLOCK)[sample]
+        received_sample = received[: rows * _BLOCK_SIZE].view(rows, _BLOCK_SIZE)[sample]
         if scales is not None:
             received_sample = received_sample * scales[sample]
-        difference = local_weights[: rows * _BLOCK].view(rows, _BLOCK)[sample] - received_sample
+        difference = local_weights[: rows * _BLOCK_SIZE].view(rows, _BLOCK_SIZE)[sample] - received_sample
         return difference.float().square().sum() * (local_weights.numel() / difference.numel())

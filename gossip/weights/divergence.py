@@ -14,9 +14,9 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.tensor_pieces import pieces
 
-MEASURED_EVERY = 10
+NORM_CHECK_INTERVAL = 10
 """Number of local steps between computations of the full parameter norm."""
-GROWTH = 1000.0
+MAX_GROWTH = 1000.0
 """Weights count as exploded if their RMS exceeds this factor times max(1, previous RMS)."""
 
 
@@ -88,7 +88,7 @@ class Divergence(NamedTuple):
     finite: bool
 
 
-class DivergenceWatch:
+class DivergenceMonitor:
     """Monitors a worker's parameters for divergence without stalling the GPU.
 
     The RMS of all parameters is computed every few steps, and on a GPU it is read once it is ready. On a CPU, one
@@ -107,7 +107,7 @@ class DivergenceWatch:
         self._record = event_recorder(flat.vector)
         self._pending: Magnitude | None = None
         self._sample = self._sampler() if shard.count == 1 else None
-        self._root_of_size = math.sqrt(flat.parameter_size)
+        self._sqrt_numel = math.sqrt(flat.parameter_size)
         self.suspects = False
 
     def _sampler(self) -> Callable[[], float] | None:
@@ -120,7 +120,7 @@ class DivergenceWatch:
 
     def after_step(self, process_steps: int) -> bool:
         """Run the cheap per-step divergence check, and return whether the full check `examine` is needed."""
-        if process_steps == 1 or process_steps % MEASURED_EVERY == 0:
+        if process_steps == 1 or process_steps % NORM_CHECK_INTERVAL == 0:
             self._read_pending()
             self._pending = self.measure(self._parameters)
             if self._pending.ready():
@@ -128,7 +128,7 @@ class DivergenceWatch:
             return self._shard.any(self.suspects)
         if self._pending is not None and self._pending.ready():
             self._read_pending()
-        if self._sample is not None and not self._sample() < self._limit * self._root_of_size:
+        if self._sample is not None and not self._sample() < self._limit * self._sqrt_numel:
             self.suspects = True
         return self.suspects and self._shard.count == 1
 
@@ -138,13 +138,13 @@ class DivergenceWatch:
 
     def _read_pending(self) -> None:
         magnitude, self._pending = self._pending, None
-        if magnitude is not None and self.approves(magnitude):
+        if magnitude is not None and self.is_within_limit(magnitude):
             self._set_limit(magnitude.read())
 
     def _set_limit(self, rms: float) -> None:
-        self._limit = GROWTH * max(1.0, rms)
+        self._limit = MAX_GROWTH * max(1.0, rms)
 
-    def approves(self, magnitude: Magnitude) -> bool:
+    def is_within_limit(self, magnitude: Magnitude) -> bool:
         """Return whether the RMS is below the divergence limit, so that the weights are safe to send to peers."""
         within_limit = magnitude.read() < self._limit
         self.suspects |= not within_limit

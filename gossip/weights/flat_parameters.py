@@ -33,17 +33,17 @@ _ALIGNMENT = 64  # bytes; every view begins at a cache line, so that vectorised 
 _Store = dict[str, Tensor | None]
 
 
-class _Found(NamedTuple):
+class _TensorInfo(NamedTuple):
     """A parameter or buffer, with every (module dict, key) pair that refers to it.
 
-    `whole` is the registered tensor. `tensor` is its local shard under FSDP2, and otherwise the same object. `room` is
-    the padded shape of `tensor`.
+    `whole` is the registered tensor. `tensor` is its local shard under FSDP2, and otherwise the same object.
+    `padded_shape` is the padded shape of `tensor`.
     """
 
     name: str
     whole: Tensor
     tensor: Tensor
-    room: torch.Size
+    padded_shape: torch.Size
     places: list[tuple[_Store, str]]
 
     @property
@@ -80,12 +80,12 @@ class _View(NamedTuple):
         return current is not None and current.data_ptr() == self.part.data_ptr()
 
 
-_staying = WeakIdKeyDictionary()
+_fixed_address_params = WeakIdKeyDictionary()
 
 
 def keep_address(parameter: Tensor) -> None:
     """Prevent `FlatParameters` from moving this parameter's storage, because other code holds its data pointer."""
-    _staying[parameter] = True
+    _fixed_address_params[parameter] = True
 
 
 class FlatParameters:
@@ -127,14 +127,16 @@ class FlatParameters:
             model = model[0] if len(model) == 1 else nn.ModuleList(model)
         _check_not_wrapped(model)
         all_parameters = [
-            tensor_info for tensor_info in _tensors(model, "_parameters") if id(tensor_info.whole) not in local_ids
+            tensor_info
+            for tensor_info in _collect_tensors(model, "_parameters")
+            if id(tensor_info.whole) not in local_ids
         ]
         if local and not any(tensor_info.whole.requires_grad for tensor_info in all_parameters):
             raise UserError(
                 f"exchange.local: got {list(local)}, which leaves no trainable parameter to exchange; expected only"
                 f" some of {layer_patterns(self.local_tensors())}; to exchange nothing, use the method none"
             )
-        parameters = [tensor_info for tensor_info in all_parameters if _continuous(tensor_info.tensor)]
+        parameters = [tensor_info for tensor_info in all_parameters if _is_float_or_complex(tensor_info.tensor)]
         if not parameters:
             raise UserError(f"{type(model).__name__} has no floating-point parameters, so there is nothing to exchange")
         frozen = [tensor_info for tensor_info in parameters if not tensor_info.whole.requires_grad]
@@ -142,23 +144,27 @@ class FlatParameters:
             parameters = [tensor_info for tensor_info in parameters if tensor_info.whole.requires_grad]
         else:
             frozen = []
-        _check_alike(parameters)
+        _check_compatible(parameters)
         dtype = functools.reduce(torch.promote_types, (entry.tensor.dtype for entry in parameters))
         template = parameters[0].tensor  # template for the flat vector's device and dtype
         if template.dtype != dtype:
             template = template.new_empty(0, dtype=dtype)
-        buffers = [tensor_info for tensor_info in _tensors(model, "_buffers") if id(tensor_info.whole) not in local_ids]
         buffers = [
-            tensor_info for tensor_info in buffers if _alike(tensor_info, template) and _finite(tensor_info.tensor)
+            tensor_info for tensor_info in _collect_tensors(model, "_buffers") if id(tensor_info.whole) not in local_ids
+        ]
+        buffers = [
+            tensor_info
+            for tensor_info in buffers
+            if _is_compatible_buffer(tensor_info, template) and _finite(tensor_info.tensor)
         ]
         tensor_info = parameters + buffers  # buffers go last so that distances can skip large running variances
         align = _ALIGNMENT // template.element_size()
-        sizes = [-(-entry.room.numel() // align) * align for entry in tensor_info]
+        sizes = [-(-entry.padded_shape.numel() // align) * align for entry in tensor_info]
         self.parameter_size = sum(sizes[: len(parameters)])
         self.dimension = sum(sizes)
         self.parameters = [entry.tensor for entry in parameters]
         self.parameter_starts = [0, *itertools.accumulate(sizes[: len(parameters) - 1])]
-        self.parameter_shapes = {entry.name: entry.room for entry in parameters}
+        self.parameter_shapes = {entry.name: entry.padded_shape for entry in parameters}
         pinned = (
             parameters[0].sharded and template.is_pinned()
         )  # otherwise FSDP2 with CPU offload would copy the weights
@@ -168,14 +174,16 @@ class FlatParameters:
         with torch.no_grad():
             for entry, segment in zip(tensor_info, torch.split(self.vector, sizes), strict=True):
                 segment = (
-                    segment[: entry.room.numel()] if entry.sharded else _own_storage(segment[: entry.room.numel()])
+                    segment[: entry.padded_shape.numel()]
+                    if entry.sharded
+                    else _alias_storage(segment[: entry.padded_shape.numel()])
                 )
-                padded = segment.as_strided(entry.room, _dense_strides(entry.tensor))
+                padded = segment.as_strided(entry.padded_shape, _dense_strides(entry.tensor))
                 parts.append(padded[tuple(map(slice, entry.tensor.shape))])
                 parts[-1].copy_(entry.tensor)
                 if entry.sharded:
                     shards.append((entry.whole, padded))
-                elif entry.tensor.dtype == dtype and entry.tensor not in _staying:
+                elif entry.tensor.dtype == dtype and entry.tensor not in _fixed_address_params:
                     entry.tensor.data = parts[-1]
         self.model = model
         if shards:
@@ -184,7 +192,7 @@ class FlatParameters:
         self._views: list[_View] = []
         self._mirrors: list[_View] = []
         for entry, part in zip(tensor_info, parts, strict=True):
-            if entry.tensor.dtype != dtype or entry.tensor in _staying:
+            if entry.tensor.dtype != dtype or entry.tensor in _fixed_address_params:
                 self._mirrors.append(_View(entry.name, part, entry.tensor, *entry.places[0]))
             elif entry.sharded:
                 shard = sharded_replicas.local_part(entry.whole)
@@ -198,10 +206,12 @@ class FlatParameters:
         self._pointers = [view.part.data_ptr() for view in self._views]
         buffer_values = self.vector[self.parameter_size :]
         self._buffers_and_last_finite = [(piece, piece.clone()) for piece in pieces(buffer_values) if piece.numel()]
-        constants = [(*_description(entry), _content(entry)) for entry in frozen]
+        constants = [(*_description(entry), _frozen_checksum(entry)) for entry in frozen]
         self._frozen = [(entry.whole, description[-1]) for entry, description in zip(frozen, constants, strict=True)]
         # Integer-quantized weights (bitsandbytes) are frozen too. The fingerprint relies on the model's other weights.
-        self._frozen += [(entry.whole, _content(entry)) for entry in all_parameters if not _continuous(entry.tensor)]
+        self._frozen += [
+            (entry.whole, _frozen_checksum(entry)) for entry in all_parameters if not _is_float_or_complex(entry.tensor)
+        ]
         fingerprint_text = repr([_description(entry) for entry in tensor_info] + constants)
         self.fingerprint = int.from_bytes(hashlib.sha256(fingerprint_text.encode()).digest()[:8], "big") >> 1
 
@@ -212,7 +222,7 @@ class FlatParameters:
     def local_ids(self) -> set[int]:
         return set(map(id, self.local_tensors().values()))
 
-    def _find_parts_of_whole(self, entries: Sequence[_Found], sizes: list[int], align: int) -> None:
+    def _find_parts_of_whole(self, entries: Sequence[_TensorInfo], sizes: list[int], align: int) -> None:
         """Compute each local tensor's offset in the flat vector of the unsharded model."""
         self._whole_dimension, self._parts = self.dimension, [(0, slice(0, self.dimension))]
         if not any(entry.sharded for entry in entries):
@@ -268,7 +278,7 @@ class FlatParameters:
             return
         for mirror in self._mirrors:
             if mirror.store.get(mirror.key) is not mirror.tensor:
-                raise _moved_out(mirror.name)
+                raise _replaced_tensor_error(mirror.name)
             mirror.part.copy_(mirror.tensor.detach())
 
     def write_back(self, elements: slice | None = None) -> None:
@@ -304,7 +314,9 @@ class FlatParameters:
 
     def constants(self) -> set[int]:
         """Return the ids of frozen parameters that still have their initial values, which a resumed job must match."""
-        return {id(whole) for whole, content in self._frozen if _content(_found("", whole)) == content}
+        return {
+            id(whole) for whole, content in self._frozen if _frozen_checksum(_make_tensor_info("", whole)) == content
+        }
 
     def check(self) -> None:
         """Repair the views into the flat vector and any non-finite buffer values after a local step.
@@ -402,14 +414,14 @@ class FlatParameters:
         self.reshard()
 
 
-def _own_storage(part: Tensor) -> Tensor:
+def _alias_storage(part: Tensor) -> Tensor:
     """Alias the memory with a separate storage object, because serializers treat tensors sharing a storage as tied."""
     return part if part.is_meta else from_dlpack(to_dlpack(part))
 
 
-def _tensors(model: nn.Module, kind: str) -> list[_Found]:
+def _collect_tensors(model: nn.Module, kind: str) -> list[_TensorInfo]:
     """Collect the unique, non-empty, persistent tensors from every module's `_parameters` or `_buffers`."""
-    entries: dict[int, _Found] = {}
+    entries: dict[int, _TensorInfo] = {}
     for prefix, module in model.named_modules():
         store: _Store = getattr(module, kind)
         for key, tensor in store.items():
@@ -422,18 +434,18 @@ def _tensors(model: nn.Module, kind: str) -> list[_Found]:
                 )
             if tensor.numel():
                 if id(tensor) not in entries:
-                    entries[id(tensor)] = _found(name, tensor)
+                    entries[id(tensor)] = _make_tensor_info(name, tensor)
                 entries[id(tensor)].places.append((store, key))
     return [*entries.values()]
 
 
-def _found(name: str, tensor: Tensor) -> _Found:
+def _make_tensor_info(name: str, tensor: Tensor) -> _TensorInfo:
     if not sharded_replicas.is_sharded(tensor):
-        return _Found(name, tensor, tensor, tensor.shape, [])
-    return _Found(name, tensor, sharded_replicas.local_part(tensor), sharded_replicas.padded_shape(tensor), [])
+        return _TensorInfo(name, tensor, tensor, tensor.shape, [])
+    return _TensorInfo(name, tensor, sharded_replicas.local_part(tensor), sharded_replicas.padded_shape(tensor), [])
 
 
-def _check_alike(trained: Sequence[_Found]) -> None:
+def _check_compatible(trained: Sequence[_TensorInfo]) -> None:
     """Check that the parameters can be averaged in one vector."""
     for entry in trained:
         if entry.tensor.is_complex():
@@ -455,12 +467,12 @@ def _check_alike(trained: Sequence[_Found]) -> None:
             )
 
 
-def _alike(entry: _Found, like: Tensor) -> bool:
+def _is_compatible_buffer(entry: _TensorInfo, like: Tensor) -> bool:
     """Whether a buffer can be averaged together with the parameters."""
     name, tensor = entry.name, entry.tensor
     if (tensor.dtype, tensor.device) == (like.dtype, like.device):
         return True
-    if _continuous(tensor):
+    if _is_float_or_complex(tensor):
         _log.warning(
             "%s %r is not exchanged, so each worker keeps its own copy; if it changes during training, convert it to %s"
             " on %s; otherwise register it with persistent=False to silence this warning",
@@ -472,7 +484,7 @@ def _alike(entry: _Found, like: Tensor) -> bool:
     return False
 
 
-def _continuous(tensor: Tensor) -> bool:
+def _is_float_or_complex(tensor: Tensor) -> bool:
     return tensor.is_floating_point() or tensor.is_complex()
 
 
@@ -487,13 +499,13 @@ def _restore_view(view: _View) -> None:
         view.tensor, nn.Parameter
     )  # the optimizer updates the old tensor
     if current is None or replaced or _layout(current) != _layout(part):
-        raise _moved_out(view.name)
+        raise _replaced_tensor_error(view.name)
     part.copy_(current.detach())
     view.tensor.data = part
     view.store[view.key] = view.tensor
 
 
-def _moved_out(name: str) -> UserError:
+def _replaced_tensor_error(name: str) -> UserError:
     return UserError(
         f"{name!r} was replaced after the exchange was built, so it is no longer exchanged; call .to(), .half() or"
         " load_state_dict(assign=True) before building the exchange"
@@ -504,14 +516,14 @@ def _layout(tensor: Tensor) -> tuple[object, ...]:
     return tensor.shape, tensor.dtype, tensor.device, tensor.is_contiguous()
 
 
-def _description(entry: _Found) -> tuple[object, ...]:
+def _description(entry: _TensorInfo) -> tuple[object, ...]:
     """Return the tensor metadata that must match across workers for elementwise averaging."""
     tensor = entry.tensor
     plain = (entry.name, tuple(entry.whole.shape), str(tensor.dtype))
     return plain if tensor.layout != torch.strided or tensor.is_contiguous() else (*plain, "channels_last")
 
 
-def _content(frozen: _Found) -> int:
+def _frozen_checksum(frozen: _TensorInfo) -> int:
     """Return a checksum of a frozen tensor's values, which must be identical on all workers."""
     tensor = frozen.tensor
     if tensor.is_meta:

@@ -38,8 +38,8 @@ def hidden_matrices(model: nn.Module, exclude: Sequence[str] = ()) -> dict[str, 
 def hidden_weights(model: nn.Module) -> dict[str, Tensor]:
     """Return the hidden-layer weights by name, including convolution kernels and LoRA factors."""
     layers = (module for module in model.modules() if _is_linear(module) or isinstance(module, _CONVOLUTIONS))
-    embeddings = _own_parameters(module for module in model.modules() if isinstance(module, _EMBEDDINGS))
-    hidden = _own_parameters(layers) - embeddings - _own_parameters(_output_layer(model))
+    embeddings = _direct_parameters(module for module in model.modules() if isinstance(module, _EMBEDDINGS))
+    hidden = _direct_parameters(layers) - embeddings - _direct_parameters(_output_layer(model))
     return {
         name: parameter
         for name, parameter in model.named_parameters()
@@ -52,7 +52,7 @@ def _is_linear(module: nn.Module) -> bool:
     return isinstance(module, _LINEAR_LAYERS) or any(base.__name__ == "Conv1D" for base in type(module).__mro__)
 
 
-def _own_parameters(modules: Iterable[nn.Module]) -> set[Tensor]:
+def _direct_parameters(modules: Iterable[nn.Module]) -> set[Tensor]:
     return {parameter for module in modules for parameter in module.parameters(recurse=False)}
 
 

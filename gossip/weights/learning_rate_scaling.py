@@ -19,13 +19,13 @@ _log = logging.getLogger("gosgd")
 Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
-def closure_in(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[..., Any] | None:
+def find_closure(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[..., Any] | None:
     """Extract the closure, if any, from the arguments of an optimizer step hook. `args[0]` is the optimizer."""
     closure = args[1] if len(args) > 1 else kwargs.get("closure")
     return closure if callable(closure) else None
 
 
-class _Scaled(NamedTuple):
+class _ScaledGroup(NamedTuple):
     group: dict[str, Any]
     original: Any
     scaled: Any
@@ -36,11 +36,11 @@ class LearningRateScaling:
 
     def __init__(self, factor: Callable[[], float]) -> None:
         self._factor = factor
-        self._scaled: list[_Scaled] = []
+        self._scaled: list[_ScaledGroup] = []
         self._hooks: list[RemovableHandle] = []
         self._search: RemovableHandle | None = None
         self._in_step = False
-        self._given_up = False
+        self._disabled = False
         self.optimizers: WeakSet[Optimizer] = WeakSet()
         self.applied = 1.0
 
@@ -79,7 +79,7 @@ class LearningRateScaling:
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments | None:
         self._in_step = True
         self._scale(optimizer)
-        closure = closure_in(args, kwargs)
+        closure = find_closure(args, kwargs)
         if closure is None or not self._scaled:
             return None
 
@@ -99,14 +99,14 @@ class LearningRateScaling:
 
     def _scale(self, optimizer: Optimizer) -> None:
         self._restore()  # may still be scaled after a super().step() call, or if an error skipped the post-hook
-        self.applied = 1.0 if self._given_up else self._factor()
+        self.applied = 1.0 if self._disabled else self._factor()
         if self.applied == 1.0:
             return
         for group in optimizer.param_groups:
             original = group.get("lr")
             if original is not None:  # Adafactor allows lr=None
                 group["lr"] = original * self.applied
-                self._scaled.append(_Scaled(group, original, group["lr"]))
+                self._scaled.append(_ScaledGroup(group, original, group["lr"]))
 
     def _restore(self) -> None:
         while self._scaled:
@@ -117,11 +117,11 @@ class LearningRateScaling:
             else:
                 # The optimizer changed its lr. Dividing is exact if it rescaled lr, and harmless if it reassigns lr.
                 group["lr"] = group["lr"] / self.applied
-                self._give_up()
+                self._disable()
 
-    def _give_up(self) -> None:
-        if not self._given_up:
-            self._given_up = True
+    def _disable(self) -> None:
+        if not self._disabled:
+            self._disabled = True
             _log.warning(
                 "the optimizer sets its own learning rate during its step, so gossip cannot compensate for the timing"
                 " of messages; use a scheduler instead, or set compensate=False"

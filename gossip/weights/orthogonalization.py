@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import Tensor
 
-__all__ = ["batches_of", "iteration_dtype", "orthogonalize"]
+__all__ = ["batch_by_shape", "iteration_dtype", "orthogonalize"]
 
 _A, _B, _C = 3.4445, -4.7750, 2.0315
 _ITERATIONS = 5
-_SMALLEST_NORM = 1e-7
+_MIN_NORM = 1e-7
 _BATCH_ELEMENTS = 1 << 23
 """Maximum number of elements in a batch of matrices, because the iteration allocates several copies of the batch."""
 
@@ -24,7 +24,7 @@ def orthogonalize(matrices: Tensor) -> Tensor:
     """Approximately orthogonalize a batch [N, rows, columns] by pushing all singular values towards 1."""
     tall = matrices.shape[1] > matrices.shape[2]
     x = matrices.mT if tall else matrices  # so that the Gram matrix is the smaller one
-    x = x / torch.linalg.matrix_norm(x, keepdim=True).clamp(min=_SMALLEST_NORM)
+    x = x / torch.linalg.matrix_norm(x, keepdim=True).clamp(min=_MIN_NORM)
     for _ in range(_ITERATIONS):
         gram = x @ x.mT
         polynomial = torch.baddbmm(gram, gram, gram, beta=_B, alpha=_C)
@@ -42,7 +42,7 @@ def iteration_dtype(device: torch.device) -> torch.dtype:
     return torch.float32
 
 
-def batches_of(matrices: Iterable[Tensor]) -> Iterator[list[Tensor]]:
+def batch_by_shape(matrices: Iterable[Tensor]) -> Iterator[list[Tensor]]:
     """Split matrices into batches of one shape and one device."""
     groups: defaultdict[tuple[torch.Size, torch.device], list[Tensor]] = defaultdict(list)
     for matrix in matrices:

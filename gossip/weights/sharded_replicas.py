@@ -53,7 +53,7 @@ class Scattered(NamedTuple):
 def scattered(tensor: Any) -> Scattered:
     """Describe a DTensor by its global shape, its local shard and the shard's offset."""
     local = tensor._local_tensor
-    return Scattered(tensor.shape, tensor.dtype, [Part(_rows_before(tensor) * local[:1].numel(), local)])
+    return Scattered(tensor.shape, tensor.dtype, [Part(_row_offset(tensor) * local[:1].numel(), local)])
 
 
 def sum_over_replica(total: Tensor, parameter: Any) -> Tensor:
@@ -63,20 +63,20 @@ def sum_over_replica(total: Tensor, parameter: Any) -> Tensor:
     return total
 
 
-def like(parameter: Any, whole: Any) -> Any:
+def shard_like(parameter: Any, whole: Any) -> Any:
     """Shard a tensor like a parameter of the same shape; other values stay as they are."""
     if not is_sharded(parameter) or not isinstance(whole, Tensor) or whole.shape != parameter.shape:
         return whole
     from torch.distributed.tensor import DTensor
 
-    row_offset = _rows_before(parameter)
+    row_offset = _row_offset(parameter)
     local = whole[row_offset : row_offset + len(parameter._local_tensor)].clone()
     mesh, placements = parameter.device_mesh, parameter.placements
     shape, strides = parameter.shape, parameter.stride()
     return DTensor.from_local(local, mesh, placements, run_check=False, shape=shape, stride=strides)
 
 
-def _rows_before(parameter: Any) -> int:
+def _row_offset(parameter: Any) -> int:
     """Return the row offset of this rank's shard in the full tensor."""
     row_offset: int = padded_shape(parameter)[0] * parameter.device_mesh.get_local_rank()
     return min(row_offset, len(parameter))
@@ -116,7 +116,7 @@ class Shard:
         dist.all_reduce(total, group=self.group)
         return total.tolist()
 
-    def from_first(self, value: bool, device: torch.device) -> tuple[Tensor, dist.Work]:
+    def broadcast_flag_async(self, value: bool, device: torch.device) -> tuple[Tensor, dist.Work]:
         """Broadcast a bool asynchronously from shard 0."""
         flag = torch.tensor([value], dtype=torch.int32, device=device)
         work = dist.broadcast(flag, group=self.group, group_src=0, async_op=True)
@@ -126,13 +126,13 @@ class Shard:
     def group_with_replicas(self, replicas: int, backend: str | None = None) -> dist.ProcessGroup:
         """Create the process group that connects this shard index across replicas. Every rank must call this."""
         ranks = [[replica * self.count + index for replica in range(replicas)] for index in range(self.count)]
-        return own_subgroup(ranks, backend=backend)
+        return create_subgroups(ranks, backend=backend)
 
 
-def group_of_replica(count: int, timeout: timedelta | None = None) -> dist.ProcessGroup:
+def create_replica_group(count: int, timeout: timedelta | None = None) -> dist.ProcessGroup:
     """Split the world into groups of `count` consecutive ranks and return this rank's group. All ranks must call it."""
     ranks = torch.arange(dist.get_world_size(), device="cpu").view(-1, count).tolist()
-    group = dist.group.WORLD if len(ranks) == 1 else own_subgroup(ranks, timeout)
+    group = dist.group.WORLD if len(ranks) == 1 else create_subgroups(ranks, timeout)
     assert group is not None
     return group
 
@@ -142,7 +142,7 @@ def are_consecutive(ranks: list[int]) -> bool:
     return ranks == list(range(ranks[0], ranks[0] + len(ranks))) and ranks[0] % len(ranks) == 0
 
 
-def own_subgroup(
+def create_subgroups(
     ranks: list[list[int]], timeout: timedelta | None = None, backend: str | None = None
 ) -> dist.ProcessGroup:
     """Create a process group for each list of ranks, and return this rank's group. Every rank must call this.

@@ -16,8 +16,8 @@ from torch import Tensor
 from gosgd.gossip.weights.sharded_replicas import Scattered
 from gosgd.utils.errors import UserError
 
-_DEEPEST = 100
-_LARGEST = 1 << 63
+_MAX_DEPTH = 100
+_INT64_LIMIT = 1 << 63
 
 
 def to_tree(state: Any) -> tuple[Any, dict[str, Tensor | Scattered]]:
@@ -40,13 +40,13 @@ def from_tree(tree: Any, tensors: dict[str, Tensor]) -> Any:
 
 
 def _encode(value: Any, path: str, tensors: dict[str, Tensor | Scattered], depth: int) -> Any:
-    if depth > _DEEPEST:
-        raise UserError(f"got state nested deeper than {_DEEPEST} levels in {path}")
+    if depth > _MAX_DEPTH:
+        raise UserError(f"got state nested deeper than {_MAX_DEPTH} levels in {path}")
     value_type = type(value)
     if value is None or value_type in (bool, str):
         return value
     if value_type is int:
-        return value if -_LARGEST <= value < _LARGEST else {"int": hex(value)}
+        return value if -_INT64_LIMIT <= value < _INT64_LIMIT else {"int": hex(value)}
     if value_type is float:
         return value if math.isfinite(value) else {"float": repr(value)}
     if value_type is bytes:
@@ -90,8 +90,8 @@ def _encode_tensor(tensor: Tensor | Scattered, path: str, tensors: dict[str, Ten
 
 
 def _decode(tree: Any, tensors: dict[str, Tensor], depth: int) -> Any:
-    if depth > _DEEPEST:
-        raise UserError(f"the state is nested deeper than {_DEEPEST} levels")
+    if depth > _MAX_DEPTH:
+        raise UserError(f"the state is nested deeper than {_MAX_DEPTH} levels")
 
     def pairs(items: list[Any]) -> list[tuple[Any, Any]]:
         return [(_decode(key, tensors, depth + 1), _decode(value, tensors, depth + 1)) for key, value in items]

@@ -11,15 +11,15 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
-_PIECE = 1 << 20
-_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+_CHUNK_NUMEL = 1 << 20
+_INT_DTYPE_BY_SIZE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 def pieces(tensor: Tensor) -> Iterator[Tensor]:
     """Yield views of at most 2^20 elements that cover a tensor in row-major order. The split depends only on shape."""
-    if tensor.numel() <= _PIECE:
+    if tensor.numel() <= _CHUNK_NUMEL:
         yield tensor
-    elif rows := _PIECE // tensor.shape[1:].numel():
+    elif rows := _CHUNK_NUMEL // tensor.shape[1:].numel():
         yield from (tensor[start : start + rows] for start in range(0, len(tensor), rows))
     else:
         for row in range(len(tensor)):
@@ -32,8 +32,8 @@ def as_integers(tensor: Tensor) -> Tensor:
     The result is a view, unless the tensor is lazily conjugated or negated, or is complex128 and not contiguous.
     """
     tensor = tensor.detach().resolve_conj().resolve_neg()
-    if tensor.element_size() in _INTEGERS:
-        return tensor.view(_INTEGERS[tensor.element_size()])
+    if tensor.element_size() in _INT_DTYPE_BY_SIZE:
+        return tensor.view(_INT_DTYPE_BY_SIZE[tensor.element_size()])
     return tensor.contiguous().view(-1).view(torch.uint8)
 
 

@@ -9,7 +9,7 @@ from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 
-CHECKED_EVERY = 100
+CHECK_INTERVAL = 100
 """Number of steps between checks that all trainable parameters are exchanged."""
 
 
@@ -20,7 +20,7 @@ class WeightChecks:
         self._flat = flat
         self._rank = rank
 
-    def during_training(self) -> None:
+    def check_all_exchanged(self) -> None:
         """Raise `UserError` if a parameter was added or unfrozen after the exchange was built."""
         self._flat.check_complete()
 

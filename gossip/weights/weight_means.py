@@ -9,7 +9,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 
-def mean_by_shares(weights: Sequence[Tensor], shares: Sequence[float], out: Tensor | None = None) -> Tensor:
+def weighted_sum(weights: Sequence[Tensor], shares: Sequence[float], out: Tensor | None = None) -> Tensor:
     """Return the weighted sum of one or more tensors. The coefficients sum to less than 1 for a partial mean.
 
     The result has the dtype and device of `out` if given, and otherwise uses `summation_dtype`.

@@ -16,7 +16,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from gosgd.launch.argument_parser import add_value
+from gosgd.launch.argument_parser import add_option_with_default
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -26,8 +26,8 @@ def add_arguments(parser: ArgumentParser) -> None:
         metavar="PATTERNS",
         help="comma-separated layer names or glob patterns (default: all but the output layer)",
     )
-    add_value(parser, "--samples", 2000, "N", "number of held-out samples to analyze")
-    add_value(
+    add_option_with_default(parser, "--samples", 2000, "N", "number of held-out samples to analyze")
+    add_option_with_default(
         parser,
         "--steps",
         200,
@@ -42,7 +42,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     from gosgd.launch.tools import layer_analysis
 
-    return layer_analysis.run(given)
+    return layer_analysis.run(args)

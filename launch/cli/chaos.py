@@ -12,13 +12,13 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 
-from gosgd.launch.argument_parser import add_config, add_value, duration
+from gosgd.launch.argument_parser import add_config, add_option_with_default, duration
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     add_config(parser)
     parser.add_argument("--workers", type=int, metavar="N", help="worker processes (default: run.workers)")
-    add_value(parser, "--duration", "1m", "T", "duration of each run", type=duration)
+    add_option_with_default(parser, "--duration", "1m", "T", "duration of each run", type=duration)
     parser.add_argument(
         "--steps", type=int, metavar="N", help="steps per worker (default: as many as fit in --duration)"
     )
@@ -36,7 +36,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         metavar="T",
         help="pause a worker with SIGSTOP at intervals of about T",
     )
-    add_value(parser, "--stop-for", "5s", "T", "duration of each pause", type=duration)
+    add_option_with_default(parser, "--stop-for", "5s", "T", "duration of each pause", type=duration)
     parser.add_argument(
         "--several-every",
         type=duration,
@@ -44,7 +44,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         metavar="T",
         help="kill several workers at once at intervals of about T",
     )
-    add_value(parser, "--several", 2, "N", "number of workers killed at once")
+    add_option_with_default(parser, "--several", 2, "N", "number of workers killed at once")
     parser.add_argument(
         "--partition-every",
         type=duration,
@@ -52,14 +52,14 @@ def add_arguments(parser: ArgumentParser) -> None:
         metavar="T",
         help="cut half of the workers off from the others at intervals of about T",
     )
-    add_value(parser, "--partition-for", "5s", "T", "duration of each network partition", type=duration)
-    add_value(parser, "--seed", 0, "S", "seed of the fault schedule")
+    add_option_with_default(parser, "--partition-for", "5s", "T", "duration of each network partition", type=duration)
+    add_option_with_default(parser, "--seed", 0, "S", "seed of the fault schedule")
     parser.add_argument(
         "--out", metavar="DIR", help="output directory, which must be new or empty (default: runs/NAME-chaos)"
     )
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     from gosgd.launch.tools.chaos import comparison
 
-    return comparison.run(given)
+    return comparison.run(args)

@@ -23,7 +23,7 @@ from gosgd.configs.error_messages import key_paths
 from gosgd.launch.output import fill_template
 
 SHELLS = ("bash", "zsh", "fish")
-_FUNCTIONS = {
+_COMPLETION_FUNCTIONS = {
     "CONFIG": "_gosgd_config",
     "RECIPE": "_gosgd_recipe",
     "key=value": "_gosgd_key",
@@ -38,21 +38,21 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
 
 
-def run(given: Namespace) -> int:
-    print(script(given.whole, given.shell))
+def run(args: Namespace) -> int:
+    print(completion_script(args.whole, args.shell))
     return 0
 
 
-def script(parser: ArgumentParser, shell: str) -> str:
+def completion_script(parser: ArgumentParser, shell: str) -> str:
     """Generate a static completion script, so that tab completion does not need to start Python.
 
     This sets shtab's `complete` attribute on the actions of `parser` and its subparsers.
     """
     from gosgd.trainers.config import RunConfig
 
-    for action in _actions(parser):
+    for action in _walk_actions(parser):
         metavar = action.metavar if isinstance(action.metavar, str) else ""
-        if function := _FUNCTIONS.get(metavar):
+        if function := _COMPLETION_FUNCTIONS.get(metavar):
             action.complete = {shell: f"({function})" if shell == "fish" else function}  # type: ignore[attr-defined]
         elif metavar in ("DIR", "RUN_DIR"):
             action.complete = shtab.DIRECTORY  # type: ignore[attr-defined]
@@ -65,9 +65,9 @@ def script(parser: ArgumentParser, shell: str) -> str:
     return f"{text}\ncomplete -o bashdefault -F _gosgd gosgd\n" if shell == "bash" else text
 
 
-def _actions(parser: ArgumentParser) -> Iterator[Action]:
+def _walk_actions(parser: ArgumentParser) -> Iterator[Action]:
     for action in parser._actions:
         yield action
         if isinstance(action, _SubParsersAction):
             for subparser in action.choices.values():
-                yield from _actions(subparser)
+                yield from _walk_actions(subparser)

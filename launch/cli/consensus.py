@@ -13,13 +13,13 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 
-from gosgd.launch.argument_parser import add_value
+from gosgd.launch.argument_parser import add_option_with_default
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     names = "gosgd, gosgd_uniform, gosgd_adaptive, easgd_async, pairwise or package.module:Class"
     schedules = "a graph such as ring, a .npy or .csv file, or package.module:function"
-    add_value(
+    add_option_with_default(
         parser,
         "--methods",
         "gosgd,persyn",
@@ -34,25 +34,27 @@ def add_arguments(parser: ArgumentParser) -> None:
         help="keyword argument to pass to the topology functions in --methods; use rule=module:Class to select an"
         " update rule, and overlap_steps=N for an overlapped exchange; repeat either to compare values",
     )
-    add_value(
+    add_option_with_default(
         parser,
         "--rhos",
         "0.01,0.1,0.4",
         "RATES",
         "comma-separated communication rates (exchanges per worker and step), or auto",
     )
-    add_value(parser, "--workers", 8, "M", "number of workers")
-    add_value(parser, "--dim", 1000, "D", "number of model parameters per worker")
-    add_value(parser, "--steps", 1000, "N", "number of rounds or ticks to simulate, depending on --clock")
+    add_option_with_default(parser, "--workers", 8, "M", "number of workers")
+    add_option_with_default(parser, "--dim", 1000, "D", "number of model parameters per worker")
+    add_option_with_default(parser, "--steps", 1000, "N", "number of rounds or ticks to simulate, depending on --clock")
     clock_help = "round: all workers update in each step; tick: one random worker does"
-    add_value(parser, "--clock", "round", None, clock_help, choices=["round", "tick"])
+    add_option_with_default(parser, "--clock", "round", None, clock_help, choices=["round", "tick"])
     delivery_help = "whether messages are merged immediately or at the next step"
-    add_value(parser, "--delivery", "instant", None, delivery_help, choices=["instant", "queued"])
-    add_value(parser, "--variance", 1.0, "V", "variance of the random local updates")
+    add_option_with_default(parser, "--delivery", "instant", None, delivery_help, choices=["instant", "queued"])
+    add_option_with_default(parser, "--variance", 1.0, "V", "variance of the random local updates")
     parser.add_argument("--alpha", type=float, metavar="A", help="EASGD moving rate (default: 0.9 / number of workers)")
-    add_value(parser, "--slow", 1, "N", "make worker 1 a straggler that is N times slower than the others")
-    add_value(parser, "--repeats", 20, "R", "number of independent simulations to average")
-    add_value(parser, "--seed", 0, "S", "random seed")
+    add_option_with_default(
+        parser, "--slow", 1, "N", "make worker 1 a straggler that is N times slower than the others"
+    )
+    add_option_with_default(parser, "--repeats", 20, "R", "number of independent simulations to average")
+    add_option_with_default(parser, "--seed", 0, "S", "random seed")
     parser.add_argument(
         "--real", action="store_true", help="also run each method with real worker processes, to check the simulation"
     )
@@ -62,7 +64,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     from gosgd.launch.consensus import study
 
-    return study.run(given)
+    return study.run(args)

@@ -12,16 +12,16 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 
-from gosgd.launch.argument_parser import add_value, duration
+from gosgd.launch.argument_parser import add_option_with_default, duration
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     timeout_help = "timeout of the two-process communication test, such as 30s or 2m"
-    add_value(parser, "--timeout", "90s", "T", timeout_help, type=duration)
+    add_option_with_default(parser, "--timeout", "90s", "T", timeout_help, type=duration)
     parser.add_argument("--json", action="store_true", help="print the findings as JSON")
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     from gosgd.launch.tools.doctor import summary
 
-    return summary.run(given.timeout, given.json)
+    return summary.run(args.timeout, args.json)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from gosgd.launch.csv_output import Row, write_csv
 from gosgd.launch.errors import DONE, print_message
-from gosgd.launch.output import check_writable, complete_or_removed, figure_format, number, table
+from gosgd.launch.output import check_writable, metric_format, number, remove_on_write_error, table
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.utils.atomic_files import to_json
 from gosgd.utils.errors import UserError, one_line
@@ -53,7 +53,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     """Print the new metrics next to those stored with the run, and a classifier's per-class results.
 
     Raises:
@@ -64,40 +64,40 @@ def run(given: Namespace) -> int:
     from gosgd.trainers.evaluation.trained_model import TrainedModel
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
-    file = None if given.json in (None, "-") else Path(given.json)
+    file = None if args.json in (None, "-") else Path(args.json)
     if file is not None and (file.is_dir() or not file.parent.is_dir()):
         raise UserError(f"--json: got {file}, expected a file in a folder that exists, or - for standard output")
-    if given.confusion is not None:
-        check_writable(given.confusion)
+    if args.confusion is not None:
+        check_writable(args.confusion)
     add_working_directory_to_path()
     with contextlib.redirect_stdout(sys.stderr):  # keep prints from user code out of the JSON output
-        trained = TrainedModel(RunDirectory(given.run_dir), given.best, given.worker)
-        result = evaluate_final_model(trained, given.overrides)
-    if given.confusion is not None:
+        trained = TrainedModel(RunDirectory(args.run_dir), args.best, args.worker)
+        result = evaluate_final_model(trained, args.overrides)
+    if args.confusion is not None:
         if result.confusion is None:
             raise UserError(
                 "--confusion needs a classification task, but this run's task does not output per-class logits; remove"
                 " --confusion"
             )
-        write_csv(given.confusion, _confusion_rows(result.confusion))
+        write_csv(args.confusion, _confusion_rows(result.confusion))
     if result.data_summary is not None:
         print_message(f"data: {one_line(result.data_summary)}")
     for warning in result.warnings:
         print_message(f"warning: {one_line(warning)}")
 
     summary = trained.stored_metrics()
-    rows = [["", f"{result.samples:,} samples", "when selected" if given.best else "the run's summary"]]
+    rows = [["", f"{result.samples:,} samples", "when selected" if args.best else "the run's summary"]]
     for name, value in result.metrics.items():
-        rows.append([name, number(value, figure_format(name)), number(summary.get(name), figure_format(name))])
-    terminal = sys.stderr if given.json == "-" else sys.stdout
+        rows.append([name, number(value, metric_format(name)), number(summary.get(name), metric_format(name))])
+    terminal = sys.stderr if args.json == "-" else sys.stdout
     print(table(rows), file=terminal)
     if result.confusion is not None:
         classes = class_table(result.confusion)
         print(f"\n{classes.caption}\n{table(classes.rows)}", file=terminal)
-    if given.json == "-":
+    if args.json == "-":
         print(to_json(result.metrics))
     elif file is not None:
-        with complete_or_removed(file):
+        with remove_on_write_error(file):
             file.write_text(to_json(result.metrics) + "\n")
     return DONE
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from gosgd.launch.argument_parser import add_config, duration
 from gosgd.launch.errors import DONE, print_message
-from gosgd.launch.output import check_plot_file, complete_or_removed
+from gosgd.launch.output import check_plot_file, remove_on_write_error
 from gosgd.launch.tools.advice import Cluster, advice_for
 from gosgd.utils.byte_sizes import size as format_size
 from gosgd.utils.errors import UserError
@@ -29,20 +29,20 @@ if TYPE_CHECKING:
     from gosgd.gossip.weights.flat_parameters import FlatParameters
     from gosgd.trainers.config import RunConfig
 
-_WHOLE = 9
+_MAX_FULL_MATRIX_SIZE = 9
 """Larger matrices are abbreviated when printed."""
-_CORNER = 4
-_BANDWIDTH = re.compile(r"(\d+\.?\d*|\.\d+) ?([kMG]?)(bit|bit/s|bps|B/s)")
-_PREFIXES = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9}
-_STEP_S = 1.0
+_LEADING_ROWS_SHOWN = 4
+_BANDWIDTH_PATTERN = re.compile(r"(\d+\.?\d*|\.\d+) ?([kMG]?)(bit|bit/s|bps|B/s)")
+_SI_PREFIXES = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9}
+_DEFAULT_STEP_TIME_S = 1.0
 
 
-def _bandwidth(text: str) -> float:
+def _parse_bandwidth(text: str) -> float:
     """Convert a bandwidth such as `100Mbit/s` or `12.5MB/s` to bytes per second."""
-    match = _BANDWIDTH.fullmatch(text)
+    match = _BANDWIDTH_PATTERN.fullmatch(text)
     if match is None or not float(match[1]):
         raise ArgumentTypeError(f"got {text!r}, expected a bandwidth above 0 such as 100Mbit/s, 1Gbit/s or 12.5MB/s")
-    return float(match[1]) * _PREFIXES[match[2]] / (1 if match[3] == "B/s" else 8)
+    return float(match[1]) * _SI_PREFIXES[match[2]] / (1 if match[3] == "B/s" else 8)
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -50,7 +50,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--workers", type=int, metavar="N", help="worker processes (default: run.workers)")
     parser.add_argument(
         "--bandwidth",
-        type=_bandwidth,
+        type=_parse_bandwidth,
         metavar="RATE",
         help="network bandwidth per host, such as 100Mbit/s (default: simulate.bandwidth); also prints a recommended"
         " method",
@@ -59,7 +59,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--step-time",
         type=duration,
         metavar="TIME",
-        help=f"computation time of a training step (default: simulate.step_time, or {_STEP_S:g}s)",
+        help=f"computation time of a training step (default: simulate.step_time, or {_DEFAULT_STEP_TIME_S:g}s)",
     )
     parser.add_argument(
         "--hosts",
@@ -73,38 +73,38 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     """Print the mixing matrix, the communication and memory costs, and the expected consensus error.
 
     Raises:
         UserError: the configuration is invalid, or a custom method declares no communication schedule.
     """
     from gosgd.gossip.communication_matrices import (
-        as_one_rule,
+        combine_rules,
         expected_matrix,
         first_exchange,
         is_sequence_of_matrices,
         spectral_gap,
     )
-    from gosgd.gossip.methods.custom_code import code_without_theory, custom_class
-    from gosgd.gossip.methods.method_comparison import alternatives, named
+    from gosgd.gossip.methods.custom_code import custom_class, describe_unmodelled_code
+    from gosgd.gossip.methods.method_comparison import alternatives, format_method
     from gosgd.launch.jobs.load_config import exchange_options, locate_errors, read
     from gosgd.launch.tools import cluster_view, schedule_view
 
-    if given.plot is not None:
-        check_plot_file(given.plot)
-    loaded = read(given.config, given.overrides, given.workers)
+    if args.plot is not None:
+        check_plot_file(args.plot)
+    loaded = read(args.config, args.overrides, args.workers)
     job = loaded.config
     num_workers = job.run.workers
-    _check_link(given, job)
+    _check_network_options(args, job)
     method, exchange = exchange_options(loaded)
     exchange = exchange.with_seed(job.seed)
     with locate_errors(loaded, "exchange"):
         schedule = exchange.exchanges(num_workers)
         event, matrix = first_exchange(schedule, num_workers)
-        exchanges = as_one_rule(schedule, num_workers).exchanges if is_sequence_of_matrices(schedule) else None
+        exchanges = combine_rules(schedule, num_workers).exchanges if is_sequence_of_matrices(schedule) else None
     warnings = exchange.warnings(num_workers)
-    custom_code = code_without_theory(method, exchange)
+    custom_code = describe_unmodelled_code(method, exchange)
     assumption = exchange.assumption()
     if custom_code:
         assumption = (
@@ -118,16 +118,16 @@ def run(given: Namespace) -> int:
         assumption = f"{declared} {assumption}".strip()
     for warning in warnings:
         print_message(f"warning: {warning}")
-    flat, memory, load_error = _weights(job, exchange)
-    simulate = _simulate_section(given, job)
+    flat, memory, load_error = _weights_and_memory(job, exchange)
+    simulate = _simulate_section(args, job)
     with locate_errors(loaded, "simulate"):
-        cluster = simulate and cluster_view.figures_of(job, None if custom_code else exchange, simulate, flat)
-    link = _link(given.bandwidth, given.hosts, cluster, load_error) if cluster and given.bandwidth else None
+        cluster = simulate and cluster_view.estimate_costs(job, None if custom_code else exchange, simulate, flat)
+    link = _bandwidth_advice(args.bandwidth, args.hosts, cluster, load_error) if cluster and args.bandwidth else None
     if custom_code:
-        rows = [{"exchange": named(exchange), **dict.fromkeys(("messages", "bytes", "error", "sem", "grows"))}]
+        rows = [{"exchange": format_method(exchange), **dict.fromkeys(("messages", "bytes", "error", "sem", "grows"))}]
     else:
-        rows = [_row(named(exchange), exchange, num_workers, flat)]
-        rows += [_row(name, other, num_workers, flat) for name, other in alternatives(exchange, num_workers)]
+        rows = [_method_row(format_method(exchange), exchange, num_workers, flat)]
+        rows += [_method_row(name, other, num_workers, flat) for name, other in alternatives(exchange, num_workers)]
     results: dict[str, Any] = {
         "name": job.name,
         "workers": num_workers,
@@ -139,22 +139,24 @@ def run(given: Namespace) -> int:
         "exchange": matrix.tolist(),
         "spectral_gap": spectral_gap(matrix),
         "spectral_gap_step": spectral_gap(expected_matrix(schedule, num_workers)),
-        "schedule": exchanges and schedule_view.figures_of(exchanges, num_workers),
+        "schedule": exchanges and schedule_view.mixing_stats(exchanges, num_workers),
         "warnings": warnings,
         "this": rows[0],
         "others": rows[1:],
         "cluster": cluster,
         "link": link,
     }
-    print(json.dumps(results, indent=2) if given.json else describe(results, load_error))
-    if given.plot is not None:
+    print(json.dumps(results, indent=2) if args.json else format_results(results, load_error))
+    if args.plot is not None:
         matrices = [op.matrix for op in exchanges.moves] if exchanges and exchanges.moves else [matrix]
-        with complete_or_removed(given.plot):
-            schedule_view.draw(given.plot, named(exchange) if exchanges else f"{named(exchange)}\n{event}", matrices)
+        with remove_on_write_error(args.plot):
+            schedule_view.draw(
+                args.plot, format_method(exchange) if exchanges else f"{format_method(exchange)}\n{event}", matrices
+            )
     return DONE
 
 
-def _check_link(args: Namespace, job: RunConfig) -> None:
+def _check_network_options(args: Namespace, job: RunConfig) -> None:
     workers = job.run.workers
     if args.step_time is not None and args.bandwidth is None and job.simulate is None:
         raise UserError(
@@ -179,10 +181,16 @@ def _simulate_section(args: Namespace, job: RunConfig) -> SimulateConfig | None:
         changes["workers_per_node"] = math.ceil(job.run.workers / args.hosts)
     if args.hosts == 1:
         changes["bandwidth"] = None
-    return (job.simulate or SimulateConfig(step_time=_STEP_S)).model_copy(update=changes) if changes else job.simulate
+    return (
+        (job.simulate or SimulateConfig(step_time=_DEFAULT_STEP_TIME_S)).model_copy(update=changes)
+        if changes
+        else job.simulate
+    )
 
 
-def _link(bytes_per_s: float, hosts: int | None, estimates: dict[str, Any], load_error: str) -> dict[str, Any]:
+def _bandwidth_advice(
+    bytes_per_s: float, hosts: int | None, estimates: dict[str, Any], load_error: str
+) -> dict[str, Any]:
     """Return the network capacity in model copies per step, and the methods recommended for that capacity."""
     if estimates["model_bytes"] is None:
         raise UserError(f"--bandwidth needs the size of the weights, which is unknown: {load_error}")
@@ -193,21 +201,21 @@ def _link(bytes_per_s: float, hosts: int | None, estimates: dict[str, Any], load
     return {"bytes_per_s": bytes_per_s, "step_s": step_s, **cluster._asdict(), "advice": advice}
 
 
-def _weights(job: RunConfig, exchange: MethodConfig) -> tuple[FlatParameters | None, dict[str, int], str]:
+def _weights_and_memory(job: RunConfig, exchange: MethodConfig) -> tuple[FlatParameters | None, dict[str, int], str]:
     """Return the flat parameters, a worker's memory use by component, and an error message if they are unavailable."""
     from gosgd.launch.jobs.load_config import exchanged_weights
-    from gosgd.launch.jobs.memory_check import memory_per_worker, with_replicas
-    from gosgd.trainers.run_data import data_of_run
+    from gosgd.launch.jobs.memory_check import add_replica_memory, memory_per_worker
+    from gosgd.trainers.run_data import load_run_data
 
     try:
-        flat, model = exchanged_weights(job, data_of_run(job))
+        flat, model = exchanged_weights(job, load_run_data(job))
     except UserError as error:
         return None, {}, str(error)
     memory = memory_per_worker(job, exchange, flat, model.parameters(), model)
-    return flat, with_replicas(memory, job.train.replicate), ""
+    return flat, add_replica_memory(memory, job.train.replicate), ""
 
 
-def _row(name: str, config: MethodConfig, workers: int, flat: FlatParameters | None) -> dict[str, Any]:
+def _method_row(name: str, config: MethodConfig, workers: int, flat: FlatParameters | None) -> dict[str, Any]:
     from gosgd.gossip.analysis.expected_error import stationary
     from gosgd.gossip.communication_matrices import messages
 
@@ -223,7 +231,7 @@ def _row(name: str, config: MethodConfig, workers: int, flat: FlatParameters | N
     }
 
 
-def describe(results: dict[str, Any], load_error: str) -> str:
+def format_results(results: dict[str, Any], load_error: str) -> str:
     from gosgd.launch.tools import cluster_view
 
     size = results["vector_bytes"]
@@ -238,31 +246,31 @@ def describe(results: dict[str, Any], load_error: str) -> str:
         f"K of {results['event']}",
         *format_matrix(results["exchange"]),
         "",
-        *_rate_lines(results),
+        *_mixing_rate_lines(results),
         "",
         f"{'per worker and step':<{width}}    vectors       bytes   consensus error / (D s^2)",
-        *(_line(row, width) for row in rows),
+        *(_format_method_row(row, width) for row in rows),
         "",
         "Consensus error: long-run mean of sum_m ||w_m - mean||^2 for workers of equal speed and messages merged at",
         "once; D elements, s^2 the variance of one local update of a coordinate. Simulated where no formula is known.",
-        *(cluster_view.describe(results["cluster"]) if results.get("cluster") else []),
-        *_link_lines(results["link"]),
+        *(cluster_view.format_estimates(results["cluster"]) if results.get("cluster") else []),
+        *_bandwidth_advice_lines(results["link"]),
     ]
     return "\n".join(lines)
 
 
-def _rate_lines(results: dict[str, Any]) -> list[str]:
+def _mixing_rate_lines(results: dict[str, Any]) -> list[str]:
     from gosgd.launch.tools import schedule_view
 
     if results["schedule"]:
-        return schedule_view.describe(results["schedule"])
+        return schedule_view.format_stats(results["schedule"])
     return [
         f"spectral gap of this exchange {results['spectral_gap']:.4g},"
         f" of the expected matrix of one step of every worker {results['spectral_gap_step']:.4g}"
     ]
 
 
-def _link_lines(link: dict[str, Any] | None) -> list[str]:
+def _bandwidth_advice_lines(link: dict[str, Any] | None) -> list[str]:
     if link is None:
         return []
     lines = [
@@ -286,7 +294,7 @@ def _memory_lines(memory: dict[str, int], processes: int) -> list[str]:
     return [f"memory of a worker without activations and data: {format_size(total_bytes)} ({parts}){per_process}"]
 
 
-def _line(row: dict[str, Any], width: int) -> str:
+def _format_method_row(row: dict[str, Any], width: int) -> str:
     error = "grows without bound" if row["grows"] else "not known" if row["error"] is None else f"{row['error']:.4g}"
     if row["sem"] is not None:
         error += f" +- {row['sem']:.2g} (simulated)"
@@ -298,19 +306,21 @@ def _line(row: dict[str, Any], width: int) -> str:
 def format_matrix(matrix: list[list[float]]) -> list[str]:
     """Format a mixing matrix with row and column labels. The middle of a large matrix is elided."""
     size = len(matrix)
-    indices = [*range(size)] if size <= _WHOLE else [*range(_CORNER), size - 1]
+    indices = [*range(size)] if size <= _MAX_FULL_MATRIX_SIZE else [*range(_LEADING_ROWS_SHOWN), size - 1]
     names = ["w~", *(f"w{worker}" for worker in range(1, size))]
-    ellipsis = ["..."] if size > _WHOLE else []
+    ellipsis = ["..."] if size > _MAX_FULL_MATRIX_SIZE else []
 
     def format_row(cells: list[str]) -> str:
         return " ".join(f"{cell:>6}" for cell in [*cells[:-1], *ellipsis, cells[-1]])
 
     lines = [f"  {'':>4} {format_row([names[column] for column in indices])}"]
-    lines += [f"  {names[row]:>4} {format_row([_entry(matrix[row][column]) for column in indices])}" for row in indices]
+    lines += [
+        f"  {names[row]:>4} {format_row([_format_entry(matrix[row][column]) for column in indices])}" for row in indices
+    ]
     if ellipsis:
         lines.insert(-1, f"  {'...':>4}")
     return lines
 
 
-def _entry(value: float) -> str:
+def _format_entry(value: float) -> str:
     return "." if value == 0 else f"{value:.4g}"

@@ -13,7 +13,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from typing import Any
 
-from gosgd.launch.argument_parser import Parser, add_script_choices, duration
+from gosgd.launch.argument_parser import Parser, add_script_options, duration
 from gosgd.launch.cli.slurm_options import add_slurm_options
 
 
@@ -36,8 +36,8 @@ def add_arguments(parser: ArgumentParser) -> None:
         dest="target", required=True, metavar="slurm|kubernetes", parser_class=_TargetParser
     )
     for name, file, node, add_options in (
-        ("slurm", "an sbatch script for SLURM", "node", _add_slurm),
-        ("kubernetes", "a Kubernetes manifest", "pod", _add_kubernetes),
+        ("slurm", "an sbatch script for SLURM", "node", _add_slurm_arguments),
+        ("kubernetes", "a Kubernetes manifest", "pod", _add_kubernetes_arguments),
     ):
         options = targets.add_parser(name, help=f"write {file}", description=f"Write {file}.")
         options.add_argument("config", metavar="CONFIG|SCRIPT", help="a YAML file, a recipe, or a script (.py)")
@@ -54,18 +54,18 @@ def add_arguments(parser: ArgumentParser) -> None:
         )
         options.add_argument("--elastic", action="store_true", help=f"let {node}s join and leave the running job")
         add_options(options)
-        _add_script(options)
+        _add_script_arguments(options)
         options.set_defaults(parser=options)
 
 
-def _add_script(parser: ArgumentParser) -> None:
+def _add_script_arguments(parser: ArgumentParser) -> None:
     group = parser.add_argument_group(
         "options for a training script, as in gosgd run (put the script's own arguments after --)"
     )
     add = group.add_argument
     add("-m", dest="is_module", action="store_true", help="run SCRIPT as a module, like python -m")
     add("--run-dir", dest="dir", metavar="DIR", help="run directory (default: runs/NAME)")
-    add_script_choices(group)
+    add_script_options(group)
     add("--restarts", type=int, metavar="N", help="maximum consecutive restarts of a failed worker")
     add("--max-workers", type=int, metavar="N", help="maximum number of workers, including those that join later")
     add(
@@ -79,7 +79,7 @@ def _add_script(parser: ArgumentParser) -> None:
     add("--log-every", type=int, metavar="N", help="logging interval for metrics, in steps")
 
 
-def _add_slurm(parser: ArgumentParser) -> None:
+def _add_slurm_arguments(parser: ArgumentParser) -> None:
     parser.epilog = (
         "examples:\n"
         "  gosgd launch slurm job.yaml --nodes 4 --gpus-per-node 8 --time 12:00:00 --partition gpu\n"
@@ -98,7 +98,7 @@ def _add_slurm(parser: ArgumentParser) -> None:
     )
 
 
-def _add_kubernetes(parser: ArgumentParser) -> None:
+def _add_kubernetes_arguments(parser: ArgumentParser) -> None:
     parser.epilog = (
         "examples:\n"
         "  gosgd launch kubernetes job.yaml --nodes 4 --gpus-per-node 8 --image registry.example/team/train:1 \\\n"
@@ -147,11 +147,11 @@ def _add_kubernetes(parser: ArgumentParser) -> None:
     )
 
 
-def run(given: Namespace) -> int:
-    if given.target == "slurm":
+def run(args: Namespace) -> int:
+    if args.target == "slurm":
         from gosgd.launch.cluster import slurm
 
-        return slurm.run(given)
+        return slurm.run(args)
     from gosgd.launch.cluster import kubernetes
 
-    return kubernetes.run(given)
+    return kubernetes.run(args)

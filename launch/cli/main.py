@@ -17,15 +17,15 @@ from collections.abc import Sequence
 from gosgd.launch.errors import (
     DONE,
     FAILED,
+    concise_deprecation_warnings,
     convert_path_errors,
-    deprecations_in_one_line,
     exit_code,
     print_message,
     report,
 )
 from gosgd.launch.process_setup import ensure_utf8_mode, restore_standard_streams
 
-_FULL = (errno.ENOSPC, errno.EDQUOT)
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -54,20 +54,20 @@ def _run(arguments: Sequence[str] | None) -> int:
         from gosgd.launch.cli.parser import parse
 
         args = parse(arguments)
-        with deprecations_in_one_line(), convert_path_errors():
+        with concise_deprecation_warnings(), convert_path_errors():
             return int(args.function(args))
     except KeyboardInterrupt:
         print_message("interrupted")
         return 128 + signal.SIGINT
     except BrokenPipeError as error:
-        if not _reader_has_ended():  # the broken pipe belongs to user code
+        if not _is_stdout_closed():  # the broken pipe belongs to user code
             return report(error)
         _discard_output()
         return DONE
     except Exception as error:
         from gosgd.configs.user_code_location import in_users_code
 
-        if isinstance(error, OSError) and error.errno in _FULL and not in_users_code(error):
+        if isinstance(error, OSError) and error.errno in _DISK_FULL_ERRNOS and not in_users_code(error):
             if error.filename is None:
                 _discard_output()
             print_message(f"{error.filename or 'standard output'}: {error.strerror}")
@@ -75,7 +75,7 @@ def _run(arguments: Sequence[str] | None) -> int:
         return report(error)
 
 
-def _reader_has_ended() -> bool:
+def _is_stdout_closed() -> bool:
     """Return whether stdout is a pipe whose reader, such as `head`, has exited."""
     poller = select.poll()
     poller.register(1, 0)

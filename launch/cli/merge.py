@@ -10,7 +10,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from gosgd.launch.argument_parser import add_trust_remote_code, add_value
+from gosgd.launch.argument_parser import add_option_with_default, add_trust_remote_code
 from gosgd.launch.errors import DONE
 
 
@@ -22,7 +22,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         help="run directory of a LoRA fine-tuning run, or the directory of a LoRA adapter",
     )
     parser.add_argument("output", metavar="OUTPUT", type=Path, help="new folder for the model and its tokenizer")
-    add_value(
+    add_option_with_default(
         parser,
         "--dtype",
         "float32",
@@ -33,7 +33,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_trust_remote_code(parser)
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     """Write the merged model.
 
     Raises:
@@ -42,6 +42,6 @@ def run(given: Namespace) -> int:
     from gosgd.trainers.evaluation.merged_model import save_merged
     from gosgd.trainers.evaluation.text_model import ModelFolder
 
-    save_merged(ModelFolder(given.adapter, given.trust_remote_code), given.output, given.dtype)
-    print(f"{given.output}: the merged model in {given.dtype}, with its tokenizer")
+    save_merged(ModelFolder(args.adapter, args.trust_remote_code), args.output, args.dtype)
+    print(f"{args.output}: the merged model in {args.dtype}, with its tokenizer")
     return DONE

@@ -8,7 +8,7 @@ from itertools import chain
 from types import ModuleType
 
 from gosgd import __version__
-from gosgd.launch.argument_parser import Help, Parser
+from gosgd.launch.argument_parser import Parser, WideHelpFormatter
 from gosgd.launch.cli import (
     analyze,
     chaos,
@@ -44,7 +44,7 @@ COMMANDS = {
 """The sections of `gosgd --help`. Each module's docstring is its help: "`gosgd NAME`: summary", then examples."""
 
 
-class _GroupedHelp(Help):
+class _GroupedHelp(WideHelpFormatter):
     """Lists the commands by purpose. Only the formatting changes, so Sphinx and shtab see ordinary subparsers."""
 
     def add_argument(self, action: Action) -> None:

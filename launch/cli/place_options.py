@@ -24,23 +24,23 @@ def add_join_and_listen(parser: ArgumentParser, join_note: str) -> None:
     )
 
 
-def given_place(given: Namespace) -> LaunchTarget:
+def launch_target_from_args(args: Namespace) -> LaunchTarget:
     """Return the launch target selected by `--listen` or `--join`.
 
     Raises:
         UserError: both options are given, the address is invalid, or `--join` is used with `--workers` below 1.
     """
-    if given.listen is not None and given.join is not None:
+    if args.listen is not None and args.join is not None:
         raise UserError(
             "got --listen with --join, expected one of them; use --listen to start a job, or --join to add workers to"
             " a running one"
         )
-    if given.listen is not None:
-        return LaunchTarget(address=Address.parse(given.listen, "--listen"), listens=True)
-    if given.join is None:
+    if args.listen is not None:
+        return LaunchTarget(address=Address.parse(args.listen, "--listen"), listens=True)
+    if args.join is None:
         return LaunchTarget()
-    if given.workers is not None and given.workers < 1:
-        raise UserError(f"got --workers {given.workers}, expected 1 or more")
-    if is_address(given.join) and not Path(given.join).is_dir():
-        return LaunchTarget(address=Address.parse(given.join, "--join"))
-    return LaunchTarget(running_in=given.join)
+    if args.workers is not None and args.workers < 1:
+        raise UserError(f"got --workers {args.workers}, expected 1 or more")
+    if is_address(args.join) and not Path(args.join).is_dir():
+        return LaunchTarget(address=Address.parse(args.join, "--join"))
+    return LaunchTarget(running_in=args.join)

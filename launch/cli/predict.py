@@ -22,7 +22,7 @@ from gosgd.launch.output import check_writable
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.utils.errors import UserError, one_line
 
-_OVERRIDE = re.compile(r"\w+(\.\w+)+=")
+_OVERRIDE_PATTERN = re.compile(r"\w+(\.\w+)+=")
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -45,30 +45,30 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.set_defaults(overrides=[])
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     """Write the predictions, then print any warnings about the input.
 
     Raises:
         UserError: the run has no model, or the input is unreadable or incompatible with the model.
     """
-    from gosgd.trainers.data.summary_line import counted
+    from gosgd.trainers.data.summary_line import pluralize
     from gosgd.trainers.evaluation.prediction import Prediction
     from gosgd.trainers.evaluation.trained_model import TrainedModel
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
-    overrides = [arg for arg in given.inputs if _OVERRIDE.match(arg) and not Path(arg).exists()]
-    paths = [Path(arg).expanduser() for arg in given.inputs if arg not in overrides]
-    _check_paths(paths, given.out)
+    overrides = [arg for arg in args.inputs if _OVERRIDE_PATTERN.match(arg) and not Path(arg).exists()]
+    paths = [Path(arg).expanduser() for arg in args.inputs if arg not in overrides]
+    _check_paths(paths, args.out)
     add_working_directory_to_path()
     stdout = sys.stdout
     with contextlib.redirect_stdout(sys.stderr):  # keep prints from user code out of the CSV output
-        trained = TrainedModel(RunDirectory(given.run_dir), given.best, given.worker)
-        prediction = Prediction(trained, [*overrides, *given.overrides], given.probabilities)
-        if given.out in (None, Path("-")):
+        trained = TrainedModel(RunDirectory(args.run_dir), args.best, args.worker)
+        prediction = Prediction(trained, [*overrides, *args.overrides], args.probabilities)
+        if args.out in (None, Path("-")):
             write_rows(stdout, prediction.rows(paths))
         else:
-            write_csv(given.out, prediction.rows(paths))
-            print_message(f"{given.out}: {counted(prediction.samples, 'prediction')}")
+            write_csv(args.out, prediction.rows(paths))
+            print_message(f"{args.out}: {pluralize(prediction.samples, 'prediction')}")
     for warning in prediction.warnings:
         print_message(f"warning: {one_line(warning)}")
     return DONE

@@ -17,7 +17,7 @@ import sys
 from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING
 
-from gosgd.launch.argument_parser import add_config, add_tokenizer, add_value
+from gosgd.launch.argument_parser import add_config, add_option_with_default, add_tokenizer
 from gosgd.launch.errors import DONE, print_message
 from gosgd.utils.errors import UserError, one_line
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 def add_arguments(parser: ArgumentParser) -> None:
     add_config(parser)
-    add_value(parser, "--samples", 5, "N", "number of samples to show, in file order")
+    add_option_with_default(parser, "--samples", 5, "N", "number of samples to show, in file order")
     parser.add_argument(
         "--json",
         action="store_true",
@@ -49,7 +49,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_tokenizer(parser)
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     """Print the samples, followed by a dataset summary and any data warnings.
 
     Raises:
@@ -58,35 +58,35 @@ def run(given: Namespace) -> int:
     from gosgd.launch.jobs.load_config import locate_errors, read
     from gosgd.launch.tools.preview import check_images, preview
     from gosgd.launch.tools.shard_preview import describe_shards
-    from gosgd.trainers.data.text.token_coding import choose_coding
+    from gosgd.trainers.data.text.token_coding import choose_codec
 
-    if given.samples < 1:
-        raise UserError(f"--samples: got {given.samples}, expected 1 or more")
+    if args.samples < 1:
+        raise UserError(f"--samples: got {args.samples}, expected 1 or more")
     use_color = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
     with contextlib.redirect_stdout(sys.stderr):  # keep prints from user code out of the JSON output
-        loaded = read(given.config, given.overrides, given.workers)
+        loaded = read(args.config, args.overrides, args.workers)
         with locate_errors(loaded, "data"):
-            data = _read(loaded.config, given.all)
-            coding = choose_coding(given.tokenizer, _tokenizer(loaded.config, data), data.bytes_per_token == 1)
-            result = preview(data, given.samples, coding.decode, use_color)
+            data = _load_data(loaded.config, args.all)
+            coding = choose_codec(args.tokenizer, _find_tokenizer(loaded.config, data), data.bytes_per_token == 1)
+            result = preview(data, args.samples, coding.decode, use_color)
             shards = describe_shards(loaded.config, data)
-    if given.json:
+    if args.json:
         print(json.dumps([dataclasses.asdict(sample) for sample in result.samples], indent=2), flush=True)
     else:
         print(result.page, end="\n\n", flush=True)
     if shards is not None:
-        print(shards, end="\n\n", file=sys.stderr if given.json else sys.stdout, flush=True)
+        print(shards, end="\n\n", file=sys.stderr if args.json else sys.stdout, flush=True)
     if data.summary is not None:
-        print(f"data: {one_line(data.summary)}", file=sys.stderr if given.json else sys.stdout, flush=True)
-    for warning in [*data.warnings, *check_images(data, given.all)]:
+        print(f"data: {one_line(data.summary)}", file=sys.stderr if args.json else sys.stdout, flush=True)
+    for warning in [*data.warnings, *check_images(data, args.all)]:
         print_message(f"warning: {one_line(warning)}")
     return DONE
 
 
-def _read(run: RunConfig, read_all: bool) -> Data:
+def _load_data(run: RunConfig, read_all: bool) -> Data:
     """Load the data without normalization, so table values stay recognizable, and avoid caching images in memory."""
     from gosgd.trainers.data.text import TextConfig, text_preview
-    from gosgd.trainers.run_data import data_of_run
+    from gosgd.trainers.run_data import load_run_data
 
     config = run.data
     if isinstance(config, TextConfig) and config.name == "text" and not read_all and config.partition is None:
@@ -95,10 +95,10 @@ def _read(run: RunConfig, read_all: bool) -> Data:
     disabled_options = ("normalize", "in_memory") if config.partition is None else ("normalize",)
     changes = {name: False for name in disabled_options if name in type(config).model_fields}
     train = run.train.model_copy(update={"keep_encoding": False})  # a saved encoding would normalize the values
-    return data_of_run(run.model_copy(update={"data": config.model_copy(update=changes), "train": train}))
+    return load_run_data(run.model_copy(update={"data": config.model_copy(update=changes), "train": train}))
 
 
-def _tokenizer(run: RunConfig, data: Data) -> Tokenizer | None:
+def _find_tokenizer(run: RunConfig, data: Data) -> Tokenizer | None:
     """Return the dataset's tokenizer. For pre-tokenized data without one, use the pretrained model's tokenizer."""
     from gosgd.trainers.hub.tokenizer import load_tokenizer
     from gosgd.trainers.models.pretrained import PretrainedConfig

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from gosgd.configs import recipe_path, recipes
 from gosgd.configs.loader import bundled_sweeps
-from gosgd.launch.output import complete_or_removed, table
+from gosgd.launch.output import remove_on_write_error, table
 from gosgd.utils.errors import UserError
 
 
@@ -42,21 +42,21 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
 
 
-def run(given: Namespace) -> int:
-    if given.action == "list":
+def run(args: Namespace) -> int:
+    if args.action == "list":
         files = {name: recipe_path(name) for name in recipes()} | bundled_sweeps()
         print(table([(name, _first_sentence(file.read_text())) for name, file in files.items()], left=2))
         return 0
-    source = bundled_sweeps().get(given.name) or recipe_path(given.name)
-    target = Path(given.destination or f"{given.name}.yaml")
-    if str(given.destination).endswith("/") and not target.is_dir():
-        raise UserError(f"destination: got {given.destination}, which is not a folder; create it first")
-    target = target / f"{given.name}.yaml" if target.is_dir() else target
+    source = bundled_sweeps().get(args.name) or recipe_path(args.name)
+    target = Path(args.destination or f"{args.name}.yaml")
+    if str(args.destination).endswith("/") and not target.is_dir():
+        raise UserError(f"destination: got {args.destination}, which is not a folder; create it first")
+    target = target / f"{args.name}.yaml" if target.is_dir() else target
     if target.exists():
         raise UserError(f"destination: got {target}, which exists already; expected a new file")
     if not target.parent.is_dir():
         raise UserError(f"destination: got {target}, whose folder does not exist; create it first")
-    with complete_or_removed(target):
+    with remove_on_write_error(target):
         shutil.copyfile(source, target)
     print(target)
     return 0

@@ -33,7 +33,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     """Replay a run and compare the result with its final weights.
 
     Raises:
@@ -50,7 +50,7 @@ def run(given: Namespace) -> int:
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
     add_working_directory_to_path()
-    path = given.run_dir
+    path = args.run_dir
     exchange = load_config(RunDirectory(path)).exchange
     if isinstance(exchange, MatrixConfig) and exchange.update_rule() is not None:
         raise UserError(f"{path}: a run with an update rule cannot be replayed; record a run without exchange.rule")
@@ -72,7 +72,7 @@ def run(given: Namespace) -> int:
         "largest_relative": largest,
         "tolerance": TOLERANCE,
     }
-    print(to_json(results, indent=2) if given.json else describe(results))
+    print(to_json(results, indent=2) if args.json else format_results(results))
     if math.isnan(largest):
         raise RunFailedError(f"{path}: the replay cannot be compared with the run, because the weights contain NaN")
     if largest > TOLERANCE:
@@ -83,7 +83,7 @@ def run(given: Namespace) -> int:
     return DONE
 
 
-def describe(results: dict[str, Any]) -> str:
+def format_results(results: dict[str, Any]) -> str:
     op_counts = ", ".join(
         f"{count:,} {name}" for name, count in results["moves"].items() if name not in ("place", "end")
     )

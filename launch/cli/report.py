@@ -23,7 +23,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--out", type=Path, metavar="FILE.html", help="HTML file to write (default: report.html in the first RUN_DIR)"
     )
-    add_target(parser)
+    add_target_option(parser)
     parser.add_argument(
         "--ignore-changed-files",
         action="store_true",
@@ -31,7 +31,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
 
 
-def add_target(parser: ArgumentParser) -> None:
+def add_target_option(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--target",
         metavar="METRIC=VALUE",
@@ -39,14 +39,14 @@ def add_target(parser: ArgumentParser) -> None:
     )
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     from gosgd.launch.report.page import write_report
     from gosgd.launch.report.target import Target
     from gosgd.launch.sweep.comparison import read_runs
 
-    target = None if given.target is None else Target.parse(given.target)
-    runs = read_runs(given.runs, target, given.ignore_changed_files)
+    target = None if args.target is None else Target.parse(args.target)
+    runs = read_runs(args.runs, target, args.ignore_changed_files)
     if target is not None:
         target.check(line for run_data in runs for line in run_data.all_evaluations)
-    first_folder = next(path for path in given.runs if path.is_dir())
-    return write_report(runs, given.out or first_folder / "report.html")
+    first_folder = next(path for path in args.runs if path.is_dir())
+    return write_report(runs, args.out or first_folder / "report.html")

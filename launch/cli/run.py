@@ -22,8 +22,8 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from gosgd.launch.argument_parser import NOT_RESUMED, add_resume, add_script_choices, add_value, duration
-from gosgd.launch.cli.place_options import add_join_and_listen, given_place
+from gosgd.launch.argument_parser import NOT_RESUMED, add_option_with_default, add_resume, add_script_options, duration
+from gosgd.launch.cli.place_options import add_join_and_listen, launch_target_from_args
 from gosgd.launch.cli.torchrun_options import TorchrunOptions, add_torchrun_options
 from gosgd.launch.process_setup import is_child_of_torchrun
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
@@ -42,12 +42,14 @@ def add_arguments(parser: ArgumentParser) -> None:
         help="number of workers to start (default: one per GPU, or one per --group-size GPUs)",
     )
     parser.add_argument("--run-dir", metavar="DIR", help="run directory (default: runs/NAME, then runs/NAME-2 ...)")
-    add_script_choices(parser)
+    add_script_options(parser)
     add_resume(parser)
     add_join_and_listen(parser, "omit SCRIPT")
-    add_value(parser, "--restarts", 3, "N", "maximum consecutive restarts of a failed worker")
-    add_value(parser, "--max-workers", 64, "N", "maximum number of workers, including those that join later")
-    add_value(
+    add_option_with_default(parser, "--restarts", 3, "N", "maximum consecutive restarts of a failed worker")
+    add_option_with_default(
+        parser, "--max-workers", 64, "N", "maximum number of workers, including those that join later"
+    )
+    add_option_with_default(
         parser,
         "--grace",
         "30s",
@@ -55,48 +57,48 @@ def add_arguments(parser: ArgumentParser) -> None:
         "time that workers get to save a checkpoint after SIGTERM or Ctrl-C",
         type=duration,
     )
-    add_value(
+    add_option_with_default(
         parser, "--checkpoint-every", "10m", "TIME", "time between checkpoints; 0 saves only at the end", type=duration
     )
-    add_value(parser, "--log-every", 50, "N", "logging interval for metrics, in steps")
+    add_option_with_default(parser, "--log-every", 50, "N", "logging interval for metrics, in steps")
     add_torchrun_options(parser)
     parser.add_argument("script", nargs=argparse.REMAINDER, metavar="SCRIPT ...", help="the script and its arguments")
 
 
-def run(given: Namespace) -> int:
-    if given.script[:1] == ["--"]:
-        del given.script[0]
-    if not given.script and given.join is None:
-        given.parser.error("the following arguments are required: SCRIPT")
-    torchrun_options = TorchrunOptions(given)
-    torchrun_options.translate(given)
-    target = given_place(given)
-    if given.join is not None and ((given.script and target.address is None) or given.resume != NOT_RESUMED):
+def run(args: Namespace) -> int:
+    if args.script[:1] == ["--"]:
+        del args.script[0]
+    if not args.script and args.join is None:
+        args.parser.error("the following arguments are required: SCRIPT")
+    torchrun_options = TorchrunOptions(args)
+    torchrun_options.translate(args)
+    target = launch_target_from_args(args)
+    if args.join is not None and ((args.script and target.address is None) or args.resume != NOT_RESUMED):
         raise UserError(
             "got --join with SCRIPT or --resume, expected --join alone: the script comes from the running job"
         )
-    if given.join is not None and (given.steps or given.group_size or given.exchange):
+    if args.join is not None and (args.steps or args.group_size or args.exchange):
         raise UserError(
             "--join cannot be combined with --steps, --group-size or --exchange: these settings come from the running"
             " job"
         )
-    if given.workers is not None and given.workers < 1:
-        raise UserError(f"got --workers {given.workers}, expected 1 or more")
+    if args.workers is not None and args.workers < 1:
+        raise UserError(f"got --workers {args.workers}, expected 1 or more")
     if is_child_of_torchrun():
         workers = int(os.environ["WORLD_SIZE"])
-        if target != LaunchTarget() or given.workers not in (None, workers):
+        if target != LaunchTarget() or args.workers not in (None, workers):
             raise UserError(
                 f"--join, --listen and --workers cannot be used under torchrun, which started {workers} workers"
                 " already; remove them"
             )
-        given.workers = workers
+        args.workers = workers
         target = LaunchTarget(torchrun=True)
     elif torchrun_options.need_torchrun:
-        return torchrun_options.start_torchrun(given.workers, given.grace, _command_under_torchrun(given))
-    return launch(lambda: _program(given, _rendezvous(target) | torchrun_options.variables()), target)
+        return torchrun_options.start_torchrun(args.workers, args.grace, _command_under_torchrun(args))
+    return launch(lambda: _job_definition(args, _rendezvous_env(target) | torchrun_options.variables()), target)
 
 
-def _rendezvous(target: LaunchTarget) -> dict[str, str]:
+def _rendezvous_env(target: LaunchTarget) -> dict[str, str]:
     """Return MASTER_ADDR and a free MASTER_PORT for a single-host job. Existing environment variables take priority."""
     if target.torchrun or target.address is not None:
         return {}
@@ -125,7 +127,7 @@ def _command_under_torchrun(args: Namespace) -> list[str]:
     return ["run", *flags, *(["-m"] if args.is_module else []), "--", *args.script]
 
 
-def _program(args: Namespace, environment: Mapping[str, str]) -> ScriptProgram:
+def _job_definition(args: Namespace, environment: Mapping[str, str]) -> ScriptProgram:
     from gosgd.extras.run.config import Script
     from gosgd.extras.run.launcher.script_plan import script_choices
     from gosgd.extras.run.launcher.script_program import ScriptProgram

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from gosgd.launch.argument_parser import add_tokenizer, add_trust_remote_code, add_value
+from gosgd.launch.argument_parser import add_option_with_default, add_tokenizer, add_trust_remote_code
 from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.utils.errors import UserError
@@ -39,11 +39,11 @@ def add_arguments(parser: ArgumentParser) -> None:
         help="the prompt or chat message; token IDs if the model was trained on token files and --tokenizer is not"
         " given",
     )
-    add_value(
+    add_option_with_default(
         parser, "--length", 200, "N", "maximum number of tokens to generate; without a tokenizer, each byte is a token"
     )
-    add_value(parser, "--temperature", 0.8, "T", "sampling temperature; 0 is greedy decoding")
-    add_value(parser, "--seed", 0, "N", "random seed for sampling")
+    add_option_with_default(parser, "--temperature", 0.8, "T", "sampling temperature; 0 is greedy decoding")
+    add_option_with_default(parser, "--seed", 0, "N", "random seed for sampling")
     parser.add_argument(
         "--as",
         dest="text_as",
@@ -55,49 +55,49 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_trust_remote_code(parser)
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     """Print the prompt with its generated continuation, or the reply to a chat message.
 
     Raises:
         UserError: an option is invalid, or the directory contains no finished language model.
     """
     from gosgd.trainers.data.text.corpus.chats.chat_template import stop_markers
-    from gosgd.trainers.data.text.token_coding import Coding, choose_coding
+    from gosgd.trainers.data.text.token_coding import TokenCodec, choose_codec
     from gosgd.trainers.evaluation.text_generation import generate
     from gosgd.trainers.evaluation.text_model import ModelFolder
     from gosgd.trainers.evaluation.trained_model import move_to_gpu
-    from gosgd.trainers.hub.tokenizer import added_tokens, end_ids, prompt_ids
+    from gosgd.trainers.hub.tokenizer import added_tokens, eos_token_ids, prompt_ids
     from gosgd.trainers.torch_settings.precision import Precision
 
-    _check_options(given)
+    _check_options(args)
     add_working_directory_to_path()
-    folder = ModelFolder(given.run_dir, given.trust_remote_code)
+    folder = ModelFolder(args.run_dir, args.trust_remote_code)
     loaded = folder.load()
     inputs = loaded.inputs
-    is_chat = _is_chat(given, loaded)
+    is_chat = _is_chat(args, loaded)
     stop_token_ids: list[int] = []
     stop_strings: list[str] = []
-    if given.tokenizer is None and loaded.tokenizer is not None:
-        coding = Coding(
+    if args.tokenizer is None and loaded.tokenizer is not None:
+        coding = TokenCodec(
             partial(prompt_ids, loaded.tokenizer, is_chat=is_chat),
             partial(loaded.tokenizer.decode, skip_special_tokens=True),
         )
         markers = stop_markers(loaded.tokenizer)
         special_tokens = [marker for marker in markers if marker in added_tokens(loaded.tokenizer)]
         stop_token_ids = [
-            *end_ids(loaded.tokenizer, loaded.model),
+            *eos_token_ids(loaded.tokenizer, loaded.model),
             *loaded.tokenizer.convert_tokens_to_ids(special_tokens),
         ]
         stop_strings = [marker for marker in markers if is_chat and marker not in special_tokens]
     else:
-        coding = choose_coding(given.tokenizer, None, inputs.is_bytes)
-    tokens = coding.encode(given.prompt)
+        coding = choose_codec(args.tokenizer, None, inputs.is_bytes)
+    tokens = coding.encode(args.prompt)
     max_token_id = inputs.classes - 1 if inputs.classes else math.inf
     if not tokens or min(tokens) < 0 or max(tokens) > max_token_id:
         raise UserError(f"TEXT: got token ids {tokens[:5]}, expected at least one, each from 0 to {max_token_id}")
     if folder.run is None or folder.run.run.device != "cpu":
         move_to_gpu(loaded.model)
-    options = given.length, inputs.context, given.temperature, given.seed, inputs.classes or None, stop_token_ids
+    options = args.length, inputs.context, args.temperature, args.seed, inputs.classes or None, stop_token_ids
 
     def is_complete(new_tokens: list[int]) -> bool:
         return any(marker in coding.decode(new_tokens) for marker in stop_strings)

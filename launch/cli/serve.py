@@ -22,13 +22,13 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     """Run a `TCPStore` server until interrupted. Clients encrypt the records, so this host needs no job secret."""
     from gosgd.launch.rendezvous.address import Address
     from gosgd.launch.rendezvous.tcp_store import serve
     from gosgd.launch.supervisor.interruption import Interruption
 
-    address = Address.parse(given.address, "gosgd serve")
+    address = Address.parse(args.address, "gosgd serve")
     with Interruption() as interruption, serve(address):
         print(f"serving {address}; start a job with --listen {address}", flush=True)
         while not interruption.signal:

@@ -17,7 +17,7 @@ def add_slurm_options(parser: argparse._ActionsContainer) -> None:
     parser.add_argument("--cpus-per-task", type=int, metavar="N", help="CPUs per node (default: estimated)")
     parser.add_argument("--mem", metavar="SIZE", help="memory per node, such as 64G (default: estimated)")
     signal_help = "how long before the time limit to save a checkpoint, such as 90s or 5m (default: %(default)s)"
-    parser.add_argument("--signal-before", type=_whole_seconds, default="2m", metavar="T", help=signal_help)
+    parser.add_argument("--signal-before", type=_parse_whole_seconds, default="2m", metavar="T", help=signal_help)
     parser.add_argument(
         "--setup",
         action="append",
@@ -36,14 +36,14 @@ def add_slurm_options(parser: argparse._ActionsContainer) -> None:
     parser.add_argument("--submit", action="store_true", help="submit the script with sbatch")
 
 
-def given_slurm_options(given: argparse.Namespace) -> list[str]:
+def non_default_slurm_options(args: argparse.Namespace) -> list[str]:
     """Return the SLURM flags whose values differ from their defaults."""
     parser = argparse.ArgumentParser()
     add_slurm_options(parser)
     defaults = vars(parser.parse_args([]))
-    return [f"--{name.replace('_', '-')}" for name, value in defaults.items() if getattr(given, name) != value]
+    return [f"--{name.replace('_', '-')}" for name, value in defaults.items() if getattr(args, name) != value]
 
 
-def _whole_seconds(text: str) -> int:
+def _parse_whole_seconds(text: str) -> int:
     """A duration rounded up to whole seconds, as sbatch requires."""
     return math.ceil(duration(text))

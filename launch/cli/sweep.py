@@ -17,8 +17,8 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
 from pathlib import Path
 
-from gosgd.launch.cli.report import add_target
-from gosgd.launch.cli.slurm_options import add_slurm_options, given_slurm_options
+from gosgd.launch.cli.report import add_target_option
+from gosgd.launch.cli.slurm_options import add_slurm_options, non_default_slurm_options
 from gosgd.launch.process_setup import import_torch
 from gosgd.utils.errors import UserError
 
@@ -43,7 +43,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     add("--parallel", type=int, metavar="N", help="at most N runs at a time (default: as many as fit)")
     add("--gpus-per-run", type=int, metavar="G", help="at most G GPUs for a run (default: one for each worker)")
     add("--ignore-changed-files", action="store_true", help="reuse finished runs even if your code or data has changed")
-    add_target(parser)
+    add_target_option(parser)
     add("--dry-run", action="store_true", help="check and list the runs without starting them")
     slurm = parser.add_argument_group("SLURM options (runs use CPUs unless --gpus-per-run is given)")
     slurm.add_argument(
@@ -54,29 +54,29 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_slurm_options(slurm)
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     """Train the runs that have no result yet, then compare all runs."""
-    for option, value in (("--parallel", given.parallel), ("--gpus-per-run", given.gpus_per_run)):
+    for option, value in (("--parallel", args.parallel), ("--gpus-per-run", args.gpus_per_run)):
         if value is not None and value < 1:
             raise UserError(f"{option}: got {value}, expected 1 or more")
-    if not given.slurm and (options := given_slurm_options(given)):
+    if not args.slurm and (options := non_default_slurm_options(args)):
         raise UserError(f"got {options[0]} without --slurm, expected both; add --slurm or remove {options[0]}")
     import_torch()
-    if given.slurm:
-        return _write_array(given)
-    from gosgd.launch.sweep.command import run_here
+    if args.slurm:
+        return _write_slurm_array(args)
+    from gosgd.launch.sweep.command import run_locally
 
-    return run_here(given)
+    return run_locally(args)
 
 
-def _write_array(args: Namespace) -> int:
+def _write_slurm_array(args: Namespace) -> int:
     from gosgd.launch.cluster import slurm
-    from gosgd.launch.cluster.control_characters import refuse_control_characters
+    from gosgd.launch.cluster.control_characters import reject_control_characters
     from gosgd.launch.cluster.slurm_array import write_array
     from gosgd.launch.sweep import attempt, command
     from gosgd.launch.sweep.checks import CheckedRun, check_runs
     from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
-    from gosgd.launch.sweep.runs import JOBS
+    from gosgd.launch.sweep.runs import JOBS_DIR
 
     def check(entries: Sequence[SweepEntry]) -> list[CheckedRun]:
         slurm.check_options(args, max(entry.loaded.config.run.grace_s for entry in entries), "run.grace_s")
@@ -85,12 +85,12 @@ def _write_array(args: Namespace) -> int:
     def write(destination: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> None:
         task = ["-m", attempt.__name__, str(destination.path.absolute())]
         script = write_array(
-            args, destination.path, destination.path / JOBS, task, {run.name: needs for run, needs in runs}
+            args, destination.path, destination.path / JOBS_DIR, task, {run.name: needs for run, needs in runs}
         )
         print(script)
         if args.submit:
             slurm.submit(script)
 
     folder, combinations = command.plan(args)
-    refuse_control_characters("--out", folder.path)
+    reject_control_characters("--out", folder.path)
     return command.run_sweep(folder, combinations, check, write, args.dry_run)

@@ -18,9 +18,9 @@ from gosgd.launch.errors import DONE, FAILED, RunFailedError, print_message
 from gosgd.launch.process_setup import is_child_of_torchrun
 from gosgd.utils.errors import UserError
 
-_TRANSLATED = ("nproc_per_node", "max_restarts", "shutdown_timeout", "module", "no_python", "run_path")
+_TRANSLATED_OPTIONS = ("nproc_per_node", "max_restarts", "shutdown_timeout", "module", "no_python", "run_path")
 """torchrun options that are translated to their gosgd equivalents."""
-_OF_NODES = ("nnodes", "standalone", "master_addr", "master_port", "role")
+_NODE_OPTIONS = ("nnodes", "standalone", "master_addr", "master_port", "role")
 """Options that are forwarded to torchrun if torchrun is used, and handled by gosgd otherwise."""
 _NEED_TORCHRUN = ("numa_binding", "virtual_local_rank")
 """Options that require torchrun even on one node. Each worker gets the CPUs and GPUs of one torchrun child process."""
@@ -35,7 +35,7 @@ _ONLY_WITH_TORCHRUN = (
     "event_log_handler",
     "signals_to_handle",
 )
-_OF_LOGS = (
+_LOGGING_OPTIONS = (
     "log_dir",
     "redirects",
     "tee",
@@ -45,14 +45,14 @@ _OF_LOGS = (
     "logs_specs",
     "log_line_prefix_template",
 )
-_WITHOUT_EFFECT = (*_OF_LOGS, "start_method", "print_completion")
-_PASSED_ON = (*_OF_NODES, *_NEED_TORCHRUN, *_ONLY_WITH_TORCHRUN)
-_ALL = (*_TRANSLATED, *_PASSED_ON, *_WITHOUT_EFFECT)
-_SWITCHES = ("standalone", "module", "no_python", "run_path", "virtual_local_rank")
-_SHORT = {"redirects": ["-r"], "tee": ["-t"], "nnodes": ["--nnode"], "nproc_per_node": ["--nproc"]}
+_IGNORED_OPTIONS = (*_LOGGING_OPTIONS, "start_method", "print_completion")
+_FORWARDED_OPTIONS = (*_NODE_OPTIONS, *_NEED_TORCHRUN, *_ONLY_WITH_TORCHRUN)
+_ALL_OPTIONS = (*_TRANSLATED_OPTIONS, *_FORWARDED_OPTIONS, *_IGNORED_OPTIONS)
+_BOOLEAN_OPTIONS = ("standalone", "module", "no_python", "run_path", "virtual_local_rank")
+_ALIASES = {"redirects": ["-r"], "tee": ["-t"], "nnodes": ["--nnode"], "nproc_per_node": ["--nproc"]}
 """torchrun's short flags and commonly used abbreviations."""
-_VARIABLES = {"master_addr": "MASTER_ADDR", "master_port": "MASTER_PORT", "role": "ROLE_NAME"}
-_LEAVE_S = 5
+_ENV_VAR_BY_OPTION = {"master_addr": "MASTER_ADDR", "master_port": "MASTER_PORT", "role": "ROLE_NAME"}
+_SUPERVISOR_EXIT_S = 5
 """Seconds that the supervisor needs to exit after its workers have exited."""
 
 
@@ -61,9 +61,9 @@ def add_torchrun_options(parser: ArgumentParser) -> None:
     group = parser.add_argument_group(
         "options of torchrun", "--nproc-per-node, --standalone, --nnodes, --node-rank, --rdzv-endpoint and all others"
     )
-    for name in _ALL:
-        spellings = dict.fromkeys([_flag(name), f"--{name}", *_SHORT.get(name, [])])
-        if name in _SWITCHES:
+    for name in _ALL_OPTIONS:
+        spellings = dict.fromkeys([_flag(name), f"--{name}", *_ALIASES.get(name, [])])
+        if name in _BOOLEAN_OPTIONS:
             group.add_argument(*spellings, action="store_const", const="1", help=argparse.SUPPRESS)
         else:
             group.add_argument(*spellings, help=argparse.SUPPRESS)
@@ -83,15 +83,17 @@ class TorchrunOptions:
         UserError: a value is invalid, or the options conflict with each other, `--listen` or `--join`.
     """
 
-    def __init__(self, given: Namespace) -> None:
-        self._values: dict[str, str] = {name: value for name in _ALL if (value := getattr(given, name)) is not None}
-        joins_or_listens = given.join is not None or given.listen is not None
+    def __init__(self, args: Namespace) -> None:
+        self._values: dict[str, str] = {
+            name: value for name in _ALL_OPTIONS if (value := getattr(args, name)) is not None
+        }
+        joins_or_listens = args.join is not None or args.listen is not None
         if is_child_of_torchrun():
             for name in self._values.keys() - {"module"}:
                 raise UserError(f"{_flag(name)} is an option of torchrun; move it before `-m gosgd`")
-        elif not joins_or_listens and given.workers is None:  # a cluster may set PET_* for every command
-            self._values = _from_environment() | self._values
-        is_multi_node = self._most_nodes() > 1
+        elif not joins_or_listens and args.workers is None:  # a cluster may set PET_* for every command
+            self._values = _options_from_env() | self._values
+        is_multi_node = self._max_nodes() > 1
         self.need_torchrun = is_multi_node or any(name in self._values for name in _NEED_TORCHRUN)
         if is_multi_node and "standalone" in self._values:
             raise UserError(
@@ -104,53 +106,53 @@ class TorchrunOptions:
                 f"{_flag(name)} cannot be combined with --listen or --join; use either torchrun's options or gosgd's"
                 " to connect the hosts"
             )
-        self._number("master_port", highest=65535)
-        if self._number("node_rank") and not is_multi_node:
+        self._int_option("master_port", highest=65535)
+        if self._int_option("node_rank") and not is_multi_node:
             raise UserError(
                 f"got --node-rank {self._values['node_rank']} with one node, expected 0; for a multi-node job, add"
                 " --nnodes N"
             )
 
-    def _most_nodes(self) -> int:
+    def _max_nodes(self) -> int:
         text = self._values.get("nnodes", "1")
         counts = [int(count) for count in text.split(":")] if re.fullmatch(r"\d+(:\d+)?", text) else [0]
         if not 1 <= counts[0] <= counts[-1]:
             raise UserError(f"--nnodes: got {text!r}, expected a number of 1 or more, or MIN:MAX")
         return counts[-1]
 
-    def _number(self, name: str, highest: float = math.inf) -> int | None:
+    def _int_option(self, name: str, highest: float = math.inf) -> int | None:
         text = self._values.get(name)
         if text is not None and not (text.isdecimal() and int(text) <= highest):
             expected = "of 0 or more" if highest == math.inf else f"from 0 to {highest}"
             raise UserError(f"{_flag(name)}: got {text!r}, expected a whole number {expected}")
         return None if text is None else int(text)
 
-    def translate(self, given: Namespace) -> None:
+    def translate(self, args: Namespace) -> None:
         """Set the equivalent gosgd options in the parsed arguments, and report torchrun options that are ignored."""
         values = self._values
         if "nproc_per_node" in values:
-            if given.workers is not None:
+            if args.workers is not None:
                 raise UserError(
                     "got --nproc-per-node with --workers, expected one of them: both set the number of workers"
                 )
-            given.workers = _workers(values["nproc_per_node"], given.group_size or 1)
-        elif values.keys() - {"module"} and given.workers is None and given.join is None:
-            given.workers = 1  # torchrun's default
-        if (restarts := self._number("max_restarts")) is not None:
-            given.restarts = restarts
-        if (seconds := self._number("shutdown_timeout")) is not None:
-            given.grace = float(seconds)
-        given.is_module = given.is_module or "module" in values
-        if "no_python" in values and "run_path" not in values and given.script:
-            given.script[0] = _python_program(given.script[0])
-        ignored = _WITHOUT_EFFECT if self.need_torchrun else (*_ONLY_WITH_TORCHRUN, *_WITHOUT_EFFECT)
+            args.workers = _workers_per_node(values["nproc_per_node"], args.group_size or 1)
+        elif values.keys() - {"module"} and args.workers is None and args.join is None:
+            args.workers = 1  # torchrun's default
+        if (restarts := self._int_option("max_restarts")) is not None:
+            args.restarts = restarts
+        if (seconds := self._int_option("shutdown_timeout")) is not None:
+            args.grace = float(seconds)
+        args.is_module = args.is_module or "module" in values
+        if "no_python" in values and "run_path" not in values and args.script:
+            args.script[0] = _find_python_script(args.script[0])
+        ignored = _IGNORED_OPTIONS if self.need_torchrun else (*_ONLY_WITH_TORCHRUN, *_IGNORED_OPTIONS)
         if names := [name for name in ignored if name in values]:
-            logs = "; the logs of all workers are in the run directory" if set(names) & set(_OF_LOGS) else ""
+            logs = "; the logs of all workers are in the run directory" if set(names) & set(_LOGGING_OPTIONS) else ""
             print_message(f"these torchrun options have no effect here: {', '.join(map(_flag, names))}{logs}")
 
     def variables(self) -> dict[str, str]:
         """Return the environment variables to set for the script. Port 0 is omitted, so that a free port is chosen."""
-        env = {variable: self._values.get(name) for name, variable in _VARIABLES.items()}
+        env = {variable: self._values.get(name) for name, variable in _ENV_VAR_BY_OPTION.items()}
         return {name: value for name, value in env.items() if value and (name, value) != ("MASTER_PORT", "0")}
 
     def start_torchrun(self, workers: int, grace_s: float, command: Sequence[str]) -> int:
@@ -165,18 +167,18 @@ class TorchrunOptions:
         from torch.distributed.elastic.multiprocessing.errors import ChildFailedError
         from torch.distributed.elastic.rendezvous import RendezvousError
 
-        from gosgd.launch.rendezvous.missing_nodes import naming_missing_nodes
+        from gosgd.launch.rendezvous.missing_nodes import report_missing_nodes
 
         argv = [f"--nproc-per-node={workers}"]
         for name, value in self._values.items():
-            if name in (*_PASSED_ON, "max_restarts"):
-                argv.append(_flag(name) if name in _SWITCHES else f"{_flag(name)}={value}")
-        for name in ("no_python", "run_path", "shutdown_timeout", *_WITHOUT_EFFECT):  # not meant for `-m gosgd`
+            if name in (*_FORWARDED_OPTIONS, "max_restarts"):
+                argv.append(_flag(name) if name in _BOOLEAN_OPTIONS else f"{_flag(name)}={value}")
+        for name in ("no_python", "run_path", "shutdown_timeout", *_IGNORED_OPTIONS):  # not meant for `-m gosgd`
             os.environ.pop(f"PET_{name.upper()}", None)
-        os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(grace_s) + _LEAVE_S))
+        os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(grace_s) + _SUPERVISOR_EXIT_S))
         try:
             options = run.parse_args([*argv, "-m", "gosgd", *command])  # type: ignore[no-untyped-call]
-            with naming_missing_nodes(options):
+            with report_missing_nodes(options):
                 run.run(options)  # type: ignore[no-untyped-call]
         except ChildFailedError as error:  # the child process has already printed its error
             return max(FAILED, *(failure.exitcode for failure in error.failures.values()))
@@ -190,12 +192,12 @@ class TorchrunOptions:
         return DONE
 
 
-def _from_environment() -> dict[str, str]:
-    values = {name: os.environ.get(f"PET_{name.upper()}", "") for name in _ALL}
-    return {name: value for name, value in values.items() if value and not (name in _SWITCHES and value == "0")}
+def _options_from_env() -> dict[str, str]:
+    values = {name: os.environ.get(f"PET_{name.upper()}", "") for name in _ALL_OPTIONS}
+    return {name: value for name, value in values.items() if value and not (name in _BOOLEAN_OPTIONS and value == "0")}
 
 
-def _workers(processes: str, group_size: int) -> int:
+def _workers_per_node(processes: str, group_size: int) -> int:
     """Convert `--nproc-per-node` to a worker count, where each worker has `group_size` processes."""
     if processes.isdecimal():
         count = int(processes)
@@ -213,7 +215,7 @@ def _workers(processes: str, group_size: int) -> int:
     return count // group_size
 
 
-def _python_program(command: str) -> str:
+def _find_python_script(command: str) -> str:
     """Return the path of an executable Python script on PATH, such as a console script installed by pip."""
     if path := shutil.which(command):
         with Path(path).open("rb") as file:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from gosgd.configs import dump
 from gosgd.launch.argument_parser import NOT_RESUMED, add_config, add_resume
-from gosgd.launch.cli.place_options import add_join_and_listen, given_place
+from gosgd.launch.cli.place_options import add_join_and_listen, launch_target_from_args
 from gosgd.launch.process_setup import is_worker
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
 from gosgd.utils.deprecation import warn_deprecated
@@ -51,44 +51,44 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--detach", action="store_true", help="deprecated: run in the background; use nohup")
 
 
-def run(given: Namespace) -> int:
-    if given.config is None and given.join is None:
-        given.parser.error("the following arguments are required: CONFIG")
-    target = given_place(given)
+def run(args: Namespace) -> int:
+    if args.config is None and args.join is None:
+        args.parser.error("the following arguments are required: CONFIG")
+    target = launch_target_from_args(args)
     if target.address is not None:
-        _check_options_with_address(given)
-        return launch(lambda: _program(given, target), target)
-    if given.join is not None and (given.config is not None or given.overrides or given.resume != NOT_RESUMED):
+        _check_options_with_address(args)
+        return launch(lambda: _job_definition(args, target), target)
+    if args.join is not None and (args.config is not None or args.overrides or args.resume != NOT_RESUMED):
         raise UserError(
             "got --join with CONFIG, key=value or --resume, expected --join RUN_DIR alone: the configuration comes"
             " from the running job"
         )
-    if given.detach:
+    if args.detach:
         warn_deprecated("`--detach`", "`nohup gosgd train ... > train.log 2>&1 &`")
-    if given.run and given.hosts is None:
+    if args.run and args.hosts is None:
         raise UserError("got --run without --hosts, expected both; pass --hosts A,B,C --run on each of the hosts")
-    if given.hosts is not None:
-        if given.join is not None or given.detach or given.dry_run or given.print_config:
+    if args.hosts is not None:
+        if args.join is not None or args.detach or args.dry_run or args.print_config:
             raise UserError("--hosts cannot be combined with --join, --detach, --dry-run or --print-config")
         from gosgd.launch.cluster import host_list
 
-        return host_list.run(given.hosts, given.config, given.overrides, given.workers, given.resume, given.run)
-    if given.print_config or given.dry_run:
-        return _show(given, target)
+        return host_list.run(args.hosts, args.config, args.overrides, args.workers, args.resume, args.run)
+    if args.print_config or args.dry_run:
+        return _print_config_or_plan(args, target)
     if is_worker():
-        if given.join is not None or str(given.workers or os.environ["WORLD_SIZE"]) != os.environ["WORLD_SIZE"]:
+        if args.join is not None or str(args.workers or os.environ["WORLD_SIZE"]) != os.environ["WORLD_SIZE"]:
             raise UserError(
                 f"--join and --workers cannot be used under torchrun, which started {os.environ['WORLD_SIZE']} workers"
                 " already; pass only CONFIG, key=value and --resume"
             )
-        given.workers = int(os.environ["WORLD_SIZE"])
+        args.workers = int(os.environ["WORLD_SIZE"])
         target = LaunchTarget(torchrun=True)
     background = None
-    if given.detach and not target.torchrun:
-        from gosgd.launch.supervisor.detach import Background
+    if args.detach and not target.torchrun:
+        from gosgd.launch.supervisor.detach import DetachCallback
 
-        background = Background()  # this forks, so it must happen before the fork server starts
-    return launch(lambda: _program(given, target, background), target)
+        background = DetachCallback()  # this forks, so it must happen before the fork server starts
+    return launch(lambda: _job_definition(args, target, background), target)
 
 
 def _check_options_with_address(args: Namespace) -> None:
@@ -109,7 +109,9 @@ def _check_options_with_address(args: Namespace) -> None:
         )
 
 
-def _program(args: Namespace, target: LaunchTarget, callback: SupervisorCallback | None = None) -> YamlJobDefinition:
+def _job_definition(
+    args: Namespace, target: LaunchTarget, callback: SupervisorCallback | None = None
+) -> YamlJobDefinition:
     from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
     from gosgd.launch.supervisor.log_echo import LogEcho
 
@@ -120,11 +122,11 @@ def _program(args: Namespace, target: LaunchTarget, callback: SupervisorCallback
     )
 
 
-def _show(args: Namespace, target: LaunchTarget) -> int:
+def _print_config_or_plan(args: Namespace, target: LaunchTarget) -> int:
     from gosgd.launch.jobs.yaml_plan import YamlPlan
     from gosgd.launch.rendezvous.same_host import plan_on_this_host
 
-    definition = _program(args, target)
+    definition = _job_definition(args, target)
     if args.print_config and args.join is None:
         print(dump(definition.read().config), end="")
         return 0

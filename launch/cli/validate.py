@@ -25,20 +25,20 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     """Validate the configuration, and list the layers that each regularizer applies to."""
     from gosgd.configs import ConfigError
     from gosgd.launch.jobs.load_config import read
     from gosgd.launch.jobs.validation import validate
 
     try:
-        loaded = read(given.config, given.overrides, given.workers)
+        loaded = read(args.config, args.overrides, args.workers)
     except ConfigError as error:
         if len(error.problems) == 1:
             raise
         for problem in error.problems:
             print_message(problem)
         return INVALID_INPUT
-    validate(loaded, given.skip_data)
+    validate(loaded, args.skip_data)
     print(f"{loaded.path}: valid")
     return 0

@@ -49,7 +49,7 @@ def check_elastic(job: NodeJob) -> None:
         )
 
 
-def explain_length(job: NodeJob) -> None:
+def print_elastic_notice(job: NodeJob) -> None:
     """Print how `--elastic` changes the total step count or global batch size compared with a fixed set of nodes."""
     if not isinstance(job, YamlJob) or job.nodes == 1:
         return

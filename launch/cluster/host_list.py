@@ -13,14 +13,14 @@ from typing import NoReturn
 
 from gosgd.gossip.communication.store.signed_records import SECRET, secret_file
 from gosgd.launch.argument_parser import NOT_RESUMED
-from gosgd.launch.cluster.control_characters import refuse_control_characters
+from gosgd.launch.cluster.control_characters import reject_control_characters
 from gosgd.launch.cluster.yaml_job import PORT, check_job
 from gosgd.launch.errors import DONE
 from gosgd.launch.process_setup import python_path
 from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 
-_HOST = re.compile(r"(?:\[([0-9a-fA-F:]+)\]|([\w.-]+))(?::(\d+))?")
+_HOST_PATTERN = re.compile(r"(?:\[([0-9a-fA-F:]+)\]|([\w.-]+))(?::(\d+))?")
 
 
 def run(hosts: str, config: str, overrides: Sequence[str], workers: int | None, resume: str, here: bool) -> int:
@@ -44,20 +44,20 @@ def run(hosts: str, config: str, overrides: Sequence[str], workers: int | None, 
     address = f"[{names[0]}]" if ":" in names[0] and job.method_traits.rendezvous == "c10d" else names[0]
     commands = [[*job.arguments(job.run.name, address, port, rank, name), *train] for rank, name in enumerate(names)]
     if here:
-        rank = this_host(names)
+        rank = find_node_rank(names)
         if rank == 0:
             check_port(port)
-        _run_torchrun(commands[rank], job.run)
+        _exec_torchrun(commands[rank], job.run)
     for argument in train:
-        refuse_control_characters("argument", argument)
-    refuse_control_characters("secret file", secret_file())
+        reject_control_characters("argument", argument)
+    reject_control_characters("secret file", secret_file())
     print(f"# {job.describe()}. On each host, in the same folder, with the same {SECRET} (or {secret_file()}):")
     for name, line in zip(names, commands, strict=True):
         print(f"\n# {name}\n{shlex.join(['torchrun', *line])}")
     return DONE
 
 
-def _run_torchrun(arguments: list[str], run: RunConfig) -> NoReturn:
+def _exec_torchrun(arguments: list[str], run: RunConfig) -> NoReturn:
     os.environ.setdefault("OMP_NUM_THREADS", str(run.train.threads))
     os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(run.run.grace_s)))  # from torch 2.12 on
     os.environ.update(python_path())
@@ -68,7 +68,7 @@ def parse(hosts: str) -> tuple[list[str], int]:
     """Parse `a,b,c:29500` into host names and a port."""
     names, ports = [], set()
     for entry in hosts.split(","):
-        match = _HOST.fullmatch(entry.strip())
+        match = _HOST_PATTERN.fullmatch(entry.strip())
         if match is None:
             raise UserError(f"--hosts: got {entry!r}, expected host, host:port or [address]:port, with commas between")
         names.append(match[1] or match[2])
@@ -86,7 +86,7 @@ def parse(hosts: str) -> tuple[list[str], int]:
     return names, port
 
 
-def this_host(names: Sequence[str]) -> int:
+def find_node_rank(names: Sequence[str]) -> int:
     """Return this host's index in `names`, matching by host name first and then by IP address."""
     local_names = {socket.gethostname(), socket.gethostname().partition(".")[0]}
     matches = [rank for rank, name in enumerate(names) if name in local_names] or [

@@ -19,12 +19,12 @@ from gosgd.utils.errors import UserError
 
 _CPUS_PER_DECODING_GPU = 11
 """A fast GPU could use more, but the job must still fit on a node with 8 GPUs and 96 CPUs, some of them reserved."""
-_IMAGES_PER_LOADER_S = 100
+_LOADER_IMAGES_PER_SECOND = 100
 
 
-def job_of_command(given: Namespace) -> NodeJob:
+def job_from_args(given: Namespace) -> NodeJob:
     """Build the job from the arguments. Raise `UserError` if it is invalid or mixes YAML and script options."""
-    job = _job(given)
+    job = _build_job(given)
     cpus = getattr(given, "cpus", None) or getattr(given, "cpus_per_task", None)
     job = _with_cpus(job, cpus, "--cpus-per-task" if hasattr(given, "cpus_per_task") else "--cpus")
     if getattr(given, "elastic", False):
@@ -41,13 +41,13 @@ def _with_cpus(job: NodeJob, cpus: int | None, option: str) -> NodeJob:
     loaders = default_loader_workers(cpus // job.processes_per_node)
     print_message(
         f"the job requests {cpus} CPUs per node, for {loaders} DataLoader workers per GPU that decode roughly"
-        f" {loaders * _IMAGES_PER_LOADER_S:,} ImageNet images/s; raise data.loader_workers if a GPU trains"
+        f" {loaders * _LOADER_IMAGES_PER_SECOND:,} ImageNet images/s; raise data.loader_workers if a GPU trains"
         f" faster, or set {option} if the nodes have fewer CPUs"
     )
     return replace(job, cpus=cpus)
 
 
-def _job(args: Namespace) -> NodeJob:
+def _build_job(args: Namespace) -> NodeJob:
     options = {field: value for field in OPTIONS if (value := getattr(args, field, None)) is not None}
     if not getattr(args, "is_module", False) and not args.config.endswith(".py"):
         for field in options:

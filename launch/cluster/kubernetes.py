@@ -15,36 +15,36 @@ from pathlib import Path
 import yaml
 
 from gosgd.gossip.runtime.lifecycle.shared_memory_space import shared_memory
-from gosgd.launch.cluster.control_characters import refuse_control_characters
-from gosgd.launch.cluster.elastic import ElasticCommands, explain_length
-from gosgd.launch.cluster.job_of_command import job_of_command
+from gosgd.launch.cluster.control_characters import reject_control_characters
+from gosgd.launch.cluster.elastic import ElasticCommands, print_elastic_notice
+from gosgd.launch.cluster.job_of_command import job_from_args
 from gosgd.launch.cluster.node_job import NodeJob
-from gosgd.launch.cluster.pod_patch import patched, read_patch
+from gosgd.launch.cluster.pod_patch import apply_patch, read_patch
 from gosgd.launch.cluster.yaml_job import PORT, YamlJob
 from gosgd.launch.errors import DONE, print_message
-from gosgd.launch.jobs.library_shared_memory import MIB, NCCL_PER_RANK, describe_needs, library_needs
-from gosgd.launch.jobs.resources import automatic_loaders
+from gosgd.launch.jobs.library_shared_memory import MIB, NCCL_BYTES_PER_RANK, format_shm_usage, library_shm_bytes
+from gosgd.launch.jobs.resources import auto_loader_workers
 from gosgd.launch.output import fill_template
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
 MANIFEST = "kubernetes.yaml"
 _TEMPLATES = Path(__file__).parent
-_CONFIGURATION = "/etc/gosgd/launch.yaml"
+_CONFIG_PATH = "/etc/gosgd/launch.yaml"
 _NCCL_MIB = 1024
 """The shared memory that NCCL's guide recommends for a container."""
 _FAILURES_PER_POD = 2
-_ADMISSION = ("imagePullSecrets", "tolerations", "securityContext")
+_RENDEZVOUS_POD_KEYS = ("imagePullSecrets", "tolerations", "securityContext")
 """Cluster-specific pod settings that are copied to an elastic job's rendezvous pod, which may need them to start."""
-_STEP_MIB, _SPARE_MIB = 64, 64
+_SHM_GRANULARITY_MIB, _SPARE_MIB = 64, 64
 _UNITS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12} | {
     f"{unit}i": 1 << 10 * power for power, unit in enumerate("KMGT", start=1)
 }
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)(k|[MGT]|[KMGT]i|)")
 _LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
-_LONGEST_NAME = 40
+_MAX_NAME_LENGTH = 40
 """Maximum length of a job's name. Kubernetes appends suffixes, and allows 63 characters in total."""
-_NODES = {
+_RENDEZVOUS_BY_KIND = {
     "job": ("{0}-0.{0}", str(PORT), "$JOB_COMPLETION_INDEX"),
     "statefulset": ("{0}-0.{0}", str(PORT), "${HOSTNAME##*-}"),
     "trainjob": ("$PET_MASTER_ADDR", "$PET_MASTER_PORT", "$PET_NODE_RANK"),
@@ -55,22 +55,24 @@ _NODES = {
 
 def run(given: argparse.Namespace) -> int:
     """Validate the options, write the manifest, and print its path and the commands that start the job."""
-    job = job_of_command(given)
+    job = job_from_args(given)
     kind = given.kind or _default_kind(job)
-    _check(given, job, kind)
-    shm_bytes = node_memory(job) if given.shared_memory is None else _given_shared_memory(job, given.shared_memory)
-    if given.memory is not None and size("--memory", given.memory) <= shm_bytes:
+    _check_args(given, job, kind)
+    shm_bytes = (
+        estimate_shm_bytes(job) if given.shared_memory is None else _parse_shared_memory(job, given.shared_memory)
+    )
+    if given.memory is not None and parse_quantity("--memory", given.memory) <= shm_bytes:
         raise UserError(
             f"--memory: got {given.memory}, expected more than the {math.ceil(shm_bytes / MIB)}Mi of shared memory that"
             " it includes"
         )
-    path = job.folder_here() / MANIFEST
-    refuse_control_characters(job.setting("dir"), path.parent)
+    path = job.local_run_dir() / MANIFEST
+    reject_control_characters(job.setting("dir"), path.parent)
     text = manifest(job, kind, given, math.ceil(shm_bytes / MIB), path)
     job.prepare_directory()  # last, so that an invalid patch leaves nothing behind
     write_atomically(path, lambda temp_path: temp_path.write_text(text))
     if getattr(given, "elastic", False):
-        explain_length(job)
+        print_elastic_notice(job)
     if kind == "statefulset" and job.gpus:
         print_message(
             "warning: a StatefulSet keeps its GPUs until it is deleted, even after an error; use --kind job to release"
@@ -84,7 +86,7 @@ def run(given: argparse.Namespace) -> int:
     elif kind != "statefulset" and not given.storage_claim:
         print_message("warning: without --storage-claim, the results in /storage are lost when the job ends")
     print(path)
-    print("\n".join(_first_commands(job, given, path)))
+    print("\n".join(_setup_commands(job, given, path)))
     return DONE
 
 
@@ -94,7 +96,7 @@ def _default_kind(job: NodeJob) -> str:
     return "job" if job.gpus else "statefulset"  # a StatefulSet cannot fail or finish, and so never releases its GPUs
 
 
-def _first_commands(job: NodeJob, given: argparse.Namespace, path: Path) -> list[str]:
+def _setup_commands(job: NodeJob, given: argparse.Namespace, path: Path) -> list[str]:
     """Return the shell commands that build the image, create the secret and start the job."""
     image = shlex.quote(given.image)
     namespace = f" --namespace {given.namespace}" if given.namespace else ""
@@ -102,7 +104,7 @@ def _first_commands(job: NodeJob, given: argparse.Namespace, path: Path) -> list
         "# Unless the image exists, build it with the Dockerfile in a clone of gosgd:",
         f"docker build -t {image} . && docker push {image}",
         "# Once, create the secret with which the nodes sign their messages:",
-        f"openssl rand -hex 32 | tr -d '\\n' | kubectl create secret generic {_secret(job, given)}{namespace}"
+        f"openssl rand -hex 32 | tr -d '\\n' | kubectl create secret generic {_secret_name(job, given)}{namespace}"
         " --from-file=secret=/dev/stdin",
         "# Start the job:",
         f"kubectl apply -f {shlex.quote(str(path))}",
@@ -115,8 +117,8 @@ def _requested_memory(job: NodeJob, given: argparse.Namespace, shared_mib: int) 
     return f"{job.memory('--memory') // MIB + extra_mib}Mi"
 
 
-def _secret(job: NodeJob, given: argparse.Namespace) -> str:
-    return given.secret or f"{name_of(job.name)}-secret"
+def _secret_name(job: NodeJob, given: argparse.Namespace) -> str:
+    return given.secret or f"{kubernetes_name(job.name)}-secret"
 
 
 def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int, path: Path) -> str:
@@ -127,10 +129,10 @@ def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int
         given: parsed command-line arguments.
         shared_mib: size of /dev/shm in MiB.
     """
-    name = name_of(job.name)
-    address, port, rank = _NODES[kind]
+    name = kubernetes_name(job.name)
+    address, port, rank = _RENDEZVOUS_BY_KIND[kind]
     start = ["python", "-m", "torch.distributed.run", *job.arguments(name, address.format(name), port, "$rank")]
-    command = ["-m", "gosgd", *job.command(_CONFIGURATION, job.folder)]
+    command = ["-m", "gosgd", *job.command(_CONFIG_PATH, job.folder)]
     fill = partial(
         fill_template,
         job=job,
@@ -139,30 +141,30 @@ def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int
         given=given,
         port=PORT,
         labels={"app.kubernetes.io/name": "gosgd", "app.kubernetes.io/instance": name},
-        elastic=ElasticCommands(job, _CONFIGURATION, job.folder) if getattr(given, "elastic", False) else None,
+        elastic=ElasticCommands(job, _CONFIG_PATH, job.folder) if getattr(given, "elastic", False) else None,
         removed_code=128 + signal.SIGTERM,
     )
     torchrun = f"{' '.join(start)} {shlex.join(command)}"
     script = fill(
-        _TEMPLATES / "kubernetes_node.sh", interpreter="python", rank=rank, torchrun=torchrun, file=_CONFIGURATION
+        _TEMPLATES / "kubernetes_node.sh", interpreter="python", rank=rank, torchrun=torchrun, file=_CONFIG_PATH
     )
     pod_text = fill(
         _TEMPLATES / "kubernetes_pod.yaml",
         shared_mib=shared_mib,
-        secret=_secret(job, given),
+        secret=_secret_name(job, given),
         memory=given.memory or _requested_memory(job, given, shared_mib),
         grace_s=math.ceil(job.limits.grace_s),
     )
     pod = yaml.safe_load(pod_text)
     for patch in getattr(given, "pod_patch", []):
-        pod = patched(pod, read_patch(patch))
+        pod = apply_patch(pod, read_patch(patch))
     text = fill(
         _TEMPLATES / MANIFEST,
         pod=json.dumps(pod, ensure_ascii=False, default=str),
-        admission={key: pod["spec"][key] for key in _ADMISSION if key in pod["spec"]},
+        admission={key: pod["spec"][key] for key in _RENDEZVOUS_POD_KEYS if key in pod["spec"]},
         script=script,
         path=str(path),
-        first_commands=_first_commands(job, given, path),
+        first_commands=_setup_commands(job, given, path),
         failures_per_pod=_FAILURES_PER_POD,
         backoff_limit=_FAILURES_PER_POD * job.nodes,
         configuration=job.configuration(job.folder),
@@ -184,13 +186,13 @@ class _ManifestDumper(yaml.SafeDumper):
 _ManifestDumper.add_representer(str, _ManifestDumper.text)
 
 
-def name_of(run: str) -> str:
+def kubernetes_name(run: str) -> str:
     """Convert a run's name to a valid Kubernetes name: lower-case letters, digits and hyphens, a letter first."""
-    name = re.sub(r"[^a-z0-9]+", "-", run.lower()).strip("-")[:_LONGEST_NAME]
+    name = re.sub(r"[^a-z0-9]+", "-", run.lower()).strip("-")[:_MAX_NAME_LENGTH]
     return (name if name[:1].isalpha() else f"job-{name}").strip("-")
 
 
-def size(option: str, given: str) -> int:
+def parse_quantity(option: str, given: str) -> int:
     """Convert a Kubernetes quantity such as 64Gi to bytes."""
     match = _SIZE.fullmatch(given)
     if match is None or not (count := float(match[1]) * _UNITS[match[2]]):
@@ -198,7 +200,7 @@ def size(option: str, given: str) -> int:
     return math.ceil(count)
 
 
-def node_memory(job: NodeJob) -> int:
+def estimate_shm_bytes(job: NodeJob) -> int:
     """Estimate a pod's /dev/shm size in bytes: 1.5 times its messages and batches (sizes vary), plus an NCCL reserve.
 
     Raises:
@@ -223,30 +225,32 @@ def node_memory(job: NodeJob) -> int:
     blocks = job.exchange.blocks_of(len(vector))
     servers = job.method_traits.servers
     needed = shared_memory(workers, run.run.capacity, vector.nbytes, slots, servers, blocks, job.exchange.publishes)
-    needed += sum(_library_needs(job).values())
+    needed += sum(_library_shm_bytes(job).values())
     spare_mib = _NCCL_MIB if job.gpus else _SPARE_MIB
-    return math.ceil((1.5 * needed / MIB + spare_mib) / _STEP_MIB) * _STEP_MIB * MIB
+    return math.ceil((1.5 * needed / MIB + spare_mib) / _SHM_GRANULARITY_MIB) * _SHM_GRANULARITY_MIB * MIB
 
 
-def _library_needs(job: YamlJob) -> dict[str, int]:
+def _library_shm_bytes(job: YamlJob) -> dict[str, int]:
     data, workers = job.components.data, job.workers_per_node
     gpus = job.processes_per_node if job.gpus else 0
-    return library_needs(job.run, data, workers, gpus, automatic_loaders(job.run, data, workers, job.cpus))
+    return library_shm_bytes(job.run, data, workers, gpus, auto_loader_workers(job.run, data, workers, job.cpus))
 
 
-def _given_shared_memory(job: NodeJob, given: str) -> int:
+def _parse_shared_memory(job: NodeJob, given: str) -> int:
     """Parse `--shared-memory` into bytes, rejecting a size below the estimate for NCCL and the `DataLoader`s."""
-    shm_bytes = size("--shared-memory", given)
-    needs = {"NCCL": NCCL_PER_RANK * job.processes_per_node} if job.gpus and job.method_traits.steps_together else {}
+    shm_bytes = parse_quantity("--shared-memory", given)
+    needs = (
+        {"NCCL": NCCL_BYTES_PER_RANK * job.processes_per_node} if job.gpus and job.method_traits.steps_together else {}
+    )
     if isinstance(job, YamlJob):
         with contextlib.suppress(Exception):  # the user's code may need files or GPUs that only the pods have
-            needs = _library_needs(job)
+            needs = _library_shm_bytes(job)
     if shm_bytes < sum(needs.values()):
-        raise UserError(f"--shared-memory: got {given}, expected more than {describe_needs(needs)}")
+        raise UserError(f"--shared-memory: got {given}, expected more than {format_shm_usage(needs)}")
     return shm_bytes
 
 
-def _check(given: argparse.Namespace, job: NodeJob, kind: str) -> None:
+def _check_args(given: argparse.Namespace, job: NodeJob, kind: str) -> None:
     if kind == "statefulset" and not job.method_traits.survives_any_loss:
         raise UserError(
             f"--kind: got statefulset with exchange.method {job.method_traits.method}, expected job, trainjob or"

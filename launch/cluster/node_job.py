@@ -13,7 +13,7 @@ from typing import ClassVar
 
 from gosgd.configs import dump
 from gosgd.gossip.runtime.traits.base import MethodTraits
-from gosgd.launch.cluster.control_characters import refuse_control_characters
+from gosgd.launch.cluster.control_characters import reject_control_characters
 from gosgd.launch.cluster.finished_run import JobConfig, is_finished
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.job_definition import with_directory
@@ -21,10 +21,10 @@ from gosgd.launch.jobs.resources import GIB
 from gosgd.launch.supervisor.job_spec import Limits
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.utils.atomic_files import private_folder
+from gosgd.utils.atomic_files import make_private_dir
 from gosgd.utils.errors import UserError
 
-JOIN_S = 600
+JOIN_TIMEOUT_S = 600
 """Timeout in seconds for all nodes to join the torchrun rendezvous."""
 _MEMORY_WITH_GPU, _MEMORY_ON_CPU = 16 * GIB, 4 * GIB
 """Default memory request per process when the model and data sizes are unknown."""
@@ -42,7 +42,7 @@ class NodeJob(ABC):
         cpus: number of CPUs that a node needs.
     """
 
-    _INSTEAD: ClassVar[str] = "a new directory"
+    _FINISHED_RUN_HINT: ClassVar[str] = "a new directory"
     """The remedy suggested in the error message when the run is already finished."""
 
     run: JobConfig
@@ -68,7 +68,7 @@ class NodeJob(ABC):
         """Return the config key or command-line option that sets `name`, which is `dir` or a field of `limits`."""
 
     @abstractmethod
-    def folder_here(self) -> Path:
+    def local_run_dir(self) -> Path:
         """Return the path of the run directory on this machine."""
 
     def memory(self, option: str) -> int:
@@ -91,17 +91,19 @@ class NodeJob(ABC):
                 to another user, or contains a finished run that this job would not extend.
         """
         setting = self.setting("dir")
-        directory = RunDirectory(self.folder_here())
-        refuse_control_characters(setting, directory.path)
+        directory = RunDirectory(self.local_run_dir())
+        reject_control_characters(setting, directory.path)
         directory.check(resume=True)
         if directory.resolved.is_file():
             if is_finished(self.run, directory):
-                raise UserError(f"{setting}: got {directory.path}, whose run is finished; expected {self._INSTEAD}")
+                raise UserError(
+                    f"{setting}: got {directory.path}, whose run is finished; expected {self._FINISHED_RUN_HINT}"
+                )
             print_message(f"the job will resume the existing run in {directory.path}")
         try:
-            private_folder(directory.path)
+            make_private_dir(directory.path)
             directory.check_owner()
-            private_folder(directory.logs)
+            make_private_dir(directory.logs)
         except OSError as error:
             raise UserError(f"{setting}: got {directory.path}, which cannot be created ({error.strerror})") from None
         return directory
@@ -170,12 +172,12 @@ class NodeJob(ABC):
             # Without is_host, torchrun compares the address with the host's names in DNS, and may find no host at all.
             is_host = int(rank == 0) if isinstance(rank, int) else f"$(({rank}==0))"
             # read_timeout limits connecting to the first node; join_timeout only applies once connected.
-            options = f"join_timeout={JOIN_S},read_timeout={JOIN_S},is_host={is_host}"
+            options = f"join_timeout={JOIN_TIMEOUT_S},read_timeout={JOIN_TIMEOUT_S},is_host={is_host}"
             return [*arguments, f"--rdzv-conf={options}", *endpoint]
         endpoint = [f"--node-rank={rank}", f"--master-addr={address}", f"--master-port={port}"]
-        return [*arguments, f"--rdzv-conf=timeout={JOIN_S}", *endpoint]
+        return [*arguments, f"--rdzv-conf=timeout={JOIN_TIMEOUT_S}", *endpoint]
 
 
-def check_count(count: int, what: str) -> None:
+def check_positive_count(count: int, what: str) -> None:
     if count < 1:
         raise UserError(f"got {count} {what}, expected 1 or more")

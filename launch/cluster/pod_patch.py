@@ -10,7 +10,7 @@ import yaml
 
 from gosgd.utils.errors import UserError
 
-_EXAMPLE = "{spec: {nodeSelector: {pool: gpu}}}"
+_EXAMPLE_PATCH = "{spec: {nodeSelector: {pool: gpu}}}"
 
 
 def read_patch(given: str) -> dict[str, Any]:
@@ -21,17 +21,19 @@ def read_patch(given: str) -> dict[str, Any]:
     except yaml.YAMLError as error:
         raise UserError(f"--pod-patch: got {given!r}, expected valid YAML: {' '.join(str(error).split())}") from None
     if not isinstance(patch, dict):
-        raise UserError(f"--pod-patch: got {given!r}, expected an existing YAML file or a text such as '{_EXAMPLE}'")
+        raise UserError(
+            f"--pod-patch: got {given!r}, expected an existing YAML file or a text such as '{_EXAMPLE_PATCH}'"
+        )
     for key, value in patch.items():
         if key not in ("metadata", "spec") or not isinstance(value, dict):
             raise UserError(
                 f"--pod-patch: got {key}: {value}, expected the mappings metadata and spec as the only top-level keys,"
-                f" as in {_EXAMPLE}"
+                f" as in {_EXAMPLE_PATCH}"
             )
     return patch
 
 
-def patched(template: dict[str, Any], patch: dict[str, Any]) -> dict[str, Any]:
+def apply_patch(template: dict[str, Any], patch: dict[str, Any]) -> dict[str, Any]:
     """Apply a patch to a pod template. Raise `UserError` for a type mismatch or a new container without an image."""
     result: dict[str, Any] = _merge(template, patch, "")
     for container in result["spec"].get("containers", [{}]):

@@ -20,9 +20,9 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from gosgd.launch.cluster.control_characters import refuse_control_characters
-from gosgd.launch.cluster.elastic import ElasticCommands, explain_length
-from gosgd.launch.cluster.job_of_command import job_of_command
+from gosgd.launch.cluster.control_characters import reject_control_characters
+from gosgd.launch.cluster.elastic import ElasticCommands, print_elastic_notice
+from gosgd.launch.cluster.job_of_command import job_from_args
 from gosgd.launch.cluster.node_job import NodeJob
 from gosgd.launch.errors import DONE, RunFailedError
 from gosgd.launch.jobs.resources import GIB
@@ -32,10 +32,10 @@ from gosgd.utils.errors import UserError
 
 SCRIPT, CONFIGURATION = "slurm.sh", "launch.yaml"
 JOIN_SCRIPT = "join.sh"
-_TIME = re.compile(r"(\d+-)?\d+(:\d+){0,2}")
-_WORD = re.compile(r"[\w.,:+@=/*-]+")
-_WORDS = ("time", "partition", "account", "mem")
-_OWN_OPTIONS = ("nodes", "ntasks", "ntasks-per-node", "cpus-per-task", "array", "signal")
+_TIME_LIMIT_PATTERN = re.compile(r"(\d+-)?\d+(:\d+){0,2}")
+_SAFE_VALUE_PATTERN = re.compile(r"[\w.,:+@=/*-]+")
+_UNQUOTED_OPTIONS = ("time", "partition", "account", "mem")
+_RESERVED_SBATCH_OPTIONS = ("nodes", "ntasks", "ntasks-per-node", "cpus-per-task", "array", "signal")
 
 
 def run(given: argparse.Namespace) -> int:
@@ -45,8 +45,8 @@ def run(given: argparse.Namespace) -> int:
         UserError: the configuration or an option is invalid, or sbatch is not installed.
         RunFailedError: sbatch rejected the script.
     """
-    job = job_of_command(given)
-    _check(given, job)
+    job = job_from_args(given)
+    _check_args(given, job)
     directory = job.prepare_directory()
     path = directory.path.absolute()
     configuration, config_path = job.configuration(str(path)), path / CONFIGURATION
@@ -57,7 +57,7 @@ def run(given: argparse.Namespace) -> int:
         )
     elastic = ElasticCommands(job, str(config_path), str(path)) if getattr(given, "elastic", False) else None
     values = dict(
-        allocation(given, job.name, directory.logs.absolute(), "slurm-%j.log"),
+        allocation_template_values(given, job.name, directory.logs.absolute(), "slurm-%j.log"),
         elastic=elastic,
         job=job,
         cpus=job.cpus,
@@ -69,7 +69,7 @@ def run(given: argparse.Namespace) -> int:
     scripts = {SCRIPT: fill_template(Path(__file__).with_name("slurm_job.sh"), **values)}
     if elastic is not None:
         scripts[JOIN_SCRIPT] = fill_template(Path(__file__).with_name("slurm_join.sh"), **values)
-        explain_length(job)
+        print_elastic_notice(job)
     files = {CONFIGURATION: configuration, **scripts}
     if not directory.secret.exists():
         files[directory.secret.name] = secrets.token_hex(32) + "\n"
@@ -83,26 +83,26 @@ def run(given: argparse.Namespace) -> int:
     return DONE
 
 
-def allocation(given: argparse.Namespace, name: str, logs: Path, log_pattern: str) -> dict[str, Any]:
+def allocation_template_values(given: argparse.Namespace, name: str, logs: Path, log_pattern: str) -> dict[str, Any]:
     """Return the values for the template slurm_allocation.sh, except for the resources."""
     return {
         "given": given,
         "job_name": re.sub(r"[^\w.-]", "_", name),
         "output": f"{str(logs).replace('%', '%%')}/{log_pattern}",  # escape %, which sbatch would expand
-        "site_options": [_directive(option) for option in getattr(given, "sbatch", [])],
+        "site_options": [_sbatch_directive(option) for option in getattr(given, "sbatch", [])],
         "folder": str(Path.cwd()),
         "files": {line: str(Path(line).absolute()) for line in given.setup if Path(line).is_file()},
         "interpreter": "python" if given.setup else shlex.quote(sys.executable),
     }
 
 
-def _directive(option: str) -> str:
+def _sbatch_directive(option: str) -> str:
     """Convert an `--sbatch` value such as `qos=high` to a long option, rejecting options that gosgd sets itself."""
-    refuse_control_characters("--sbatch", option)
+    reject_control_characters("--sbatch", option)
     name, equals, value = option.removeprefix("--").partition("=")
     if not re.fullmatch(r"[a-z][a-z-]+", name):
         raise UserError(f"--sbatch: got {option!r}, expected a long option of sbatch, such as qos=high or exclusive")
-    if name in _OWN_OPTIONS:
+    if name in _RESERVED_SBATCH_OPTIONS:
         raise UserError(
             f"--sbatch: got {name}, which gosgd sets itself; remove it, and see --help for gosgd's own options"
         )
@@ -123,9 +123,9 @@ def submit(script: Path) -> None:
     print(submitted.stdout, end="")
 
 
-def seconds(time: str) -> int | None:
+def parse_time_limit(time: str) -> int | None:
     """Parse a time limit of sbatch: `minutes[:seconds]`, `h:m:s` or `days-hours[:m[:s]]`; None if it is invalid."""
-    if not _TIME.fullmatch(time):
+    if not _TIME_LIMIT_PATTERN.fullmatch(time):
         return None
     days, _, clock = time.rpartition("-")
     parts = [int(part) for part in clock.split(":")]
@@ -134,7 +134,7 @@ def seconds(time: str) -> int | None:
     return 86400 * int(days or 0) + 3600 * hours + 60 * minutes + rest
 
 
-def _check(args: argparse.Namespace, job: NodeJob) -> None:
+def _check_args(args: argparse.Namespace, job: NodeJob) -> None:
     check_options(args, job.limits.grace_s, job.setting("grace_s"))
     job.check_local_files(has_setup=bool(args.setup))
     if args.port is not None and not 1024 <= args.port < 65536:
@@ -143,11 +143,11 @@ def _check(args: argparse.Namespace, job: NodeJob) -> None:
 
 def check_options(given: argparse.Namespace, grace_s: float, grace_setting: str) -> None:
     """Validate the options common to jobs and job arrays, and check that sbatch is installed for `--submit`."""
-    refuse_control_characters("working directory", Path.cwd())
-    refuse_control_characters("path of Python", sys.executable)
-    for option in _WORDS:
+    reject_control_characters("working directory", Path.cwd())
+    reject_control_characters("path of Python", sys.executable)
+    for option in _UNQUOTED_OPTIONS:
         value = getattr(given, option)
-        if value is not None and not _WORD.fullmatch(value):
+        if value is not None and not _SAFE_VALUE_PATTERN.fullmatch(value):
             raise UserError(f"--{option}: got {value!r}, expected one word without special characters")
     for option in ("cpus_per_task", "signal_before"):
         value = getattr(given, option)
@@ -159,15 +159,15 @@ def check_options(given: argparse.Namespace, grace_s: float, grace_setting: str)
             " the seconds that workers get to save a checkpoint"
         )
     if given.time is not None:
-        limit = seconds(given.time)
+        limit = parse_time_limit(given.time)
         if limit is None:
             raise UserError(f"--time: got {given.time!r}, expected minutes, hours:minutes:seconds or days-hours")
         if limit <= given.signal_before:
             raise UserError(f"--time: got {given.time}, expected more than --signal-before ({given.signal_before} s)")
     for option in getattr(given, "sbatch", []):
-        _directive(option)
+        _sbatch_directive(option)
     for line in given.setup:
-        refuse_control_characters("--setup", line)
+        reject_control_characters("--setup", line)
         if "/" in line and not re.search(r"\s", line) and not Path(line).exists():
             raise UserError(f"--setup: got {line}, which does not exist; expected a file to source or a shell command")
         try:

@@ -7,7 +7,7 @@ from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from gosgd.launch.cluster.slurm import SCRIPT, allocation, memory_option
+from gosgd.launch.cluster.slurm import SCRIPT, allocation_template_values, memory_option
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.resources import Resources
 from gosgd.launch.output import fill_template
@@ -29,7 +29,7 @@ def write_array(
     gpus = max(resources.gpus for resources in runs.values())
     text = fill_template(
         Path(__file__).with_name("slurm_array.sh"),
-        **allocation(given, folder.resolve().name, logs.absolute(), "slurm-%A_%a.log"),
+        **allocation_template_values(given, folder.resolve().name, logs.absolute(), "slurm-%A_%a.log"),
         cpus=cpus,
         memory=memory,
         gpus=gpus,

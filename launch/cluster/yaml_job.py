@@ -8,15 +8,15 @@ from functools import cached_property
 from pathlib import Path
 
 from gosgd.configs import LoadedConfig
-from gosgd.gossip.methods.custom_code import code_without_theory, custom_class
+from gosgd.gossip.methods.custom_code import custom_class, describe_unmodelled_code
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.launch.cluster.node_job import NodeJob, check_count
+from gosgd.launch.cluster.node_job import NodeJob, check_positive_count
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.cluster_prediction import traffic_warning
 from gosgd.launch.jobs.load_config import exchange_options, read, run_folder
-from gosgd.launch.jobs.resources import cpus_of, memory_of
+from gosgd.launch.jobs.resources import required_cpus, required_memory
 from gosgd.launch.jobs.yaml_plan import Components, build_components
-from gosgd.launch.supervisor.job_spec import limits_of
+from gosgd.launch.supervisor.job_spec import limits_from_options
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.simulation import check_one_host
 from gosgd.utils.errors import UserError, one_line
@@ -28,7 +28,7 @@ PORT = 29500
 class YamlJob(NodeJob):
     """A multi-node YAML job, validated without building its data or model."""
 
-    _INSTEAD = "a new directory, or more train.steps"
+    _FINISHED_RUN_HINT = "a new directory, or more train.steps"
 
     run: RunConfig
     loaded: LoadedConfig[RunConfig]
@@ -52,9 +52,9 @@ class YamlJob(NodeJob):
                 f" {one_line(str(error))}"
             )
             return super().memory(option)
-        return memory_of(self.run, components, self.workers_per_node, self.gpus, self.cpus)
+        return required_memory(self.run, components, self.workers_per_node, self.gpus, self.cpus)
 
-    def folder_here(self) -> Path:
+    def local_run_dir(self) -> Path:
         return run_folder(self.loaded, "auto")
 
     def command(self, file: str, directory: str) -> list[str]:
@@ -86,7 +86,7 @@ def check_job(
     Raises:
         UserError: the configuration is invalid, or does not allow this number of workers.
     """
-    check_count(nodes, "nodes")
+    check_positive_count(nodes, "nodes")
     run = read(config, overrides, resume=resume).config
     if nodes > 1:
         check_one_host(run, f"{nodes} nodes")
@@ -103,11 +103,11 @@ def check_job(
             raise UserError(f"--gpus-per-node: got {gpus} GPUs on a node, expected a multiple of {setting}")
     elif workers_per_node is None:
         workers_per_node = run.run.workers
-    check_count(workers_per_node, "workers on a node")
+    check_positive_count(workers_per_node, "workers on a node")
     loaded = read(config, overrides, nodes * workers_per_node, resume)
     run = loaded.config
     method, exchange = exchange_options(loaded)
-    is_predictable = not custom_class(method) and not code_without_theory(method, exchange)
+    is_predictable = not custom_class(method) and not describe_unmodelled_code(method, exchange)
     if is_predictable and (warning := traffic_warning(run, exchange, nodes)):
         print_message(f"warning: {warning}")
     return YamlJob(
@@ -115,10 +115,10 @@ def check_job(
         loaded=loaded,
         exchange=exchange,
         method_traits=method.supervision(run.exchange.method, exchange),
-        limits=limits_of(run.run, run.train.threads),
+        limits=limits_from_options(run.run, run.train.threads),
         nodes=nodes,
         workers_per_node=workers_per_node,
         processes_per_node=workers_per_node * run.train.processes,
         gpus=gpus is not None,
-        cpus=cpus_of(run, workers_per_node, gpus or 0),
+        cpus=required_cpus(run, workers_per_node, gpus or 0),
     )

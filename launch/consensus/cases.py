@@ -12,13 +12,13 @@ from pydantic import Field
 from gosgd.configs.yaml_document import parse
 from gosgd.gossip.communication_matrices import Average, PeerMixing, Schedule, messages
 from gosgd.gossip.methods import METHODS
-from gosgd.gossip.methods.custom_code import code_without_theory, custom_class
-from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, FIRST_RHO
+from gosgd.gossip.methods.custom_code import custom_class, describe_unmodelled_code
+from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, INITIAL_RHO
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.method_comparison import Variant, variants
 from gosgd.gossip.methods.method_config import MethodConfig
-from gosgd.gossip.rules.execution.loading import has_merge_hook, names_rule
+from gosgd.gossip.rules.execution.loading import has_merge_hook, is_rule_spec
 from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.schedules import sources
 from gosgd.gossip.schedules.graphs import GRAPHS
@@ -77,42 +77,42 @@ class Case:
         return METHODS.get(self.live).variant(self.config).supervision(self.method, self.config)
 
 
-def cases(given: argparse.Namespace) -> list[Case]:
+def build_cases(args: argparse.Namespace) -> list[Case]:
     """Build the cases from `--methods`, `--option`, `--rhos` and `--alpha`. Raise `UserError` for invalid values."""
-    names = _words(given.methods, "--methods", "gosgd,persyn")
-    rates = {item: _rate(item) for item in _words(given.rhos, "--rhos", "0.01,0.1,0.4")}
-    selected = _with_options({name: _variant(name) for name in names}, given.option, given.workers)
+    names = _split_list(args.methods, "--methods", "gosgd,persyn")
+    rates = {item: _parse_rate(item) for item in _split_list(args.rhos, "--rhos", "0.01,0.1,0.4")}
+    selected = _apply_options({name: _resolve_variant(name) for name in names}, args.option, args.workers)
     all_cases = []
     for name, variant in selected.items():
-        alpha_option = {"alpha": given.alpha} if "alpha" in variant.config.model_fields else {}
+        alpha_option = {"alpha": args.alpha} if "alpha" in variant.config.model_fields else {}
         # The simulator does not model the `compensate` option, so disable it to keep real workers comparable.
         no_compensation = {"compensate": False} if "compensate" in variant.config.model_fields else {}
         for item, rho in rates.items() if variant.config.at_rate(1.0) else [("", None)]:
             automatic = variant.config.automatic() if item == AUTO else {}
             try:
-                config = variant.at(rho or 0.0, **alpha_option, **no_compensation, **automatic).with_seed(given.seed)
+                config = variant.at(rho or 0.0, **alpha_option, **no_compensation, **automatic).with_seed(args.seed)
             except ZeroDivisionError:
                 raise UserError(
                     f"got --rhos {rho:g} for a method that communicates every round(1/rho) steps ({name}),"
                     " expected a rate above 0"
                 ) from None
-            config.check(given.workers)
-            code = code_without_theory(METHODS.get(variant.method), config) if variant.method else ""
-            sent = None if code else messages(config.exchanges(given.workers), given.workers)
+            config.check(args.workers)
+            code = describe_unmodelled_code(METHODS.get(variant.method), config) if variant.method else ""
+            sent = None if code else messages(config.exchanges(args.workers), args.workers)
             all_cases.append(Case(name, variant.method, rho, config, sent, code))
-    if given.alpha is not None and not any("alpha" in type(case.config).model_fields for case in all_cases):
+    if args.alpha is not None and not any("alpha" in type(case.config).model_fields for case in all_cases):
         raise UserError(
-            f"--alpha {given.alpha:g} applies only to easgd, but --methods has {', '.join(names)}; add easgd or remove"
+            f"--alpha {args.alpha:g} applies only to easgd, but --methods has {', '.join(names)}; add easgd or remove"
             " --alpha"
         )
     return all_cases
 
 
-def _variant(name: str) -> Variant:
+def _resolve_variant(name: str) -> Variant:
     known = {**variants(), "pairwise": Variant(None, PairwiseConfig, {})}
     if name in known:
         return known[name]
-    if names_rule(name):
+    if is_rule_spec(name):
         raise UserError(
             f"--methods: {name} is an update rule; give gosgd or a topology such as ring in --methods, and add --option"
             f" rule={name}"
@@ -127,7 +127,7 @@ def _variant(name: str) -> Variant:
     )
 
 
-def _with_options(selected: dict[str, Variant], options: list[str], workers: int) -> dict[str, Variant]:
+def _apply_options(selected: dict[str, Variant], options: list[str], workers: int) -> dict[str, Variant]:
     """Pass each `KEY=VALUE` to the topology functions that accept it. `rule` and `overlap_steps` create variants."""
     schedules = {
         name: sources.find(name, workers) for name, variant in selected.items() if variant.config is MatrixConfig
@@ -143,7 +143,7 @@ def _with_options(selected: dict[str, Variant], options: list[str], workers: int
         value = parse(text, lambda _: "--option", (key,)).data
         accepting_variants = [name for name, topology in schedules.items() if sources.takes_option(topology, key)]
         is_option = key in swept_values and any(key in variant.config.model_fields for variant in selected.values())
-        if is_option and (not accepting_variants or names_rule(value)):
+        if is_option and (not accepting_variants or is_rule_spec(value)):
             swept_values[key].append(value)
             continue
         if not accepting_variants and key in swept_values:
@@ -160,25 +160,27 @@ def _with_options(selected: dict[str, Variant], options: list[str], workers: int
         for name in accepting_variants:
             selected[name] = selected[name]._replace(options={**selected[name].options, key: value})
     for key, values in swept_values.items():
-        selected = _with_each(selected, key, values)
+        selected = _expand_variants(selected, key, values)
     return selected
 
 
-def _with_each(selected: dict[str, Variant], key: str, values: list[Any]) -> dict[str, Variant]:
+def _expand_variants(selected: dict[str, Variant], key: str, values: list[Any]) -> dict[str, Variant]:
     """Expand each variant that accepts the option `key` into one variant per value."""
     combined = {}
     for name, variant in selected.items():
-        applicable_values = [value for value in values if value is None or name in _takers(selected, key, value)]
+        applicable_values = [
+            value for value in values if value is None or name in _variants_accepting(selected, key, value)
+        ]
         for value in applicable_values or [None]:
             if value is None:
                 combined[name] = variant
             else:
-                label = _label(value) if key == "rule" else f"{key}={value}"
+                label = _rule_label(value) if key == "rule" else f"{key}={value}"
                 combined[f"{name}+{label}"] = variant._replace(options={**variant.options, key: value})
     return combined
 
 
-def _takers(selected: dict[str, Variant], key: str, value: Any) -> list[str]:
+def _variants_accepting(selected: dict[str, Variant], key: str, value: Any) -> list[str]:
     """Return the variants that accept `key`. An update rule prefers gosgd if it has a merge hook, else topologies."""
     names = [name for name, variant in selected.items() if key in variant.config.model_fields]
     if key != "rule":
@@ -187,23 +189,23 @@ def _takers(selected: dict[str, Variant], key: str, value: Any) -> list[str]:
     return [name for name in names if selected[name].config is preferred_config] or names
 
 
-def _label(rule: Any) -> str:
+def _rule_label(rule: Any) -> str:
     """Return the name of a rule with its options."""
     options = dict(rule) if isinstance(rule, dict) else {"name": rule}
     return " ".join([str(options.pop("name", "")), *(f"{key}={value}" for key, value in options.items())])
 
 
-def _words(text: str, option: str, example: str) -> list[str]:
+def _split_list(text: str, option: str, example: str) -> list[str]:
     items = [item.strip() for item in text.split(",")]
     if not all(items):
         raise UserError(f"{option}: got {text!r}, expected a list such as {example}")
     return list(dict.fromkeys(items))
 
 
-def _rate(item: str) -> float:
+def _parse_rate(item: str) -> float:
     """Parse one entry of `--rhos`. `auto` maps to the initial rate of `rho: auto`."""
     if item == AUTO:
-        return FIRST_RHO
+        return INITIAL_RHO
     try:
         rate = float(item)
     except ValueError:

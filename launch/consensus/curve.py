@@ -42,6 +42,6 @@ class Curve:
         return self.messages if self.case.code else self.case.messages
 
 
-def since(settings: ConsensusSimConfig) -> int:
+def second_half_start(settings: ConsensusSimConfig) -> int:
     """Return the first step of the run's second half, over which the stationary error is averaged."""
     return settings.steps // 2 + 1

@@ -23,7 +23,7 @@ from gosgd.launch.consensus.curve import Curve
 from gosgd.launch.tools.worker_pool import WorkerPool, sigterm_raises
 from gosgd.utils.errors import UserError
 
-_MOST_WORKERS = 64
+_MAX_WORKERS = 64
 
 
 class RandomModel(nn.Module):
@@ -92,7 +92,7 @@ class LiveWorker:
         return sent
 
 
-def check(cases: Sequence[Case], settings: ConsensusSimConfig, reason: str = "--real") -> None:
+def check_supported(cases: Sequence[Case], settings: ConsensusSimConfig, reason: str = "--real") -> None:
     """Raise a `UserError` if real worker processes do not support the methods, the clock or the worker count.
 
     Args:
@@ -109,9 +109,9 @@ def check(cases: Sequence[Case], settings: ConsensusSimConfig, reason: str = "--
             f"{reason}: got --clock {settings.clock}, expected round, because real worker processes all step at the"
             " same time; pass --clock round"
         )
-    if settings.workers > _MOST_WORKERS:
+    if settings.workers > _MAX_WORKERS:
         raise UserError(
-            f"{reason}: got {settings.workers} workers, expected at most {_MOST_WORKERS}, because each worker is a"
+            f"{reason}: got {settings.workers} workers, expected at most {_MAX_WORKERS}, because each worker is a"
             " separate process; lower --workers"
         )
 
@@ -127,7 +127,7 @@ def _measure(pool: WorkerPool, case: Case, settings: ConsensusSimConfig) -> Curv
     try:
         case.method_traits().serve_in_this_process(directory)
         pool.call("build", case, directory)
-        measurements = [_error_and_workers(pool.call("step", step)) for step in range(settings.steps)]
+        measurements = [_error_and_effective_workers(pool.call("step", step)) for step in range(settings.steps)]
         sent = pool.call("close")
     finally:
         directory.remove()
@@ -149,7 +149,7 @@ def _measure(pool: WorkerPool, case: Case, settings: ConsensusSimConfig) -> Curv
     )
 
 
-def _error_and_workers(worker_states: list[tuple[bytes, float]]) -> tuple[float, float]:
+def _error_and_effective_workers(worker_states: list[tuple[bytes, float]]) -> tuple[float, float]:
     """Return the consensus error and the effective worker count. Without push-sum mass, workers count equally."""
     w = np.stack([np.frombuffer(weights, np.float32) for weights, _ in worker_states]).astype(np.float64)
     masses = np.array([mass for _, mass in worker_states], np.float64)

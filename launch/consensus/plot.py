@@ -14,10 +14,10 @@ from gosgd.launch.consensus.curve import Curve
 from gosgd.launch.consensus.results import describe_experiment
 from gosgd.launch.output import load_pyplot
 
-_PANELS_A_ROW = 3
-_MOST_DROPS = 30
+_PANELS_PER_ROW = 3
+_MAX_SAWTOOTH_TEETH = 30
 """A sawtooth curve with more teeth than this is drawn as a moving average."""
-_DOTS = 100
+_DOTS_PER_CURVE = 100
 _THEORY_COLOR = "0.8"
 
 
@@ -28,7 +28,7 @@ def draw(path: Path, curves: list[Curve], live: list[Curve], settings: Consensus
     colors = {name: f"C{number}" for number, name in enumerate(names)}
     rates: list[float | None] = [*sorted({curve.case.rho for curve in curves if curve.case.rho is not None})]
     rates = rates or [None]
-    columns = min(_PANELS_A_ROW, len(rates))
+    columns = min(_PANELS_PER_ROW, len(rates))
     rows = -(-len(rates) // columns)
     legend_inches = 0.17 * len(names) * (2 if live else 1)
     size = (max(7.5, 4.6 * columns), 0.4 + (4.2 + legend_inches) * rows)
@@ -37,15 +37,15 @@ def draw(path: Path, curves: list[Curve], live: list[Curve], settings: Consensus
     )
     # Normalize the errors in the same way as the printed table.
     scale = settings.dimension * settings.variance
-    floor, top = (limit / scale for limit in _limits(curves + live))
+    floor, top = (limit / scale for limit in _y_limits(curves + live))
     title = describe_experiment(settings).capitalize()
     for axis, rho in zip(axes.flat, rates, strict=False):
         for curve in curves:
             if curve.case.rho in (rho, None):
-                _simulated(axis, curve, floor, scale, colors[curve.case.method], has_converged(curve, settings))
+                _draw_simulated(axis, curve, floor, scale, colors[curve.case.method], has_converged(curve, settings))
         for curve in live:
             if curve.case.rho in (rho, None):
-                _live(axis, curve, floor, scale, colors[curve.case.method])
+                _draw_real_run(axis, curve, floor, scale, colors[curve.case.method])
         if any(curve.theory is not None and curve.case.rho in (rho, None) for curve in curves):
             axis.plot([], [], color=_THEORY_COLOR, lw=4, label="theory")
         rate = [] if rho is None else [rf"$\rho$ = {rho:g}"]
@@ -67,10 +67,10 @@ def draw(path: Path, curves: list[Curve], live: list[Curve], settings: Consensus
     pyplot.close(figure)
 
 
-def _simulated(axis: Any, curve: Curve, floor: float, scale: float, color: str, converged: bool) -> None:
+def _draw_simulated(axis: Any, curve: Curve, floor: float, scale: float, color: str, converged: bool) -> None:
     label = f"{curve.case.method}{'' if converged else ' (not converged)'}: level {curve.level / scale:.4g}"
     window = np.ones(1)
-    if curve.theory is not None and np.count_nonzero(curve.theory[1:] < 0.99 * curve.theory[:-1]) > _MOST_DROPS:
+    if curve.theory is not None and np.count_nonzero(curve.theory[1:] < 0.99 * curve.theory[:-1]) > _MAX_SAWTOOTH_TEETH:
         # A dense sawtooth would hide the other curves, so draw it faintly behind its moving average.
         axis.plot(curve.steps, np.maximum(curve.mean / scale, floor), color=color, lw=0.5, alpha=0.2)
         window = np.hanning(min(len(curve.steps) // 8, max(20, round(2 / (curve.case.rho or 1)))) + 1)
@@ -88,15 +88,15 @@ def _simulated(axis: Any, curve: Curve, floor: float, scale: float, color: str, 
         axis.plot(steps, smooth(curve.theory), color=_THEORY_COLOR, lw=4, zorder=0.5)
 
 
-def _live(axis: Any, curve: Curve, floor: float, scale: float, color: str) -> None:
+def _draw_real_run(axis: Any, curve: Curve, floor: float, scale: float, color: str) -> None:
     """Draw a run on real workers as dots, because a noisy line would hide the simulated curves."""
     label = f"{curve.case.method}, real processes: level {curve.level / scale:.4g}"
-    stride = max(1, len(curve.steps) // _DOTS) | 1
+    stride = max(1, len(curve.steps) // _DOTS_PER_CURVE) | 1
     steps, errors = curve.steps[::stride], np.maximum(curve.mean[::stride] / scale, floor)
     axis.plot(steps, errors, "o", ms=3, mec="black", mew=0.5, color=color, label=label, zorder=3)
 
 
-def _limits(curves: list[Curve]) -> tuple[float, float]:
+def _y_limits(curves: list[Curve]) -> tuple[float, float]:
     """Return the limits of the logarithmic y-axis. Errors of 0 are drawn at the lower limit."""
     values: NDArray[np.float64] = np.concatenate([curve.mean for curve in curves])
     nonzero = values[values > 1e-6 * values.max()]

@@ -8,7 +8,7 @@ from gosgd.gossip.analysis.simulator import ConsensusSimConfig
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO
 from gosgd.launch.consensus.cases import Case
 from gosgd.launch.consensus.convergence import has_converged
-from gosgd.launch.consensus.curve import Curve, since
+from gosgd.launch.consensus.curve import Curve, second_half_start
 from gosgd.launch.output import table
 
 
@@ -27,21 +27,21 @@ def convergence_warning(curves: list[Curve], settings: ConsensusSimConfig) -> st
     cases = [curve.case for curve in curves if curve.reported_messages != 0 and not has_converged(curve, settings)]
     if not cases:
         return None
-    names = [f"{case.method} (rho {_rate_of(case)})" if case.rho else case.method for case in cases]
+    names = [f"{case.method} (rho {_format_rate(case)})" if case.rho else case.method for case in cases]
     return (
         f"the level has not converged in {settings.steps:,} steps for {', '.join(names)}; try --steps"
         f" {5 * settings.steps}, with a smaller --dim to save time"
     )
 
 
-def document(curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig) -> dict[str, Any]:
+def results_as_dict(curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig) -> dict[str, Any]:
     return {
-        "runs": [_run(curve, settings, 1 if curve.case.code else settings.repeats) for curve in curves],
-        **({"live": [_run(curve, settings, 1) for curve in live]} if live else {}),
+        "runs": [_curve_as_dict(curve, settings, 1 if curve.case.code else settings.repeats) for curve in curves],
+        **({"live": [_curve_as_dict(curve, settings, 1) for curve in live]} if live else {}),
     }
 
 
-def _run(curve: Curve, settings: ConsensusSimConfig, repeats: int) -> dict[str, Any]:
+def _curve_as_dict(curve: Curve, settings: ConsensusSimConfig, repeats: int) -> dict[str, Any]:
     return {
         "method": curve.case.method,
         "rho": curve.case.rho,
@@ -67,40 +67,40 @@ def _run(curve: Curve, settings: ConsensusSimConfig, repeats: int) -> dict[str, 
     }
 
 
-def _rate_of(case: Case) -> str:
+def _format_rate(case: Case) -> str:
     if case.rho is None:
         return ""
     return AUTO if case.config.assumption() else f"{case.rho:g}"
 
 
-def _rounded(value: float, digits: int = 4) -> str:
+def _format_significant(value: float, digits: int = 4) -> str:
     """Round to significant digits, and write 100 instead of 1e+02."""
     return format(float(f"{value:.{digits}g}"), "g")
 
 
-def report(curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig) -> str:
+def format_results(curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig) -> str:
     """Format the results as a table. Errors are normalized by the parameter count and the update variance."""
     scale = settings.dimension * settings.variance
     live_by_case = {id(curve.case): curve for curve in live}
     header = ["method", "rho", "messages", "level", "+-", "theory", "effective workers"]
     rows = [[*header, *(["live level", "messages", "effective workers"] if live else [])]]
     for curve in curves:
-        second_half = curve.steps >= since(settings)
+        second_half = curve.steps >= second_half_start(settings)
         rows.append(
             [
                 curve.case.method,
-                _rate_of(curve.case),
+                _format_rate(curve.case),
                 "-" if curve.reported_messages is None else f"{curve.reported_messages:.4g}",
-                _rounded(curve.level / scale),
-                "" if curve.level_sem is None else _rounded(curve.level_sem / scale, 2),
-                "-" if curve.theory is None else _rounded(curve.theory[second_half].mean() / scale),
+                _format_significant(curve.level / scale),
+                "" if curve.level_sem is None else _format_significant(curve.level_sem / scale, 2),
+                "-" if curve.theory is None else _format_significant(curve.theory[second_half].mean() / scale),
                 f"{curve.effective:.2f}",
             ]
         )
         if live:
             live_curve = live_by_case[id(curve.case)]
             sent = "-" if live_curve.messages is None else f"{live_curve.messages:.4g}"
-            rows[-1] += [_rounded(live_curve.level / scale), sent, f"{live_curve.effective:.2f}"]
+            rows[-1] += [_format_significant(live_curve.level / scale), sent, f"{live_curve.effective:.2f}"]
     marks = ["", *("" if has_converged(curve, settings) else "  not converged" for curve in curves)]
     unit = "steps per worker" if settings.clock == "round" else "steps of one random worker each"
     runs = 1 if all(curve.case.code for curve in curves) else settings.repeats
@@ -111,7 +111,7 @@ def report(curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig)
         "",
         *(line + mark for line, mark in zip(table(rows).splitlines(), marks, strict=True)),
         "",
-        f"level: mean error from step {since(settings):,} on, divided by parameters x variance",
+        f"level: mean error from step {second_half_start(settings):,} on, divided by parameters x variance",
         "messages: model copies sent per worker and step",
     ]
     assumptions = {(curve.case.method, curve.case.config.assumption()) for curve in curves}

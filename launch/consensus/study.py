@@ -11,23 +11,23 @@ from gosgd.gossip.analysis import expected_error
 from gosgd.gossip.analysis.simulator import ConsensusSimConfig, compare
 from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.launch.consensus import live_workers
-from gosgd.launch.consensus.cases import Case, cases
-from gosgd.launch.consensus.curve import Curve, since
-from gosgd.launch.consensus.results import convergence_warning, document, report
+from gosgd.launch.consensus.cases import Case, build_cases
+from gosgd.launch.consensus.curve import Curve, second_half_start
+from gosgd.launch.consensus.results import convergence_warning, format_results, results_as_dict
 from gosgd.launch.errors import DONE, print_message
-from gosgd.launch.output import check_plot_file, check_writable, complete_or_removed
+from gosgd.launch.output import check_plot_file, check_writable, remove_on_write_error
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_memory import available_memory
 
-_POINTS = 2000
+_MAX_MEASUREMENTS = 2000
 """Measuring the error costs as much as simulating a round, so long runs are subsampled to this many points."""
 _PRIMES = [2, 3, 5, 7, 11, 13]
-_VARIANCES = (1e-20, 1e20)
+_VARIANCE_RANGE = (1e-20, 1e20)
 
 
-def run(given: argparse.Namespace) -> int:
+def run(args: argparse.Namespace) -> int:
     """Run the simulation, print the results, and write the JSON file and the plot if requested.
 
     Raises:
@@ -35,56 +35,56 @@ def run(given: argparse.Namespace) -> int:
         RunFailedError: a worker process failed.
     """
     add_working_directory_to_path()
-    settings = _settings(given)
-    selected_cases = cases(given)
-    if given.slow > 1:
+    settings = _config_from_args(args)
+    selected_cases = build_cases(args)
+    if args.slow > 1:
         for case in selected_cases:
             if case.live:
                 case.method_traits().check_unequal_speeds()
-    if given.plot is not None:
-        check_plot_file(Path(given.plot))
-    if given.json not in (None, "-"):
-        check_writable(Path(given.json))
-    live_cases = [case for case in selected_cases if given.real or case.code]
+    if args.plot is not None:
+        check_plot_file(Path(args.plot))
+    if args.json not in (None, "-"):
+        check_writable(Path(args.json))
+    live_cases = [case for case in selected_cases if args.real or case.code]
     if live_cases:
-        live_workers.check(
-            live_cases, settings, "--real" if given.real else f"{live_cases[0].code} needs real worker processes"
+        live_workers.check_supported(
+            live_cases, settings, "--real" if args.real else f"{live_cases[0].code} needs real worker processes"
         )
     _check_memory(settings, len(selected_cases))
     for case in {case.method: case for case in selected_cases}.values():
         option_warnings = case.config.option_warnings() if isinstance(case.config, MatrixConfig) else []
         for warning in [*option_warnings, *case.config.warnings(settings.workers)]:
             print_message(f"warning: {warning}")
-    simulated = iter(_simulated([case for case in selected_cases if not case.code], settings))
+    simulated = iter(_simulate([case for case in selected_cases if not case.code], settings))
     measured = live_workers.measure(live_cases, settings) if live_cases else []
     custom_code_curves = (curve for curve in measured if curve.case.code)
     curves = [next(custom_code_curves if case.code else simulated) for case in selected_cases]
-    live = measured if given.real else []
-    print(report(curves, live, settings), file=sys.stderr if given.json == "-" else sys.stdout, flush=True)
+    live = measured if args.real else []
+    print(format_results(curves, live, settings), file=sys.stderr if args.json == "-" else sys.stdout, flush=True)
     if unconverged := convergence_warning(curves, settings):
         print_message(f"warning: {unconverged}")
-    if given.json is not None:
-        text = json.dumps(document(curves, live, settings), allow_nan=False)
-        if given.json == "-":
+    if args.json is not None:
+        text = json.dumps(results_as_dict(curves, live, settings), allow_nan=False)
+        if args.json == "-":
             print(text)
         else:
-            with complete_or_removed(Path(given.json)):
-                Path(given.json).write_text(text + "\n")
-    if given.plot is not None:
+            with remove_on_write_error(Path(args.json)):
+                Path(args.json).write_text(text + "\n")
+    if args.plot is not None:
         from gosgd.launch.consensus.plot import draw
 
-        with complete_or_removed(Path(given.plot)):
-            draw(Path(given.plot), curves, live, settings)
+        with remove_on_write_error(Path(args.plot)):
+            draw(Path(args.plot), curves, live, settings)
     return DONE
 
 
-def _settings(args: argparse.Namespace) -> ConsensusSimConfig:
+def _config_from_args(args: argparse.Namespace) -> ConsensusSimConfig:
     for name in ("workers", "dim", "steps", "repeats", "slow"):
         if getattr(args, name) < 1:
             raise UserError(f"--{name}: got {getattr(args, name)}, expected at least 1")
     if args.seed < 0:
         raise UserError(f"--seed: got {args.seed}, expected 0 or more")
-    low, high = _VARIANCES
+    low, high = _VARIANCE_RANGE
     if not low <= args.variance <= high:
         raise UserError(f"--variance: got {args.variance:g}, expected {low:g} to {high:g}")
     return ConsensusSimConfig(
@@ -112,9 +112,9 @@ def _check_memory(settings: ConsensusSimConfig, methods: int) -> None:
         )
 
 
-def _measured(selected_cases: list[Case], settings: ConsensusSimConfig) -> range:
+def _measurement_steps(selected_cases: list[Case], settings: ConsensusSimConfig) -> range:
     """Return the steps at which to measure. To avoid aliasing, the stride divides no method's communication period."""
-    stride = settings.steps // _POINTS + 1
+    stride = settings.steps // _MAX_MEASUREMENTS + 1
     periods = [settings.workers, *(round(1 / case.rho) for case in selected_cases if case.rho)]
     while stride > 1 and (
         any(stride % prime == 0 for prime in _PRIMES if prime < stride)
@@ -124,10 +124,10 @@ def _measured(selected_cases: list[Case], settings: ConsensusSimConfig) -> range
     return range(settings.steps, 0, -stride)[::-1]
 
 
-def _simulated(selected_cases: list[Case], settings: ConsensusSimConfig) -> list[Curve]:
+def _simulate(selected_cases: list[Case], settings: ConsensusSimConfig) -> list[Curve]:
     if not selected_cases:
         return []
-    measurement_steps = _measured(selected_cases, settings)
+    measurement_steps = _measurement_steps(selected_cases, settings)
     results = compare([case.config for case in selected_cases], settings, measurement_steps)
     curves = []
     for case, result in zip(selected_cases, results, strict=True):
@@ -137,7 +137,7 @@ def _simulated(selected_cases: list[Case], settings: ConsensusSimConfig) -> list
                 case.config, settings.workers, settings.dimension, settings.steps, settings.clock, settings.variance
             )
             exact = None if exact is None else exact[result.steps - 1]
-        level, level_sem = result.level(since(settings))
+        level, level_sem = result.level(second_half_start(settings))
         curves.append(
             Curve(
                 case, result.steps, result.mean, result.sem, exact, level, level_sem, result.messages, result.effective

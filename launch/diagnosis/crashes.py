@@ -8,22 +8,22 @@ import signal
 from collections.abc import Sequence
 from pathlib import Path
 
-from gosgd.configs.user_code_location import CodeOrigin, origin_of
+from gosgd.configs.user_code_location import CodeOrigin, code_origin
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.diagnosis.local_ranks import StackFiles
 from gosgd.launch.diagnosis.rank_state import DiagnosisFiles
-from gosgd.launch.diagnosis.stacks import dumped_stacks, in_loader_process, place_in
+from gosgd.launch.diagnosis.stacks import find_user_location, parse_stack_dump, strip_loader_parent_frames
 from gosgd.utils.usable_memory import available_memory, out_of_memory_kills
 
-_FATAL = re.compile(r"Fatal Python error: (.+)")
+_FATAL_ERROR_PATTERN = re.compile(r"Fatal Python error: (.+)")
 
 
-class Crashes:
+class CrashAnalyzer:
     """Diagnoses the worker failures of one supervisor. The error history persists across full job restarts."""
 
     def __init__(self, stacks: StackFiles) -> None:
         self._stacks = stacks
-        self._kills = out_of_memory_kills()
+        self._oom_kills = out_of_memory_kills()
         self._errors: dict[int, list[str]] = {}
 
     def explain(self, job: ShmDirectory, worker: int, code: int, step: int, output: Sequence[str]) -> str:
@@ -35,7 +35,7 @@ class Crashes:
         """
         files = DiagnosisFiles(job)
         dumps = {
-            report.state.rank: _take(files.dump(report.state.rank))
+            report.state.rank: _read_and_truncate(files.dump(report.state.rank))
             for report in files.reports()
             if report.worker == worker
         }
@@ -45,23 +45,23 @@ class Crashes:
         fault = next(filter(None, map(_describe_fault, [*dumps.values(), "\n".join(output)])), "")
         error = files.take_error(worker) or (f"{fault} in step {step}" if fault and step else "")
         self._errors[worker] = [*self._errors.get(worker, [])[-1:], error]
-        return fault or self._describe_lack_of_memory(code, output)
+        return fault or self._describe_oom(code, output)
 
-    def has_returned(self, worker: int) -> bool:
+    def is_repeated_failure(self, worker: int) -> bool:
         """Return whether the last two failures of a worker were the same exception or fault at the same step."""
         errors = self._errors.get(worker, [])
         return len(errors) == 2 and errors[0] == errors[1] != ""
 
-    def _describe_lack_of_memory(self, code: int, output: Sequence[str]) -> str:
+    def _describe_oom(self, code: int, output: Sequence[str]) -> str:
         loader_died = any("DataLoader worker (pid" in line for line in output[-3:])
-        if not (code == -signal.SIGKILL or loader_died) or out_of_memory_kills() <= self._kills:
+        if not (code == -signal.SIGKILL or loader_died) or out_of_memory_kills() <= self._oom_kills:
             return ""
-        self._kills += 1
+        self._oom_kills += 1
         victim = "a loader process" if code > 0 else "it"
         return f" (out of memory: the kernel has killed {victim}; the job may use {available_memory() / 2**30:.1f} GiB)"
 
 
-def _take(path: Path) -> str:
+def _read_and_truncate(path: Path) -> str:
     """Read and truncate a dump file. Otherwise a restarted worker that dies early would leave a stale dump."""
     with contextlib.suppress(OSError), path.open("r+", errors="replace") as file:
         text = file.read()
@@ -71,14 +71,14 @@ def _take(path: Path) -> str:
 
 
 def _describe_fault(dump: str) -> str:
-    if (fatal := _FATAL.search(dump)) is None:
+    if (fatal := _FATAL_ERROR_PATTERN.search(dump)) is None:
         return ""
-    stacks = dumped_stacks(dump[fatal.end() :])
+    stacks = parse_stack_dump(dump[fatal.end() :])
     current = next((stack for title, stack in stacks.items() if title.startswith("Current")), ())
     # Autograd and library threads have no user frames, so fall back to the main thread, which triggered their work.
-    has_user_frame = any(origin_of(frame.file) is CodeOrigin.USER for frame in current)
+    has_user_frame = any(code_origin(frame.file) is CodeOrigin.USER for frame in current)
     stack = current if has_user_frame or not stacks else [*stacks.values()][-1]
-    loader_stack = in_loader_process(stack)
-    if (location := place_in(loader_stack, Path.cwd())) is None:
+    loader_stack = strip_loader_parent_frames(stack)
+    if (location := find_user_location(loader_stack, Path.cwd())) is None:
         return ""
     return f" ({fatal[1].lower()}{' in a loader process' if loader_stack != stack else ''} at {location})"

@@ -10,10 +10,10 @@ from collections.abc import Sequence
 
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
 from gosgd.launch.diagnosis.text import describe_ranks
-from gosgd.launch.diagnosis.waits import GRADIENTS, MESSAGES
+from gosgd.launch.diagnosis.waits import GRADIENT_ALL_REDUCE, P2P_OPERATIONS
 
-_SAME_STEPS = "all ranks need the same number of batches, and none may skip a backward pass alone"
-_SAME_CALLS = "all ranks must call the same collective operations in the same order"
+_STEPS_HINT = "all ranks need the same number of batches, and none may skip a backward pass alone"
+_ORDER_HINT = "all ranks must call the same collective operations in the same order"
 
 
 def is_deadlock(states: Sequence[RankState]) -> bool:
@@ -23,42 +23,42 @@ def is_deadlock(states: Sequence[RankState]) -> bool:
     if len(initial_ranks) < world_size or any(state.catches_up for state in initial_ranks.values()):
         return False
     running = [state for state in initial_ranks.values() if state.activity is not Activity.ENDED]
-    return bool(running) and all(_waits_in_vain(state, initial_ranks) for state in running)
+    return bool(running) and all(_is_stuck(state, initial_ranks) for state in running)
 
 
-def _waits_in_vain(state: RankState, initial_ranks: dict[int, RankState]) -> bool:
+def _is_stuck(state: RankState, initial_ranks: dict[int, RankState]) -> bool:
     if state.activity is not Activity.WAITS or state.wait is None:
         return False
     peers = [initial_ranks[rank] for rank in state.wait.needs if rank != state.rank and rank in initial_ranks]
-    if any(_calls_another_operation(state, other) for other in peers):
+    if any(_has_collective_mismatch(state, other) for other in peers):
         return True
-    return state.wait.is_blocking and not all(state.wait.is_among(other.begun) for other in peers)
+    return state.wait.is_blocking and not all(state.wait.may_have_started(other.begun) for other in peers)
 
 
-def _calls_another_operation(state: RankState, other: RankState) -> bool:
+def _has_collective_mismatch(state: RankState, other: RankState) -> bool:
     """Return whether two ranks called different collectives at the same sequence number of a process group."""
-    if state.wait is None or other.wait is None or state.wait.operation in MESSAGES:
+    if state.wait is None or other.wait is None or state.wait.operation in P2P_OPERATIONS:
         return False
     return state.wait.numbers == other.wait.numbers and state.wait.operation != other.wait.operation
 
 
-def likely_mistake(states: Sequence[RankState]) -> str:
+def likely_cause(states: Sequence[RankState]) -> str:
     """Describe the most likely bug behind a deadlock with these rank states."""
     operations = {state.rank: state.wait.operation for state in states if state.wait and state.wait.numbers}
-    reducing = [rank for rank, operation in operations.items() if operation == GRADIENTS]
+    reducing = [rank for rank, operation in operations.items() if operation == GRADIENT_ALL_REDUCE]
     others = [state for state in states if state.rank in operations and state.rank not in reducing]
     if ended := [state.rank for state in states if state.activity is Activity.ENDED]:
-        return f"the script has ended early on {describe_ranks(ended)}; {_SAME_STEPS if reducing else _SAME_CALLS}"
-    if all(operation in MESSAGES for operation in operations.values()):
+        return f"the script has ended early on {describe_ranks(ended)}; {_STEPS_HINT if reducing else _ORDER_HINT}"
+    if all(operation in P2P_OPERATIONS for operation in operations.values()):
         return "each rank waits for the other one first; let one send first and the other receive, or use isend"
     if not (reducing and others):
-        return f"an operation is called on some ranks only; {_SAME_CALLS}"
+        return f"an operation is called on some ranks only; {_ORDER_HINT}"
     ranks, names = (
         describe_ranks([state.rank for state in others]),
         {operations[state.rank] for state in others},
     )
     if min(state.epochs for state in others) > max(state.epochs for state in states if state.rank in reducing):
-        return f"the epoch has had fewer steps on {ranks}; {_SAME_STEPS}"
+        return f"the epoch has had fewer steps on {ranks}; {_STEPS_HINT}"
     return (
-        f"{' or '.join(sorted(names))} is called on {ranks} only, or the loop has had fewer steps there; {_SAME_CALLS}"
+        f"{' or '.join(sorted(names))} is called on {ranks} only, or the loop has had fewer steps there; {_ORDER_HINT}"
     )

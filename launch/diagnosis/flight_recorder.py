@@ -7,19 +7,19 @@ from typing import Any
 
 from torch._C import _distributed_c10d as c10d
 
-from gosgd.launch.diagnosis.waits import Counts, Wait
+from gosgd.launch.diagnosis.waits import SequenceNumbers, Wait
 
-_DUMPS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
+_DUMP_FUNCTIONS = ("_dump_fr_trace_json", "_dump_nccl_trace_json")
 """Flight recorder dump functions for Gloo (missing in older PyTorch versions) and NCCL (missing in CPU builds)."""
 
 
 class FlightRecorder:
     def __init__(self) -> None:
-        self._dumps = [getattr(c10d, name) for name in _DUMPS if hasattr(c10d, name)]
+        self._dump_functions = [getattr(c10d, name) for name in _DUMP_FUNCTIONS if hasattr(c10d, name)]
         self._counters: list[Any] = []
         self._entries: list[dict[str, Any]] = []
 
-    def unfinished(self, is_in_call: bool) -> tuple[Wait | None, Counts]:
+    def unfinished(self, is_in_call: bool) -> tuple[Wait | None, SequenceNumbers]:
         """Return the oldest pending collective of the last-used process group, and each group's latest sequence number.
 
         Args:
@@ -34,7 +34,9 @@ class FlightRecorder:
         name, description = group
         if backend != "gloo" or not description.startswith("["):  # see `plain_group`; NCCL never blocks the caller
             return Wait(operation), {}
-        sequence_numbers: Counts = {entry["process_group"][0]: (entry["collective_seq_id"],) for entry in entries}
+        sequence_numbers: SequenceNumbers = {
+            entry["process_group"][0]: (entry["collective_seq_id"],) for entry in entries
+        }
         is_blocking = is_in_call and oldest is entries[-1]
         return Wait(
             operation, json.loads(description), {name: (oldest["collective_seq_id"],)}, is_blocking
@@ -42,12 +44,14 @@ class FlightRecorder:
 
     def _read(self) -> list[dict[str, Any]]:
         """Return the recorded collectives, oldest first. The dump is large, so cache it until the counters change."""
-        counters = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dumps]
+        counters = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions]
         groups = [group for backend_status in counters for group in backend_status.values()]
         if all(group["last_enqueued_collective"] == group["last_completed_collective"] for group in groups):
             return []
         if counters != self._counters:
-            entries = [entry for dump in self._dumps for entry in json.loads(dump(True, False)).get("entries", [])]
+            entries = [
+                entry for dump in self._dump_functions for entry in json.loads(dump(True, False)).get("entries", [])
+            ]
             self._counters = counters
             self._entries = sorted(
                 (entry for entry in entries if not entry["is_p2p"]), key=lambda entry: entry["time_created_ns"]

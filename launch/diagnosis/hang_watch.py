@@ -8,42 +8,42 @@ from collections.abc import Mapping, Sequence
 
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.launch.diagnosis.deadlocks import is_deadlock, likely_mistake
+from gosgd.launch.diagnosis.deadlocks import is_deadlock, likely_cause
 from gosgd.launch.diagnosis.findings import Finding
 from gosgd.launch.diagnosis.local_ranks import LocalRanks, StackFiles
-from gosgd.launch.diagnosis.patience import Patience
-from gosgd.launch.diagnosis.pauses import News, Pauses
+from gosgd.launch.diagnosis.patience import HangTimeouts
+from gosgd.launch.diagnosis.pauses import StallDetector, StallEvent
 from gosgd.launch.diagnosis.rank_state import Activity, DiagnosisFiles, HostDiagnosis, RankState
-from gosgd.launch.diagnosis.text import describe_findings, describe_places, describe_ranks
+from gosgd.launch.diagnosis.text import describe_findings, describe_locations, describe_ranks
 from gosgd.utils.safeguard import Safeguard
 
-_LONGEST_PERIOD_S = 3.0
+_MAX_POLL_INTERVAL_S = 3.0
 """Upper bound on the polling interval, because readers ignore a diagnosis file that is much older than this."""
-_OTHER_HOSTS_S = 5.0
+_PROPAGATION_DELAY_S = 5.0
 """Time allowed for a deadlock report or a warning to reach the other hosts."""
 
 
-class HangWatch:
+class HangDetector:
     """Monitors a job for hangs. A stall may be intentional, so only a confirmed deadlock ends the job.
 
     Attributes:
         deadlock: the lines of the deadlock report; empty unless a deadlock is confirmed.
     """
 
-    def __init__(self, job: ShmDirectory, stacks: StackFiles, patience: Patience) -> None:
+    def __init__(self, job: ShmDirectory, stacks: StackFiles, patience: HangTimeouts) -> None:
         self._view = JobView.open(job)
         self._files = DiagnosisFiles(job)
         self._stacks = stacks
-        self._patience = patience
-        self._local = LocalRanks(self._files, patience)
-        self._here: list[RankState] = []
-        self._elsewhere: Sequence[HostDiagnosis] = ()
-        self._looked_at = -math.inf
-        self._pauses = Pauses(patience)
-        self._suspected: list[RankState] = []
+        self._timeouts = patience
+        self._local_ranks = LocalRanks(self._files, patience)
+        self._local_states: list[RankState] = []
+        self._remote_diagnoses: Sequence[HostDiagnosis] = ()
+        self._last_poll_time = -math.inf
+        self._stall_detector = StallDetector(patience)
+        self._suspected_deadlock: list[RankState] = []
         self._deadlock_at = math.inf
         self._findings: set[Finding] = set()
-        self._found_at: dict[str, float] = {}
+        self._first_seen_at: dict[str, float] = {}
         self._errors: list[str] = []
         self._safeguard = Safeguard(self._errors.append)
         self.deadlock: list[str] = []
@@ -56,65 +56,70 @@ class HangWatch:
             elsewhere: the last diagnosis of every other host.
         """
         now = time.monotonic()
-        if now - self._looked_at < min(self._patience.period_s, _LONGEST_PERIOD_S):
+        if now - self._last_poll_time < min(self._timeouts.period_s, _MAX_POLL_INTERVAL_S):
             return []
-        self._looked_at = now
+        self._last_poll_time = now
         with self._safeguard:
-            return self._look(workers, elsewhere, now)
+            return self._diagnose(workers, elsewhere, now)
         return (
             [f"hang detection has failed ({self._errors.pop()}); the job continues without it"] if self._errors else []
         )
 
-    def _look(
+    def _diagnose(
         self, workers: Mapping[int, int | None], remote_diagnoses: Sequence[HostDiagnosis], now: float
     ) -> list[str]:
         local_diagnoses = [diagnosis for first, diagnosis in self._files.diagnoses().items() if first != min(workers)]
-        self._here, self._elsewhere = self._local.states(workers), [*remote_diagnoses, *local_diagnoses]
+        self._local_states, self._remote_diagnoses = (
+            self._local_ranks.states(workers),
+            [*remote_diagnoses, *local_diagnoses],
+        )
         # A supervisor on this host may also be known through the store.
-        by_rank = {state.rank: state for diagnosis in self._elsewhere for state in diagnosis.states}
-        states = [state for _, state in sorted((by_rank | {state.rank: state for state in self._here}).items())]
+        by_rank = {state.rank: state for diagnosis in self._remote_diagnoses for state in diagnosis.states}
+        states = [state for _, state in sorted((by_rank | {state.rank: state for state in self._local_states}).items())]
         lines = []
         if not self.deadlock:
             lines = self._new_warnings(states, now)
-            lines += self._find_deadlock(states, now) or self._explain_pause(states)
-        self._files.write_diagnosis(min(workers), HostDiagnosis(states=self._here, deadlock=self.deadlock))
+            lines += self._find_deadlock(states, now) or self._explain_stall(states)
+        self._files.write_diagnosis(min(workers), HostDiagnosis(states=self._local_states, deadlock=self.deadlock))
         return lines
 
     # ---- stalls
 
-    def _explain_pause(self, states: Sequence[RankState]) -> list[str]:
-        if self._suspected:  # a deadlock report will follow within seconds
+    def _explain_stall(self, states: Sequence[RankState]) -> list[str]:
+        if self._suspected_deadlock:  # a deadlock report will follow within seconds
             return []
-        steps = self._view.total_steps() / max(1, len(self._here))
-        event = self._pauses.look(states, steps, {state.pid for state in self._here})
-        title = f"no step for {self._pauses.seconds:.0f} s"
-        if event is News.COMPILATION:
+        steps = self._view.total_steps() / max(1, len(self._local_states))
+        event = self._stall_detector.look(states, steps, {state.pid for state in self._local_states})
+        title = f"no step for {self._stall_detector.seconds:.0f} s"
+        if event is StallEvent.COMPILATION:
             ranks = describe_ranks(state.rank for state in states if state.activity is Activity.COMPILES)
             return [f"compiling with torch.compile on {ranks}; this can take minutes"]
-        if event is News.HANG:
-            return [f"{title}; the job may hang:", *self._places_and_stacks(states, title)]
-        if event is News.LONG_WORK:
-            self._local.write_stacks(self._here, self._stacks, title)
+        if event is StallEvent.HANG:
+            return [f"{title}; the job may hang:", *self._report_locations(states, title)]
+        if event is StallEvent.LONG_WORK:
+            self._local_ranks.write_stacks(self._local_states, self._stacks, title)
             running = [state for state in states if state.activity is not Activity.ENDED]
-            return [f"{title}: {'; '.join(describe_places(running, most=2))}"]
-        return [f"the job continues after {self._pauses.seconds:.0f} s"] if event is News.END_OF_HANG else []
+            return [f"{title}: {'; '.join(describe_locations(running, most=2))}"]
+        return (
+            [f"the job continues after {self._stall_detector.seconds:.0f} s"] if event is StallEvent.END_OF_HANG else []
+        )
 
-    def _places_and_stacks(self, states: Sequence[RankState], title: str) -> list[str]:
-        self._local.write_stacks(self._here, self._stacks, title)
-        on_hosts = ", on the host of each rank" if self._elsewhere else ""
-        return [f"  {line}" for line in (*describe_places(states), f"whole stacks: {self._stacks.folder}{on_hosts}")]
+    def _report_locations(self, states: Sequence[RankState], title: str) -> list[str]:
+        self._local_ranks.write_stacks(self._local_states, self._stacks, title)
+        on_hosts = ", on the host of each rank" if self._remote_diagnoses else ""
+        return [f"  {line}" for line in (*describe_locations(states), f"whole stacks: {self._stacks.folder}{on_hosts}")]
 
     # ---- deadlocks
 
     def _find_deadlock(self, states: Sequence[RankState], now: float) -> list[str]:
-        if report := next((host.deadlock for host in self._elsewhere if host.deadlock), None):
-            self._local.write_stacks(self._here, self._stacks, "deadlock")
-        elif self._is_proven(states):
-            location_lines = self._places_and_stacks(states, "deadlock")
+        if report := next((host.deadlock for host in self._remote_diagnoses if host.deadlock), None):
+            self._local_ranks.write_stacks(self._local_states, self._stacks, "deadlock")
+        elif self._is_deadlock_confirmed(states):
+            location_lines = self._report_locations(states, "deadlock")
             report = [
                 "deadlock: no rank can continue",
                 *location_lines[:-1],
-                f"  likely cause: {likely_mistake(states)}",
+                f"  likely cause: {likely_cause(states)}",
                 location_lines[-1],
             ]
         else:
@@ -122,40 +127,50 @@ class HangWatch:
         self.deadlock, self._deadlock_at = report, now
         return report
 
-    def _is_proven(self, states: Sequence[RankState]) -> bool:
+    def _is_deadlock_confirmed(self, states: Sequence[RankState]) -> bool:
         """Return whether every waiting rank has reported the same deadlock for long enough, by its local clock."""
         if not is_deadlock(states):
-            self._suspected = []
+            self._suspected_deadlock = []
             return False
-        if [(state.pid, state.wait) for state in states] != [(state.pid, state.wait) for state in self._suspected]:
-            self._suspected = list(states)
-        pairs = zip(self._suspected, states, strict=True)
-        return all(now.time - first.time >= self._patience.proof_s for first, now in pairs if now.wait is not None)
+        if [(state.pid, state.wait) for state in states] != [
+            (state.pid, state.wait) for state in self._suspected_deadlock
+        ]:
+            self._suspected_deadlock = list(states)
+        pairs = zip(self._suspected_deadlock, states, strict=True)
+        return all(
+            now.time - first.time >= self._timeouts.deadlock_confirmation_s
+            for first, now in pairs
+            if now.wait is not None
+        )
 
     @property
     def may_end(self) -> bool:
         """Whether a deadlocked job can exit: the local ranks have saved and the other hosts have been notified."""
-        all_acknowledged = all(host.deadlock for host in self._elsewhere)
+        all_acknowledged = all(host.deadlock for host in self._remote_diagnoses)
         # Informed hosts still need a moment to read this host's diagnosis, which is deleted when this host exits.
         waited_s = time.monotonic() - self._deadlock_at
-        hosts_notified = not self._elsewhere or waited_s > (_OTHER_HOSTS_S / 3 if all_acknowledged else _OTHER_HOSTS_S)
-        return hosts_notified and all(state.has_saved for state in self._here if state.activity is Activity.WAITS)
+        hosts_notified = not self._remote_diagnoses or waited_s > (
+            _PROPAGATION_DELAY_S / 3 if all_acknowledged else _PROPAGATION_DELAY_S
+        )
+        return hosts_notified and all(
+            state.has_saved for state in self._local_states if state.activity is Activity.WAITS
+        )
 
     @property
     def saved(self) -> str:
         """Path of the model that a local rank saved after a deadlock, or an empty string."""
-        return next((state.saved for state in self._here if state.saved), "")
+        return next((state.saved for state in self._local_states if state.saved), "")
 
     # ---- silent weight corruption
 
     def _new_warnings(self, states: Sequence[RankState], now: float) -> list[str]:
         """Return each warning once, after a delay in which other ranks can report an earlier occurrence."""
         self._findings.update(finding for state in states for finding in state.findings)
-        delay_s = _OTHER_HOSTS_S if self._elsewhere else 2 * self._patience.period_s
+        delay_s = _PROPAGATION_DELAY_S if self._remote_diagnoses else 2 * self._timeouts.period_s
         lines = []
         for kind, line in describe_findings(self._findings).items():
-            if now - self._found_at.setdefault(kind, now) > delay_s:
-                self._found_at[kind] = math.inf
+            if now - self._first_seen_at.setdefault(kind, now) > delay_s:
+                self._first_seen_at[kind] = math.inf
                 lines.append(line)
         return lines
 

@@ -9,18 +9,18 @@ from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
 
-from gosgd.launch.diagnosis.patience import Patience
+from gosgd.launch.diagnosis.patience import HangTimeouts
 from gosgd.launch.diagnosis.rank_state import DUMP_SIGNAL, Activity, DiagnosisFiles, ProcessReport, RankState
 from gosgd.launch.diagnosis.stacks import (
     SourceLocation,
     Stack,
-    dumped_stacks,
+    find_user_location,
     format_stack,
-    in_loader_process,
-    place_in,
+    parse_stack_dump,
+    strip_loader_parent_frames,
 )
 
-_DUMP_S = 0.5
+_DUMP_TIMEOUT_S = 0.5
 """Timeout for a `faulthandler` stack dump, which is enough unless the process is stuck in the kernel."""
 _POLL_S = 0.02
 
@@ -41,11 +41,11 @@ class StackFiles:
 class LocalRanks:
     """Tracks the states of the processes started by one supervisor."""
 
-    def __init__(self, files: DiagnosisFiles, patience: Patience) -> None:
+    def __init__(self, files: DiagnosisFiles, patience: HangTimeouts) -> None:
         self._files = files
-        self._patience = patience
+        self._timeouts = patience
         self._folder = Path.cwd()
-        self._dumped: dict[int, tuple[object, SourceLocation | None, str]] = {}
+        self._dump_cache: dict[int, tuple[object, SourceLocation | None, str]] = {}
         self._stacks: dict[int, str] = {}
 
     def states(self, workers: Mapping[int, int | None]) -> list[RankState]:
@@ -58,9 +58,9 @@ class LocalRanks:
         reports = self._files.reports()
         for report in reports:
             state = report.state
-            status = _status(state.pid)
+            status = _read_proc_status(state.pid)
             if workers.get(report.worker) in (state.pid, status.parent):
-                self._complete(report, status.is_stopped)
+                self._add_observed_state(report, status.is_stopped)
                 states[state.rank] = state
             elif state.activity is Activity.ENDED and report.worker in workers and workers[report.worker] is None:
                 state.pid = 0
@@ -69,50 +69,50 @@ class LocalRanks:
         for worker, pid in workers.items():
             for rank in range(worker * group_size, (worker + 1) * group_size):
                 if pid is not None and rank not in states:  # no report yet: the process is still importing torch
-                    activity = Activity.STOPPED if _status(pid).is_stopped else Activity.STARTS
+                    activity = Activity.STOPPED if _read_proc_status(pid).is_stopped else Activity.STARTS
                     states[rank] = RankState(rank=rank, pid=pid, activity=activity)
         return list(states.values())
 
-    def _complete(self, report: ProcessReport, is_stopped: bool) -> None:
+    def _add_observed_state(self, report: ProcessReport, is_stopped: bool) -> None:
         """Detect states that a process cannot report itself: suspended, holding the GIL, or stuck in a DataLoader."""
         state = report.state
         self._stacks[state.rank] = report.stacks
         if is_stopped:
             state.activity, state.wait = Activity.STOPPED, None
-        elif time.monotonic() - state.time > self._patience.still_s:
+        elif time.monotonic() - state.time > self._timeouts.stall_s:
             state.activity, state.wait = Activity.HOLDS_LOCK, None
             state.place = self._dump_once(report, state.time)
         elif state.activity is Activity.WAITS_FOR_LOADER:
-            if stopped := [pid for pid in children_of(state.pid) if _status(pid).is_stopped]:
+            if stopped := [pid for pid in child_pids(state.pid) if _read_proc_status(pid).is_stopped]:
                 state.activity, state.pid = Activity.STOPPED, stopped[0]
             else:
                 state.loader = self._dump_once(report, (state.pid, state.progress, state.place))
         else:
-            self._dumped.pop(state.rank, None)
+            self._dump_cache.pop(state.rank, None)
 
     def _dump_once(self, report: ProcessReport, cache_key: object) -> SourceLocation | None:
         """Return where a GIL-holding process or its DataLoader worker is stuck. Dump only once per `cache_key`."""
         rank = report.state.rank
-        if rank not in self._dumped or self._dumped[rank][0] != cache_key:
+        if rank not in self._dump_cache or self._dump_cache[rank][0] != cache_key:
             dump = self._dump_worker if report.state.activity is Activity.HOLDS_LOCK else self._dump_loaders
-            self._dumped[rank] = cache_key, *dump(report)
-        _, location, self._stacks[rank] = self._dumped[rank]
+            self._dump_cache[rank] = cache_key, *dump(report)
+        _, location, self._stacks[rank] = self._dump_cache[rank]
         return location
 
     def _dump_worker(self, report: ProcessReport) -> tuple[SourceLocation | None, str]:
         # Send the signal to the reporter thread, because in the main thread it could interrupt a system call.
         stacks = self._dump(report.state.rank, report.thread)
         text = "".join(f"{title}\n{format_stack(stack, self._folder)}" for title, stack in stacks.items())
-        return place_in([*stacks.values()][-1], self._folder) if stacks else None, text
+        return find_user_location([*stacks.values()][-1], self._folder) if stacks else None, text
 
     def _dump_loaders(self, report: ProcessReport) -> tuple[SourceLocation | None, str]:
         """Find the first DataLoader worker that is running user code. Workers outside user code are assumed idle."""
         location, text = None, report.stacks
-        for pid in children_of(report.state.pid):
-            for stack in self._dump(report.state.rank, pid).values() if _status(pid).handles_dumps else ():
+        for pid in child_pids(report.state.pid):
+            for stack in self._dump(report.state.rank, pid).values() if _read_proc_status(pid).has_dump_handler else ():
                 text += f"Process {pid}:\n{format_stack(stack, self._folder)}"
-                if (loader_stack := in_loader_process(stack)) != stack and (
-                    location := place_in(loader_stack, self._folder)
+                if (loader_stack := strip_loader_parent_frames(stack)) != stack and (
+                    location := find_user_location(loader_stack, self._folder)
                 ):
                     return location, text
         return location, text
@@ -123,14 +123,14 @@ class LocalRanks:
         with contextlib.suppress(OSError), self._files.dump(rank).open(errors="replace") as file:  # it may have exited
             file.seek(0, os.SEEK_END)
             os.kill(target, DUMP_SIGNAL)
-            deadline = time.monotonic() + _DUMP_S
+            deadline = time.monotonic() + _DUMP_TIMEOUT_S
             while time.monotonic() < deadline:
                 time.sleep(_POLL_S)
                 chunk = file.read()
                 if text and not chunk:
                     break
                 text += chunk
-        return dumped_stacks(text)
+        return parse_stack_dump(text)
 
     def write_stacks(self, states: list[RankState], stack_files: StackFiles, title: str) -> None:
         """Save the most recent full stack traces of these ranks."""
@@ -145,10 +145,10 @@ class _ProcessStatus:
     def __init__(self, entries: Mapping[str, str]) -> None:
         self.parent = int(entries.get("PPid", -1))
         self.is_stopped = entries.get("State", "").startswith(("T", "t"))
-        self.handles_dumps = bool(int(entries.get("SigCgt", "0"), 16) >> (DUMP_SIGNAL - 1) & 1)
+        self.has_dump_handler = bool(int(entries.get("SigCgt", "0"), 16) >> (DUMP_SIGNAL - 1) & 1)
 
 
-def _status(pid: int) -> _ProcessStatus:
+def _read_proc_status(pid: int) -> _ProcessStatus:
     try:
         lines = Path(f"/proc/{pid}/status").read_text(errors="replace").splitlines()
     except OSError:
@@ -156,7 +156,7 @@ def _status(pid: int) -> _ProcessStatus:
     return _ProcessStatus({name: value.strip() for name, _, value in (line.partition(":") for line in lines)})
 
 
-def children_of(pid: int) -> list[int]:
+def child_pids(pid: int) -> list[int]:
     try:
         return [
             int(child) for path in Path(f"/proc/{pid}/task").glob("*/children") for child in path.read_text().split()

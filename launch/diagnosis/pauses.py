@@ -9,19 +9,19 @@ from collections import deque
 from collections.abc import Collection, Sequence
 from enum import Enum, auto
 
-from gosgd.launch.diagnosis.patience import Patience
+from gosgd.launch.diagnosis.patience import HangTimeouts
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
 
-_STEPS = 3
+_MIN_STALL_STEPS = 3
 """A stall is reported only after this many median step times, so that slow steps do not trigger a report."""
-_COMPARED_STEPS = 5
-_LONGEST_COMPILATION = 20
+_STEP_TIME_WINDOW = 5
+_COMPILE_TIMEOUT_FACTOR = 20
 """After this multiple of the hang timeout, compilation is reported like any other long-running operation."""
-_AT_WORK = {Activity.STARTS, Activity.WORKS, Activity.COMPILES}
-_HARMLESS = {*_AT_WORK, Activity.WAITS, Activity.ENDED}
+_BUSY_ACTIVITIES = {Activity.STARTS, Activity.WORKS, Activity.COMPILES}
+_HEALTHY_ACTIVITIES = {*_BUSY_ACTIVITIES, Activity.WAITS, Activity.ENDED}
 
 
-class News(Enum):
+class StallEvent(Enum):
     """A stall-related event to report to the user."""
 
     COMPILATION = auto()
@@ -30,27 +30,27 @@ class News(Enum):
     END_OF_HANG = auto()
 
 
-class Pauses:
+class StallDetector:
     """Tracks a job's progress to detect stalls.
 
     Attributes:
         seconds: the duration of the current stall, or of the stall that just ended.
     """
 
-    def __init__(self, patience: Patience) -> None:
-        self._patience = patience
+    def __init__(self, patience: HangTimeouts) -> None:
+        self._timeouts = patience
         self._progress: object = None
         self._progress_at = time.monotonic()
         self._steps = 0.0
-        self._step_times: deque[float] = deque([0.0], maxlen=_COMPARED_STEPS)
+        self._step_times: deque[float] = deque([0.0], maxlen=_STEP_TIME_WINDOW)
         self._known: dict[object, float] = {}
         """For each source location already reported, the stall duration below which it is not reported again."""
-        self._present_hang: set[object] = set()
-        self._has_told_of_work = False
+        self._hang_locations: set[object] = set()
+        self._reported_long_operation = False
         self._compiled_at = self._announced_at = -math.inf
         self.seconds = 0.0
 
-    def look(self, states: Sequence[RankState], steps: float, processes: Collection[int]) -> News | None:
+    def look(self, states: Sequence[RankState], steps: float, processes: Collection[int]) -> StallEvent | None:
         """Record the current rank states, and return the event to report, if any.
 
         Args:
@@ -63,52 +63,52 @@ class Pauses:
         if any(state.activity is Activity.COMPILES for state in states):
             self._compiled_at = now
             # Announce the first compilation immediately, and a recompilation only if it stalls the job.
-            is_stalled = progress == self._progress and self.seconds >= self._patience.seconds
+            is_stalled = progress == self._progress and self.seconds >= self._timeouts.seconds
             if self._announced_at == -math.inf or (is_stalled and self._announced_at < self._progress_at):
                 self._announced_at = now
-                return News.COMPILATION
+                return StallEvent.COMPILATION
         if progress != self._progress:
             self._progress, self._progress_at = progress, now
-            return self._end_pause(max([steps, *(state.progress[0] for state in states if state.progress)]))
-        if self.seconds < max(self._patience.seconds, _STEPS * statistics.median_low(self._step_times)):
+            return self._end_stall(max([steps, *(state.progress[0] for state in states if state.progress)]))
+        if self.seconds < max(self._timeouts.seconds, _MIN_STALL_STEPS * statistics.median_low(self._step_times)):
             return None
         running = [state for state in states if state.activity is not Activity.ENDED]
-        if suspects := [state for state in states if state.activity not in _HARMLESS]:
-            return self._note_hang(suspects)
+        if suspects := [state for state in states if state.activity not in _HEALTHY_ACTIVITIES]:
+            return self._record_hang(suspects)
         if all(state.activity is Activity.WAITS and state.is_still for state in running):
-            return self._note_hang(running)
-        has_just_compiled = now - self._compiled_at <= self._patience.seconds
-        if has_just_compiled and self.seconds < _LONGEST_COMPILATION * self._patience.seconds:
+            return self._record_hang(running)
+        has_just_compiled = now - self._compiled_at <= self._timeouts.seconds
+        if has_just_compiled and self.seconds < _COMPILE_TIMEOUT_FACTOR * self._timeouts.seconds:
             return None
-        return None if any(state.catches_up for state in states) else self._note_work(running)
+        return None if any(state.catches_up for state in states) else self._record_long_operation(running)
 
-    def _end_pause(self, steps: float) -> News | None:
+    def _end_stall(self, steps: float) -> StallEvent | None:
         if self._steps:  # several steps between two polls must have been fast, even if a stall preceded them
             self._step_times.append(self.seconds if steps - self._steps < 2 else 0.0)
-        self._steps, self._has_told_of_work = steps, False
-        ended, self._present_hang = self._present_hang, set()
+        self._steps, self._reported_long_operation = steps, False
+        ended, self._hang_locations = self._hang_locations, set()
         self._known |= dict.fromkeys(ended, 2 * self.seconds)  # stalls this long may be normal for the script
-        return News.END_OF_HANG if ended else None
+        return StallEvent.END_OF_HANG if ended else None
 
-    def _note_hang(self, suspects: Sequence[RankState]) -> News | None:
+    def _record_hang(self, suspects: Sequence[RankState]) -> StallEvent | None:
         locations: set[object] = {(state.rank, state.activity, state.place) for state in suspects}
         if all(self.seconds < self._known.get(location, 0.0) for location in locations):
             return None
         self._known |= dict.fromkeys(locations, math.inf)
-        self._present_hang |= locations
-        return News.HANG
+        self._hang_locations |= locations
+        return StallEvent.HANG
 
-    def _note_work(self, running: Sequence[RankState]) -> News | None:
+    def _record_long_operation(self, running: Sequence[RankState]) -> StallEvent | None:
         """Report a long-running operation once per source location, even if it recurs every epoch."""
-        working = [state for state in running if state.activity in _AT_WORK]
+        working = [state for state in running if state.activity in _BUSY_ACTIVITIES]
         stalled_locations: set[object] = {state.place for state in working if state.is_still}
         # A busy rank is on a different line in every sample, so identify the stall by where the other ranks wait.
         waiting = [state for state in running if state.activity is Activity.WAITS]
         busy_locations: set[object] = {state.place for state in waiting or working}
-        if not working or self._present_hang or (self._has_told_of_work and not stalled_locations):
+        if not working or self._hang_locations or (self._reported_long_operation and not stalled_locations):
             return None
         if (stalled_locations or busy_locations) <= self._known.keys():
             return None
-        self._has_told_of_work = True
+        self._reported_long_operation = True
         self._known |= dict.fromkeys([*busy_locations, *(state.place for state in working)], math.inf)
-        return News.LONG_WORK
+        return StallEvent.LONG_WORK

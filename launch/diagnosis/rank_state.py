@@ -13,12 +13,12 @@ from pydantic import BaseModel
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.diagnosis.findings import Finding
 from gosgd.launch.diagnosis.stacks import SourceLocation
-from gosgd.launch.diagnosis.waits import Counts, Wait
-from gosgd.utils.atomic_files import write_text_in_job
+from gosgd.launch.diagnosis.waits import SequenceNumbers, Wait
+from gosgd.utils.atomic_files import write_shm_text
 
 DUMP_SIGNAL = signal.SIGURG
 """Signal that triggers a `faulthandler` stack dump. A process without a handler ignores SIGURG."""
-_OUTDATED_S = 5.0
+_STALE_AFTER_S = 5.0
 
 
 class Activity(str, Enum):
@@ -69,7 +69,7 @@ class RankState(BaseModel):
     loader: SourceLocation | None = None
     wait: Wait | None = None
     is_still: bool = False
-    begun: Counts = {}
+    begun: SequenceNumbers = {}
     catches_up: bool = False
     epochs: int = 0
     has_saved: bool = False
@@ -104,7 +104,7 @@ class HostDiagnosis(BaseModel):
     states: list[RankState] = []
     deadlock: list[str] = []
 
-    def fallen_silent(self) -> HostDiagnosis:
+    def as_unresponsive(self) -> HostDiagnosis:
         """Return a copy with all ranks marked unresponsive, for a host that has stopped responding."""
         unknown = {"activity": Activity.SILENT, "place": None, "loader": None, "wait": None}
         return HostDiagnosis(states=[state.model_copy(update=unknown) for state in self.states])
@@ -114,7 +114,7 @@ class DiagnosisFiles:
     """Diagnosis files in a host's shared-memory directory. Writes are skipped if the directory is full or deleted."""
 
     def __init__(self, job: ShmDirectory) -> None:
-        self._folder = job.of_all_shards().path
+        self._folder = job.top_level_directory().path
 
     def write_report(self, report: ProcessReport) -> None:
         self._write(f"report-{report.state.rank}.json", report.model_dump_json())
@@ -150,13 +150,13 @@ class DiagnosisFiles:
         diagnoses = {}
         for path in self._folder.glob("diagnosis-*.json"):
             with contextlib.suppress(FileNotFoundError):
-                if time.time() - path.stat().st_mtime < _OUTDATED_S:
+                if time.time() - path.stat().st_mtime < _STALE_AFTER_S:
                     diagnoses[int(path.stem.partition("-")[2])] = HostDiagnosis.model_validate_json(path.read_text())
         return diagnoses
 
     def _write(self, name: str, text: str) -> None:
         with contextlib.suppress(OSError):
-            write_text_in_job(self._folder / name, text)
+            write_shm_text(self._folder / name, text)
 
 
 def _read(path: Path) -> str:

@@ -22,34 +22,36 @@ from typing import Any
 
 import torch
 
-from gosgd.configs.user_code_location import CodeOrigin, origin_of
+from gosgd.configs.user_code_location import CodeOrigin, code_origin
 from gosgd.gossip.communication.store.relayed_store import supervised_hosts
 from gosgd.gossip.communication.store.rendezvous import listening_address
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.diagnosis.flight_recorder import FlightRecorder
-from gosgd.launch.diagnosis.patience import Patience
+from gosgd.launch.diagnosis.patience import HangTimeouts
 from gosgd.launch.diagnosis.rank_state import DUMP_SIGNAL, Activity, DiagnosisFiles, ProcessReport, RankState
 from gosgd.launch.diagnosis.stacks import (
     Stack,
+    capture_stack,
     current_stacks,
+    find_user_location,
     format_stack,
-    in_loader_process,
-    place_in,
-    stack_of,
-    text_of,
-    usual_stack,
+    source_line,
+    strip_loader_parent_frames,
+    typical_stack,
 )
 from gosgd.launch.diagnosis.waits import Wait
 from gosgd.utils.stop_signals import STOP_SIGNALS
 
-_STILL = 0.9
+_STALL_SAMPLE_FRACTION = 0.9
 """A thread counts as stalled if this fraction of its stack samples is identical. Below 1 to catch polling loops."""
-_LONG_FUNCTIONS = re.compile(r"(^|_)(eval|evaluate|evaluation|validate|validation|save|compile|find_and_load)(_|$)")
-_CHECKPOINTS = "/torch/distributed/checkpoint/"
-_COMPILER = ("/torch/_dynamo/convert_frame.py", "/torch/_inductor/compile_fx.py")
-_WAITS_FOR_GPU = re.compile(r"""\.(item|cpu|tolist|synchronize)\(|\.to\(["']cpu""")
-_LOADER = "/torch/utils/data/dataloader.py"
-_COLLECTIVES = "/torch/distributed/distributed_c10d.py"
+_SLOW_FUNCTION_PATTERN = re.compile(
+    r"(^|_)(eval|evaluate|evaluation|validate|validation|save|compile|find_and_load)(_|$)"
+)
+_DCP_PATH = "/torch/distributed/checkpoint/"
+_COMPILER_FILES = ("/torch/_dynamo/convert_frame.py", "/torch/_inductor/compile_fx.py")
+_GPU_SYNC_PATTERN = re.compile(r"""\.(item|cpu|tolist|synchronize)\(|\.to\(["']cpu""")
+_DATALOADER_FILE = "/torch/utils/data/dataloader.py"
+_C10D_FILE = "/torch/distributed/distributed_c10d.py"
 
 
 class Reporter:
@@ -59,11 +61,11 @@ class Reporter:
         index, count = (0, 1) if job.shard is None else (job.shard.index, job.shard.count)
         self._files = DiagnosisFiles(job.directory)
         self._worker, self._group_size = job.rank, count
-        self._own = RankState(rank=job.rank * count + index, pid=os.getpid(), host=_describe_host(job))
-        self._patience = Patience.from_environment()
+        self._base_state = RankState(rank=job.rank * count + index, pid=os.getpid(), host=_describe_host(job))
+        self._timeouts = HangTimeouts.from_environment()
         self._folder = Path.cwd()
-        self._main = threading.get_ident()
-        self._samples: deque[Stack] = deque(maxlen=round(self._patience.still_s / self._patience.period_s))
+        self._main_thread_id = threading.get_ident()
+        self._samples: deque[Stack] = deque(maxlen=round(self._timeouts.stall_s / self._timeouts.period_s))
         self._progress: tuple[int, ...] = ()
         self._wait: tuple[Wait | None, float] = None, 0.0
         self._recorder = FlightRecorder()
@@ -71,29 +73,29 @@ class Reporter:
         self._thread = threading.Thread(target=self._run, name="gosgd-reporter", daemon=True)
         # Dump to a file, because a restarted script's stderr is redirected while it replays its steps.
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND
-        self._dump = os.open(self._files.dump(self._own.rank), flags, 0o600)
+        self._dump = os.open(self._files.dump(self._base_state.rank), flags, 0o600)
 
     def start(self) -> None:
         """Enable `faulthandler` and start the reporter thread, which runs until the process exits."""
         faulthandler.enable(self._dump)
         faulthandler.register(DUMP_SIGNAL, self._dump)
-        os.register_at_fork(after_in_child=self._enter_child)
+        os.register_at_fork(after_in_child=self._after_fork_in_child)
         # The new thread inherits this mask, so it cannot receive signals that the main thread temporarily blocks.
         previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
         self._thread.start()
         signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
-        self._write(self._own.model_copy(update={"time": time.monotonic()}), stacks="")
+        self._write(self._base_state.model_copy(update={"time": time.monotonic()}), stacks="")
 
-    def _enter_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """Set up stack dumps in a forked child, which has no reporter. Only the current thread is safe to dump."""
         faulthandler.register(DUMP_SIGNAL, self._dump, all_threads=False)
-        stack = stack_of(sys._getframe())
-        is_from_loader = any(frame.file.endswith(_LOADER) and frame.function == "__init__" for frame in stack)
-        if is_from_loader and in_loader_process(stack) == stack:  # exclude children of a DataLoader worker
+        stack = capture_stack(sys._getframe())
+        is_from_loader = any(frame.file.endswith(_DATALOADER_FILE) and frame.function == "__init__" for frame in stack)
+        if is_from_loader and strip_loader_parent_frames(stack) == stack:  # exclude children of a DataLoader worker
             faulthandler.disable()
-            sys.setprofile(self._enable_after_torch)
+            sys.setprofile(self._reenable_faulthandler)
 
-    def _enable_after_torch(self, frame: FrameType, event: str, function: Any) -> None:
+    def _reenable_faulthandler(self, frame: FrameType, event: str, function: Any) -> None:
         """Re-enable `faulthandler` after a DataLoader worker installs torch's SIGSEGV handler, which has no stack."""
         if event == "c_return" and function.__name__ == "_set_worker_signal_handlers":
             sys.setprofile(None)
@@ -102,19 +104,19 @@ class Reporter:
     def note_error(self, error: BaseException, step: object) -> None:
         """Record this process's fatal exception, so that the supervisor can detect a repeat after a restart."""
         lines = [(frame.filename, frame.lineno) for frame in traceback.extract_tb(error.__traceback__)]
-        user_frames = [frame for frame in lines if origin_of(frame[0]) is CodeOrigin.USER]
+        user_frames = [frame for frame in lines if code_origin(frame[0]) is CodeOrigin.USER]
         self._files.write_error(self._worker, f"{type(error).__name__} at {user_frames} in step {step}")
 
     def _run(self) -> None:
         while True:
             has_progressed = len(self._samples) == 1
-            time.sleep(self._patience.period_s * (2 if has_progressed else 1))
+            time.sleep(self._timeouts.period_s * (2 if has_progressed else 1))
             self.report()
 
     def report(self) -> None:
         """Sample the main thread's stack and write a report."""
         with self._lock:
-            state = self._own.model_copy()
+            state = self._base_state.model_copy()
             state.time = time.monotonic()
             self._add_progress(state)
             if state.progress != self._progress:
@@ -124,7 +126,7 @@ class Reporter:
             self._add_activity(state)
             if state.wait is None or state.wait != self._wait[0] or len(self._samples) == 1:
                 self._wait = state.wait, state.time
-            state.is_still |= state.time - self._wait[1] >= self._patience.still_s
+            state.is_still |= state.time - self._wait[1] >= self._timeouts.stall_s
             self._write(state, self._all_stacks() if len(self._samples) > 2 else "")
 
     def _write(self, state: RankState, stacks: str) -> None:
@@ -137,9 +139,9 @@ class Reporter:
     def _watched_thread(self) -> int:
         """Return the main thread's ID or, once it has exited, the ID of a non-daemon thread that is still running."""
         if threading.main_thread().is_alive():
-            return self._main
+            return self._main_thread_id
         alive = (thread.ident for thread in threading.enumerate() if not thread.daemon and thread.is_alive())
-        return next(alive, None) or self._main
+        return next(alive, None) or self._main_thread_id
 
     def _add_progress(self, state: RankState) -> None:
         """Hook for adding training progress to `state`. For YAML jobs, the supervisor reads it from shared memory."""
@@ -156,49 +158,49 @@ class Reporter:
                 self._samples.clear()
                 self._samples.append(stack)
             stack, count = Counter(self._samples).most_common(1)[0]
-            state.is_still = count >= _STILL * (self._samples.maxlen or 0)
-            state.activity = self._activity_at(stack) if state.is_still else Activity.WORKS
-            stack = stack if state.is_still else usual_stack(self._samples)
-        state.place = place_in(stack, self._folder)
+            state.is_still = count >= _STALL_SAMPLE_FRACTION * (self._samples.maxlen or 0)
+            state.activity = self._classify_stall(stack) if state.is_still else Activity.WORKS
+            stack = stack if state.is_still else typical_stack(self._samples)
+        state.place = find_user_location(stack, self._folder)
 
     def _add_wait(self, state: RankState, stack: Stack) -> None:
-        self._add_wait_in_torch(state, stack)
+        self._add_pending_collective(state, stack)
         if state.wait is None and all(map(_is_in_exchange, list(self._samples)[-3:])):
             state.wait = Wait("")
 
-    def _add_wait_in_torch(self, state: RankState, stack: Stack) -> None:
+    def _add_pending_collective(self, state: RankState, stack: Stack) -> None:
         if len(self._samples) < 2 or stack != self._samples[-2] or not stack:
             return
-        is_in_call = stack[-1].file.endswith(_COLLECTIVES) and ".wait(" in text_of(stack[-1], self._folder)
+        is_in_call = stack[-1].file.endswith(_C10D_FILE) and ".wait(" in source_line(stack[-1], self._folder)
         # A pending collective may be asynchronous, so it counts as a wait only inside torch, gosgd or a GPU sync.
         if (
             "/torch/" in stack[-1].file
-            or origin_of(stack[-1].file) is CodeOrigin.GOSGD
+            or code_origin(stack[-1].file) is CodeOrigin.GOSGD
             or self._may_wait_for_gpu(stack)
         ):
             state.wait, state.begun = self._recorder.unfinished(is_in_call)
 
-    def _activity_at(self, stack: Stack) -> Activity:
+    def _classify_stall(self, stack: Stack) -> Activity:
         """Classify the activity of a thread that has stayed on one source line."""
-        if any(frame.file.endswith(_LOADER) and frame.function == "_try_get_data" for frame in stack):
+        if any(frame.file.endswith(_DATALOADER_FILE) and frame.function == "_try_get_data" for frame in stack):
             return Activity.WAITS_FOR_LOADER
-        if self._is_long_work(stack) or _is_in_compiler(stack):
+        if self._is_long_operation(stack) or _is_in_compiler(stack):
             return Activity.WORKS
         if self._may_wait_for_gpu(stack):
             return Activity.WAITS_FOR_GPU
         # With no user frames, the rank is preparing a YAML job's data or waiting for another worker to prepare it.
-        return Activity.STANDS if any(origin_of(frame.file) is CodeOrigin.USER for frame in stack) else Activity.WORKS
+        return Activity.STANDS if any(code_origin(frame.file) is CodeOrigin.USER for frame in stack) else Activity.WORKS
 
-    def _is_long_work(self, stack: Stack) -> bool:
-        return any(_LONG_FUNCTIONS.search(frame.function) or _CHECKPOINTS in frame.file for frame in stack)
+    def _is_long_operation(self, stack: Stack) -> bool:
+        return any(_SLOW_FUNCTION_PATTERN.search(frame.function) or _DCP_PATH in frame.file for frame in stack)
 
     def _may_wait_for_gpu(self, stack: Stack) -> bool:
         """Guess from the source text whether the thread is in a GPU sync. A CUDA query could block this thread too."""
         if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
             return False
-        location = place_in(stack, self._folder)
-        lines = f"{location.text if location else ''}\n{text_of(stack[-1], self._folder)}"
-        return stack[-1].function == "synchronize" or bool(_WAITS_FOR_GPU.search(lines))
+        location = find_user_location(stack, self._folder)
+        lines = f"{location.text if location else ''}\n{source_line(stack[-1], self._folder)}"
+        return stack[-1].function == "synchronize" or bool(_GPU_SYNC_PATTERN.search(lines))
 
     def _all_stacks(self) -> str:
         stacks = current_stacks()
@@ -210,16 +212,16 @@ class Reporter:
 
 def _is_in_compiler(stack: Stack) -> bool:
     """Return whether a thread is in torch.compile. Ignore imports of the compiler, which every optimizer triggers."""
-    outermost = next((frame for frame in stack if frame.file.endswith(_COMPILER)), None)
+    outermost = next((frame for frame in stack if frame.file.endswith(_COMPILER_FILES)), None)
     return outermost is not None and outermost.function != "<module>"
 
 
 def _is_in_exchange(stack: Stack) -> bool:
     """Return whether a thread is inside an exchange method, where any long delay means waiting for peers."""
-    frames = [frame for frame in stack if origin_of(frame.file) is not CodeOrigin.PYTHON]
-    return bool(frames) and origin_of(frames[-1].file) is CodeOrigin.GOSGD and "/gossip/" in frames[-1].file
+    frames = [frame for frame in stack if code_origin(frame.file) is not CodeOrigin.PYTHON]
+    return bool(frames) and code_origin(frames[-1].file) is CodeOrigin.GOSGD and "/gossip/" in frames[-1].file
 
 
 def _describe_host(job: Job) -> str:
-    hosts = supervised_hosts(job.directory.of_all_shards(), job.rank, 0)
+    hosts = supervised_hosts(job.directory.top_level_directory(), job.rank, 0)
     return "" if hosts is None else f"{socket.gethostname()} ({listening_address(hosts)})"

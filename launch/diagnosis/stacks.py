@@ -12,12 +12,12 @@ from pathlib import Path
 from types import FrameType
 from typing import NamedTuple
 
-from gosgd.configs.user_code_location import CodeOrigin, origin_of
+from gosgd.configs.user_code_location import CodeOrigin, code_origin
 
 _DUMPED_FRAME = re.compile(r'^  File "(.+)", line (\d+) in (.+)$', re.MULTILINE)
 _DUMPED_THREAD = re.compile(r"^(?=Current thread |Thread |Stack )", re.MULTILINE)
-_LONGEST_TEXT = 80
-_ENTRIES = ("run_as_worker", "run_in_group")
+_MAX_SOURCE_LENGTH = 80
+_WORKER_ENTRY_POINTS = ("run_as_worker", "run_in_group")
 
 
 class StackFrame(NamedTuple):
@@ -47,13 +47,13 @@ class SourceLocation(NamedTuple):
         return f"{self.position}{caller}: {self.text}" if self.text else f"{self.position}{caller}"
 
 
-def stack_of(frame: FrameType | None) -> Stack:
+def capture_stack(frame: FrameType | None) -> Stack:
     """Return the stack that ends at `frame`. Unlike frame objects, the result keeps no local variables alive."""
     frames = []
     while frame is not None:
         frames.append(StackFrame(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name))
         frame = frame.f_back
-    return _of_worker(frames[::-1])
+    return _strip_launcher_frames(frames[::-1])
 
 
 def current_stacks() -> dict[int, Stack]:
@@ -66,25 +66,25 @@ def current_stacks() -> dict[int, Stack]:
     finally:
         if was_enabled:
             gc.enable()
-    return {thread: stack_of(frames.pop(thread)) for thread in list(frames)}  # pop to avoid a reference cycle
+    return {thread: capture_stack(frames.pop(thread)) for thread in list(frames)}  # pop to avoid a reference cycle
 
 
-def dumped_stacks(text: str) -> dict[str, Stack]:
+def parse_stack_dump(text: str) -> dict[str, Stack]:
     """Parse a `faulthandler` dump into stacks keyed by thread header. The main thread comes last."""
     stacks = {}
     for part in _DUMPED_THREAD.split(text):
         if frames := [StackFrame(file, int(line), function) for file, line, function in _DUMPED_FRAME.findall(part)]:
-            stacks[part.partition("\n")[0]] = _of_worker(frames[::-1])
+            stacks[part.partition("\n")[0]] = _strip_launcher_frames(frames[::-1])
     return stacks
 
 
-def _of_worker(frames: Sequence[StackFrame]) -> Stack:
+def _strip_launcher_frames(frames: Sequence[StackFrame]) -> Stack:
     """Drop the outer frames that a forked worker inherits from the launcher."""
-    first = max((index for index, frame in enumerate(frames) if frame.function in _ENTRIES), default=0)
+    first = max((index for index, frame in enumerate(frames) if frame.function in _WORKER_ENTRY_POINTS), default=0)
     return tuple(frames[first:])
 
 
-def in_loader_process(stack: Stack) -> Stack:
+def strip_loader_parent_frames(stack: Stack) -> Stack:
     """Drop the frames that a DataLoader worker inherits from its parent. Other stacks are returned unchanged."""
     first = next((index for index, frame in enumerate(stack) if frame.function == "_worker_loop"), 0)
     return stack[first:]
@@ -92,41 +92,41 @@ def in_loader_process(stack: Stack) -> Stack:
 
 def format_stack(stack: Stack, folder: Path) -> str:
     return "".join(
-        f'  File "{frame.file}", line {frame.line}, in {frame.function}\n    {text_of(frame, folder)}\n'
+        f'  File "{frame.file}", line {frame.line}, in {frame.function}\n    {source_line(frame, folder)}\n'
         for frame in stack
     )
 
 
 @functools.lru_cache(maxsize=1024)
-def text_of(frame: StackFrame, folder: Path) -> str:
+def source_line(frame: StackFrame, folder: Path) -> str:
     """Return a frame's source line. `folder` is the process's initial working directory."""
     return linecache.getline(str(folder / frame.file), frame.line).strip()
 
 
-def place_in(stack: Stack, folder: Path) -> SourceLocation | None:
+def find_user_location(stack: Stack, folder: Path) -> SourceLocation | None:
     """Return the innermost line of user code, falling back to a library other than torch, and then to gosgd."""
-    user_frames = [frame for frame in stack if origin_of(frame.file) is CodeOrigin.USER]
+    user_frames = [frame for frame in stack if code_origin(frame.file) is CodeOrigin.USER]
     library_frames = [
-        frame for frame in stack if origin_of(frame.file) is CodeOrigin.LIBRARY and "/torch/" not in frame.file
+        frame for frame in stack if code_origin(frame.file) is CodeOrigin.LIBRARY and "/torch/" not in frame.file
     ]
-    gosgd_frames = [frame for frame in stack if origin_of(frame.file) is CodeOrigin.GOSGD]
+    gosgd_frames = [frame for frame in stack if code_origin(frame.file) is CodeOrigin.GOSGD]
     frames = user_frames[-2:] or library_frames[-1:] or gosgd_frames[-1:]
     if not frames:
         return None
-    text = text_of(frames[-1], folder)
-    if len(text) > _LONGEST_TEXT:
-        text = f"{text[: _LONGEST_TEXT - 3]}..."
-    position, caller = _position(frames[-1], folder), _position(frames[0], folder)
+    text = source_line(frames[-1], folder)
+    if len(text) > _MAX_SOURCE_LENGTH:
+        text = f"{text[: _MAX_SOURCE_LENGTH - 3]}..."
+    position, caller = _format_location(frames[-1], folder), _format_location(frames[0], folder)
     return SourceLocation(position, text, caller if caller != position else "")
 
 
-def _position(frame: StackFrame, folder: Path) -> str:
+def _format_location(frame: StackFrame, folder: Path) -> str:
     path = folder / frame.file
-    is_project_file = path.is_relative_to(folder) and origin_of(frame.file) is CodeOrigin.USER
+    is_project_file = path.is_relative_to(folder) and code_origin(frame.file) is CodeOrigin.USER
     return f"{path.relative_to(folder) if is_project_file else Path(*path.parts[-2:])}:{frame.line}"
 
 
-def usual_stack(samples: Sequence[Stack]) -> Stack:
+def typical_stack(samples: Sequence[Stack]) -> Stack:
     """Return a busy thread's typical stack: the outer frames most samples share, plus their most common callee."""
     common_frames: list[StackFrame] = []
     remaining = list(samples)

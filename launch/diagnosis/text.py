@@ -9,9 +9,9 @@ from collections.abc import Iterable, Sequence
 from gosgd.launch.diagnosis.findings import Finding
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
 
-_MOST_LINES = 8
-_MOST_HOSTS = 3
-_VERBS = {
+_MAX_LINES = 8
+_MAX_LISTED_HOSTS = 3
+_ACTIVITY_PHRASES = {
     Activity.STARTS: ("is starting", "are starting"),
     Activity.WORKS: ("is working", "are working"),
     Activity.COMPILES: ("is compiling", "are compiling"),
@@ -36,20 +36,23 @@ def describe_ranks(ranks: Iterable[int]) -> str:
     return f"rank {numbers}" if len(ordered) == 1 else f"ranks {numbers}"
 
 
-def describe_places(states: Sequence[RankState], most: int = _MOST_LINES) -> list[str]:
+def describe_locations(states: Sequence[RankState], most: int = _MAX_LINES) -> list[str]:
     """Describe up to `most` groups of ranks by source location, waiting ranks last, and count any omitted ranks."""
     groups: dict[object, list[RankState]] = defaultdict(list)
     for state in states:
         groups[state.activity, state.place, state.loader, state.wait and state.wait.operation].append(state)
-    ordered = sorted(groups.values(), key=_order)
+    ordered = sorted(groups.values(), key=_sort_key)
     if len(ordered) <= most:
-        return [_describe(group) for group in ordered]
+        return [_describe_group(group) for group in ordered]
     shown = [*ordered[: most - 1], ordered[-1]]
     num_omitted = sum(map(len, ordered)) - sum(map(len, shown))
-    return [*map(_describe, shown), f"{num_omitted} more rank{'s are' if num_omitted > 1 else ' is'} at other lines"]
+    return [
+        *map(_describe_group, shown),
+        f"{num_omitted} more rank{'s are' if num_omitted > 1 else ' is'} at other lines",
+    ]
 
 
-def _order(group: Sequence[RankState]) -> tuple[bool, bool, int, int]:
+def _sort_key(group: Sequence[RankState]) -> tuple[bool, bool, int, int]:
     """Sort key that puts the likely cause of a hang first: small groups of ranks that are neither waiting nor busy."""
     first = group[0]
     return (
@@ -60,16 +63,16 @@ def _order(group: Sequence[RankState]) -> tuple[bool, bool, int, int]:
     )
 
 
-def _describe(group: Sequence[RankState]) -> str:
+def _describe_group(group: Sequence[RankState]) -> str:
     first = group[0]
     parts = [describe_ranks(state.rank for state in group)]
     if first.activity is not Activity.WAITS:
         hosts = sorted({state.host for state in group} - {""})
-        if 0 < len(hosts) <= _MOST_HOSTS:
+        if 0 < len(hosts) <= _MAX_LISTED_HOSTS:
             parts.append(f"on {', '.join(hosts)}")
         if len(group) == 1 and first.pid and first.activity not in (Activity.STARTS, Activity.WORKS, Activity.SILENT):
             parts.append(f"(process {first.pid})")
-    parts.append(_VERBS[first.activity][len(group) > 1])
+    parts.append(_ACTIVITY_PHRASES[first.activity][len(group) > 1])
     if first.activity is Activity.WAITS and first.wait is not None:
         parts.append(f"in {first.wait.operation}" if first.wait.operation else "for other ranks")
     if first.loader is not None:

@@ -8,18 +8,18 @@ import traceback
 from collections.abc import Iterator, Sequence
 from traceback import FrameSummary
 
-from gosgd.configs.user_code_location import CodeOrigin, origin_of
+from gosgd.configs.user_code_location import CodeOrigin, code_origin
 
 _FORWARDING_FUNCTIONS = ("__torch_function__", "__torch_dispatch__")
 _FORWARDING_CALL = re.compile(r"\b(original|run_path|run_module)\(")
-_WITHOUT_COMPILER = ("/torch/_compile.py", "/torch/_dynamo/eval_frame.py")
+_DYNAMO_WRAPPER_FILES = ("/torch/_compile.py", "/torch/_dynamo/eval_frame.py")
 
 
-def format_lines_of_user(error: BaseException) -> str:
+def format_user_frames(error: BaseException) -> str:
     """Format a traceback with only user frames, for errors that gosgd raises deliberately."""
     frames = [
         frame
-        for frame in _below_launcher(traceback.extract_tb(error.__traceback__))
+        for frame in _strip_launcher_frames(traceback.extract_tb(error.__traceback__))
         if _origin(frame) is CodeOrigin.USER
     ]
     return "".join(["Traceback (most recent call last):\n", *traceback.format_list(frames)]) if frames else ""
@@ -29,30 +29,30 @@ def format_for_user(error: BaseException) -> str:
     """Format an exception chain without gosgd's frames. For a bug in gosgd, only the launcher's frames are dropped."""
     outermost = traceback.TracebackException.from_exception(error)
     is_gosgd_bug = _is_raised_by_gosgd(outermost.stack)
-    for exception in _chain(outermost):
-        frames = _below_launcher(exception.stack)
+    for exception in _exception_chain(outermost):
+        frames = _strip_launcher_frames(exception.stack)
         exception.stack = traceback.StackSummary.from_list(
-            (frames or exception.stack) if is_gosgd_bug else _without_gosgd(frames)
+            (frames or exception.stack) if is_gosgd_bug else _strip_gosgd_frames(frames)
         )
     return "".join(outermost.format())
 
 
 def _origin(frame: FrameSummary) -> CodeOrigin:
-    return origin_of(frame.filename)
+    return code_origin(frame.filename)
 
 
-def _below_launcher(stack: Sequence[FrameSummary]) -> list[FrameSummary]:
+def _strip_launcher_frames(stack: Sequence[FrameSummary]) -> list[FrameSummary]:
     return list(itertools.dropwhile(lambda frame: _origin(frame) in (CodeOrigin.GOSGD, CodeOrigin.PYTHON), stack))
 
 
-def _without_gosgd(stack: Sequence[FrameSummary]) -> list[FrameSummary]:
+def _strip_gosgd_frames(stack: Sequence[FrameSummary]) -> list[FrameSummary]:
     """Drop gosgd's frames and the `torch.compiler.disable` wrapper frames around them."""
     kept: list[FrameSummary] = []
     for frame in stack:
         if _origin(frame) is not CodeOrigin.GOSGD:
             kept.append(frame)
             continue
-        while kept and kept[-1].filename.endswith(_WITHOUT_COMPILER):
+        while kept and kept[-1].filename.endswith(_DYNAMO_WRAPPER_FILES):
             kept.pop()
     return kept
 
@@ -65,8 +65,8 @@ def _is_raised_by_gosgd(stack: traceback.StackSummary) -> bool:
     return not (frames[-1].name in _FORWARDING_FUNCTIONS or _FORWARDING_CALL.search(frames[-1].line or ""))
 
 
-def _chain(error: traceback.TracebackException | None) -> Iterator[traceback.TracebackException]:
+def _exception_chain(error: traceback.TracebackException | None) -> Iterator[traceback.TracebackException]:
     if error is not None:
         yield error
         for other in (error.__cause__, error.__context__, *(getattr(error, "exceptions", None) or ())):
-            yield from _chain(other)
+            yield from _exception_chain(other)

@@ -7,10 +7,10 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
-GRADIENTS = "the all-reduce of the gradients"
-MESSAGES = ("send", "recv")
+GRADIENT_ALL_REDUCE = "the all-reduce of the gradients"
+P2P_OPERATIONS = ("send", "recv")
 
-Counts = dict[str, tuple[int, ...]]
+SequenceNumbers = dict[str, tuple[int, ...]]
 """Maps the name of each operation sequence to a monotonically increasing sequence number."""
 
 
@@ -26,15 +26,15 @@ class Wait(NamedTuple):
 
     operation: str
     needs: Sequence[int] = ()
-    numbers: Counts = {}  # noqa: RUF012
+    numbers: SequenceNumbers = {}  # noqa: RUF012
     is_blocking: bool = False
 
-    def is_among(self, begun: Counts) -> bool:
+    def may_have_started(self, begun: SequenceNumbers) -> bool:
         """Return whether a peer with the counters `begun` may have started this operation, by any counting scheme."""
         return any(sequence in begun and begun[sequence] >= number for sequence, number in self.numbers.items())
 
 
-class Waits:
+class WaitTracker:
     """Assigns sequence numbers to this process's collectives, and tracks which collective is blocking training.
 
     Attributes:
@@ -43,12 +43,12 @@ class Waits:
     """
 
     def __init__(self) -> None:
-        self.begun: Counts = {}
+        self.begun: SequenceNumbers = {}
         self.present: Wait | None = None
         self._totals: Counter[str] = Counter()
         self._thread = threading.get_ident()
 
-    def begin(self, operation: str, needs: Sequence[int], sequence: str, position: tuple[int, ...]) -> Waiting:
+    def begin(self, operation: str, needs: Sequence[int], sequence: str, position: tuple[int, ...]) -> WaitContext:
         """Record the start of an operation, and return a context manager to enter while waiting for it.
 
         Operations are counted both in total and per training position. Totals differ between ranks after a rank resumes
@@ -60,37 +60,37 @@ class Waits:
         count = count + 1 if tuple(last_position) == position else 1
         numbers = {sequence: (self._totals[sequence],), position_key: (*position, count)}
         self.begun.update(numbers)
-        return Waiting(self, Wait(operation, needs, numbers, True), self._thread)
+        return WaitContext(self, Wait(operation, needs, numbers, True), self._thread)
 
-    def begin_message(self, operation: str, rank: int, peer: int | None, position: tuple[int, ...]) -> Waiting:
+    def begin_message(self, operation: str, rank: int, peer: int | None, position: tuple[int, ...]) -> WaitContext:
         """Record a `send` or `recv`. A `recv` from any source depends on no specific rank and can match any `send`."""
         if peer is None:
             self.begun[f"any message to {rank}"] = ()
-            return Waiting(self, Wait(operation), self._thread)
+            return WaitContext(self, Wait(operation), self._thread)
         source, destination = (rank, peer) if operation == "send" else (peer, rank)
         waiting = self.begin(operation, [peer], f"messages from {source} to {destination}", position)
         if operation == "send":
             waiting.wait.numbers[f"any message to {peer}"] = ()
         return waiting
 
-    def begin_sum(self, members: Sequence[int], commits: int) -> Waiting:
+    def begin_sum(self, members: Sequence[int], commits: int) -> WaitContext:
         """Record the start of DDP's gradient all-reduce, and return a context manager to enter while waiting for it.
 
         Any thread may enter the context, because on a GPU the wait happens in an autograd thread.
         """
-        numbers: Counts = {GRADIENTS: (commits,)}
+        numbers: SequenceNumbers = {GRADIENT_ALL_REDUCE: (commits,)}
         self.begun.update(numbers)
-        return Waiting(self, Wait(GRADIENTS, members, numbers, True), None)
+        return WaitContext(self, Wait(GRADIENT_ALL_REDUCE, members, numbers, True), None)
 
 
-class Waiting:
+class WaitContext:
     """Context manager that marks the process as blocked on an operation.
 
     Args:
         thread: ID of the training thread; waits in other threads are ignored. None accepts any thread.
     """
 
-    def __init__(self, waits: Waits, wait: Wait, thread: int | None) -> None:
+    def __init__(self, waits: WaitTracker, wait: Wait, thread: int | None) -> None:
         self._waits = waits
         self.wait = wait
         self._thread = thread

@@ -22,7 +22,7 @@ from gosgd.gossip.communication_matrices import (
     Schedule,
     ServerMixing,
     SyncMixing,
-    as_one_rule,
+    combine_rules,
 )
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
@@ -39,9 +39,9 @@ from gosgd.gossip.weights.weight_means import all_reduce_bytes
 from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 
-_ROUNDS, _MOST_STEPS = 60, 2000
+_ROUNDS, _MAX_STEPS = 60, 2000
 """Exchanges and maximum steps to simulate. 60 is a multiple of the period of most time-varying topologies."""
-_CHOICES_OF_PEERS = 2**13
+_PEER_SAMPLES = 2**13
 _PLACEHOLDER_SIZE = 2**24
 
 
@@ -70,12 +70,12 @@ def predict(run: RunConfig, exchange: MethodConfig, cluster: SimulateConfig, fla
     job = _DryRun(run, exchange, cluster, flat)
     schedule = exchange.with_seed(run.seed).exchanges(run.run.workers)
     if exchange.averages_gradients:
-        return job.with_gradient_all_reduce(exchange.split if isinstance(exchange, BalancedSyncConfig) else None)
+        return job.predict_all_reduce(exchange.split if isinstance(exchange, BalancedSyncConfig) else None)
     if isinstance(exchange, GoSGDConfig):
-        return job.with_pushes(exchange)
+        return job.predict_gossip(exchange)
     if any(isinstance(rule, ServerMixing) for rule in schedule):
-        return job.with_server(schedule)
-    return job.with_rounds(schedule)
+        return job.predict_parameter_server(schedule)
+    return job.predict_sync_mixing(schedule)
 
 
 def traffic_warning(run: RunConfig, exchange: MethodConfig, nodes: int) -> str | None:
@@ -132,7 +132,7 @@ class _DryRun(SynchronousClock):
         sources, targets = (np.array(ranks, int) // self._cluster.workers_per_node for ranks in (senders, receivers))
         return np.bincount(sources[sources != targets], minlength=self._cluster.nodes) * self.simulated_bytes(nbytes)
 
-    def with_gradient_all_reduce(self, split: str | list[float] | None) -> Prediction:
+    def predict_all_reduce(self, split: str | list[float] | None) -> Prediction:
         """Predict `fully_sync`, or `balanced_sync` with its option `split`."""
         flat = self._flat
         speeds = 1 / self._mean_step_seconds() if split == "auto" else np.ones(len(self._ranks))
@@ -147,16 +147,16 @@ class _DryRun(SynchronousClock):
         gpus = len(self._ranks) * self._cluster.processes
         return Prediction(self._ring_bytes(flat.vector.nbytes, gpus), self.now() / _ROUNDS)
 
-    def with_rounds(self, schedule: Schedule) -> Prediction:
+    def predict_sync_mixing(self, schedule: Schedule) -> Prediction:
         """Predict a method that mixes weights in synchronous rounds."""
-        rule = as_one_rule(schedule, len(self._ranks)) if len(schedule) > 1 else next(iter(schedule), None)
-        rounds = _rounds(rule) if isinstance(rule, SyncMixing) and len(self._ranks) > 1 else []
+        rule = combine_rules(schedule, len(self._ranks)) if len(schedule) > 1 else next(iter(schedule), None)
+        rounds = _initial_rounds(rule) if isinstance(rule, SyncMixing) and len(self._ranks) > 1 else []
         if not isinstance(rule, SyncMixing) or not rounds:
             return Prediction(0.0, float(self._mean_step_seconds().max()))
         sent = np.zeros(self._cluster.nodes)
         steps = 0
         for op, interval in rounds:
-            end_times = self.in_background(partial(self._report, op, sent))
+            end_times = self.in_background(partial(self._record_exchange, op, sent))
             for since_exchange in range(interval + 1):
                 if since_exchange == rule.delay:
                     self.wait_for_background(end_times)
@@ -165,7 +165,7 @@ class _DryRun(SynchronousClock):
             steps += interval
         return Prediction(float(sent.max()) / steps, max(self.times()) / steps)
 
-    def _report(self, op: MixingOp, sent: np.ndarray) -> None:
+    def _record_exchange(self, op: MixingOp, sent: np.ndarray) -> None:
         """Report an exchange to the clock, and add its inter-node bytes to `sent`."""
         traffic = MixingTraffic.of(op, self._flat.vector) if isinstance(op, Mix) else None
         nbytes = self._flat.vector.nbytes if traffic is None else traffic.nbytes
@@ -176,7 +176,7 @@ class _DryRun(SynchronousClock):
             self.exchange(*traffic.senders_and_receivers(), nbytes)
             sent += self._bytes_by_node(*traffic.senders_and_receivers(), nbytes)
 
-    def with_pushes(self, options: GoSGDConfig) -> Prediction:
+    def predict_gossip(self, options: GoSGDConfig) -> Prediction:
         """Predict GoSGD. Its workers never wait: they skip the messages that the link cannot carry."""
         nbytes = options.message_bytes(self._flat.dimension, self._flat.vector.dtype)
         rate = min(options.first_rho, len(self._ranks) - 1)
@@ -185,20 +185,20 @@ class _DryRun(SynchronousClock):
         rate = min(rate, (options.max_bandwidth or math.inf) * step_s / self.simulated_bytes(nbytes))
         if not rate:
             return Prediction(0.0, step_s)
-        senders, receivers = zip(*self._pushes(options, math.ceil(rate)), strict=True)
+        senders, receivers = zip(*self._sample_pushes(options, math.ceil(rate)), strict=True)
         demand_bytes = self._bytes_by_node(senders, receivers, nbytes) * rate * len(self._ranks) / len(senders)
         sent = np.minimum(demand_bytes, step_s * np.array(self._cluster.bytes_per_s[:-1]))
         return Prediction(
             float(sent.max()), step_s, float(1 - sent.sum() / demand_bytes.sum()) if demand_bytes.any() else 0.0
         )
 
-    def _pushes(self, options: GoSGDConfig, per_step: int) -> Iterator[tuple[int, int]]:
+    def _sample_pushes(self, options: GoSGDConfig, per_step: int) -> Iterator[tuple[int, int]]:
         """Yield sampled (sender, receiver) pairs. If no peer is chosen, the receiver is the sender itself."""
         peers = UNIFORM if options.peers == ADAPTIVE else options.peers
         generator = random.Random(0)
         for rank in self._ranks:
             choose = chooser(peers, options.leave_host, partial(self.same_node, rank))
-            for count in range(_ROUNDS * math.ceil(_CHOICES_OF_PEERS / _ROUNDS / len(self._ranks))):
+            for count in range(_ROUNDS * math.ceil(_PEER_SAMPLES / _ROUNDS / len(self._ranks))):
                 if count % per_step == 0:
                     candidates = [other for other in self._ranks if other != rank]
                 peer = choose(candidates, rank, count, generator)
@@ -206,7 +206,7 @@ class _DryRun(SynchronousClock):
                     candidates.remove(peer)
                 yield rank, rank if peer is None else peer
 
-    def with_server(self, schedule: Schedule) -> Prediction:
+    def predict_parameter_server(self, schedule: Schedule) -> Prediction:
         """Predict a method with a parameter server, whose link is the busiest."""
         queue = EventQueue(len(self._ranks), self._cluster.network())
         server, nbytes = self._cluster.server, self.simulated_bytes(self._flat.vector.nbytes)
@@ -237,13 +237,13 @@ class _DryRun(SynchronousClock):
         return Prediction(float(busiest), float(1 / np.mean(steps_per_s)))
 
 
-def _rounds(rule: SyncMixing) -> list[tuple[MixingOp, int]]:
+def _initial_rounds(rule: SyncMixing) -> list[tuple[MixingOp, int]]:
     """Return (mixing operation, interval in steps) for the first exchanges, covering whole periods if short enough."""
     if callable(rule.move):
         exchanges = rule.search(2 * _ROUNDS)
         period = list(zip(exchanges.moves, exchanges.intervals, strict=True))
-        return period * max(1, min(_ROUNDS // max(1, len(period)), _MOST_STEPS // exchanges.steps))
+        return period * max(1, min(_ROUNDS // max(1, len(period)), _MAX_STEPS // exchanges.steps))
     exchange_steps = [-1]
-    while rule.rate and len(exchange_steps) <= _ROUNDS and exchange_steps[-1] < _MOST_STEPS:
+    while rule.rate and len(exchange_steps) <= _ROUNDS and exchange_steps[-1] < _MAX_STEPS:
         exchange_steps.append(rule.next_due(exchange_steps[-1] + 1))
     return [(rule.move, end - start) for start, end in itertools.pairwise(exchange_steps)]

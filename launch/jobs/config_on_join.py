@@ -12,7 +12,7 @@ from typing import Any
 from gosgd.configs import LoadedConfig
 from gosgd.configs.loader import flatten
 from gosgd.launch.argument_parser import NOT_RESUMED
-from gosgd.launch.jobs.config_on_resume import assignment
+from gosgd.launch.jobs.config_on_resume import format_override
 from gosgd.launch.jobs.file_digests import PATH_KEY
 from gosgd.launch.jobs.join_handshake import JobDescription
 from gosgd.launch.jobs.load_config import read, run_folder
@@ -63,9 +63,9 @@ def plan_with_host_settings(
             job_config = read(file, []).config
             overrides = overrides if whole is None else _as_overrides(whole, job_config)
             local_config = read(file, overrides).config
-            _refuse_settings_of_job(_differences(local_config, job_config), job_config)
-            loaded = read(file, [*overrides, *_same_samples_per_step(local_config, job_config, job)])
-            plan = _plan_in_own_directory(loaded, job, workers)
+            _reject_job_wide_overrides(_differences(local_config, job_config), job_config)
+            loaded = read(file, [*overrides, *_grad_accum_overrides(local_config, job_config, job)])
+            plan = _plan_in_local_directory(loaded, job, workers)
         except UserError as error:  # hide the temporary file's path from the error message
             raise UserError(re.sub(rf"{re.escape(file)}(:\d+)?", "the job", str(error))) from None
     if plan.parameters != job.parameters:
@@ -84,36 +84,36 @@ def plan_with_host_settings(
 def _as_overrides(local_config: RunConfig, job_config: RunConfig) -> list[str]:
     differences = _differences(local_config, job_config)
     differences.pop("run.workers", None)
-    _refuse_settings_of_job(differences, job_config)
-    return [assignment(key, value) for key, value in differences.items()]
+    _reject_job_wide_overrides(differences, job_config)
+    return [format_override(key, value) for key, value in differences.items()]
 
 
-def _values(run: RunConfig) -> dict[str, Any]:
+def _flatten_config(run: RunConfig) -> dict[str, Any]:
     return flatten(run.model_dump(mode="json"))
 
 
 def _differences(local_config: RunConfig, job_config: RunConfig) -> dict[str, Any]:
     """Return the local config values that differ from the running job's, by dotted key."""
-    local_values, job_values = _values(local_config), _values(job_config)
+    local_values, job_values = _flatten_config(local_config), _flatten_config(job_config)
     return {
         key: local_values.get(key) for key in local_values | job_values if local_values.get(key) != job_values.get(key)
     }
 
 
-def _refuse_settings_of_job(differences: dict[str, Any], running: RunConfig) -> None:
+def _reject_job_wide_overrides(differences: dict[str, Any], running: RunConfig) -> None:
     for key, value in differences.items():
         if key not in HOST_SETTINGS and not PATH_KEY.fullmatch(key):
             raise UserError(
-                f"{key}: got {value!r} on this host and {_values(running).get(key)!r} in the running job,"
+                f"{key}: got {value!r} on this host and {_flatten_config(running).get(key)!r} in the running job,"
                 " expected the same; a joining host may override only per-host settings, such as paths,"
                 " data.batch_size, train.replicate, train.threads, run.dir, run.device and logging"
             )
 
 
-def _same_samples_per_step(local: RunConfig, job_config: RunConfig, job: JobDescription) -> list[str]:
+def _grad_accum_overrides(local: RunConfig, job_config: RunConfig, job: JobDescription) -> list[str]:
     """Return overrides that use gradient accumulation to keep the job's samples per step with another batch size."""
-    batch_size = _values(local).get("data.batch_size")
-    if batch_size == _values(job_config).get("data.batch_size"):
+    batch_size = _flatten_config(local).get("data.batch_size")
+    if batch_size == _flatten_config(job_config).get("data.batch_size"):
         if local.train.grad_accum_steps != job_config.train.grad_accum_steps:
             raise UserError(
                 f"train.grad_accum_steps cannot be set to {local.train.grad_accum_steps} when joining: it is computed"
@@ -124,16 +124,16 @@ def _same_samples_per_step(local: RunConfig, job_config: RunConfig, job: JobDesc
         raise UserError(
             f"data.batch_size: got {batch_size}, expected a divisor of the job's {job.samples} samples per step"
         )
-    overrides = [assignment("train.grad_accum_steps", job.samples // batch_size)]
+    overrides = [format_override("train.grad_accum_steps", job.samples // batch_size)]
     if local.train.epochs is not None:  # fix the step count: smaller batches drop fewer samples, lengthening an epoch
-        overrides += [assignment("train.epochs", None), assignment("train.steps", job.steps)]
+        overrides += [format_override("train.epochs", None), format_override("train.steps", job.steps)]
     return overrides
 
 
-def _plan_in_own_directory(loaded: LoadedConfig[RunConfig], job: JobDescription, workers: int) -> YamlPlan:
+def _plan_in_local_directory(loaded: LoadedConfig[RunConfig], job: JobDescription, workers: int) -> YamlPlan:
     """Plan the job on this host. The run directory must be empty or already belong to the same run."""
     directory = RunDirectory(run_folder(loaded, NOT_RESUMED))
-    is_rejoining = job.has_used(directory)
+    is_rejoining = job.owns_directory(directory)
     if not is_rejoining and directory.path.is_dir() and any(directory.path.iterdir()):
         raise UserError(
             f"run.dir: got {directory.path}, which is not empty and does not belong to this job; expected a new"

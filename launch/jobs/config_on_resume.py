@@ -13,20 +13,20 @@ from pydantic import BaseModel, ValidationError
 from gosgd.configs import ConfigError, Custom, LoadedConfig
 from gosgd.configs.error_messages import problems
 from gosgd.configs.loader import flatten
-from gosgd.configs.references import escaped
+from gosgd.configs.references import escape_references
 from gosgd.gossip.methods import METHODS
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.optim.parameter_patterns import GroupOptions
 from gosgd.trainers.run_files.run_directory import RESOLVED
 from gosgd.utils.errors import KeyPath, clip, dotted
 
-_LOCATION = "run.dir"
+_RUN_DIR_KEY = "run.dir"
 """The only key that is never restored on resume, because the run may have been moved or copied."""
 
 
-def assignment(key: str, value: Any) -> str:
+def format_override(key: str, value: Any) -> str:
     """Format a `key=value` override."""
-    return f"{key}={_text(escaped(value))}"
+    return f"{key}={_to_json(escape_references(value))}"
 
 
 def with_stored_settings(given: LoadedConfig[RunConfig], stored: RunConfig) -> LoadedConfig[RunConfig]:
@@ -36,7 +36,7 @@ def with_stored_settings(given: LoadedConfig[RunConfig], stored: RunConfig) -> L
         ConfigError: a stored value conflicts with a value that the user has set.
     """
     data = copy.deepcopy(given.data)
-    for (*parents, name), value in _unset(given.config, stored, ()):
+    for (*parents, name), value in _unset_options(given.config, stored, ()):
         section: Any = data
         options: Any = given.config
         for parent in parents:
@@ -44,7 +44,7 @@ def with_stored_settings(given: LoadedConfig[RunConfig], stored: RunConfig) -> L
             if isinstance(parent, str) and not isinstance(section.setdefault(parent, {}), dict | list):
                 section[parent] = options.model_dump(exclude_unset=True)  # a short form, such as `lora: 8`
             section = section[parent]
-        if dotted((*parents, name)) != _LOCATION:
+        if dotted((*parents, name)) != _RUN_DIR_KEY:
             section[name] = value
     try:
         config = RunConfig.model_validate_json(json.dumps(data, default=str))
@@ -62,13 +62,13 @@ def _kept_settings_warnings(requested: RunConfig, resumed: RunConfig) -> list[st
     The `run` section is excluded, because users rarely repeat `--workers` or logging intervals when resuming.
     """
     new, kept = (flatten(config.model_dump(mode="json", exclude={"run"})) for config in (requested, resumed))
-    differences = [f"{key}={_text(value)}" for key, value in kept.items() if value != new.get(key)]
+    differences = [f"{key}={_to_json(value)}" for key, value in kept.items() if value != new.get(key)]
     if not differences:
         return []
     return [f"the run keeps its stored {clip(', '.join(differences), 300)}; to change a setting, give it a value"]
 
 
-def _unset(requested: BaseModel, stored: BaseModel, path: KeyPath) -> Iterator[tuple[KeyPath, Any]]:
+def _unset_options(requested: BaseModel, stored: BaseModel, path: KeyPath) -> Iterator[tuple[KeyPath, Any]]:
     """Yield (key path, stored value) for each option in a section that the user has not set."""
     explicit_keys = set(requested.model_fields_set)
     alternatives = getattr(requested, "alternatives", ())
@@ -78,8 +78,8 @@ def _unset(requested: BaseModel, stored: BaseModel, path: KeyPath) -> Iterator[t
     for name in _shared_options(requested, stored):
         value, stored_value = getattr(requested, name, None), getattr(stored, name)
         if name in explicit_keys or _is_same_component(value, stored_value):
-            for key, section, stored_section in _sections(name, value, stored_value):
-                yield from _unset(section, stored_section, (*path, *key))
+            for key, section, stored_section in _pair_sections(name, value, stored_value):
+                yield from _unset_options(section, stored_section, (*path, *key))
         else:
             yield (*path, name), stored_values[name]
 
@@ -101,7 +101,7 @@ def _is_same_component(requested: Any, stored: Any) -> bool:
     return isinstance(requested, BaseModel) and type(requested) is type(stored)
 
 
-def _sections(name: str, requested: Any, stored: Any) -> Iterator[tuple[KeyPath, BaseModel, BaseModel]]:
+def _pair_sections(name: str, requested: Any, stored: Any) -> Iterator[tuple[KeyPath, BaseModel, BaseModel]]:
     """Pair each nested config section with its stored counterpart. List entries are matched by component."""
     if isinstance(requested, BaseModel) and isinstance(stored, BaseModel):
         yield (name,), requested, stored
@@ -114,7 +114,7 @@ def _sections(name: str, requested: Any, stored: Any) -> Iterator[tuple[KeyPath,
                 yield (name, index), entry, counterpart
 
 
-def defaults_of_new_method(stored: RunConfig, overrides: Sequence[str]) -> list[str]:
+def method_switch_overrides(stored: RunConfig, overrides: Sequence[str]) -> list[str]:
     """Return overrides that reset null exchange options to their defaults when a resume switches the method.
 
     For example, `persyn` with `tau` stores `rho: null`, which `gosgd` rejects.
@@ -125,7 +125,9 @@ def defaults_of_new_method(stored: RunConfig, overrides: Sequence[str]) -> list[
         return []
     fields = METHODS.config(method).model_fields
     unused = [name for name, value in stored.exchange if value is None and name in fields]
-    return [assignment(f"exchange.{name}", fields[name].default) for name in unused if fields[name].default is not None]
+    return [
+        format_override(f"exchange.{name}", fields[name].default) for name in unused if fields[name].default is not None
+    ]
 
 
 def changed_settings(stored: RunConfig, run: RunConfig) -> list[str]:
@@ -134,14 +136,14 @@ def changed_settings(stored: RunConfig, run: RunConfig) -> list[str]:
     messages = []
     for key, value in after.items():
         if key not in before:
-            messages.append(f"{key} is new, with {_text(value)}")
-        elif value != before[key] and key != _LOCATION:
-            messages.append(f"{key} changes from {_text(before[key])} to {_text(value)}")
+            messages.append(f"{key} is new, with {_to_json(value)}")
+        elif value != before[key] and key != _RUN_DIR_KEY:
+            messages.append(f"{key} changes from {_to_json(before[key])} to {_to_json(value)}")
     for key, value in before.items():
         if key not in after:
-            messages.append(f"{key} no longer applies; it was {_text(value)}")
+            messages.append(f"{key} no longer applies; it was {_to_json(value)}")
     return messages
 
 
-def _text(value: Any) -> str:
+def _to_json(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False)

@@ -7,12 +7,12 @@ import contextlib
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.load_config import stored_config
 from gosgd.trainers.checkpoints.final_model import weights_file
-from gosgd.trainers.checkpoints.model_inputs import stored_inputs
+from gosgd.trainers.checkpoints.model_inputs import read_model_inputs
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.images.image_folder import ImageFolderConfig
 from gosgd.trainers.data.preprocessing import FITTED_OPTIONS, Encoding
 from gosgd.trainers.data.tables.options import TableConfig
-from gosgd.trainers.run_data import data_of_run, stored_encoding
+from gosgd.trainers.run_data import load_run_data, stored_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
 
@@ -39,13 +39,13 @@ def encoding_to_resume(run: RunConfig, directory: RunDirectory) -> Encoding | No
             "--resume: got train.keep_encoding true, expected false, because the run has fitted its own encoding; to"
             " change it, start a new run"
         )
-    return stored_encoding(directory) or _of_earlier_release(stored, directory)
+    return stored_encoding(directory) or _recover_legacy_encoding(stored, directory)
 
 
-def _of_earlier_release(stored: RunConfig, directory: RunDirectory) -> Encoding | None:
+def _recover_legacy_encoding(stored: RunConfig, directory: RunDirectory) -> Encoding | None:
     """Recover an older run's data encoding. gosgd 0.6 stored it only with the final model, and older releases never."""
     with contextlib.suppress(UserError):
-        if (inputs := stored_inputs(weights_file(directory.final))) is not None:
+        if (inputs := read_model_inputs(weights_file(directory.final))) is not None:
             return inputs
     if isinstance(stored.data, TableConfig | ImageFolderConfig):
         print_message(
@@ -53,5 +53,5 @@ def _of_earlier_release(stored: RunConfig, directory: RunDirectory) -> Encoding 
             " the preprocessing is fitted again; the data must still have the same classes and categories"
         )
         with contextlib.suppress(UserError):  # the files have moved
-            return data_of_run(stored).encoding()
+            return load_run_data(stored).encoding()
     return None

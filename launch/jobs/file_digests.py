@@ -13,9 +13,9 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 
 PATH_KEY = re.compile(r"(data|model|task)\.(.*[._])?(path|root|dir|folder|file|tokenizer)s?|train\.init_from")
 """Keys whose values are paths, and so may differ among hosts."""
-CHANGED_TO = ">"
+DIGEST_SEPARATOR = ">"
 """Separator between the successive digests of a file that changed during a run."""
-_USERS_OBJECT = re.compile(r"[\w.]+:[\w.]+")
+_IMPORT_PATH_PATTERN = re.compile(r"[\w.]+:[\w.]+")
 _OTHER_FILE_KEYS = ("exchange.schedule", "data.labels", "data.test_labels")
 
 
@@ -28,13 +28,13 @@ def file_digests(run: RunConfig, output: Path) -> dict[str, str]:
     is_builtin_dataset = isinstance(run.data, FilesConfig)  # `data.root` may also hold unrelated datasets
     settings = flatten(run.model_dump(mode="json", exclude={"data": {"root"}} if is_builtin_dataset else None))
     string_settings = {key: value for key, value in settings.items() if isinstance(value, str)}
-    modules = [value.partition(":")[0] for value in string_settings.values() if _USERS_OBJECT.fullmatch(value)]
+    modules = [value.partition(":")[0] for value in string_settings.values() if _IMPORT_PATH_PATTERN.fullmatch(value)]
     referenced_paths = [
         value for key, value in string_settings.items() if PATH_KEY.fullmatch(key) or key in _OTHER_FILE_KEYS
     ]
     paths = {path: path for path in referenced_paths if not output.resolve().is_relative_to(Path(path).resolve())}
     # Skip data files that are referenced only in source code, because they may be outputs.
-    return LocalFiles.of_components(modules, {}).code | LocalFiles.of_components([], paths).data
+    return LocalFiles.from_components(modules, {}).code | LocalFiles.from_components([], paths).data
 
 
 def recorded_digests(directory: RunDirectory) -> dict[str, str]:
@@ -42,10 +42,10 @@ def recorded_digests(directory: RunDirectory) -> dict[str, str]:
     return dict(directory.read_environment().get("files", {}))
 
 
-def with_changes(recorded: dict[str, str], current: dict[str, str]) -> dict[str, str]:
+def merge_digests(recorded: dict[str, str], current: dict[str, str]) -> dict[str, str]:
     """Append changed digests to the recorded digests, so that a run that used two file versions matches neither."""
     merged = current | recorded
     for name, digest in current.items():
         if not merged[name].endswith(digest):
-            merged[name] += CHANGED_TO + digest
+            merged[name] += DIGEST_SEPARATOR + digest
     return merged

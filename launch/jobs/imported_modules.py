@@ -15,9 +15,9 @@ from typing import Protocol
 
 from gosgd_old_names import OldNames
 
-_OF_LIBRARIES = ("site-packages", "dist-packages")
-_MOST_PARSED_FILES = 50
-_MENTION = re.compile(rb"gosgd|gossip")
+_SITE_PACKAGE_DIRS = ("site-packages", "dist-packages")
+_MAX_PARSED_FILES = 50
+_GOSGD_MENTION = re.compile(rb"gosgd|gossip")
 
 
 class ScriptCommand(Protocol):
@@ -55,10 +55,10 @@ def module_files(folder: Path, name: str) -> Iterator[tuple[str, list[str]]]:
                 yield file, package
 
 
-def users_folders(name: str) -> list[Path]:
+def user_import_roots(name: str) -> list[Path]:
     """Return the import path entries that contain a module, excluding installed packages and large libraries."""
     top_level = name.partition(".")[0]
-    folders = [folder for folder in _folders_with(top_level) if folder.name not in _OF_LIBRARIES]
+    folders = [folder for folder in _import_roots(top_level) if folder.name not in _SITE_PACKAGE_DIRS]
     return [folder for folder in folders if not _is_unrelated_library(folder / top_level)]
 
 
@@ -70,28 +70,28 @@ def uses_gosgd(script: ScriptCommand) -> bool:
     if script.is_module:
         script_dir, pending = Path.cwd(), [f"{script.path}.__main__"]
     else:
-        script_dir, pending = Path(script.path).resolve().parent, _imports_of(Path(script.path), package=[])
+        script_dir, pending = Path(script.path).resolve().parent, _parse_imports(Path(script.path), package=[])
     main_package = script.path.partition(".")[0] if script.is_module else None
     visited: set[Path] = set()
     while pending:
         name = pending.pop()
         top_level = name.partition(".")[0]
         is_sibling = (script_dir / top_level).is_dir() or (script_dir / f"{top_level}.py").is_file()
-        if top_level == "gosgd" or (not is_sibling and _is_old_name(top_level)):
+        if top_level == "gosgd" or (not is_sibling and _is_legacy_package(top_level)):
             return True
         if any(module_files(script_dir, name)):
             folders = [script_dir]
         else:
             folders = [
                 folder
-                for folder in _folders_with(top_level)
-                if top_level == main_package or folder.name not in _OF_LIBRARIES
+                for folder in _import_roots(top_level)
+                if top_level == main_package or folder.name not in _SITE_PACKAGE_DIRS
             ]
         for folder in (folder for folder in folders if not _is_unrelated_library(folder / top_level)):
             for file, package in module_files(folder, name):
                 if folder / file not in visited:
                     visited.add(folder / file)
-                    pending += _imports_of(folder / file, package)
+                    pending += _parse_imports(folder / file, package)
     return False
 
 
@@ -99,17 +99,17 @@ def uses_gosgd(script: ScriptCommand) -> bool:
 def _is_unrelated_library(package: Path) -> bool:
     """Return whether a package is large and never mentions gosgd. Parsing diffusers, say, would take many seconds."""
     files = [file for file in package.rglob("*.py") if os.access(file, os.R_OK) and file.is_file()]
-    return len(files) > _MOST_PARSED_FILES and not any(_MENTION.search(file.read_bytes()) for file in files)
+    return len(files) > _MAX_PARSED_FILES and not any(_GOSGD_MENTION.search(file.read_bytes()) for file in files)
 
 
-def _imports_of(path: Path, package: Sequence[str]) -> list[str]:
+def _parse_imports(path: Path, package: Sequence[str]) -> list[str]:
     try:
         return imported_names(ast.parse(path.read_bytes()), package)
     except (OSError, SyntaxError, ValueError):  # the worker reports the error when it imports the file
         return []
 
 
-def _find(top_level: str) -> ModuleSpec | None:
+def _find_spec(top_level: str) -> ModuleSpec | None:
     """Return the spec of a top-level module without importing it."""
     try:
         return importlib.util.find_spec(top_level)
@@ -117,15 +117,15 @@ def _find(top_level: str) -> ModuleSpec | None:
         return None
 
 
-def _is_old_name(top_level: str) -> bool:
+def _is_legacy_package(top_level: str) -> bool:
     """Return whether a top-level name resolves to one of gosgd's legacy package aliases."""
-    spec = _find(top_level)
+    spec = _find_spec(top_level)
     return spec is not None and isinstance(spec.loader, OldNames)
 
 
-def _folders_with(top_level: str) -> list[Path]:
+def _import_roots(top_level: str) -> list[Path]:
     """Return the directories that provide a top-level module, or an empty list for the standard library."""
-    spec = None if top_level in sys.stdlib_module_names else _find(top_level)
+    spec = None if top_level in sys.stdlib_module_names else _find_spec(top_level)
     if spec is None:
         return []
     return [Path(location).parent for location in spec.submodule_search_locations or filter(None, [spec.origin])]

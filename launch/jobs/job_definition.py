@@ -15,7 +15,7 @@ from typing import Any, ClassVar, TypeVar
 from gosgd.configs import Config, LoadedConfig
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.jobs.join_handshake import JobDescription, Proposal
+from gosgd.launch.jobs.join_handshake import JobDescription, TorchrunJobInfo
 from gosgd.launch.jobs.local_files import LocalFiles
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.job_membership import JobMembership
@@ -51,7 +51,7 @@ class JobPlan(JobSpec):
         """Hash this host's code and data for comparison with other hosts."""
         return LocalFiles()
 
-    def check_that_workers_can_join(self, flag: str) -> None:
+    def check_joinable(self, flag: str) -> None:
         """Raise a `UserError` for `--join` or `--listen` if the job needs a fixed number of workers."""
 
     def describe_if_finished(self) -> str | None:
@@ -78,7 +78,7 @@ class JobDefinition(ABC):
         """Validate and plan a new job. Under torchrun, `job` is rank 0's `Job`."""
 
     @abstractmethod
-    def plan_to_add(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> JobPlan:
+    def plan_added_workers(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> JobPlan:
         """Validate and plan adding workers to a job that is running on this host."""
 
     @abstractmethod
@@ -89,14 +89,14 @@ class JobDefinition(ABC):
         """
 
     @abstractmethod
-    def prepare_other_host(self, proposal: Proposal) -> RunDirectory:
+    def prepare_other_host(self, proposal: TorchrunJobInfo) -> RunDirectory:
         """Check that this host's arguments match those of torchrun's rank 0, and return the local run directory.
 
         The directory is created if the hosts do not share a file system.
         """
 
     @abstractmethod
-    def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> JobPlan:
+    def plan_from_directory(self, directory: RunDirectory, resume: bool, job: Job) -> JobPlan:
         """Plan this host's part of a torchrun job whose run directory is already prepared."""
 
     def train_unsupervised(

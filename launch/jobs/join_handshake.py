@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from gosgd.configs.loader import dump, flatten
 from gosgd.configs.schema_base import Config
 from gosgd.launch.jobs.local_files import LocalFiles
-from gosgd.trainers.run_files.run_directory import RunDirectory, packages
+from gosgd.trainers.run_files.run_directory import RunDirectory, package_versions
 from gosgd.utils.errors import UserError
 
 _COMPARED_PACKAGES = ("gosgd", "torch")
@@ -44,17 +44,17 @@ class JobDescription(BaseModel):
     files: LocalFiles = LocalFiles()
     encoding: str | None = None
 
-    def has_used(self, directory: RunDirectory) -> bool:
+    def owns_directory(self, directory: RunDirectory) -> bool:
         """Return whether the directory belongs to this run, through the current job or an earlier job."""
-        return earlier_part(directory).get("run") == self.run
+        return previous_membership(directory).get("run") == self.run
 
 
-def earlier_part(directory: RunDirectory) -> dict[str, str]:
+def previous_membership(directory: RunDirectory) -> dict[str, str]:
     """Return the address, run ID and host recorded when this run directory last took part in an elastic job."""
     return dict(directory.read_environment().get("hosts", {}))
 
 
-class Proposal(BaseModel):
+class TorchrunJobInfo(BaseModel):
     """The job that rank 0 has prepared under torchrun.
 
     Attributes:
@@ -90,14 +90,14 @@ class Proposal(BaseModel):
                 )
 
 
-def own_versions() -> dict[str, str]:
+def local_versions() -> dict[str, str]:
     """Return the local package versions that must match across hosts, without build suffixes such as +cpu."""
-    return {name: packages()[name].partition("+")[0] for name in _COMPARED_PACKAGES}
+    return {name: package_versions()[name].partition("+")[0] for name in _COMPARED_PACKAGES}
 
 
 def check_versions(versions: Mapping[str, str], where: str) -> None:
     """Raise a `UserError` if another host's package versions differ. `where` describes that host in the message."""
-    for name, version in own_versions().items():
+    for name, version in local_versions().items():
         if versions.get(name) != version:
             raise UserError(
                 f"got {name} {version} on this host and {versions.get(name)} {where}; install the same version on every"

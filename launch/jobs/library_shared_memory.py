@@ -8,17 +8,17 @@ from collections.abc import Mapping
 
 from gosgd.gossip.communication.membership.shm_directory import root
 from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
-from gosgd.trainers.config import RunConfig, method_kind_of_run, method_options_of_run
+from gosgd.trainers.config import RunConfig, get_method_options, get_method_traits
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.loader_memory import DEV_SHM, LoaderQueue
 from gosgd.utils.errors import UserError
 
 MIB = 1 << 20
-NCCL_PER_RANK = 33 * MIB
+NCCL_BYTES_PER_RANK = 33 * MIB
 """Shared memory per rank for NCCL's proxy operation pool. GPUs without peer access need additional buffers."""
 
 
-def library_needs(
+def library_shm_bytes(
     run: RunConfig, data: Data, workers: int, gpus: int, loader_workers: int | None = None
 ) -> dict[str, int]:
     """Return the peak /dev/shm usage in bytes, by purpose, for a host with this many workers and GPUs.
@@ -27,25 +27,25 @@ def library_needs(
         loader_workers: workers per `DataLoader` on the target host, if that differs from this machine.
     """
     processes = workers * run.train.processes
-    is_synchronous = method_kind_of_run(run).steps_together
+    is_synchronous = get_method_traits(run).steps_together
     training, evaluation = data.loader_queues()
     if loader_workers is not None:
         training, evaluation = (
             queue._replace(workers=loader_workers) if queue.workers else queue for queue in (training, evaluation)
         )
-    training = _with_batches_of_a_step(training, run, data)
+    training = _adjust_training_queue(training, run, data)
     has_collectives = run.train.processes > 1 or (is_synchronous and run.run.workers > 1)
     needs = {
         "training batches": processes * training.peak_bytes(),
         "evaluation batches": processes * evaluation.peak_bytes(),
-        "NCCL": processes * NCCL_PER_RANK if has_collectives and gpus >= processes else 0,
+        "NCCL": processes * NCCL_BYTES_PER_RANK if has_collectives and gpus >= processes else 0,
     }
     return {purpose: count for purpose, count in needs.items() if count}
 
 
-def _with_batches_of_a_step(queue: LoaderQueue, run: RunConfig, data: Data) -> LoaderQueue:
+def _adjust_training_queue(queue: LoaderQueue, run: RunConfig, data: Data) -> LoaderQueue:
     """Adjust the loader queue for gradient accumulation and for the global batch of `balanced_sync`."""
-    method, accum_steps = method_options_of_run(run), run.train.grad_accum_steps
+    method, accum_steps = get_method_options(run), run.train.grad_accum_steps
     if not queue.workers or not isinstance(method, BalancedSyncConfig):
         return queue._replace(held=accum_steps)
     global_batch_size = method.batch_size or run.run.workers * data.batch_size * accum_steps
@@ -55,14 +55,14 @@ def _with_batches_of_a_step(queue: LoaderQueue, run: RunConfig, data: Data) -> L
     )
 
 
-def describe_needs(needs: Mapping[str, int]) -> str:
+def format_shm_usage(needs: Mapping[str, int]) -> str:
     """Format memory requirements, for example as `594 MiB (training batches 330, NCCL 264)`."""
     parts = {purpose: math.ceil(count / MIB) for purpose, count in needs.items()}
     return f"{sum(parts.values())} MiB ({', '.join(f'{purpose} {mib}' for purpose, mib in parts.items())})"
 
 
-def check_library_room(needs: Mapping[str, int], messages: int) -> None:
-    """Raise a `UserError` if /dev/shm cannot hold `library_needs` plus the exchange's message buffers."""
+def check_library_shm(needs: Mapping[str, int], messages: int) -> None:
+    """Raise a `UserError` if /dev/shm cannot hold `library_shm_bytes` plus the exchange's message buffers."""
     if not needs:
         return
     usage = shutil.disk_usage(DEV_SHM)
@@ -74,6 +74,6 @@ def check_library_room(needs: Mapping[str, int], messages: int) -> None:
     size_gib = math.ceil((usage.used + sum({**needs, "messages": 1.5 * messages}.values())) / 2**30)
     loader_hint = ", or lower data.loader_workers" if "training batches" in needs else ""
     raise UserError(
-        f"shared memory: got {usage.free // MIB} MiB free in {DEV_SHM}, expected {describe_needs(needs)}; enlarge it"
+        f"shared memory: got {usage.free // MIB} MiB free in {DEV_SHM}, expected {format_shm_usage(needs)}; enlarge it"
         f" (docker run --shm-size={size_gib}g, gosgd launch kubernetes --shared-memory {size_gib}Gi){loader_hint}"
     )

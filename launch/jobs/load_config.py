@@ -15,24 +15,24 @@ from torch import nn
 
 from gosgd.configs import ConfigError, Custom, LoadedConfig, import_object, load
 from gosgd.configs.loader import RECIPES, recipes
-from gosgd.configs.user_code_location import is_mistake, message
+from gosgd.configs.user_code_location import is_user_error, message
 from gosgd.gossip.methods import METHODS, Exchange
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.traits.base import MethodTraits
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.argument_parser import NOT_RESUMED
-from gosgd.launch.jobs.config_on_resume import assignment, defaults_of_new_method, with_stored_settings
+from gosgd.launch.jobs.config_on_resume import format_override, method_switch_overrides, with_stored_settings
 from gosgd.launch.process_setup import add_working_directory_to_path
-from gosgd.trainers.config import RunConfig, method_kind_of_run, options
+from gosgd.trainers.config import RunConfig, get_method_traits, options
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import build_model, needs_check
+from gosgd.trainers.local_step.train_step import build_model, needs_forward_check
 from gosgd.trainers.run_files.run_directory import RESOLVED, RunDirectory
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import UserError
 
 
-class _Request(NamedTuple):
+class _LoadRequest(NamedTuple):
     """The arguments of `read` and the parsed config, which is kept because a piped file cannot be read again."""
 
     recipe: str | None
@@ -42,8 +42,8 @@ class _Request(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True)
-class _Requested(LoadedConfig[RunConfig]):
-    request: _Request
+class _ReloadableConfig(LoadedConfig[RunConfig]):
+    request: _LoadRequest
 
 
 def read(
@@ -75,29 +75,29 @@ def read(
         ]
         if any("${" in override for override in initial_overrides):
             initial_overrides = overrides
-    return _complete(_Request(recipe, overrides, workers, _load(config, initial_overrides, workers)), resume)
+    return _resolve_request(_LoadRequest(recipe, overrides, workers, _load(config, initial_overrides, workers)), resume)
 
 
 def _load(source: str | Path, overrides: Sequence[str], workers: int | None) -> LoadedConfig[RunConfig]:
     return load(source, overrides, RunConfig, known={} if workers is None else {"run.workers": workers})
 
 
-def for_resuming(loaded: LoadedConfig[RunConfig], resume: str) -> LoadedConfig[RunConfig]:
+def reload_for_resume(loaded: LoadedConfig[RunConfig], resume: str) -> LoadedConfig[RunConfig]:
     """The configuration that `read` would have returned with this value of `resume`."""
-    if resume != NOT_RESUMED and isinstance(loaded, _Requested):
-        return _complete(loaded.request, resume)
+    if resume != NOT_RESUMED and isinstance(loaded, _ReloadableConfig):
+        return _resolve_request(loaded.request, resume)
     return loaded
 
 
-def _complete(request: _Request, resume: str) -> LoadedConfig[RunConfig]:
+def _resolve_request(request: _LoadRequest, resume: str) -> LoadedConfig[RunConfig]:
     """Add the stored settings and the number of workers, and import the custom components."""
     resolved = request.given if resume == NOT_RESUMED else _load_resumed(request, resume)
-    loaded, workers = _Requested(**vars(resolved), request=request), request.workers
+    loaded, workers = _ReloadableConfig(**vars(resolved), request=request), request.workers
     run = loaded.config
     import_custom_components(loaded)
     if workers is not None and workers != run.run.workers:
         loaded = _with_workers(loaded, workers)
-    return loaded if resume == NOT_RESUMED else _with_stored_whole_batch(loaded, resume)
+    return loaded if resume == NOT_RESUMED else _keep_global_batch_size(loaded, resume)
 
 
 def import_custom_components(loaded: LoadedConfig[RunConfig]) -> None:
@@ -113,11 +113,11 @@ def import_custom_components(loaded: LoadedConfig[RunConfig]) -> None:
         raise ConfigError(*failures) from next(iter(failures.values()))
 
 
-def _with_stored_whole_batch(loaded: _Requested, resume: str) -> _Requested:
+def _keep_global_batch_size(loaded: _ReloadableConfig, resume: str) -> _ReloadableConfig:
     """Preserve the global batch size on resume if the worker count, batch size or gradient accumulation changes."""
     run = loaded.config
     is_built_in = isinstance(run.exchange, MethodConfig)
-    if not is_built_in or not method_kind_of_run(run).divides_batches:
+    if not is_built_in or not get_method_traits(run).divides_batches:
         return loaded
     directory = RunDirectory(run_folder(loaded, resume))
     stored = stored_config(directory)
@@ -134,7 +134,7 @@ def _with_stored_whole_batch(loaded: _Requested, resume: str) -> _Requested:
     return dataclasses.replace(loaded, config=run.model_copy(update={"exchange": exchange}))
 
 
-def _with_workers(loaded: _Requested, workers: int) -> _Requested:
+def _with_workers(loaded: _ReloadableConfig, workers: int) -> _ReloadableConfig:
     run = loaded.config
     run_options = run.run.model_copy(update={"workers": workers})
     try:
@@ -153,7 +153,7 @@ def stored_config(directory: RunDirectory) -> RunConfig | None:
     directory.check_version()
     if not directory.resolved.is_file():
         return None
-    run = regularizer_setup.with_earlier_values(load(directory.resolved, [], RunConfig).config)
+    run = regularizer_setup.with_legacy_defaults(load(directory.resolved, [], RunConfig).config)
     if not isinstance(run.exchange, MethodConfig):  # a custom exchange method
         return run
     stored_keys = run.exchange.model_fields_set
@@ -161,25 +161,25 @@ def stored_config(directory: RunDirectory) -> RunConfig | None:
     return run.model_copy(update={"exchange": run.exchange.model_copy(update=missing)})
 
 
-def _load_resumed(request: _Request, resume: str) -> LoadedConfig[RunConfig]:
+def _load_resumed(request: _LoadRequest, resume: str) -> LoadedConfig[RunConfig]:
     """Load a configuration in which the keys that the user has not set have the values of the resumed run."""
     recipe, overrides, workers, requested = request
     directory = RunDirectory(run_folder(requested, resume))
     stored = stored_config(directory)
     if recipe is not None:
-        text = directory.given_config()
-        if stored is None or _is_of_another_recipe(text, recipe):
+        text = directory.read_original_config()
+        if stored is None or _is_different_recipe(text, recipe):
             requested = _load(recipe, overrides, workers)
         else:  # recipe values do not count as user-set, so the stored values take precedence
-            folder = assignment("run.dir", str(directory.path))
+            folder = format_override("run.dir", str(directory.path))
             resolved = _load(
-                directory.resolved, [*defaults_of_new_method(stored, overrides), *overrides, folder], workers
+                directory.resolved, [*method_switch_overrides(stored, overrides), *overrides, folder], workers
             )
             requested = dataclasses.replace(resolved, text=text or requested.text)
     return requested if stored is None else with_stored_settings(requested, stored)
 
 
-def _is_of_another_recipe(text: str, recipe: str) -> bool:
+def _is_different_recipe(text: str, recipe: str) -> bool:
     """Return whether the run's original config `text` came from a different recipe."""
     name = re.search(r"^name: (\S+)$", text, re.MULTILINE)
     return name is not None and name[1] != recipe and name[1] in recipes()
@@ -225,21 +225,21 @@ def exchange_options(loaded: LoadedConfig[RunConfig]) -> tuple[type[Exchange], M
     return method.variant(method_config), method_config
 
 
-def method_kind_of(loaded: LoadedConfig[RunConfig]) -> MethodTraits:
+def load_method_traits(loaded: LoadedConfig[RunConfig]) -> MethodTraits:
     method, exchange = exchange_options(loaded)
     return method.supervision(loaded.config.exchange.method, exchange)
 
 
-def planned_model(run: RunConfig, data: Data) -> nn.Module:
+def build_model_for_planning(run: RunConfig, data: Data) -> nn.Module:
     """Build the run's model for pre-launch checks, on the meta device if only the weight shapes are needed."""
-    use_meta_device = not (needs_check(run) or run.regularizers or any(custom_components(run)))
+    use_meta_device = not (needs_forward_check(run) or run.regularizers or any(custom_components(run)))
     with torch.device("meta") if use_meta_device else contextlib.nullcontext():
         return build_model(run, data)
 
 
 def exchanged_weights(run: RunConfig, data: Data) -> tuple[FlatParameters, nn.Module]:
     """Build the model, and return the flat parameters that workers exchange together with the model."""
-    model = planned_model(run, data)
+    model = build_model_for_planning(run, data)
     regularizers = regularizer_setup.build(run, model, data)
     return regularizer_setup.exchanged_vector(run, model, regularizers), model
 
@@ -261,16 +261,16 @@ def locate_errors(loaded: LoadedConfig[RunConfig], section: str | None = None) -
     try:
         yield
     except Exception as error:
-        if not is_mistake(error):
+        if not is_user_error(error):
             raise
         text = message(error)
         if key_match := re.match(r"(train|optimizer)\.[\w.]+:", text):  # some keys can only be checked with the model
             section = key_match[1]
-        prefix = [str(loaded.path)] if section is None else _place_in_section(loaded, section, text)
+        prefix = [str(loaded.path)] if section is None else _error_location(loaded, section, text)
         raise ConfigError(": ".join([*prefix, text])) from error
 
 
-def _place_in_section(loaded: LoadedConfig[RunConfig], section: str, text: str) -> list[str]:
+def _error_location(loaded: LoadedConfig[RunConfig], section: str, text: str) -> list[str]:
     """Return an error's prefix: the override that caused it, else the section's file and line (except in recipes)."""
     name = [] if text.startswith(f"{section}.") else [section]
     for key, location in loaded.places.items():

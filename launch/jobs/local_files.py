@@ -17,19 +17,21 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from gosgd.launch.errors import print_message
-from gosgd.launch.jobs.imported_modules import ScriptCommand, imported_names, module_files, users_folders
+from gosgd.launch.jobs.imported_modules import ScriptCommand, imported_names, module_files, user_import_roots
 
 _BLOCK_BYTES = 1 << 16
-_BLOCKS = 64
+_SAMPLED_BLOCKS = 64
 """Number of evenly spaced blocks hashed per file. Files of up to 4 MiB are hashed in full."""
-_LISTED_FILES = 2000
-_READ_FILES = 32
+_MAX_LISTED_FILES = 2000
+_MAX_HASHED_FILES = 32
 """Maximum number of files per folder whose contents are hashed. Other files contribute only their name and size."""
-_MOST_MODULES = 500
-_OWN_PACKAGE = "gosgd"
+_MAX_MODULES = 500
+_GOSGD_PACKAGE = "gosgd"
 """Excluded from hashing: in a source checkout it sits next to the user's modules and would take seconds to read."""
-_OF_SYSTEM = ("/dev/", "/etc/", "/proc/", "/sys/")
-_OUTPUT = re.compile(r"(?<![a-z])(out(put)?|save|checkpoint|ckpt|snapshot|log|run|result|cache|tmp)s?(dir)?(?![a-z])")
+_SYSTEM_DIRS = ("/dev/", "/etc/", "/proc/", "/sys/")
+_OUTPUT_NAME_PATTERN = re.compile(
+    r"(?<![a-z])(out(put)?|save|checkpoint|ckpt|snapshot|log|run|result|cache|tmp)s?(dir)?(?![a-z])"
+)
 """Matches file and option names that suggest program output, which is expected to differ between hosts."""
 
 
@@ -62,24 +64,27 @@ class LocalFiles(BaseModel):
         return files
 
     @classmethod
-    def of_components(cls, modules: Iterable[str], paths: Mapping[str, str]) -> LocalFiles:
+    def from_components(cls, modules: Iterable[str], paths: Mapping[str, str]) -> LocalFiles:
         """Hash a YAML job's user modules and the data paths in its configuration."""
         files = cls()
         for module in modules:
-            if module.partition(".")[0] != _OWN_PACKAGE:
-                for folder in (Path.cwd(), *users_folders(module)):
+            if module.partition(".")[0] != _GOSGD_PACKAGE:
+                for folder in (Path.cwd(), *user_import_roots(module)):
                     files._add_modules(folder, [module])
         for key, path in paths.items():
             files._add_data(key, sorted(map(Path, glob.glob(os.path.expanduser(path)))))  # noqa: PTH111, PTH207
         return files
 
-    def other_code(self, job_files: LocalFiles) -> list[str]:
+    def mismatched_modules(self, job_files: LocalFiles) -> list[str]:
         """Return the modules that differ between hosts. Modules missing on one host may be installed, so skip them."""
-        return _differing(self.code, job_files.code)
+        return _mismatched_names(self.code, job_files.code)
 
     def warn_of_differences(self, job_files: LocalFiles) -> None:
         """Warn about code and data files that differ from the first host's."""
-        for label, names in (("code", self.other_code(job_files)), ("data", _differing(self.data, job_files.data))):
+        for label, names in (
+            ("code", self.mismatched_modules(job_files)),
+            ("data", _mismatched_names(self.data, job_files.data)),
+        ):
             if names:
                 print_message(
                     f"warning: this host has different {label} from the first host of the job, in {', '.join(names)};"
@@ -89,9 +94,9 @@ class LocalFiles(BaseModel):
     def _add_modules(self, folder: Path, names: Iterable[str]) -> None:
         """Hash the named modules in `folder`, following their imports within that folder."""
         pending = list(names)
-        while pending and len(self.code) < _MOST_MODULES:
+        while pending and len(self.code) < _MAX_MODULES:
             for name, package in module_files(folder, pending.pop()):
-                if name not in self.code and package[:1] != [_OWN_PACKAGE]:
+                if name not in self.code and package[:1] != [_GOSGD_PACKAGE]:
                     pending += self._add_source(name, folder / name, package)
 
     def _add_source(self, name: str, path: Path, package: list[str]) -> list[str]:
@@ -112,25 +117,25 @@ class LocalFiles(BaseModel):
     def _add_input(self, name: str, text: str) -> None:
         """If `text` is the path of an existing file or folder, hash it unless its name suggests an output."""
         may_be_path = bool(text.strip("./ ")) and "\n" not in text and not text.endswith(".py")
-        if may_be_path and not _OUTPUT.search(f"{name} {Path(text).name}".lower()):
+        if may_be_path and not _OUTPUT_NAME_PATTERN.search(f"{name} {Path(text).name}".lower()):
             with contextlib.suppress(OSError, ValueError):  # the string is not a valid path
-                if not f"{text}/".startswith(_OF_SYSTEM) and Path(text).exists():
+                if not f"{text}/".startswith(_SYSTEM_DIRS) and Path(text).exists():
                     self._add_data(name, [Path(text)])
 
     def _add_data(self, name: str, paths: list[Path]) -> None:
         digest = hashlib.sha256()
         with contextlib.suppress(OSError):  # the worker reports the error when it reads the files
-            files = list(itertools.islice(_files_in(paths), _LISTED_FILES))
+            files = list(itertools.islice(_walk_files(paths), _MAX_LISTED_FILES))
             for index, (relative, file) in enumerate(files):
                 size = file.stat().st_size
                 digest.update(os.fsencode(f"{relative} {size}\n"))
-                if index % -(-len(files) // _READ_FILES) == 0:
-                    digest.update(_sample_of(file, size))
+                if index % -(-len(files) // _MAX_HASHED_FILES) == 0:
+                    digest.update(_read_sampled_blocks(file, size))
             if files:
                 self.data[name] = digest.hexdigest()
 
 
-def _differing(local: Mapping[str, str], remote: Mapping[str, str]) -> list[str]:
+def _mismatched_names(local: Mapping[str, str], remote: Mapping[str, str]) -> list[str]:
     return sorted(name for name in local.keys() & remote.keys() if local[name] != remote[name])
 
 
@@ -144,7 +149,7 @@ def _without_comments(text: str) -> str:
     return "\n".join(line.rstrip() for line in lines if line.strip())
 
 
-def _files_in(paths: list[Path]) -> Iterator[tuple[str, Path]]:
+def _walk_files(paths: list[Path]) -> Iterator[tuple[str, Path]]:
     """Yield (relative path, path) for each non-hidden regular file, in a deterministic order."""
     for path in paths:
         if path.is_file():
@@ -156,10 +161,10 @@ def _files_in(paths: list[Path]) -> Iterator[tuple[str, Path]]:
                     yield str(file.relative_to(path)), file
 
 
-def _sample_of(path: Path, size: int) -> bytes:
+def _read_sampled_blocks(path: Path, size: int) -> bytes:
     """Read a small file in full, or evenly spaced blocks of a large file."""
     with path.open("rb") as file:
-        if size <= _BLOCKS * _BLOCK_BYTES:
+        if size <= _SAMPLED_BLOCKS * _BLOCK_BYTES:
             return file.read(size)
-        starts = [index * (size - _BLOCK_BYTES) // (_BLOCKS - 1) for index in range(_BLOCKS)]
+        starts = [index * (size - _BLOCK_BYTES) // (_SAMPLED_BLOCKS - 1) for index in range(_SAMPLED_BLOCKS)]
         return b"".join(os.pread(file.fileno(), _BLOCK_BYTES, start) for start in starts)

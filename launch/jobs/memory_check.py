@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.launch.supervisor.fork_server import METHOD
+from gosgd.launch.supervisor.fork_server import START_METHOD_ENV
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.optim import optimizers
 from gosgd.utils.byte_sizes import size
@@ -19,14 +19,14 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.patches import patch
 from gosgd.utils.usable_memory import available_memory
 
-_DRIVER_S = 10.0
-_ON_GPU = ("weights", "frozen weights", "gradients", "optimizer")
-_ON_HOST = ("evaluation", "checkpoint", "messages of other hosts", "process", "custom data")
+_NVIDIA_SMI_TIMEOUT_S = 10.0
+_GPU_COMPONENTS = ("weights", "frozen weights", "gradients", "optimizer")
+_HOST_COMPONENTS = ("evaluation", "checkpoint", "messages of other hosts", "process", "custom data")
 LAUNCHER_BYTES = 400 * 10**6
 """Memory used by the launcher and its fork server, including the libraries shared with the workers."""
 _FORK_BYTES, _INTERPRETER_BYTES = 40 * 10**6, 200 * 10**6
 """Baseline memory of a forked and of a spawned worker with a tiny model."""
-_MOST_OPTIMIZER_STATES = 4
+_MAX_OPTIMIZER_STATES = 4
 
 
 def memory_per_worker(
@@ -51,9 +51,9 @@ def memory_per_worker(
     frozen = sum(parameter.nbytes for parameter in parameters if parameter not in flat)
     gradients = sum(parameter.nbytes for parameter in trainable)
     if exact or not isinstance(run.optimizer, optimizers.OptimizerConfig):
-        optimizer = _optimizer_state(run, trainable, model)
+        optimizer = _optimizer_state_bytes(run, trainable, model)
     else:
-        optimizer = _MOST_OPTIMIZER_STATES * gradients
+        optimizer = _MAX_OPTIMIZER_STATES * gradients
     publishes = exchange.publishes and (run.run.eval_every or exchange.message_slots(flat.dimension))
     # Weights in flight are copied twice: by the exchange's state_dict() and by the checkpoint writer.
     in_flight = 2 * weight_bytes if exchange.exchange_delay() else 0
@@ -70,32 +70,34 @@ def memory_per_worker(
 
 def process_memory(run: RunConfig, on_gpu: bool) -> int:
     """Return the bytes that the processes of a worker need without a model and data."""
-    is_fork = not on_gpu and os.environ.get(METHOD) != "spawn"
+    is_fork = not on_gpu and os.environ.get(START_METHOD_ENV) != "spawn"
     return run.train.processes * (_FORK_BYTES if is_fork else _INTERPRETER_BYTES)
 
 
-def with_replicas(components: dict[str, int], replicate: int) -> dict[str, int]:
+def add_replica_memory(components: dict[str, int], replicate: int) -> dict[str, int]:
     """Add the memory of a worker's additional replicas, each of which holds a model and an optimizer."""
     if replicate == 1:
         return components
-    return components | {"further processes": (replicate - 1) * sum(components.get(name, 0) for name in _ON_GPU)}
+    return components | {
+        "further processes": (replicate - 1) * sum(components.get(name, 0) for name in _GPU_COMPONENTS)
+    }
 
 
-def in_host_memory(components: dict[str, int]) -> dict[str, int]:
+def host_memory_components(components: dict[str, int]) -> dict[str, int]:
     """Return the memory components that stay in host memory when a worker trains on a GPU."""
-    return {name: components.get(name, 0) for name in _ON_HOST}
+    return {name: components.get(name, 0) for name in _HOST_COMPONENTS}
 
 
-def _optimizer_state(run: RunConfig, trainable: Iterable[Tensor], model: nn.Module | None = None) -> int:
+def _optimizer_state_bytes(run: RunConfig, trainable: Iterable[Tensor], model: nn.Module | None = None) -> int:
     """Measure the optimizer state in bytes by taking one step on the meta device."""
     groups = [{"params": list(trainable)}]
     if model is not None and isinstance(run.optimizer, optimizers.OptimizerConfig):
         groups = run.optimizer.split(groups, model)
-    groups = [group | {"params": list(map(_without_memory, group["params"]))} for group in groups]
+    groups = [group | {"params": list(map(_meta_parameter, group["params"]))} for group in groups]
     parameters = [parameter for group in groups for parameter in group["params"]]
     try:
         optimizer = optimizers.build(run.optimizer, groups if len(groups) > 1 else parameters)
-        _keep_off_gpu(optimizer)
+        _disable_graph_capture_check(optimizer)
         optimizer.step()
     except UserError:
         raise
@@ -105,14 +107,14 @@ def _optimizer_state(run: RunConfig, trainable: Iterable[Tensor], model: nn.Modu
     return sum(value.nbytes for value in values if isinstance(value, Tensor))
 
 
-def _without_memory(parameter: Tensor) -> Tensor:
+def _meta_parameter(parameter: Tensor) -> Tensor:
     """A parameter of the same shape on the meta device, with a gradient."""
     empty = torch.empty_like(parameter, device="meta").requires_grad_()
     empty.grad = torch.empty_like(empty)
     return empty
 
 
-def _keep_off_gpu(optimizer: torch.optim.Optimizer) -> None:
+def _disable_graph_capture_check(optimizer: torch.optim.Optimizer) -> None:
     """Disable the optimizer's CUDA graph capture check, which would create a CUDA context in the launcher."""
     check = "_accelerator_graph_capture_health_check"
     if not hasattr(optimizer, check):
@@ -133,7 +135,7 @@ def check_memory(
     copies, available = elsewhere * components["evaluation"], available_memory()
     per_host = shared + 2 * components["weights"] + copies
     if on_gpu:
-        components = in_host_memory(components)
+        components = host_memory_components(components)
     per_worker = sum(components.values())
     if per_worker and workers * per_worker + per_host > available:
         max_workers = (available - per_host) // per_worker
@@ -151,11 +153,13 @@ def check_memory(
         )
 
 
-def _largest_gpu() -> int | None:
+def _largest_gpu_bytes() -> int | None:
     """Return the largest GPU's memory in bytes, or None if unknown. Uses nvidia-smi to avoid initializing CUDA."""
     try:
         command = ["nvidia-smi", "--query-gpu=memory.total", "--format=csv,noheader,nounits"]
-        output = subprocess.run(command, capture_output=True, text=True, timeout=_DRIVER_S, check=True).stdout
+        output = subprocess.run(
+            command, capture_output=True, text=True, timeout=_NVIDIA_SMI_TIMEOUT_S, check=True
+        ).stdout
         return max(int(line) << 20 for line in output.split())
     except (OSError, ValueError, subprocess.SubprocessError):  # nvidia-smi is missing or reports no size
         return None
@@ -169,9 +173,9 @@ def check_gpu_memory(components: dict[str, int], workers: int, shard: int, count
         count: number of GPUs.
         replicate: number of full model replicas per worker.
     """
-    if (largest := _largest_gpu()) is None:
+    if (largest := _largest_gpu_bytes()) is None:
         return
-    needed = sum(components.get(name, 0) for name in _ON_GPU)
+    needed = sum(components.get(name, 0) for name in _GPU_COMPONENTS)
 
     def fits(workers: int, shard: int) -> bool:
         return -(-workers * shard // count) * needed / shard <= largest

@@ -29,7 +29,7 @@ def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
         UserError: `gosgd train` would reject the job on any host that has the same files.
     """
     run = loaded.config
-    reason = "--skip-data" if skip_data else _missing_data_of_recipe(loaded)
+    reason = "--skip-data" if skip_data else _describe_missing_recipe_data(loaded)
     if reason is None:
         try:
             components = build_components(_without_download(loaded), accelerators=visible_gpus(run) > 0)
@@ -47,7 +47,7 @@ def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
     print_message(f"warning: the data and the model were not checked ({reason})")
 
 
-def _missing_data_of_recipe(loaded: LoadedConfig[RunConfig]) -> str | None:
+def _describe_missing_recipe_data(loaded: LoadedConfig[RunConfig]) -> str | None:
     """Return a message if a recipe's placeholder data path does not exist and has not been overridden."""
     if loaded.path.parent != RECIPES:
         return None

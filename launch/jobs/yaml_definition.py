@@ -9,19 +9,19 @@ from gosgd.configs import LoadedConfig, load
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.methods import METHODS
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.lifecycle.shared_memory_space import make_room
+from gosgd.gossip.runtime.lifecycle.shared_memory_space import choose_tensor_directory
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.jobs.config_on_join import plan_with_host_settings
-from gosgd.launch.jobs.config_on_resume import assignment
+from gosgd.launch.jobs.config_on_resume import format_override
 from gosgd.launch.jobs.job_definition import JobDefinition, with_directory
-from gosgd.launch.jobs.join_handshake import JobDescription, Proposal
-from gosgd.launch.jobs.load_config import method_kind_of, read, run_folder
-from gosgd.launch.jobs.yaml_plan import YamlPlan, files_of, make_plan
+from gosgd.launch.jobs.join_handshake import JobDescription, TorchrunJobInfo
+from gosgd.launch.jobs.load_config import load_method_traits, read, run_folder
+from gosgd.launch.jobs.yaml_plan import YamlPlan, hash_user_files, make_plan
 from gosgd.launch.process_setup import add_working_directory_to_path, is_child_of_torchrun
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import JobSpec
-from gosgd.launch.supervisor.log_echo import LogEcho, PrintedText
+from gosgd.launch.supervisor.log_echo import LogEcho, StderrRecorder
 from gosgd.launch.supervisor.supervisor import Supervisor, SupervisorCallback
 from gosgd.launch.workers.yaml_worker import train_under_torchrun
 from gosgd.trainers.config import RunConfig
@@ -44,7 +44,7 @@ class YamlJobDefinition(JobDefinition):
     config: str | None
     overrides: Sequence[str]
     callback: SupervisorCallback | None = None
-    _printed: PrintedText = field(default_factory=PrintedText, compare=False, repr=False)
+    _printed: StderrRecorder = field(default_factory=StderrRecorder, compare=False, repr=False)
 
     def read(self) -> LoadedConfig[RunConfig]:
         assert self.config is not None
@@ -57,11 +57,13 @@ class YamlJobDefinition(JobDefinition):
             with self._printed.recording():
                 return make_plan(loaded, self.resume)
         plan = make_plan(self.read(), self.resume, here=len(job.local_ranks), job=job.directory)
-        make_room(plan.shared_memory, job.directory)  # normally the supervisor's task, but there may be none
+        choose_tensor_directory(
+            plan.shared_memory, job.directory
+        )  # normally the supervisor's task, but there may be none
         return plan
 
-    def plan_to_add(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> YamlPlan:
-        loaded = read(str(directory.resolved), [assignment("run.dir", str(directory.path))])
+    def plan_added_workers(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> YamlPlan:
+        loaded = read(str(directory.resolved), [format_override("run.dir", str(directory.path))])
         local_workers = len(job.ranks_in_use()) + workers
         plan = make_plan(
             loaded,
@@ -88,17 +90,17 @@ class YamlJobDefinition(JobDefinition):
         with self._printed.recording():
             return plan_with_host_settings(job, self.overrides, workers, full_config), workers
 
-    def prepare_other_host(self, proposal: Proposal) -> RunDirectory:
+    def prepare_other_host(self, proposal: TorchrunJobInfo) -> RunDirectory:
         """The run directory has the same path on all hosts."""
         directory = RunDirectory(proposal.directory)
         if proposal.resume:  # unset keys take their stored values, as on worker 0's host
-            overrides = [*self.overrides, assignment("run.dir", proposal.directory)]
+            overrides = [*self.overrides, format_override("run.dir", proposal.directory)]
             loaded = replace(self, overrides=overrides, resume="auto").read()
         else:
             loaded = replace(self, resume=NOT_RESUMED).read()
-        method_kind_of(loaded).check_network()
+        load_method_traits(loaded).check_network()
         proposal.check_settings(loaded.config, str(loaded.path))
-        files_of(loaded.config).warn_of_differences(proposal.files)
+        hash_user_files(loaded.config).warn_of_differences(proposal.files)
         if directory.resolved.is_file() and directory.resolved.read_text() == proposal.config:
             directory.check_owner()
         else:
@@ -108,10 +110,14 @@ class YamlJobDefinition(JobDefinition):
             store_encoding(directory, proposal.encoding)
         return directory
 
-    def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> YamlPlan:
+    def plan_from_directory(self, directory: RunDirectory, resume: bool, job: Job) -> YamlPlan:
         local_workers, encoding = len(job.local_ranks), stored_encoding(directory)
         plan = make_plan(
-            _stored(directory), str(directory.path), here=local_workers, job=job.directory, encoding=encoding
+            _load_resolved_config(directory),
+            str(directory.path),
+            here=local_workers,
+            job=job.directory,
+            encoding=encoding,
         )
         plan.record_held_out_digest()
         return replace(plan, resume=resume)
@@ -120,8 +126,8 @@ class YamlJobDefinition(JobDefinition):
         self, directory: RunDirectory, resume: bool, job: Job, plan: JobSpec | None, fork_server: ForkServer | None
     ) -> int | None:
         """Only methods that tolerate any worker failure need a supervisor. Otherwise torchrun handles restarts."""
-        loaded = _stored(directory)
-        if is_child_of_torchrun() and method_kind_of(loaded).survives_any_loss:
+        loaded = _load_resolved_config(directory)
+        if is_child_of_torchrun() and load_method_traits(loaded).survives_any_loss:
             return None
         if fork_server is not None:
             fork_server.close()
@@ -137,6 +143,6 @@ class YamlJobDefinition(JobDefinition):
             return Supervisor(plan, fork_server, callback, membership).run()
 
 
-def _stored(directory: RunDirectory) -> LoadedConfig[RunConfig]:
+def _load_resolved_config(directory: RunDirectory) -> LoadedConfig[RunConfig]:
     add_working_directory_to_path()
-    return load(directory.resolved, [assignment("run.dir", str(directory.path))], RunConfig)
+    return load(directory.resolved, [format_override("run.dir", str(directory.path))], RunConfig)

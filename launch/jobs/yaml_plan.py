@@ -22,39 +22,39 @@ from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.replication import supports_replication
 from gosgd.gossip.runtime.devices.device_assignment import require_gpu
-from gosgd.gossip.runtime.lifecycle.shared_memory_space import check_room, shared_memory
+from gosgd.gossip.runtime.lifecycle.shared_memory_space import check_free_space, shared_memory
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.config_on_resume import changed_settings
 from gosgd.launch.jobs.encoding_on_resume import encoding_to_resume
-from gosgd.launch.jobs.file_digests import PATH_KEY, file_digests, recorded_digests, with_changes
+from gosgd.launch.jobs.file_digests import PATH_KEY, file_digests, merge_digests, recorded_digests
 from gosgd.launch.jobs.job_definition import JobPlan, fallback_to_host_memory, with_directory
-from gosgd.launch.jobs.library_shared_memory import check_library_room, library_needs
+from gosgd.launch.jobs.library_shared_memory import check_library_shm, library_shm_bytes
 from gosgd.launch.jobs.load_config import (
+    build_model_for_planning,
     custom_components,
     exchange_options,
-    for_resuming,
     locate_errors,
-    planned_model,
+    reload_for_resume,
     run_folder,
     stored_config,
 )
 from gosgd.launch.jobs.local_files import LocalFiles
 from gosgd.launch.jobs.memory_check import (
     LAUNCHER_BYTES,
+    add_replica_memory,
     check_gpu_memory,
     check_memory,
     memory_per_worker,
     process_memory,
-    with_replicas,
 )
-from gosgd.launch.process_setup import may_have_own_gpu
-from gosgd.launch.supervisor.job_spec import Command, Fallback, limits_of
+from gosgd.launch.process_setup import may_use_virtual_local_rank
+from gosgd.launch.supervisor.job_spec import Command, Fallback, limits_from_options
 from gosgd.regularizers import Regularizer
 from gosgd.trainers import data as datasets
 from gosgd.trainers import tasks
-from gosgd.trainers.checkpoints.best_model import Criterion, stored_best
+from gosgd.trainers.checkpoints.best_model import Criterion, read_best_model
 from gosgd.trainers.checkpoints.model_folder import has_adapter, tokenizer_warning
 from gosgd.trainers.checkpoints.personal_warm_start import personal_layer_warnings
 from gosgd.trainers.checkpoints.selection import check_size, find_common_step
@@ -62,22 +62,28 @@ from gosgd.trainers.checkpoints.warm_start import WarmStart
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import CustomData, FilesConfig, split_options
 from gosgd.trainers.data.preprocessing import Encoding
-from gosgd.trainers.data.sampling.partitions import OwnConfig, seed_of
+from gosgd.trainers.data.sampling.partitions import OwnConfig, partition_seed
 from gosgd.trainers.data.shared_dataset import SharedDataset
 from gosgd.trainers.evaluation.held_out_digest import held_out_digest
 from gosgd.trainers.evaluation.monitor import (
-    criterion_of,
     has_stopped_early,
     monitor_conflict,
     monitor_warnings,
     recorded_held_out_digest,
+    selection_criterion,
 )
 from gosgd.trainers.local_step import regularizer_setup
-from gosgd.trainers.local_step.train_step import LocalTrainer, check_fit, needs_check, step_count, training_batches
+from gosgd.trainers.local_step.train_step import (
+    LocalTrainer,
+    check_forward_pass,
+    needs_forward_check,
+    step_count,
+    training_batches,
+)
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.optim.fine_tuning_advice import fine_tuning_warnings
 from gosgd.trainers.optim.learning_rate_schedule import check_warmup
-from gosgd.trainers.run_data import data_of_run
+from gosgd.trainers.run_data import load_run_data
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.simulation import check_one_host, check_simulation
@@ -112,7 +118,7 @@ class YamlPlan(JobPlan):
         has_checkpoints = any(self.directory.checkpoints.glob("*/*.safetensors"))
         previous_digests = recorded_digests(self.directory) if has_checkpoints else {}
         super().prepare_directory()
-        files = with_changes(previous_digests, file_digests(self.run, self.directory.path))
+        files = merge_digests(previous_digests, file_digests(self.run, self.directory.path))
         self.directory.add_to_environment(files=files)
         self.record_held_out_digest()
         for name in previous_digests:
@@ -126,18 +132,18 @@ class YamlPlan(JobPlan):
         if self.criterion is not None and "held_out_digest" not in self.directory.read_environment():
             self.directory.add_to_environment(held_out_digest=self.criterion.held_out_digest)
 
-    def workers_have_started(self) -> None:
+    def on_workers_started(self) -> None:
         """Record the files that have changed since the job began, because the new processes may have read them."""
         if recorded := recorded_digests(self.directory):
             current = file_digests(self.run, self.directory.path)
-            if (files := with_changes(recorded, current)) != recorded:
+            if (files := merge_digests(recorded, current)) != recorded:
                 self.directory.add_to_environment(files=files)
 
     def local_files(self) -> LocalFiles:
-        return files_of(self.run)
+        return hash_user_files(self.run)
 
-    def worker_command(self, further_arguments: Sequence[str]) -> Command:
-        arguments = [str(self.directory.resolved.absolute()), str(int(self.resume)), *further_arguments]
+    def worker_command(self, extra_arguments: Sequence[str]) -> Command:
+        arguments = [str(self.directory.resolved.absolute()), str(int(self.resume)), *extra_arguments]
         return Command("gosgd.launch.workers.yaml_main", arguments)
 
     def fallback(self, output: Sequence[str]) -> Fallback | None:
@@ -146,7 +152,7 @@ class YamlPlan(JobPlan):
             return None
         return fallback_to_host_memory(output, "exchange.memory=host")
 
-    def check_that_workers_can_join(self, flag: str) -> None:
+    def check_joinable(self, flag: str) -> None:
         """Reject joining workers if the job uses `data.partition` or simulated time."""
         check_one_host(self.run, flag)
         if split_options(self.run.data).partition is not None:
@@ -190,13 +196,13 @@ class YamlPlan(JobPlan):
         )
 
 
-def files_of(run: RunConfig) -> LocalFiles:
+def hash_user_files(run: RunConfig) -> LocalFiles:
     """Hash the user's modules and the files referenced by the `data` section."""
     settings = flatten({"data": run.data.model_dump(mode="json")})
     if isinstance(run.data, FilesConfig):  # a built-in dataset's root may also hold unrelated datasets
         settings = {}
     paths = {key: value for key, value in settings.items() if PATH_KEY.fullmatch(key) and isinstance(value, str)}
-    return LocalFiles.of_components([path.partition(":")[0] for _, path in custom_components(run)], paths)
+    return LocalFiles.from_components([path.partition(":")[0] for _, path in custom_components(run)], paths)
 
 
 class Components(NamedTuple):
@@ -231,7 +237,7 @@ def check_settings(
     with locate_errors(loaded, "run"):
         loggers.check(run.run.loggers)
     with locate_errors(loaded, "train"):
-        _check_processes(run, method, exchange)
+        _check_parallelism(run, method, exchange)
         # Older releases allowed conflicting monitor settings, so such runs may resume with only a warning.
         if (conflict := monitor_conflict(run)) and not (stored and monitor_conflict(stored)):
             raise UserError(conflict)
@@ -256,7 +262,7 @@ def build_components(
     method, exchange = check_settings(loaded, stored)
     with locate_errors(loaded, "data"):
         allocated = allocated_memory()
-        data = data_of_run(run, encoding)
+        data = load_run_data(run, encoding)
         data_bytes = max(0, round(allocated_memory() - allocated, -7))  # round to 10 MB for reproducible messages
         batches = training_batches(run, data, WorkerId(0, 0), run.run.workers)
     with locate_errors(loaded, "train"):
@@ -264,11 +270,11 @@ def build_components(
     with locate_errors(loaded, "task" if run.task else "data"):
         task = tasks.build(run.task, data)
     with locate_errors(loaded, "model"):
-        model = planned_model(run, data)
+        model = build_model_for_planning(run, data)
         # A custom model may need the accelerator. Lazy layers get their shapes in the first forward pass.
-        if needs_check(run) and (not accelerators or any(map(is_lazy, model.parameters()))):
+        if needs_forward_check(run) and (not accelerators or any(map(is_lazy, model.parameters()))):
             with Precision(run.train.precision, torch.device("cpu")).forward():  # some kernels accept only 16 bits
-                check_fit(run, task, model, data.example(), data)
+                check_forward_pass(run, task, model, data.example(), data)
     with locate_errors(loaded, "train"):
         warm_start = [] if run.train.init_from is None else WarmStart(run, model).describe(data.encoding())
     with locate_errors(loaded, "regularizers" if run.regularizers else "model"):
@@ -348,7 +354,7 @@ def make_plan(
         UserError: a component cannot be built, an option is out of range, the run directory cannot be used, or the
             shared memory or the limit of open files is too small.
     """
-    loaded = for_resuming(loaded, resume)
+    loaded = reload_for_resume(loaded, resume)
     run = loaded.config
     directory = RunDirectory(run_folder(loaded, resume))
     if resume not in (NOT_RESUMED, "auto") and not directory.resolved.is_file():
@@ -365,23 +371,23 @@ def make_plan(
     method, exchange, data, model, flat, steps, *_ = components
     if resume != NOT_RESUMED:
         check_size(directory.checkpoints, flat.dimension)
-        _check_same_shards(run, directory)
+        _check_same_partition(run, directory)
         _check_same_clock(run, directory)
     method_traits = method.supervision(run.exchange.method, exchange)
     local_workers = here or run.run.workers
     if local_workers < run.run.workers:
         check_one_host(run, "several hosts")
     new_workers = workers or method_traits.members_on_first_host(local_workers, run.run.workers)
-    shm_bytes = _shared_memory_of(
+    shm_bytes = _required_shared_memory(
         run, exchange, flat, method_traits.servers, new_workers, local_workers, accelerators, job
     )
-    if warning := check_room(shm_bytes, job):
+    if warning := check_free_space(shm_bytes, job):
         print_message(warning)
-    check_library_room(library_needs(run, data, workers or local_workers, gpus), shm_bytes)
+    check_library_shm(library_shm_bytes(run, data, workers or local_workers, gpus), shm_bytes)
     try:
-        _check_memory_of(run, components, local_workers, gpus, exact=False)
+        _check_host_and_gpu_memory(run, components, local_workers, gpus, exact=False)
     except UserError:
-        _check_memory_of(run, components, local_workers, gpus, exact=True)
+        _check_host_and_gpu_memory(run, components, local_workers, gpus, exact=True)
     open_file_limit.check(local_workers, exchange.message_slots(flat.dimension))
     load_fence()  # fails early if this CPU architecture needs a memory fence library that is missing
     method_traits.check_host()
@@ -397,7 +403,7 @@ def make_plan(
         criterion=criterion,
         directory=directory,
         method_traits=method_traits,
-        limits=limits_of(run.run, run.train.threads),
+        limits=limits_from_options(run.run, run.train.threads),
         workers=run.run.workers,
         resume=is_resuming,
         parameters=flat.dimension,
@@ -407,7 +413,7 @@ def make_plan(
         accelerators=accelerators,
     )
     if not plan.is_finished():
-        directory.check_room(_bytes_of_final_model(run, model, flat), "run.dir")
+        directory.check_room(_final_model_bytes(run, model, flat), "run.dir")
     if is_resuming and not plan.is_finished() and (stored := stored_config(directory)):
         for change in changed_settings(stored, run):
             print(f"{directory.path}: {change}", file=sys.stderr)
@@ -425,10 +431,10 @@ def _monitor_criterion(run: RunConfig, data: datasets.Data, directory: RunDirect
     """
     if run.train.monitor is None:
         return None
-    best = stored_best(directory.best)
+    best = read_best_model(directory.best)
     lacks_digest = best is not None and not (best.criterion.held_out_digest or recorded_held_out_digest(directory))
     skip_digest = lacks_digest and _has_same_data(run, directory)
-    return criterion_of(run, data, None if skip_digest else held_out_digest(run, data))
+    return selection_criterion(run, data, None if skip_digest else held_out_digest(run, data))
 
 
 def _has_same_data(run: RunConfig, directory: RunDirectory) -> bool:
@@ -442,7 +448,7 @@ def _has_same_data(run: RunConfig, directory: RunDirectory) -> bool:
     return previous == current and all(recorded.get(name, digest).endswith(digest) for name, digest in files.items())
 
 
-def _check_same_shards(run: RunConfig, directory: RunDirectory) -> None:
+def _check_same_partition(run: RunConfig, directory: RunDirectory) -> None:
     """Reject a resume if an unchanged `data.partition` would now assign different samples to the workers."""
     partition = split_options(run.data).partition
     if partition is None or isinstance(partition, OwnConfig) or not any(directory.checkpoints.glob("worker-*/step-*")):
@@ -450,7 +456,9 @@ def _check_same_shards(run: RunConfig, directory: RunDirectory) -> None:
     stored = stored_config(directory)
     if stored is None or stored.data.partition != run.data.partition:
         return
-    old, new = (f"{config.run.workers} workers and seed {seed_of(partition, config.seed)}" for config in (stored, run))
+    old, new = (
+        f"{config.run.workers} workers and seed {partition_seed(partition, config.seed)}" for config in (stored, run)
+    )
     if new != old:
         raise UserError(
             f"--resume: the data was partitioned with {old}, but this job has {new}; use the original values, or"
@@ -469,13 +477,13 @@ def _check_same_clock(run: RunConfig, directory: RunDirectory) -> None:
         )
 
 
-def _bytes_of_final_model(run: RunConfig, model: nn.Module, flat: FlatParameters) -> int:
+def _final_model_bytes(run: RunConfig, model: nn.Module, flat: FlatParameters) -> int:
     """Return the size of the weights in final/. An adapter is saved without its pretrained base."""
     only_adapter = isinstance(run.model, PretrainedConfig) and has_adapter(model)
     return sum(weight.nbytes for weight in model.parameters() if weight in flat or not only_adapter)
 
 
-def _shared_memory_of(
+def _required_shared_memory(
     run: RunConfig,
     exchange: MethodConfig,
     flat: FlatParameters,
@@ -495,7 +503,9 @@ def _shared_memory_of(
     return shared_memory(new_workers, run.run.capacity, flat.vector.nbytes, slots, servers, blocks, exchange.publishes)
 
 
-def _check_memory_of(run: RunConfig, components: Components, local_workers: int, gpus: int, exact: bool) -> None:
+def _check_host_and_gpu_memory(
+    run: RunConfig, components: Components, local_workers: int, gpus: int, exact: bool
+) -> None:
     """Check that the workers of this host fit into its memory and into its GPUs."""
     exchange, flat, model = components.exchange, components.flat, components.model
     memory = memory_per_worker(run, exchange, flat, model.parameters(), model, exact)
@@ -507,7 +517,7 @@ def _check_memory_of(run: RunConfig, components: Components, local_workers: int,
         memory["messages of other hosts"] = received * flat.vector.nbytes // exchange.blocks_of(flat.dimension)
     if gpus:
         on_gpu = round(exchange.copies_on_device(flat.dimension) * flat.vector.nbytes)
-        workers_on_gpus = 1 if may_have_own_gpu() else local_workers
+        workers_on_gpus = 1 if may_use_virtual_local_rank() else local_workers
         check_gpu_memory(
             memory | {"weights": memory["weights"] + on_gpu},
             workers_on_gpus,
@@ -520,7 +530,7 @@ def _check_memory_of(run: RunConfig, components: Components, local_workers: int,
         max(0, run.run.workers - local_workers) if exchange.evaluates_other_hosts and run.run.eval_every else 0
     )
     check_memory(
-        with_replicas(memory, run.train.replicate),
+        add_replica_memory(memory, run.train.replicate),
         local_workers,
         gpus > 0,
         remote_workers,
@@ -528,7 +538,7 @@ def _check_memory_of(run: RunConfig, components: Components, local_workers: int,
     )
 
 
-def _check_processes(run: RunConfig, method: type[Exchange], exchange: MethodConfig) -> None:
+def _check_parallelism(run: RunConfig, method: type[Exchange], exchange: MethodConfig) -> None:
     """Raise a `UserError` for unsupported combinations with `train.shard`, `train.replicate` or `train.compile`."""
     shards = run.train.shard
     if shards > 1 and not method.kind.shards:

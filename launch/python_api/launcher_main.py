@@ -15,17 +15,17 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from gosgd.configs import stored_objects
-from gosgd.configs.user_code_location import is_mistake, message
+from gosgd.configs.user_code_location import is_user_error, message
 from gosgd.launch import process_setup
-from gosgd.launch.errors import RunFailedError, convert_path_errors, deprecations_in_one_line
+from gosgd.launch.errors import RunFailedError, concise_deprecation_warnings, convert_path_errors
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
 
 if TYPE_CHECKING:
     from gosgd.launch.python_api.requested_run import RequestedRun
 
-CALLER = "GOSGD_CALLER"
+CALLER_PID_ENV = "GOSGD_CALLER"
 """Environment variable with the PID of the process that called `gosgd.train`."""
-REQUEST, OUTCOME = "request.json", "outcome.json"
+REQUEST_FILE, OUTCOME_FILE = "request.json", "outcome.json"
 
 
 class Request(NamedTuple):
@@ -54,26 +54,26 @@ def main(folder: Path) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # SIG_IGN may have been inherited from the caller
     process_setup.prctl(process_setup.PR_SET_PDEATHSIG, signal.SIGTERM)
     try:
-        if _has_caller():
-            outcome = _outcome_of(Request(*json.loads((folder / REQUEST).read_text())))
-            (folder / OUTCOME).write_text(json.dumps(outcome))
+        if _is_caller_alive():
+            outcome = _run_request(Request(*json.loads((folder / REQUEST_FILE).read_text())))
+            (folder / OUTCOME_FILE).write_text(json.dumps(outcome))
     finally:
-        if not _has_caller():
+        if not _is_caller_alive():
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _has_caller() -> bool:
-    return os.getppid() == int(os.environ[CALLER])
+def _is_caller_alive() -> bool:
+    return os.getppid() == int(os.environ[CALLER_PID_ENV])
 
 
-def _outcome_of(request: Request) -> Outcome:
+def _run_request(request: Request) -> Outcome:
     try:
-        with deprecations_in_one_line(), convert_path_errors():
+        with concise_deprecation_warnings(), convert_path_errors():
             return Outcome(directory=str(_train(request)))
     except RunFailedError as error:
         return Outcome(failure=str(error))
     except Exception as error:
-        if not is_mistake(error):
+        if not is_user_error(error):
             raise
         return Outcome(mistake=message(error))
 
@@ -81,7 +81,7 @@ def _outcome_of(request: Request) -> Outcome:
 def _train(request: Request) -> Path:
     """Run the job to completion and return its run directory."""
     for directory in request.searched:
-        stored_objects.search_in(Path(directory))
+        stored_objects.add_to_search_path(Path(directory))
 
     @functools.cache
     def requested() -> RequestedRun:

@@ -30,27 +30,27 @@ def run_launcher(folder: Path) -> int:
     with contextlib.ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
         shows_bar = "ipykernel" in sys.modules or (sys.stderr is not None and sys.stderr.isatty())
-        stderr = _channel(sys.stderr, _open_terminal() if shows_bar else os.pipe(), selector, stack)
-        stdout = _channel(sys.stdout, os.pipe(), selector, stack)
+        stderr = _register_forwarding(sys.stderr, _open_terminal() if shows_bar else os.pipe(), selector, stack)
+        stdout = _register_forwarding(sys.stdout, os.pipe(), selector, stack)
         process = subprocess.Popen(
             [sys.executable, "-m", launcher_main.__name__, str(folder)],
             stdin=subprocess.DEVNULL,
             stdout=stdout,
             stderr=stderr,
-            env=os.environ | python_path() | {launcher_main.CALLER: str(os.getpid())},
+            env=os.environ | python_path() | {launcher_main.CALLER_PID_ENV: str(os.getpid())},
             start_new_session=True,  # so that Ctrl-C reaches the launcher only once, forwarded by this process
         )
         try:
-            _show_output(process, selector)
+            _forward_output(process, selector)
         finally:
             while process.poll() is None:
                 with contextlib.suppress(KeyboardInterrupt):  # a second signal makes the launcher kill the workers
                     process.terminate()
-                    _show_output(process, selector)
+                    _forward_output(process, selector)
         return process.returncode
 
 
-def in_python_terms(text: str) -> str:
+def translate_cli_flags(text: str) -> str:
     """Rewrite command-line flags in a launcher message as `gosgd.train` arguments."""
     return text.replace("--resume auto", 'resume="auto"')
 
@@ -64,7 +64,7 @@ def _open_terminal() -> tuple[int, int]:
     return reader, writer
 
 
-def _channel(
+def _register_forwarding(
     stream: TextIO, descriptors: tuple[int, int], selector: selectors.BaseSelector, stack: contextlib.ExitStack
 ) -> int:
     """Return a descriptor whose output is forwarded to `stream`. Notebook streams cannot be inherited directly."""
@@ -75,7 +75,7 @@ def _channel(
     return writer
 
 
-def _show_output(process: subprocess.Popen[bytes], selector: selectors.BaseSelector) -> None:
+def _forward_output(process: subprocess.Popen[bytes], selector: selectors.BaseSelector) -> None:
     """Forward the launcher's output until it exits."""
     while True:
         has_ended = process.poll() is not None
@@ -86,4 +86,4 @@ def _show_output(process: subprocess.Popen[bytes], selector: selectors.BaseSelec
             stream, decoder = key.data
             text = decoder.decode(os.read(key.fd, 1 << 16))
             with contextlib.suppress(OSError, ValueError):  # a closed terminal does not end the training
-                print(in_python_terms(text), end="", file=stream, flush=True)
+                print(translate_cli_flags(text), end="", file=stream, flush=True)

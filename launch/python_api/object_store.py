@@ -18,11 +18,23 @@ import numpy as np
 import torch
 
 from gosgd.configs import stored_objects
-from gosgd.utils.atomic_files import private_folder
+from gosgd.utils.atomic_files import make_private_dir
 
 _DIGEST_LENGTH = 10
-_OF_CODE = ("code", "consts", "names", "varnames", "freevars", "argcount", "kwonlyargcount", "flags", "exceptiontable")
-_INCIDENTAL = re.compile(r"_cloudpickle_submodules|__(file|firstlineno|slotnames|signature|pydantic_(?!fields__)\w+)__")
+_CODE_ATTRIBUTES = (
+    "code",
+    "consts",
+    "names",
+    "varnames",
+    "freevars",
+    "argcount",
+    "kwonlyargcount",
+    "flags",
+    "exceptiontable",
+)
+_VOLATILE_ATTRIBUTES = re.compile(
+    r"_cloudpickle_submodules|__(file|firstlineno|slotnames|signature|pydantic_(?!fields__)\w+)__"
+)
 """Attributes left out of digests, because they depend on source location, memory addresses or cached state."""
 
 
@@ -40,7 +52,7 @@ class ObjectStore:
         unwrapped = value.func if isinstance(value, functools.partial) else value
         title = "matrix" if isinstance(value, np.ndarray) else getattr(unwrapped, "__name__", type(unwrapped).__name__)
         name = f"{re.sub('[^A-Za-z0-9_]', '', title)}_{digest(value)}"
-        stem = private_folder(self._folder) / name
+        stem = make_private_dir(self._folder) / name
         if isinstance(value, np.ndarray):
             np.save(stem.with_suffix(".npy"), value, allow_pickle=False)
         else:
@@ -112,15 +124,15 @@ class _CanonicalPickler(_Pickler):
             return sys.intern(value)
         if type(value) in (set, frozenset):
             return sorted(value, key=repr)
-        if type(value) is dict and any(map(_is_incidental, value)):
-            return {key: entry for key, entry in value.items() if not _is_incidental(key)}
+        if type(value) is dict and any(map(_is_volatile_attribute, value)):
+            return {key: entry for key, entry in value.items() if not _is_volatile_attribute(key)}
         if isinstance(value, CodeType):
-            return [getattr(value, f"co_{name}", None) for name in _OF_CODE]
+            return [getattr(value, f"co_{name}", None) for name in _CODE_ATTRIBUTES]
         if isinstance(value, torch.Tensor) and not torch.nn.parameter.is_lazy(value) and value.layout == torch.strided:
             content = value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy()  # pickles embed addresses
             return [str(value.dtype), list(value.shape), value.requires_grad, content]
         return None
 
 
-def _is_incidental(key: Any) -> bool:
-    return isinstance(key, str) and _INCIDENTAL.fullmatch(key) is not None
+def _is_volatile_attribute(key: Any) -> bool:
+    return isinstance(key, str) and _VOLATILE_ATTRIBUTES.fullmatch(key) is not None

@@ -12,30 +12,30 @@ import torch
 
 from gosgd.configs import import_object
 from gosgd.configs.loader import dump_value
-from gosgd.gossip.rules.execution.loading import names_rule
+from gosgd.gossip.rules.execution.loading import is_rule_spec
 from gosgd.gossip.schedules.stochastic_matrices import is_networkx_graph
 from gosgd.launch.python_api.object_store import ObjectStore
 from gosgd.utils.errors import UserError
 
-_SECTION = r"data|task|model|optimizer|optimizer\.schedule|regularizers\.\d+|exchange"
-_IMPORTED = rf"({_SECTION})\.name|exchange\.(method|schedule|peers)|run\.loggers\.\d+"
+_COMPONENT_SECTIONS = r"data|task|model|optimizer|optimizer\.schedule|regularizers\.\d+|exchange"
+_IMPORT_PATH_KEYS = rf"({_COMPONENT_SECTIONS})\.name|exchange\.(method|schedule|peers)|run\.loggers\.\d+"
 """Keys whose value may be `module:name`."""
-_OF_MAIN = re.compile(r"(?<![\w.])__main__:[\w.]+")
+_MAIN_MODULE_REFERENCE = re.compile(r"(?<![\w.])__main__:[\w.]+")
 
 
-def plain_overrides(overrides: Iterable[str] | Mapping[str, Any], store: ObjectStore) -> list[str]:
+def serialize_overrides(overrides: Iterable[str] | Mapping[str, Any], store: ObjectStore) -> list[str]:
     """Convert overrides to `KEY=VALUE` strings. Raise `UserError` if a value cannot be sent to the workers."""
     if isinstance(overrides, Mapping):
-        return [f"{key}={dump_value(plain(value, str(key), store))}" for key, value in overrides.items()]
+        return [f"{key}={dump_value(to_yaml_value(value, str(key), store))}" for key, value in overrides.items()]
     texts = []
     for text in [overrides] if isinstance(overrides, str) else overrides:
         if not isinstance(text, str):
             raise UserError(f"overrides: got {text!r:.60}, expected KEY=VALUE strings or a single dictionary")
-        texts.append(plain(text, text.partition("=")[0], store))
+        texts.append(to_yaml_value(text, text.partition("=")[0], store))
     return texts
 
 
-def plain(value: Any, key: str, store: ObjectStore) -> Any:
+def to_yaml_value(value: Any, key: str, store: ObjectStore) -> Any:
     """Convert the value of a dotted config key to YAML-serializable form. Components become `module:name`.
 
     Raises:
@@ -44,21 +44,23 @@ def plain(value: Any, key: str, store: ObjectStore) -> Any:
     if value is None or type(value) in (bool, int, float):
         return value
     if isinstance(value, str):  # resolve `__main__:name` here, because workers have a different `__main__`
-        return _OF_MAIN.sub(lambda match: _path_of(import_object(match[0]), key, store), str.__str__(value))
+        return _MAIN_MODULE_REFERENCE.sub(
+            lambda match: _to_import_path(import_object(match[0]), key, store), str.__str__(value)
+        )
     if isinstance(value, os.PathLike):
         return os.fsdecode(value)
-    if re.fullmatch(_IMPORTED, key) or (key == "simulate.step_time" and callable(value)):
-        return _path_of(value, key, store)
+    if re.fullmatch(_IMPORT_PATH_KEYS, key) or (key == "simulate.step_time" and callable(value)):
+        return _to_import_path(value, key, store)
     if isinstance(value, Mapping):
-        return {name: plain(entry, f"{key}.{name}".removeprefix("."), store) for name, entry in value.items()}
-    if key in ("exchange.rule", "exchange.rule.name") and names_rule(value):
-        return _path_of(value, key, store)
-    if re.fullmatch(_SECTION, key):
-        return {"method" if key == "exchange" else "name": _path_of(value, key, store)}
+        return {name: to_yaml_value(entry, f"{key}.{name}".removeprefix("."), store) for name, entry in value.items()}
+    if key in ("exchange.rule", "exchange.rule.name") and is_rule_spec(value):
+        return _to_import_path(value, key, store)
+    if re.fullmatch(_COMPONENT_SECTIONS, key):
+        return {"method" if key == "exchange" else "name": _to_import_path(value, key, store)}
     if isinstance(value, np.ndarray | np.generic | torch.Tensor):
-        return plain(value.tolist(), key, store)
+        return to_yaml_value(value.tolist(), key, store)
     if isinstance(value, list | tuple | range):
-        return [plain(entry, f"{key}.{index}", store) for index, entry in enumerate(value)]
+        return [to_yaml_value(entry, f"{key}.{index}", store) for index, entry in enumerate(value)]
     if key in ("regularizers", "run.loggers"):
         raise UserError(f"{key}: got {value!r:.60}, expected a list; put it in brackets")
     raise UserError(
@@ -67,7 +69,7 @@ def plain(value: Any, key: str, store: ObjectStore) -> Any:
     )
 
 
-def _path_of(value: Any, key: str, store: ObjectStore) -> str:
+def _to_import_path(value: Any, key: str, store: ObjectStore) -> str:
     entries = value if isinstance(value, list | tuple) else [value]
     has_graphs = any(map(is_networkx_graph, entries))
     if key == "exchange.schedule" and not callable(value) and not has_graphs:

@@ -21,7 +21,7 @@ class RequestedRun:
         loaded = self.program.read()
         self._config = loaded.config
         self._directory = RunDirectory(run_folder(loaded, resume))
-        self._earlier_job = self._directory.job_number()
+        self._previous_job_number = self._directory.job_number()
 
     def finished_directory(self) -> Path:
         """Return the run directory after the launcher has ended without an error.
@@ -33,7 +33,7 @@ class RequestedRun:
         directory = self._directory
         if directory.summary_of_last_job().get("interrupted", True):
             raise RunFailedError(f"a signal has stopped the job in {directory.path}; continue with --resume auto")
-        stored = stored_config(directory) if directory.job_number() == self._earlier_job else None
+        stored = stored_config(directory) if directory.job_number() == self._previous_job_number else None
         if stored is not None and (changes := changed_settings(stored, self._config)):
             raise UserError(
                 f"run.dir: got {directory.path}, which has finished with different settings ({changes[0]}); expected a"

@@ -16,15 +16,15 @@ from gosgd.configs.loader import dump_value
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import RunFailedError
 from gosgd.launch.process_setup import is_worker
-from gosgd.launch.python_api.launcher_main import CALLER, OUTCOME, REQUEST, Outcome, Request
-from gosgd.launch.python_api.launcher_process import in_python_terms, run_launcher
+from gosgd.launch.python_api.launcher_main import CALLER_PID_ENV, OUTCOME_FILE, REQUEST_FILE, Outcome, Request
+from gosgd.launch.python_api.launcher_process import run_launcher, translate_cli_flags
 from gosgd.launch.python_api.object_store import ObjectStore
-from gosgd.launch.python_api.plain_config import plain, plain_overrides
+from gosgd.launch.python_api.plain_config import serialize_overrides, to_yaml_value
 from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.trainers.evaluation.stored_run import Run, open_run
 from gosgd.utils.errors import UserError
 
-_CONFIG = "config.yaml"
+_CONFIG_FILE = "config.yaml"
 
 
 def train(
@@ -59,27 +59,29 @@ def train(
         folder = Path(name)
         store = ObjectStore(folder)
         request = Request(
-            config=_source(config, folder, store),
-            overrides=plain_overrides(overrides, store),
+            config=_config_source(config, folder, store),
+            overrides=serialize_overrides(overrides, store),
             workers=None if workers is None else int(workers),
             resume=os.fspath(resume),
-            searched=[*map(str, stored_objects.searched), name],
+            searched=[*map(str, stored_objects.search_path), name],
         )
-        (folder / REQUEST).write_text(json.dumps(request))
+        (folder / REQUEST_FILE).write_text(json.dumps(request))
         if code := run_launcher(folder):
             raise RunFailedError(f"the launcher of the job {describe_exit(code)}; see its output above")
-        outcome = Outcome(*json.loads((folder / OUTCOME).read_text()))
+        outcome = Outcome(*json.loads((folder / OUTCOME_FILE).read_text()))
     if outcome.mistake:
-        message = re.sub(rf"{re.escape(str(folder / _CONFIG))}(:\d+)?", "config", outcome.mistake)
-        raise UserError(in_python_terms(message))
+        message = re.sub(rf"{re.escape(str(folder / _CONFIG_FILE))}(:\d+)?", "config", outcome.mistake)
+        raise UserError(translate_cli_flags(message))
     if outcome.failure:
-        raise RunFailedError(in_python_terms(outcome.failure))
-    stored_objects.search_in(Path(outcome.directory))  # so that the run's `config` can be passed to train() again
+        raise RunFailedError(translate_cli_flags(outcome.failure))
+    stored_objects.add_to_search_path(
+        Path(outcome.directory)
+    )  # so that the run's `config` can be passed to train() again
     return open_run(outcome.directory)
 
 
 def _check_caller() -> None:
-    if CALLER in os.environ:
+    if CALLER_PID_ENV in os.environ:
         raise UserError(
             "gosgd.train() was called again when the job's processes imported your module; put the call under `if"
             " __name__ == '__main__':`"
@@ -91,12 +93,12 @@ def _check_caller() -> None:
         )
 
 
-def _source(config: Any, folder: Path, store: ObjectStore) -> str:
+def _config_source(config: Any, folder: Path, store: ObjectStore) -> str:
     """Return the recipe name or path for `config`. A dictionary is first written to a YAML file in `folder`."""
     if isinstance(config, str | os.PathLike):
         return os.fsdecode(config)
     if not isinstance(config, Mapping):
         raise UserError(f"config: got {config!r:.60}, expected the name of a recipe, a YAML file or a dictionary")
-    lines = [f"{dump_value(key)}: {dump_value(value)}\n" for key, value in plain(config, "", store).items()]
-    (folder / _CONFIG).write_text("".join(lines), encoding="utf-8")
-    return str(folder / _CONFIG)
+    lines = [f"{dump_value(key)}: {dump_value(value)}\n" for key, value in to_yaml_value(config, "", store).items()]
+    (folder / _CONFIG_FILE).write_text("".join(lines), encoding="utf-8")
+    return str(folder / _CONFIG_FILE)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from gosgd.utils.errors import UserError
 
-_FORM = re.compile(r"(?:\[(?P<bracketed>[\w:.%]+)\]|(?P<plain>[\w.-]+)):(?P<port>[0-9]{1,5})")
+_ADDRESS_PATTERN = re.compile(r"(?:\[(?P<bracketed>[\w:.%]+)\]|(?P<plain>[\w.-]+)):(?P<port>[0-9]{1,5})")
 _ALL_INTERFACES = re.compile(r"[0.:]+")
 
 
@@ -20,7 +20,7 @@ class Address(NamedTuple):
     @classmethod
     def parse(cls, text: str, option: str) -> Address:
         """Parse `HOST:PORT`, or `[HOST]:PORT` for IPv6. A malformed or wildcard address raises `UserError`."""
-        match = _FORM.fullmatch(text)
+        match = _ADDRESS_PATTERN.fullmatch(text)
         if match is None or not 0 < int(match["port"]) < 1 << 16:
             raise UserError(
                 f"{option}: got {text}, expected HOST:PORT with a port from 1 to 65535, as in 10.0.0.1:29400"
@@ -38,4 +38,4 @@ class Address(NamedTuple):
 
 
 def is_address(text: str) -> bool:
-    return _FORM.fullmatch(text) is not None
+    return _ADDRESS_PATTERN.fullmatch(text) is not None

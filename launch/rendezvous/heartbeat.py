@@ -11,12 +11,12 @@ from typing import Any
 
 from torch.distributed import DistError
 
-from gosgd.gossip.communication.store.rendezvous import PATIENCE_S, Hosts
+from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S, Hosts
 from gosgd.launch.errors import print_message
 
-_BEAT_S = 5.0
+_HEARTBEAT_INTERVAL_S = 5.0
 _POLL_S = 0.05
-_NOTICE_S = 60.0
+_WAIT_NOTICE_DELAY_S = 60.0
 
 
 @contextlib.contextmanager
@@ -27,7 +27,7 @@ def heartbeat(hosts: Hosts | None, rank: int) -> Iterator[None]:
     def beat() -> None:
         counter = itertools.count()
         with contextlib.suppress(DistError):  # the main thread reports a lost store
-            while hosts is not None and not done.wait(_BEAT_S):
+            while hosts is not None and not done.wait(_HEARTBEAT_INTERVAL_S):
                 hosts.put(f"heartbeat/{rank}", next(counter))
 
     thread = threading.Thread(target=beat, name="heartbeat", daemon=True)
@@ -43,7 +43,7 @@ def get_while_alive(hosts: Hosts, name: str, writer: int) -> Any:
     """Wait for a store record for as long as the `writer` rank keeps sending heartbeats.
 
     Raises:
-        TimeoutError: no heartbeat arrived for `PATIENCE_S`, or the store is unreachable.
+        TimeoutError: no heartbeat arrived for `RENDEZVOUS_TIMEOUT_S`, or the store is unreachable.
     """
     start_time = last_beat_time = time.monotonic()
     key, last_beat, notice_printed = f"heartbeat/{writer}", None, False
@@ -51,12 +51,12 @@ def get_while_alive(hosts: Hosts, name: str, writer: int) -> Any:
     with contextlib.suppress(DistError):  # the final `get` reports an unreachable store
         while not hosts.has(name):
             now = time.monotonic()
-            if hosts.has(key) and (beat := hosts.get(key, PATIENCE_S)) != last_beat:
+            if hosts.has(key) and (beat := hosts.get(key, RENDEZVOUS_TIMEOUT_S)) != last_beat:
                 last_beat, last_beat_time = beat, now
-            if now - last_beat_time > PATIENCE_S:
-                raise TimeoutError(f"worker {writer}'s host has not answered within {PATIENCE_S:.0f} s")
-            if now - start_time > _NOTICE_S and not notice_printed:
+            if now - last_beat_time > RENDEZVOUS_TIMEOUT_S:
+                raise TimeoutError(f"worker {writer}'s host has not answered within {RENDEZVOUS_TIMEOUT_S:.0f} s")
+            if now - start_time > _WAIT_NOTICE_DELAY_S and not notice_printed:
                 notice_printed = True
                 print_message(f"waiting for worker {writer}'s host, which is preparing the data and the model")
             time.sleep(_POLL_S)
-    return hosts.get(name, PATIENCE_S)
+    return hosts.get(name, RENDEZVOUS_TIMEOUT_S)

@@ -59,4 +59,4 @@ class HostMembership(JobMembership):
             return super().leave()
         summary = None if self._job is None else self._plan.directory.read_summary()
         self._relay.leave(finished=summary is not None and not summary["interrupted"])
-        return [*super().leave(), *self._relay.ranks_elsewhere()]
+        return [*super().leave(), *self._relay.remote_ranks()]

@@ -71,7 +71,7 @@ class HostStatus(BaseModel):
     running: list[str] = []
 
 
-class WorkerWatch:
+class WorkerStatusTracker:
     """Reads the status of this host's workers, and tracks when each status last changed."""
 
     def __init__(self, members: JobMembers, view: JobView) -> None:

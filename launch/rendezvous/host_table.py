@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from pydantic import BaseModel
 
 
-class RankUse(BaseModel):
+class RankAssignment(BaseModel):
     """The most recent assignment of a rank to a host.
 
     Attributes:
@@ -31,7 +31,7 @@ class HostTable(BaseModel):
 
     version: int = 0
     hosts: dict[str, str] = {}
-    ranks: dict[int, RankUse] = {}
+    ranks: dict[int, RankAssignment] = {}
     finished: bool = False
 
     def ranks_of(self, host: str) -> list[int]:
@@ -46,7 +46,7 @@ class HostTable(BaseModel):
     def add(self, host: str, name: str, ranks: Sequence[int]) -> None:
         """Assign ranks to a host, removing their previous owners from the table."""
         for rank in ranks:
-            assignment = self.ranks.setdefault(rank, RankUse(host=host, generations=0))
+            assignment = self.ranks.setdefault(rank, RankAssignment(host=host, generations=0))
             self.remove(assignment.host)
             assignment.host = host
         self.hosts[host] = name
@@ -55,7 +55,7 @@ class HostTable(BaseModel):
         """Remove a host, which frees its ranks."""
         self.hosts.pop(host, None)
 
-    def count_generations(self, generations: Mapping[int, int]) -> None:
+    def update_generations(self, generations: Mapping[int, int]) -> None:
         """Raise each rank's generation count, so that a later worker with that rank never reuses a generation."""
         for rank, count in generations.items():
             if rank in self.ranks:

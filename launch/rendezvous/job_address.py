@@ -13,15 +13,15 @@ from gosgd.launch.jobs.join_handshake import JobDescription, check_versions
 from gosgd.launch.rendezvous.encrypted_records import EncryptedRecords, check_encryption
 from gosgd.launch.rendezvous.host_status import HostStatus
 from gosgd.launch.rendezvous.host_table import HostTable
-from gosgd.launch.rendezvous.relay import CHALLENGES, ROSTER, status_record
+from gosgd.launch.rendezvous.relay import CHALLENGES_KEY, HOST_TABLE_KEY, status_record
 from gosgd.launch.rendezvous.tcp_store import StoreClient, StoreLostError
 from gosgd.utils.errors import UserError
 
 _PREFIX = "gosgd-job"
-_JOB = "job"
-_ANSWER_S = 10.0
+_JOB_KEY = "job"
+_CHALLENGE_TIMEOUT_S = 10.0
 """Timeout for a running job to respond to a liveness challenge."""
-_CHALLENGES_KEPT = 32
+_MAX_CHALLENGES = 32
 _POLL_S = 0.05
 
 
@@ -29,7 +29,7 @@ class NoJobError(UserError):
     """No joinable job is running at the address."""
 
 
-def key_for(purpose: str, secret: str | None = None) -> bytes:
+def derive_key(purpose: str, secret: str | None = None) -> bytes:
     """Derive a purpose-specific key from `secret`, which defaults to the user's secret.
 
     The key is independent of the rendezvous address, because hosts may refer to that address by different names.
@@ -50,12 +50,12 @@ class JobAddress:
 
     def __init__(self, client: StoreClient, secret: str | None = None) -> None:
         self.client = client
-        self._key = key_for("records at the address of a job", secret)
+        self._key = derive_key("records at the address of a job", secret)
         check_encryption()
 
     def announce(self, job: JobDescription) -> None:
         """Publish `job` as the current job at this address. Raise `StoreLostError` if the store is unreachable."""
-        self.client.use(lambda store: self._records(store).put(_JOB, job.model_dump(mode="json")))
+        self.client.use(lambda store: self._records(store).put(_JOB_KEY, job.model_dump(mode="json")))
 
     def records_of(self, job: JobDescription, store: Store) -> Records:
         """Return the job's records, republishing its description if the store has restarted empty.
@@ -64,9 +64,9 @@ class JobAddress:
             StoreLostError: the store now serves a different job.
         """
         records = self._records(store)
-        stored = records.read(_JOB)
+        stored = records.read(_JOB_KEY)
         if stored is None:
-            records.put(_JOB, job.model_dump(mode="json"))
+            records.put(_JOB_KEY, job.model_dump(mode="json"))
         elif stored["id"] != job.id:
             raise StoreLostError("it serves another job")
         return self._records(store, job)
@@ -85,13 +85,13 @@ class JobAddress:
         deadline = time.monotonic() + patience_s
         while (job := self.client.use(self._read_job)) is None:
             if time.monotonic() > deadline:
-                raise self._not_begun()
+                raise self._not_started_error()
             time.sleep(_POLL_S)
         challenge = secrets.token_hex(8)
-        deadline = time.monotonic() + _ANSWER_S
-        while not self.client.use(lambda store: self._is_answered(self._records(store, job), challenge)):
+        deadline = time.monotonic() + _CHALLENGE_TIMEOUT_S
+        while not self.client.use(lambda store: self._is_challenge_answered(self._records(store, job), challenge)):
             if time.monotonic() > deadline:
-                raise self._ended(f"has no host that answers within {_ANSWER_S:.0f} s")
+                raise self._job_ended_error(f"has no host that answers within {_CHALLENGE_TIMEOUT_S:.0f} s")
             time.sleep(_POLL_S)
         return job
 
@@ -107,8 +107,8 @@ class JobAddress:
         def read(store: Store) -> tuple[JobDescription, HostTable, dict[str, HostStatus]]:
             job = self._read_job(store)
             records = self._records(store, job)
-            if job is None or (stored := records.read(ROSTER)) is None:
-                raise self._not_begun()
+            if job is None or (stored := records.read(HOST_TABLE_KEY)) is None:
+                raise self._not_started_error()
             host_table = HostTable.model_validate(stored)
             statuses = {host: records.read(status_record(host)) for host in host_table.hosts}
             return (
@@ -124,9 +124,9 @@ class JobAddress:
 
     def _read_job(self, store: Store) -> JobDescription | None:
         records = self._records(store)
-        if not records.exists(_JOB):
+        if not records.exists(_JOB_KEY):
             return None
-        stored = records.read(_JOB)
+        stored = records.read(_JOB_KEY)
         if stored is None:
             source = SECRET if SECRET in os.environ else f"{secret_file()} (or set {SECRET})"
             raise UserError(
@@ -136,23 +136,23 @@ class JobAddress:
         check_versions(stored["versions"], "in the job")  # before parsing: the schema may differ between versions
         return JobDescription.model_validate(stored)
 
-    def _is_answered(self, records: Records, challenge: str) -> bool:
+    def _is_challenge_answered(self, records: Records, challenge: str) -> bool:
         """Post a challenge nonce and return whether a host has echoed it, which rules out stale or replayed records."""
 
         def add(challenges: list[str] | None) -> list[str]:
             if challenges and challenge in challenges:
                 return challenges
-            return [*(challenges or []), challenge][-_CHALLENGES_KEPT:]
+            return [*(challenges or []), challenge][-_MAX_CHALLENGES:]
 
-        records.update(CHALLENGES, add)
-        stored = records.read(ROSTER)
+        records.update(CHALLENGES_KEY, add)
+        stored = records.read(HOST_TABLE_KEY)
         if stored is None:
             return False
         host_table = HostTable.model_validate(stored)
         if host_table.finished:
-            raise self._ended("has ended")
+            raise self._job_ended_error("has ended")
         if not host_table.hosts:
-            raise self._ended("has been stopped on all hosts")
+            raise self._job_ended_error("has been stopped on all hosts")
         statuses = [status for host in host_table.hosts if (status := records.read(status_record(host)))]
         answering = [status for status in statuses if challenge in status["answers"]]
         if any(status["ending"] for status in answering):
@@ -161,10 +161,10 @@ class JobAddress:
             )
         return bool(answering)
 
-    def _not_begun(self) -> NoJobError:
+    def _not_started_error(self) -> NoJobError:
         return NoJobError(f"got {self.client.address}, where no job has been started; start one with --listen")
 
-    def _ended(self, reason: str) -> NoJobError:
+    def _job_ended_error(self, reason: str) -> NoJobError:
         return NoJobError(
             f"got {self.client.address}, whose job {reason}; expected a running job (continue it with --resume)"
         )

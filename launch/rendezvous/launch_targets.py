@@ -64,7 +64,7 @@ def launch(make_definition: Callable[[], JobDefinition], place: LaunchTarget) ->
 def _launch_under_torchrun(make_definition: Callable[[], JobDefinition]) -> int:
     with signals_blocked():
         import_torch()
-        from gosgd.launch.rendezvous.torchrun_handshake import run_child
+        from gosgd.launch.rendezvous.torchrun_handshake import run_torchrun_process
 
         definition = make_definition()
-    return run_child(definition)
+    return run_torchrun_process(definition)

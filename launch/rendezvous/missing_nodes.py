@@ -8,20 +8,20 @@ import threading
 from argparse import Namespace
 from collections.abc import Iterator
 
-from gosgd.launch.diagnosis.local_ranks import children_of
-from gosgd.launch.diagnosis.patience import Patience
+from gosgd.launch.diagnosis.local_ranks import child_pids
+from gosgd.launch.diagnosis.patience import HangTimeouts
 from gosgd.launch.errors import print_message
 from gosgd.launch.rendezvous.address import Address
 from gosgd.launch.rendezvous.tcp_store import StoreClient, StoreLostError
 
 
 @contextlib.contextmanager
-def naming_missing_nodes(options: Namespace) -> Iterator[None]:
+def report_missing_nodes(options: Namespace) -> Iterator[None]:
     """Wrap a torchrun call, and report the missing nodes if no worker has started within the hang timeout."""
-    seconds = Patience.from_environment().seconds
+    seconds = HangTimeouts.from_environment().seconds
 
     def explain() -> None:
-        if not children_of(os.getpid()):
+        if not child_pids(os.getpid()):
             print_message(f"the job has not started after {seconds:.0f} s; {_describe_wait(options)}")
 
     timer = threading.Timer(seconds, explain)

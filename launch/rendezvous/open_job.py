@@ -15,11 +15,11 @@ from gosgd.gossip.communication.transports.remote.nixl import check_installed
 from gosgd.gossip.methods import METHODS
 from gosgd.launch.errors import DONE, print_message
 from gosgd.launch.jobs.job_definition import JobDefinition, JobPlan
-from gosgd.launch.jobs.join_handshake import JobDescription, earlier_part, own_versions
+from gosgd.launch.jobs.join_handshake import JobDescription, local_versions, previous_membership
 from gosgd.launch.rendezvous.address import Address
 from gosgd.launch.rendezvous.host_membership import HostMembership, RanksLostError
 from gosgd.launch.rendezvous.host_table import HostTable
-from gosgd.launch.rendezvous.job_address import JobAddress, NoJobError, key_for
+from gosgd.launch.rendezvous.job_address import JobAddress, NoJobError, derive_key
 from gosgd.launch.rendezvous.relay import Relay
 from gosgd.launch.rendezvous.tcp_store import AddressTakenError, StoreClient, StoreLostError, serve
 from gosgd.launch.supervisor.exit_message import describe_ranks
@@ -28,7 +28,7 @@ from gosgd.launch.supervisor.job_membership import Placement
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.utils.errors import UserError
 
-_REFILL_S = 3.0
+_STORE_RECOVERY_S = 3.0
 """Time allowed for a running job's hosts to notice a restarted store and repopulate it."""
 
 
@@ -40,7 +40,7 @@ def listen(address: Address, program: JobDefinition, fork_server: ForkServer) ->
     Raises:
         UserError: the address cannot be used, or another job runs there.
     """
-    rendezvous = _open(address)
+    rendezvous = _open_rendezvous(address)
     with contextlib.ExitStack() as serving:
         bind_error = None
         try:
@@ -48,20 +48,20 @@ def listen(address: Address, program: JobDefinition, fork_server: ForkServer) ->
         except AddressTakenError as error:
             bind_error = error
         try:
-            running = rendezvous.find_job(_REFILL_S)
+            running = rendezvous.find_job(_STORE_RECOVERY_S)
         except NoJobError:
             running = None
         except StoreLostError as error:
             if bind_error is None:
-                raise _unreachable(address, error) from None
+                raise _unreachable_error(address, error) from None
             raise UserError(f"--listen: {bind_error}. No `gosgd serve` answers there either ({error})") from None
         if running is not None:
-            return _take_part(rendezvous, running, program, fork_server)
+            return _join_and_supervise(rendezvous, running, program, fork_server)
         plan = program.plan_new()
         if finished := plan.describe_if_finished():
             print(finished)
             return DONE
-        plan.check_that_workers_can_join("--listen")
+        plan.check_joinable("--listen")
         if not plan.method_traits.survives_any_loss:
             raise UserError(
                 f"--listen: got a job with the method {plan.method_traits.method}, which needs a fixed set of hosts;"
@@ -69,42 +69,42 @@ def listen(address: Address, program: JobDefinition, fork_server: ForkServer) ->
             )
         try:
             return program.supervise(
-                plan, fork_server, ElasticMembership(plan, rendezvous, _record(plan, program.command))
+                plan, fork_server, ElasticMembership(plan, rendezvous, _make_job_description(plan, program.command))
             )
         except RanksLostError as error:
             print_message(f"{error}; rejoining")
-        return _take_part(rendezvous, _find_job(rendezvous), program, fork_server)
+        return _join_and_supervise(rendezvous, _find_job(rendezvous), program, fork_server)
 
 
 def join(address: Address, program: JobDefinition, fork_server: ForkServer) -> int:
     """Join the job at `address` and return the exit code. Raise `UserError` if there is no joinable job."""
-    rendezvous = _open(address)
-    return _take_part(rendezvous, _find_job(rendezvous), program, fork_server)
+    rendezvous = _open_rendezvous(address)
+    return _join_and_supervise(rendezvous, _find_job(rendezvous), program, fork_server)
 
 
-def _open(address: Address) -> JobAddress:
+def _open_rendezvous(address: Address) -> JobAddress:
     check_installed()
     return JobAddress(StoreClient(address))
 
 
 def _find_job(rendezvous: JobAddress) -> JobDescription:
     try:
-        return rendezvous.find_job(_REFILL_S)
+        return rendezvous.find_job(_STORE_RECOVERY_S)
     except StoreLostError as error:
-        raise _unreachable(rendezvous.client.address, error) from None
+        raise _unreachable_error(rendezvous.client.address, error) from None
 
 
-def _unreachable(address: Address, error: StoreLostError) -> UserError:
+def _unreachable_error(address: Address, error: StoreLostError) -> UserError:
     return UserError(
         f"got {address}, where no job can be reached ({error}); expected the address of --listen or `gosgd serve`"
     )
 
 
-def _record(plan: JobPlan, command: str) -> JobDescription:
+def _make_job_description(plan: JobPlan, command: str) -> JobDescription:
     return JobDescription(
         id=secrets.token_hex(8),
-        run=earlier_part(plan.directory).get("run") or secrets.token_hex(8),
-        versions=own_versions(),
+        run=previous_membership(plan.directory).get("run") or secrets.token_hex(8),
+        versions=local_versions(),
         command=command,
         description=plan.description,
         capacity=plan.limits.max_workers,
@@ -117,7 +117,9 @@ def _record(plan: JobPlan, command: str) -> JobDescription:
     )
 
 
-def _take_part(rendezvous: JobAddress, job: JobDescription, definition: JobDefinition, fork_server: ForkServer) -> int:
+def _join_and_supervise(
+    rendezvous: JobAddress, job: JobDescription, definition: JobDefinition, fork_server: ForkServer
+) -> int:
     """Run workers in an existing job, and rejoin if their ranks are reassigned during a network partition."""
     while True:
         if job.command != definition.command:
@@ -142,11 +144,11 @@ class ElasticMembership(HostMembership):
     """
 
     def __init__(self, plan: JobSpec, place: JobAddress, job: JobDescription, joining: int = 0) -> None:
-        self._own_relay = Relay(place.client, partial(place.records_of, job), plan.known_steps)
-        super().__init__(plan, self._own_relay)
-        self._place = place
+        self._host_relay = Relay(place.client, partial(place.records_of, job), plan.known_steps)
+        super().__init__(plan, self._host_relay)
+        self._rendezvous = place
         self._record = job
-        self._joining = joining
+        self._joining_workers = joining
 
     def enter(self) -> ShmDirectory:
         """Create this host's run directory and shared-memory directory, and claim ranks for its workers.
@@ -154,47 +156,47 @@ class ElasticMembership(HostMembership):
         Raises:
             UserError: the run directory is unusable, the job is full, or the rendezvous store is unreachable.
         """
-        plan, record, relay = self._plan, self._record, self._own_relay
-        address = self._place.client.address
+        plan, record, relay = self._plan, self._record, self._host_relay
+        address = self._rendezvous.client.address
         network = _interface(address)
-        earlier_host = earlier_part(plan.directory).get("host")
+        earlier_host = previous_membership(plan.directory).get("host")
         plan.prepare_directory()  # acquiring the lock proves that this directory's previous launcher has exited
         try:
             self._job = ShmDirectory.create(record.capacity, record.workers)
-            if not self._joining:
-                self._place.announce(record)
+            if not self._joining_workers:
+                self._rendezvous.announce(record)
             self.ranks = relay.claim(lambda host_table: self._choose_ranks(host_table, earlier_host))
         except (UserError, StoreLostError) as error:
             plan.directory.discard()
-            raise _unreachable(address, error) if isinstance(error, StoreLostError) else error from None
+            raise _unreachable_error(address, error) if isinstance(error, StoreLostError) else error from None
         plan.directory.add_to_environment(hosts={"address": str(address), "run": record.run, "host": relay.host})
         plan.directory.write_job_file(self._job)
-        if self._joining:
+        if self._joining_workers:
             relay.news.append(f"joining the job at {address} with {describe_ranks(self.ranks)}")
         else:
             source = f"the same {SECRET}" if SECRET in os.environ else f"a copy of {secret_file()}"
             relay.news.append(f"other hosts need {source}, and join with: gosgd {record.command} --join {address}")
-        self._connect(self._job, key_for(f"workers of job {record.id}"), elastic=True, interface=network)
+        self._connect(self._job, derive_key(f"workers of job {record.id}"), elastic=True, interface=network)
         return self._job
 
     def _choose_ranks(self, host_table: HostTable, earlier_host: str | None) -> Sequence[int]:
         """Return the initial ranks, or when joining the lowest free ranks. A rejoining host prefers its old ranks."""
-        if not self._joining:
+        if not self._joining_workers:
             return range(self._record.workers)
         if host_table.finished:
-            raise UserError(f"cannot join {self._place.client.address}: the job has just ended")
+            raise UserError(f"cannot join {self._rendezvous.client.address}: the job has just ended")
         previous_ranks = []
         if earlier_host is not None:
             previous_ranks = host_table.ranks_of(earlier_host)
             host_table.remove(earlier_host)
         capacity = self._record.capacity
         free = sorted(host_table.free_ranks(capacity), key=lambda rank: rank not in previous_ranks)
-        if len(free) < self._joining:
+        if len(free) < self._joining_workers:
             raise UserError(
-                f"got --workers {self._joining}, expected at most {len(free)}: the job allows {capacity}"
+                f"got --workers {self._joining_workers}, expected at most {len(free)}: the job allows {capacity}"
                 f" workers ({self._plan.setting('max_workers')}) and already has {capacity - len(free)}"
             )
-        return free[: self._joining]
+        return free[: self._joining_workers]
 
     def placement(self, rank: int) -> Placement:
         """Assign local ranks by numbering this host's workers from 0."""

@@ -24,22 +24,22 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.relayed_store import RelayedStore
 from gosgd.gossip.communication.store.signed_records import Records
 from gosgd.launch.diagnosis.rank_state import DiagnosisFiles, HostDiagnosis
-from gosgd.launch.rendezvous.host_status import HostStatus, WorkerWatch
+from gosgd.launch.rendezvous.host_status import HostStatus, WorkerStatusTracker
 from gosgd.launch.rendezvous.host_table import HostTable
 from gosgd.launch.rendezvous.tcp_store import StoreClient, StoreLostError
 from gosgd.launch.supervisor.exit_message import describe_ranks
 from gosgd.launch.supervisor.job_spec import LivenessReports
 
-ROSTER = "roster"
-CHALLENGES = "challenges"
+HOST_TABLE_KEY = "roster"
+CHALLENGES_KEY = "challenges"
 """Store key for the nonces posted by joining hosts. Every host echoes them in its status to prove it is alive."""
 LEASE_S = 60.0
 """Timeout after which an unresponsive host is removed from the host table, which frees its ranks."""
-_PERIOD_S = 0.5
-_PERIOD_PER_HOST_S = 0.03
+_MIN_SYNC_INTERVAL_S = 0.5
+_SYNC_INTERVAL_PER_HOST_S = 0.03
 """The sync interval grows with the number of hosts, because every host reads every other host's status."""
-_FAREWELL_S = 3.0
-_SILENT_S = 8.0
+_LEAVE_TIMEOUT_S = 3.0
+_UNRESPONSIVE_AFTER_S = 8.0
 """Time without a status update after which hang reports show a host's ranks as unresponsive."""
 
 
@@ -53,17 +53,17 @@ def _relayed_record(host: str) -> str:
 
 
 @dataclass
-class _OtherHost:
+class _RemoteHost:
     """The last known state of a remote host.
 
     Attributes:
-        heard_at: monotonic time at which its lease was last renewed, by a new status or during a store outage.
+        lease_renewed_at: monotonic time at which its lease was last renewed, by a new status or during a store outage.
         read_at: monotonic time at which a new status was last read.
         edition: version number of `records`, which the host's workers publish.
     """
 
     description: str
-    heard_at: float
+    lease_renewed_at: float
     read_at: float = 0.0
     status: HostStatus | None = None
     edition: int = -1
@@ -88,20 +88,20 @@ class Relay:
         self, client: StoreClient, records_in: Callable[[Store], Records], length: Callable[[], int] = lambda: 0
     ) -> None:
         self._client = client
-        self._length = length
-        self._records_in = records_in
+        self._get_planned_steps = length
+        self._open_records = records_in
         self.host = secrets.token_hex(8)
         self._name = socket.gethostname()
         self.host_table = HostTable()
         self.news: deque[str] = deque()
         self.replaced = False
         self._ranks: Sequence[int] = ()
-        self._others: dict[str, _OtherHost] = {}
-        self._own_records: dict[str, str] = {}
+        self._others: dict[str, _RemoteHost] = {}
+        self._local_records: dict[str, str] = {}
         self._generations: dict[int, int] = {}
         self._version = 0
-        self._beat = 0
-        self._lost = False
+        self._heartbeat_count = 0
+        self._store_unreachable = False
         self._finished = False
         self._leaving = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gosgd-relay", daemon=True)
@@ -121,7 +121,7 @@ class Relay:
         def add(host_table: HostTable) -> None:
             host_table.add(self.host, self._name, choose(host_table))
 
-        self.host_table = self._client.use(lambda store: self._change_roster(self._records_in(store), add))
+        self.host_table = self._client.use(lambda store: self._update_host_table(self._open_records(store), add))
         self._ranks = self.host_table.ranks_of(self.host)
         return self._ranks
 
@@ -130,12 +130,12 @@ class Relay:
         self._directory = directory
         self._members = JobMembers(directory)
         self._view = JobView(self._members, directory)
-        self._watch = WorkerWatch(self._members, self._view)
+        self._status_tracker = WorkerStatusTracker(self._members, self._view)
         self._files = RelayedStore(directory)
         self._liveness = liveness
         self._thread.start()
 
-    def ranks_elsewhere(self) -> list[int]:
+    def remote_ranks(self) -> list[int]:
         """Return the ranks of the remote hosts in the latest known host table."""
         host_table = self.host_table
         if host_table.finished:
@@ -146,7 +146,9 @@ class Relay:
         """Return each remote host's rank states for hang detection."""
         now = time.monotonic()
         return [
-            other.status.diagnosis if now - other.read_at < _SILENT_S else other.status.diagnosis.fallen_silent()
+            other.status.diagnosis
+            if now - other.read_at < _UNRESPONSIVE_AFTER_S
+            else other.status.diagnosis.as_unresponsive()
             for other in [*self._others.values()]
             if other.status is not None
         ]
@@ -156,39 +158,39 @@ class Relay:
         self._finished = finished
         self._leaving.set()
         if self._thread.is_alive():
-            self._thread.join(_FAREWELL_S)
+            self._thread.join(_LEAVE_TIMEOUT_S)
 
     # ---- relay thread
 
     def _run(self) -> None:
         pause = 0.0
         while not self._leaving.wait(pause) and not self.replaced:
-            self._round()
-            pause = max(_PERIOD_S, _PERIOD_PER_HOST_S * len(self.host_table.hosts))
+            self._sync_once()
+            pause = max(_MIN_SYNC_INTERVAL_S, _SYNC_INTERVAL_PER_HOST_S * len(self.host_table.hosts))
         with contextlib.suppress(StoreLostError):
-            self._use(self._say_farewell)
+            self._with_records(self._deregister)
         self._members.close()
 
-    def _use(self, operations: Callable[[Records], None]) -> None:
-        self._client.use(lambda store: operations(self._records_in(store)))
+    def _with_records(self, operations: Callable[[Records], None]) -> None:
+        self._client.use(lambda store: operations(self._open_records(store)))
 
-    def _round(self) -> None:
+    def _sync_once(self) -> None:
         status = self._status()
         try:
-            self._use(lambda records: self._exchange(records, status))
+            self._with_records(lambda records: self._exchange(records, status))
         except StoreLostError as error:
-            if not (self._lost or status.ending or self._leaving.is_set()):
+            if not (self._store_unreachable or status.ending or self._leaving.is_set()):
                 self.news.append(
                     f"the rendezvous store at {self._client.address} is lost ({error}): training continues, and no"
                     " host can join until it is back"
                 )
-                self._lost = True
+                self._store_unreachable = True
             for other in [*self._others.values()]:  # renew all leases, since the outage may be on this host's side
-                other.heard_at = time.monotonic()
+                other.lease_renewed_at = time.monotonic()
             return
-        if self._lost:
+        if self._store_unreachable:
             self.news.append(f"the rendezvous store at {self._client.address} is back: hosts can join again")
-            self._lost = False
+            self._store_unreachable = False
         remote_hosts = [*self._others.values()]
         self._files.deliver({key: value for other in remote_hosts for key, value in other.records.items()})
         if self._liveness is not None:
@@ -197,36 +199,36 @@ class Relay:
             )
         with contextlib.suppress(FileNotFoundError):  # the job has ended
             for other_status in (other.status for other in remote_hosts if other.status):
-                self._tell_workers(other_status)
+                self._apply_remote_status(other_status)
 
-    def _tell_workers(self, other: HostStatus) -> None:
+    def _apply_remote_status(self, other: HostStatus) -> None:
         """Copy a remote host's abandoned ranks and training start time to the local shared-memory directory."""
         for rank in other.given_up:
             self._directory.give_up(rank)
         if other.training_s:
-            self._directory.record_beginning(time.time() - other.training_s)
+            self._directory.record_start_time(time.time() - other.training_s)
 
     def _status(self) -> HostStatus:
-        local_records = self._files.own_records()
-        if local_records != self._own_records:
-            self._own_records = local_records
+        local_records = self._files.local_records()
+        if local_records != self._local_records:
+            self._local_records = local_records
             self._version += 1
-        self._beat += 1
+        self._heartbeat_count += 1
         history = JobHistory.read(self._directory)
         # A worker that restarted during a store outage may be known only to its remote peers, so include their history.
         self._generations = history.generations()
         began_at = self._directory.began_at()
         return HostStatus(
-            beat=self._beat,
+            beat=self._heartbeat_count,
             time=time.time(),
             edition=self._version,
             answers=[],
             job_steps=self._view.position(),
-            length=self._length(),
+            length=self._get_planned_steps(),
             training_s=0.0 if began_at is None else time.time() - began_at,
             given_up=[rank for rank in self._ranks if self._directory.given_up(rank)],
             ending=self._view.is_ending(),
-            workers=self._watch.statuses(),
+            workers=self._status_tracker.statuses(),
             diagnosis=DiagnosisFiles(self._directory).diagnoses().get(min(self._ranks), HostDiagnosis()),
             running=[] if self._liveness is None else self._liveness.find_local(),
         )
@@ -234,21 +236,21 @@ class Relay:
     def _exchange(self, records: Records, status: HostStatus) -> None:
         """Publish this host's status and records, and fetch the remote hosts' records."""
         previous_table = self.host_table
-        self.host_table = self._change_roster(records, lambda host_table: self._keep_place(host_table, status))
+        self.host_table = self._update_host_table(records, lambda host_table: self._renew_lease(host_table, status))
         if self.host_table.ranks_of(self.host) != self._ranks:
             self.replaced = True
             return
         stored = records.read(status_record(self.host))
         if stored is None or stored["edition"] != status.edition:
-            records.put(_relayed_record(self.host), {"edition": status.edition, "records": self._own_records})
-        status.answers = records.read(CHALLENGES) or []
+            records.put(_relayed_record(self.host), {"edition": status.edition, "records": self._local_records})
+        status.answers = records.read(CHALLENGES_KEY) or []
         records.put(status_record(self.host), status.model_dump(mode="json"))
         for host in self._others.keys() - self.host_table.hosts.keys():
-            self._forget(records, host, quietly=status.ending)
+            self._remove_remote_host(records, host, quietly=status.ending)
         for host in self.host_table.hosts.keys() - {self.host}:
-            self._read(records, host, is_new=host not in previous_table.hosts)
+            self._read_remote_host(records, host, is_new=host not in previous_table.hosts)
 
-    def _change_roster(self, records: Records, change: Callable[[HostTable], None]) -> HostTable:
+    def _update_host_table(self, records: Records, change: Callable[[HostTable], None]) -> HostTable:
         def apply_change(stored: Any) -> Any:
             known = [self.host_table] if stored is None else [HostTable.model_validate(stored), self.host_table]
             newest = max(known, key=lambda host_table: host_table.version)
@@ -258,24 +260,24 @@ class Relay:
                 host_table.version += 1
             return host_table.model_dump(mode="json")
 
-        return HostTable.model_validate(records.update(ROSTER, apply_change))
+        return HostTable.model_validate(records.update(HOST_TABLE_KEY, apply_change))
 
-    def _keep_place(self, host_table: HostTable, status: HostStatus) -> None:
+    def _renew_lease(self, host_table: HostTable, status: HostStatus) -> None:
         """Renew this host's table entry unless its ranks were reassigned, and evict hosts whose lease has expired."""
         owners = {host_table.ranks[rank].host for rank in self._ranks if rank in host_table.ranks}
         if owners - {self.host}:
             return
         host_table.add(self.host, self._name, self._ranks)
-        host_table.count_generations(self._generations)
-        host_table.count_generations({worker.rank: worker.generation + 1 for worker in status.workers})
+        host_table.update_generations(self._generations)
+        host_table.update_generations({worker.rank: worker.generation + 1 for worker in status.workers})
         for host, other in self._others.items():
-            if time.monotonic() - other.heard_at > LEASE_S:
+            if time.monotonic() - other.lease_renewed_at > LEASE_S:
                 host_table.remove(host)
 
-    def _read(self, records: Records, host: str, is_new: bool) -> None:
+    def _read_remote_host(self, records: Records, host: str, is_new: bool) -> None:
         if host not in self._others:
             description = f"{self.host_table.hosts[host]} ({describe_ranks(self.host_table.ranks_of(host))})"
-            self._others[host] = _OtherHost(description, time.monotonic())
+            self._others[host] = _RemoteHost(description, time.monotonic())
             if is_new:
                 self.news.append(f"host {description} has joined")
         other = self._others[host]
@@ -285,14 +287,14 @@ class Relay:
         status = HostStatus.model_validate(stored)
         if other.status is None or status.beat > other.status.beat:
             other.status = status
-            other.heard_at = other.read_at = time.monotonic()
+            other.lease_renewed_at = other.read_at = time.monotonic()
         if status.edition > other.edition and (relayed := records.read(_relayed_record(host))):
             other.edition = relayed["edition"]
             other.records = relayed["records"]
 
-    def _forget(self, records: Records, host: str, quietly: bool) -> None:
+    def _remove_remote_host(self, records: Records, host: str, quietly: bool) -> None:
         other = self._others.pop(host)
-        silent_s = time.monotonic() - other.heard_at
+        silent_s = time.monotonic() - other.lease_renewed_at
         if silent_s > LEASE_S:
             self.news.append(
                 f"host {other.description} has not responded for {silent_s:.0f} s; its ranks can be reassigned"
@@ -301,15 +303,15 @@ class Relay:
             self.news.append(f"host {other.description} has left")
         _delete_records(records, host)
 
-    def _say_farewell(self, records: Records) -> None:
+    def _deregister(self, records: Records) -> None:
         generations = {worker_id.rank: worker_id.generation + 1 for worker_id in self._view.members()}
 
         def remove(host_table: HostTable) -> None:
-            host_table.count_generations(generations)
+            host_table.update_generations(generations)
             host_table.remove(self.host)
             host_table.finished |= self._finished
 
-        self.host_table = self._change_roster(records, remove)
+        self.host_table = self._update_host_table(records, remove)
         _delete_records(records, self.host)
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from gosgd.launch.jobs.job_definition import JobDefinition, JobPlan
 from gosgd.launch.supervisor.job_membership import JobMembership
-from gosgd.trainers.run_files.run_directory import RunDirectory, Running
+from gosgd.trainers.run_files.run_directory import RunDirectory, RunningJobPaths
 from gosgd.utils.errors import UserError
 
 
@@ -27,12 +27,12 @@ def plan_on_this_host(program: JobDefinition, running_in: str | None) -> tuple[J
     if running.folder.is_dir():
         os.chdir(running.folder)
     workers = program.workers or 1
-    plan = program.plan_to_add(directory, running.job, workers)
-    plan.check_that_workers_can_join("--join")
+    plan = program.plan_added_workers(directory, running.job, workers)
+    plan.check_joinable("--join")
     return plan, JobMembership(plan, running.job, workers)
 
 
-def _find_running_job(folder: str) -> Running:
+def _find_running_job(folder: str) -> RunningJobPaths:
     """Return the local job that is running in this run directory, or raise a `UserError`."""
     directory = RunDirectory(Path(folder).absolute())
     if not directory.resolved.is_file():

@@ -16,17 +16,17 @@ from typing import TypeVar
 import torch
 from torch._C._distributed_c10d import Store, TCPStore
 
-from gosgd.gossip.communication.store.time_limit import call_within
+from gosgd.gossip.communication.store.time_limit import call_with_timeout
 from gosgd.launch.rendezvous.address import Address
 from gosgd.utils.errors import UserError
 
-CONNECT_S = 2.0
+CONNECT_TIMEOUT_S = 2.0
 """Timeout for connecting to the store."""
-_ANSWER_S = 10.0
-_LOOKUPS = 4
+_RESPONSE_TIMEOUT_S = 10.0
+_MAX_DNS_LOOKUPS = 4
 """Number of reverse DNS lookups to allow for in timeouts. PyTorch always does a lookup at both ends of a connection
 for logging, and the server blocks meanwhile, so another connecting client's lookups count too."""
-_ONLY_FATAL_ERRORS = 3
+_LOG_LEVEL_FATAL = 3
 
 Result = TypeVar("Result")
 
@@ -82,7 +82,7 @@ class StoreClient:
         _silence_c10d()
         self.address = address
         self._store: Store | None = None
-        self._lookups_s: float | None = None
+        self._dns_allowance_s: float | None = None
 
     def use(self, operations: Callable[[Store], Result]) -> Result:
         """Call a function with the store, and return its result.
@@ -95,17 +95,19 @@ class StoreClient:
         """
         connection, self._store = self._store, None
         host = self._probe() if connection is None else self.address.host
-        lookups_s = self._lookups_s or 0.0
+        lookups_s = self._dns_allowance_s or 0.0
 
         def run() -> tuple[Store, Result]:
             store = connection
             if store is None:
-                store = TCPStore(host, self.address.port, timeout=timedelta(seconds=CONNECT_S + lookups_s))
+                store = TCPStore(host, self.address.port, timeout=timedelta(seconds=CONNECT_TIMEOUT_S + lookups_s))
             return store, operations(store)
 
-        timeout_s = _ANSWER_S + lookups_s
+        timeout_s = _RESPONSE_TIMEOUT_S + lookups_s
         try:
-            self._store, result = call_within(timeout_s, run, StoreLostError(f"no answer within {timeout_s:.0f} s"))
+            self._store, result = call_with_timeout(
+                timeout_s, run, StoreLostError(f"no answer within {timeout_s:.0f} s")
+            )
         except RuntimeError as error:  # base class of torch's network and store errors
             raise StoreLostError("the connection has failed") from error
         return result
@@ -113,16 +115,18 @@ class StoreClient:
     def _probe(self) -> str:
         """Test the connection and return the store's IP. `TCPStore` itself would retry without reporting the cause."""
         try:
-            with socket.create_connection(self.address, CONNECT_S) as probe:
+            with socket.create_connection(self.address, CONNECT_TIMEOUT_S) as probe:
                 peer_address, local_address = probe.getpeername(), probe.getsockname()
         except (OSError, UnicodeError) as error:
             raise StoreLostError(_reason(error)) from None
-        if self._lookups_s is None:
-            self._lookups_s = _LOOKUPS * max(_time_lookup(peer_address), _time_lookup(local_address))
+        if self._dns_allowance_s is None:
+            self._dns_allowance_s = _MAX_DNS_LOOKUPS * max(
+                _time_reverse_dns(peer_address), _time_reverse_dns(local_address)
+            )
         return str(peer_address[0])
 
 
-def _time_lookup(sockaddr: tuple[str, int]) -> float:
+def _time_reverse_dns(sockaddr: tuple[str, int]) -> float:
     """Measure the duration of a reverse DNS lookup in seconds."""
     start_time = time.monotonic()
     with contextlib.suppress(OSError):
@@ -141,4 +145,4 @@ def _silence_c10d() -> None:
     """
     with contextlib.suppress(OSError, ValueError):  # this PyTorch build lacks the library or the flag
         library = ctypes.CDLL(str(Path(torch.__file__).parent / "lib" / "libc10.so"))
-        ctypes.c_int.in_dll(library, "FLAGS_caffe2_log_level").value = _ONLY_FATAL_ERRORS
+        ctypes.c_int.in_dll(library, "FLAGS_caffe2_log_level").value = _LOG_LEVEL_FATAL

@@ -17,30 +17,30 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from gosgd.configs import dump
-from gosgd.gossip.communication.store.rendezvous import PATIENCE_S, Hosts
+from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S, Hosts
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.errors import FAILED, INVALID_INPUT, convert_path_errors, print_message, report
 from gosgd.launch.jobs.job_definition import JobDefinition, JobPlan
-from gosgd.launch.jobs.join_handshake import Proposal, check_versions, own_versions
+from gosgd.launch.jobs.join_handshake import TorchrunJobInfo, check_versions, local_versions
 from gosgd.launch.process_setup import is_child_of_torchrun, log_to_stderr
 from gosgd.launch.rendezvous.heartbeat import get_while_alive, heartbeat
-from gosgd.launch.rendezvous.torchrun_node import is_first_of_node, supervise_node, wait_for_supervisor
+from gosgd.launch.rendezvous.torchrun_node import is_local_rank_zero, supervise_node, wait_for_supervisor
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
-_PROPOSAL = "proposal"
-"""Store key for rank 0's `Proposal`, or for its error message if planning failed."""
-_OBJECTION = "objection"
+_PROPOSAL_KEY = "proposal"
+"""Store key for rank 0's `TorchrunJobInfo`, or for its error message if planning failed."""
+_REJECTION_KEY = "objection"
 """Store key for the first error reported by any host. The value is empty if all hosts accepted the job."""
-_VERDICT = "verdict.json"
-_REFUSAL_S = 10.0
+_RESULT_FILE = "verdict.json"
+_EXIT_BARRIER_TIMEOUT_S = 10.0
 _POLL_S = 0.01
 
 
-class _Verdict(BaseModel):
+class _HandshakeResult(BaseModel):
     """The handshake result for one host: its run directory and resume flag, or the reason the job was rejected."""
 
     directory: str = ""
@@ -48,13 +48,13 @@ class _Verdict(BaseModel):
     refusal: str = ""
 
 
-def run_child(program: JobDefinition) -> int:
+def run_torchrun_process(program: JobDefinition) -> int:
     """Run a process launched by torchrun, and return its exit code."""
-    may_supervise = is_child_of_torchrun() and is_first_of_node()
+    may_supervise = is_child_of_torchrun() and is_local_rank_zero()
     # Create the fork server before the store starts any threads and before user modules are imported.
     with ForkServer() if may_supervise else contextlib.nullcontext() as fork_server:
         log_to_stderr()
-        program = _continuing_after_restart(program)
+        program = _resume_if_restarted(program)
         try:
             with convert_path_errors():
                 job = Job.from_environment()
@@ -71,16 +71,16 @@ def run_child(program: JobDefinition) -> int:
 
 
 def _run_in_job(definition: JobDefinition, job: Job, fork_server: ForkServer | None) -> int:
-    plan, verdict = _agree(definition, job)
+    plan, verdict = _run_handshake(definition, job)
     if verdict is None:
         return FAILED  # rank 0 has printed the reason
     if verdict.refusal:
         if fork_server is not None and job.rank != min(job.local_ranks):  # a second torchrun on the same host
             print_message(verdict.refusal)
-        _end_together(job)
+        _exit_barrier(job)
         return INVALID_INPUT
     directory = RunDirectory(verdict.directory)
-    _note_for_restart(directory)  # on every node, because any node may get rank 0 after a restart
+    _write_restart_marker(directory)  # on every node, because any node may get rank 0 after a restart
     code = definition.train_unsupervised(directory, verdict.resume, job, plan, fork_server)
     if code is not None:
         return code
@@ -88,32 +88,32 @@ def _run_in_job(definition: JobDefinition, job: Job, fork_server: ForkServer | N
         return wait_for_supervisor(job)
     try:
         with convert_path_errors():
-            plan = plan or definition.plan_prepared(directory, verdict.resume, job)
+            plan = plan or definition.plan_from_directory(directory, verdict.resume, job)
     except UserError as error:
         return report(error)
     return supervise_node(plan, job, partial(definition.supervise, plan, fork_server))
 
 
-def _agree(definition: JobDefinition, job: Job) -> tuple[JobPlan | None, _Verdict | None]:
+def _run_handshake(definition: JobDefinition, job: Job) -> tuple[JobPlan | None, _HandshakeResult | None]:
     """Run the handshake. Return the plan (rank 0 only) and the result, which is None if the lowest rank crashed."""
-    path = job.directory.path / _VERDICT
+    path = job.directory.path / _RESULT_FILE
     if job.rank != min(job.local_ranks):
         while not path.exists():
             if not job.directory.path.exists():
                 return None, None
             time.sleep(_POLL_S)
-        return None, _Verdict.model_validate_json(path.read_text())
+        return None, _HandshakeResult.model_validate_json(path.read_text())
     plan = None
     try:
         with heartbeat(job.hosts, job.rank):
             if job.hosts is not None and job.rank != 0:
-                directory, resume = _answer(definition, job.hosts, job.rank)
+                directory, resume = _reply_to_proposal(definition, job.hosts, job.rank)
             else:
                 plan = _plan_as_rank_0(definition, job)
                 directory, resume = plan.directory, plan.resume
-        verdict = _Verdict(directory=str(directory.path.absolute()), resume=resume)
+        verdict = _HandshakeResult(directory=str(directory.path.absolute()), resume=resume)
     except (UserError, TimeoutError) as error:
-        verdict = _Verdict(refusal=str(error))
+        verdict = _HandshakeResult(refusal=str(error))
         print_message(verdict.refusal)  # print first: torchrun kills this process once another rank exits
     write_atomically(path, lambda temp_path: temp_path.write_text(verdict.model_dump_json()))
     return plan, verdict
@@ -122,11 +122,11 @@ def _agree(definition: JobDefinition, job: Job) -> tuple[JobPlan | None, _Verdic
 def _plan_as_rank_0(definition: JobDefinition, job: Job) -> JobPlan:
     """Validate and prepare the job, then wait for the other hosts. Raise `UserError` if any host rejects the job."""
     hosts = job.hosts
-    if hosts is not None and hosts.has(_OBJECTION) and not hosts.get(_OBJECTION, PATIENCE_S):
+    if hosts is not None and hosts.has(_REJECTION_KEY) and not hosts.get(_REJECTION_KEY, RENDEZVOUS_TIMEOUT_S):
         # The handshake already succeeded, so this host was restarted while the other hosts kept training.
-        directory = RunDirectory(hosts.get(_PROPOSAL, PATIENCE_S)["directory"])
+        directory = RunDirectory(hosts.get(_PROPOSAL_KEY, RENDEZVOUS_TIMEOUT_S)["directory"])
         with convert_path_errors():
-            plan = definition.plan_prepared(directory, True, job)
+            plan = definition.plan_from_directory(directory, True, job)
             plan.directory.lock_for_this_job()
         return plan
     try:
@@ -137,27 +137,27 @@ def _plan_as_rank_0(definition: JobDefinition, job: Job) -> JobPlan:
             plan.prepare_directory()
     except BaseException as error:  # publish any error, even from user code, or the other hosts wait for minutes
         if hosts is not None:
-            hosts.put(_PROPOSAL, str(error) if isinstance(error, UserError) else "the job has not started")
+            hosts.put(_PROPOSAL_KEY, str(error) if isinstance(error, UserError) else "the job has not started")
         raise
-    _note_for_restart(plan.directory)
-    if hosts is not None and (objection := _propose(plan, hosts)):
+    _write_restart_marker(plan.directory)
+    if hosts is not None and (objection := _publish_proposal(plan, hosts)):
         plan.directory.discard()
         raise UserError(objection)
     return plan
 
 
-def _propose(plan: JobPlan, hosts: Hosts) -> str:
+def _publish_proposal(plan: JobPlan, hosts: Hosts) -> str:
     """Publish the job to the other hosts. Return the first error they report, or "" if all accept it."""
-    proposal = Proposal(
+    proposal = TorchrunJobInfo(
         config=dump(plan.loaded.config),
-        versions=own_versions(),
+        versions=local_versions(),
         directory=str(plan.directory.path.absolute()),
         identity=plan.directory.identity,
         resume=plan.resume,
         files=plan.local_files(),
         encoding=plan.encoding,
     )
-    hosts.put(_PROPOSAL, proposal.model_dump())
+    hosts.put(_PROPOSAL_KEY, proposal.model_dump())
     answers: list[str] = []
     for leader in hosts.leaders()[1:]:
         try:
@@ -165,64 +165,64 @@ def _propose(plan: JobPlan, hosts: Hosts) -> str:
         except TimeoutError as error:
             answers.append(str(error))
     objection = next(filter(None, answers), "")
-    hosts.put(_OBJECTION, objection)
+    hosts.put(_REJECTION_KEY, objection)
     return objection
 
 
-def _answer(definition: JobDefinition, hosts: Hosts, rank: int) -> tuple[RunDirectory, bool]:
+def _reply_to_proposal(definition: JobDefinition, hosts: Hosts, rank: int) -> tuple[RunDirectory, bool]:
     """Check rank 0's proposal and reply to it. Return this host's run directory and whether the workers resume.
 
     Raises:
         UserError: any host rejects the job.
         TimeoutError: rank 0 stopped sending heartbeats.
     """
-    proposed = get_while_alive(hosts, _PROPOSAL, writer=0)
+    proposed = get_while_alive(hosts, _PROPOSAL_KEY, writer=0)
     if isinstance(proposed, str):
         raise UserError(f"on the node of rank 0: {proposed}")
     try:
         # Check versions before parsing, because the proposal's schema may differ between versions.
         check_versions(proposed["versions"], "on worker 0's host")
-        proposal = Proposal.model_validate(proposed)
+        proposal = TorchrunJobInfo.model_validate(proposed)
         directory = definition.prepare_other_host(proposal)
     except (UserError, OSError) as error:
         hosts.put(f"answer/{rank}", str(error))
         raise UserError(str(error)) from None
     hosts.put(f"answer/{rank}", "")
-    if objection := get_while_alive(hosts, _OBJECTION, writer=0):
+    if objection := get_while_alive(hosts, _REJECTION_KEY, writer=0):
         directory.discard()
         raise UserError(f"on another node: {objection}")
     return directory, proposal.resume
 
 
-def _end_together(job: Job) -> None:
+def _exit_barrier(job: Job) -> None:
     """After a rejected job, make the host's lowest rank exit last, since torchrun kills all ranks once one fails."""
     lowest, *others = sorted(job.local_ranks)
     if job.rank != lowest:
         (job.directory.path / f"refused-{job.rank}").touch(mode=0o600)
         return
-    deadline = time.monotonic() + _REFUSAL_S
+    deadline = time.monotonic() + _EXIT_BARRIER_TIMEOUT_S
     for rank in others:
         while not (job.directory.path / f"refused-{rank}").exists() and time.monotonic() < deadline:
             time.sleep(_POLL_S)
 
 
-def _restart_note() -> Path | None:
+def _restart_marker_path() -> Path | None:
     """Return the file where local rank 0 records its run directory. torchrun's log directory survives restarts."""
     log = os.environ.get("TORCHELASTIC_ERROR_FILE")
-    return Path(log).parents[2] / "gosgd-run-directory" if log and is_first_of_node() else None
+    return Path(log).parents[2] / "gosgd-run-directory" if log and is_local_rank_zero() else None
 
 
-def _note_for_restart(directory: RunDirectory) -> None:
-    if (marker := _restart_note()) is not None:
+def _write_restart_marker(directory: RunDirectory) -> None:
+    if (marker := _restart_marker_path()) is not None:
         marker.write_text(str(directory.path.absolute()))
 
 
-def _continuing_after_restart(definition: JobDefinition) -> JobDefinition:
+def _resume_if_restarted(definition: JobDefinition) -> JobDefinition:
     """After a torchrun restart, set the job to resume the run that the previous attempt started, if any.
 
     torchrun also restarts a rejected job, which must not resume an existing run that it was not allowed to overwrite.
     """
-    marker = _restart_note()
+    marker = _restart_marker_path()
     if marker is None:
         restarted = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
         return (

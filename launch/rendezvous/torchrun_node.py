@@ -23,7 +23,7 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.signed_records import Records
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.errors import FAILED, RunFailedError, report
-from gosgd.launch.process_setup import SIGNALS, may_have_own_gpu
+from gosgd.launch.process_setup import SIGNALS, may_use_virtual_local_rank
 from gosgd.launch.rendezvous.address import Address
 from gosgd.launch.rendezvous.host_membership import HostMembership
 from gosgd.launch.rendezvous.relay import Relay
@@ -32,21 +32,21 @@ from gosgd.launch.supervisor.job_membership import JobMembership, Placement
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.utils.atomic_files import write_atomically
 
-_OWN_VARIABLES = ("LOCAL_RANK", "CUDA_VISIBLE_DEVICES")
+_PER_RANK_ENV_VARS = ("LOCAL_RANK", "CUDA_VISIBLE_DEVICES")
 """Environment variables that torchrun may set differently for each process on a node."""
 _POLL_S = 0.01
-_CHILDREN_S = 300.0
+_PROCESS_START_TIMEOUT_S = 300.0
 
 
 def node_ranks() -> range:
     """Return the global ranks that torchrun launched on this node."""
-    first = int(os.environ["RANK"]) - _index_on_node()
+    first = int(os.environ["RANK"]) - _true_local_rank()
     return range(first, first + int(os.environ["LOCAL_WORLD_SIZE"]))
 
 
-def _index_on_node() -> int:
+def _true_local_rank() -> int:
     """Return the true local rank. With torchrun's `--virtual-local-rank`, LOCAL_RANK is 0 in every child."""
-    if not may_have_own_gpu():
+    if not may_use_virtual_local_rank():
         return int(os.environ["LOCAL_RANK"])
     log_folder = Path(os.environ.get("TORCHELASTIC_ERROR_FILE", "")).parent.name
     if log_folder.isdecimal():
@@ -54,12 +54,12 @@ def _index_on_node() -> int:
     return int(os.environ["RANK"]) % int(os.environ["LOCAL_WORLD_SIZE"])  # no log directory: assume equal node sizes
 
 
-def is_first_of_node() -> bool:
+def is_local_rank_zero() -> bool:
     """Return whether this process has local rank 0, and therefore acts as the supervisor."""
-    return _index_on_node() == 0
+    return _true_local_rank() == 0
 
 
-def _start_file(job: Job, name: str, rank: int) -> Path:
+def _attempt_file(job: Job, name: str, rank: int) -> Path:
     """Return a per-rank file path that is unique to this torchrun attempt, since the directory may survive restarts."""
     return job.directory.path / f"{name}-{os.getppid()}-{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}-{rank}"
 
@@ -73,7 +73,7 @@ class TorchrunMembership(HostMembership):
             client = StoreClient(Address(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])))
             relay = Relay(client, partial(Records, key=job.hosts.key, prefix=f"{job.hosts.prefix}/supervisors"))
         super().__init__(plan, relay)
-        self._of_torchrun = job
+        self._torchrun_job = job
         self._running = job.directory  # another torchrun on this machine may share it
         self.ranks = node_ranks()
         self._placements: dict[int, Placement] = {}
@@ -84,10 +84,10 @@ class TorchrunMembership(HostMembership):
         Raises:
             RunFailedError: a local process did not start, or torchrun's store is unreachable.
         """
-        job = self._of_torchrun
+        job = self._torchrun_job
         self._job = job.directory
-        self._placements = {rank: self._placement_of_child(rank) for rank in self.ranks[1:]}
-        self._placements[job.rank] = _own_placement()
+        self._placements = {rank: self._wait_for_placement(rank) for rank in self.ranks[1:]}
+        self._placements[job.rank] = _current_placement()
         if job.hosts is not None and self._relay is not None:
             try:
                 self._relay.claim(lambda host_table: self.ranks)
@@ -99,12 +99,14 @@ class TorchrunMembership(HostMembership):
             self._connect(job.directory, job.hosts.key, elastic=False, interface=None)
         return job.directory
 
-    def _placement_of_child(self, rank: int) -> Placement:
-        path = _start_file(self._of_torchrun, "child", rank)
-        deadline = time.monotonic() + _CHILDREN_S
+    def _wait_for_placement(self, rank: int) -> Placement:
+        path = _attempt_file(self._torchrun_job, "child", rank)
+        deadline = time.monotonic() + _PROCESS_START_TIMEOUT_S
         while not path.exists():
             if time.monotonic() > deadline:
-                raise RunFailedError(f"torchrun's process with rank {rank} has not started within {_CHILDREN_S:.0f} s")
+                raise RunFailedError(
+                    f"torchrun's process with rank {rank} has not started within {_PROCESS_START_TIMEOUT_S:.0f} s"
+                )
             time.sleep(_POLL_S)
         return Placement(*json.loads(path.read_text()))
 
@@ -121,8 +123,8 @@ class TorchrunMembership(HostMembership):
         return remaining_ranks
 
 
-def _own_placement() -> Placement:
-    environment = {name: os.environ[name] for name in _OWN_VARIABLES if name in os.environ}
+def _current_placement() -> Placement:
+    environment = {name: os.environ[name] for name in _PER_RANK_ENV_VARS if name in os.environ}
     return Placement(environment, sorted(os.sched_getaffinity(0)))
 
 
@@ -141,7 +143,7 @@ def supervise_node(plan: JobSpec, job: Job, supervise: Callable[[JobMembership],
             print(os.getpid(), file=file, flush=True)
             return file
 
-        path = _start_file(job, "supervisor", job.rank)
+        path = _attempt_file(job, "supervisor", job.rank)
         file = write_atomically(path, lock_and_write, flush=False, create_folder=False)
         try:
             code = supervise(TorchrunMembership(plan, job))
@@ -153,23 +155,23 @@ def supervise_node(plan: JobSpec, job: Job, supervise: Callable[[JobMembership],
 
 def wait_for_supervisor(job: Job) -> int:
     """On local ranks above 0, forward stop signals to the supervisor, wait for it, and return its exit code."""
-    path = _start_file(job, "supervisor", node_ranks()[0])
+    path = _attempt_file(job, "supervisor", node_ranks()[0])
     while not path.exists():  # no timeout needed: if local rank 0 fails, torchrun kills this process
         if not job.directory.path.exists():
             return FAILED
         time.sleep(_POLL_S)
     with path.open() as file:  # an open file stays readable after the shared-memory directory is removed
-        _pass_signals_to(int(file.readline()))
-        placement = json.dumps(_own_placement())
+        _forward_signals_to(int(file.readline()))
+        placement = json.dumps(_current_placement())
         write_atomically(
-            _start_file(job, "child", job.rank), lambda temp_path: temp_path.write_text(placement), flush=False
+            _attempt_file(job, "child", job.rank), lambda temp_path: temp_path.write_text(placement), flush=False
         )
         job.directory.release()
         fcntl.lockf(file, fcntl.LOCK_SH)
         return int(file.readline() or FAILED)
 
 
-def _pass_signals_to(supervisor: int) -> None:
+def _forward_signals_to(supervisor: int) -> None:
     def forward(signum: int, frame: FrameType | None) -> None:
         for other in SIGNALS:  # the supervisor would take a second signal as a request to kill the workers
             signal.signal(other, signal.SIG_IGN)

@@ -14,21 +14,21 @@ from gosgd.launch.report.run_reader import RunData
 
 Axes = Any
 Figure = Any
-STEPS = "global step"
-TIME = "seconds of training"
-SIMULATED_TIME = "simulated seconds"
-_WIDTH = 11
+STEPS_LABEL = "global step"
+TIME_LABEL = "seconds of training"
+SIMULATED_TIME_LABEL = "simulated seconds"
+_FIGURE_WIDTH = 11
 _COLUMN_WIDTH = 3.25
 """Width in inches of one column of a two-column paper."""
-_LOG_FROM = 20
+_LOG_SCALE_MIN_RATIO = 20
 """An axis is logarithmic if the ratio of its largest to its smallest positive value exceeds this."""
 _LEGEND_ROWS = 11
-_MOST_TICKS = 6
+_MAX_TICKS = 6
 
 
-def panels(rows: int, columns: int, height: float, **options: Any) -> tuple[Figure, Any]:
+def subplot_grid(rows: int, columns: int, height: float, **options: Any) -> tuple[Figure, Any]:
     """Return a figure and its grid of axes, shape [rows, columns]. `height` is per row, in inches."""
-    figure = matplotlib.figure.Figure(figsize=(_WIDTH, 0.5 + rows * height))
+    figure = matplotlib.figure.Figure(figsize=(_FIGURE_WIDTH, 0.5 + rows * height))
     return figure, figure.subplots(rows, columns, squeeze=False, **options)
 
 
@@ -38,12 +38,12 @@ def single_panel(height: float = 2.1) -> tuple[Figure, Axes]:
     return figure, figure.subplots()
 
 
-def wrapped(text: str, width: int) -> str:
+def wrap_label(text: str, width: int) -> str:
     """Wrap a long label to at most four lines, so that it does not squeeze the subplots."""
     return textwrap.fill(text.encode(errors="backslashreplace").decode(), width, max_lines=4, placeholder="…")
 
 
-def legend_beside(axis: Axes) -> None:
+def add_side_legend(axis: Axes) -> None:
     """Place the legend to the right of the subplot."""
     if labels := axis.get_legend_handles_labels()[1]:
         axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.02), ncols=-(-len(labels) // _LEGEND_ROWS))
@@ -56,7 +56,7 @@ def mark_failures(axis: Axes, run: RunData, color: str = "#c0392b") -> None:
             axis.axvline(run.seconds([event])[0], color=color, alpha=0.35, linewidth=1, zorder=0)
 
 
-def scale_for(axis: Axes, name: str, values: Iterable[Any]) -> None:
+def set_y_scale(axis: Axes, name: str, values: Iterable[Any]) -> None:
     """Set the y-axis scale for a metric: percent for accuracies, logarithmic for a wide range of values."""
     if name.endswith("accuracy"):
         axis.yaxis.set_major_formatter(PercentFormatter(1.0))
@@ -71,14 +71,14 @@ def use_log_scale(axis: Axes, direction: str, values: Iterable[Any]) -> bool:
     """
     all_values = np.concatenate([[], *values])
     positive = all_values[all_values > 0]
-    if not len(positive) or (all_values < 0).any() or positive.max() <= _LOG_FROM * positive.min():
+    if not len(positive) or (all_values < 0).any() or positive.max() <= _LOG_SCALE_MIN_RATIO * positive.min():
         return False
     set_scale, ticks = (axis.set_xscale, axis.xaxis) if direction == "x" else (axis.set_yscale, axis.yaxis)
     highest = 2 * positive.max()
     if (all_values == 0).any():
         powers = 10 ** np.arange(np.floor(np.log10(positive.min())), np.log10(highest))
         set_scale("symlog", linthresh=powers[0], linscale=len(powers) / 5)
-        ticks.set_ticks([0, *powers[:: -(-len(powers) // _MOST_TICKS)]])
+        ticks.set_ticks([0, *powers[:: -(-len(powers) // _MAX_TICKS)]])
         ticks.set_ticks([], minor=True)
         lowest = -0.3 * powers[0]
     else:

@@ -34,24 +34,24 @@ _STYLE: Any = {
 _PAPER_STYLE: Any = _STYLE | {"font.size": 8, "legend.fontsize": 7.5, "lines.linewidth": 1.1}
 _DPI = 120
 _CHARTS: dict[str, Callable[[Sequence[SeedGroup]], Iterable[Figure]]] = {
-    "final": group_charts.final_results,
-    "consensus-model": group_charts.consensus_model,
-    "local-models": group_charts.local_models,
-    "losses": group_charts.losses,
-    "training": group_charts.training,
-    "consensus-error": group_charts.consensus_error,
+    "final": group_charts.plot_final_results,
+    "consensus-model": group_charts.plot_consensus_model,
+    "local-models": group_charts.plot_local_models,
+    "losses": group_charts.plot_losses,
+    "training": group_charts.plot_training_metrics,
+    "consensus-error": group_charts.plot_consensus_error,
     **{name: chart.figures for name, chart in worker_charts.CHARTS.items()},
 }
 
 
-class Picture(NamedTuple):
+class RenderedFigure(NamedTuple):
     """A figure rendered as PNG and PDF."""
 
     png: bytes
     pdf: bytes
 
 
-def figures(name: str, groups: Sequence[SeedGroup]) -> list[Figure]:
+def draw_chart(name: str, groups: Sequence[SeedGroup]) -> list[Figure]:
     """Draw the named chart. Return no figure if the runs lack the data, and several if there are many groups."""
     with matplotlib.rc_context(_STYLE):
         chart_figures = list(_CHARTS[name](groups))
@@ -61,12 +61,12 @@ def figures(name: str, groups: Sequence[SeedGroup]) -> list[Figure]:
     return chart_figures
 
 
-def pictures(runs: Sequence[RunData]) -> Iterator[tuple[str, list[Picture]]]:
+def render_charts(runs: Sequence[RunData]) -> Iterator[tuple[str, list[RenderedFigure]]]:
     """Yield the name and the rendered figures of each chart that has data. The captions are in page.html."""
     groups = group_runs(runs)
     for name in _CHARTS:
-        if chart_figures := figures(name, groups):
-            yield name, [Picture(*_save(figure, _STYLE, "png", "pdf")) for figure in chart_figures]
+        if chart_figures := draw_chart(name, groups):
+            yield name, [RenderedFigure(*_render(figure, _STYLE, "png", "pdf")) for figure in chart_figures]
 
 
 def paper_figures(groups: Sequence[SeedGroup]) -> dict[str, bytes]:
@@ -78,11 +78,11 @@ def paper_figures(groups: Sequence[SeedGroup]) -> dict[str, bytes]:
             name = re.sub(r"\W+", "-", title)
             counts[name] += 1
             number = f"-{counts[name]}" if counts[name] > 1 else ""
-            (files[f"{name}{number}.pdf"],) = _save(figure, _PAPER_STYLE, "pdf")
+            (files[f"{name}{number}.pdf"],) = _render(figure, _PAPER_STYLE, "pdf")
     return files
 
 
-def _save(figure: Figure, style: Any, *formats: str) -> list[bytes]:
+def _render(figure: Figure, style: Any, *formats: str) -> list[bytes]:
     files = {name: io.BytesIO() for name in formats}
     with matplotlib.rc_context(style), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing")  # the HTML table still shows the label correctly

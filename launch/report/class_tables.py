@@ -24,7 +24,7 @@ class ClassTable(NamedTuple):
     shares: list[list[float]]
 
 
-def pooled(matrices: Sequence[ConfusionMatrix | None]) -> ConfusionMatrix | None:
+def sum_confusion_matrices(matrices: Sequence[ConfusionMatrix | None]) -> ConfusionMatrix | None:
     """Sum the confusion matrices of several runs. Return None if a matrix is missing or the classes differ."""
     available = [matrix for matrix in matrices if matrix is not None]
     if (

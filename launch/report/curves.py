@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.launch.report.run_reader import SIMULATED, MetricsLine, RunData, job_step
+from gosgd.launch.report.run_reader import SIMULATED_TIME_KEY, MetricsLine, RunData, global_step
 
 Array = NDArray[np.float64]
 
@@ -24,7 +24,7 @@ class Curve(NamedTuple):
     values: Array
 
 
-class Band(NamedTuple):
+class ErrorBand(NamedTuple):
     """The mean of several curves and their sample standard deviation, which is None for a single curve."""
 
     mean: Curve
@@ -35,10 +35,10 @@ def lines_by_step(run: RunData, lines: Sequence[MetricsLine]) -> dict[int, Metri
     """Index metrics records by global step, in order. If a restart repeated a step, keep the last record."""
     # Simulated runs keep the first record: a duplicate comes from a straggler that evaluates late with method `none`.
     ordered = reversed(lines) if run.is_simulated else lines
-    return dict(sorted({job_step(line): line for line in ordered}.items()))
+    return dict(sorted({global_step(line): line for line in ordered}.items()))
 
 
-def curve_of(run: RunData, lines: Sequence[MetricsLine], key: str) -> Curve | None:
+def metric_curve(run: RunData, lines: Sequence[MetricsLine], key: str) -> Curve | None:
     """Return the curve of the metric `key`, or None if the records have no finite value for it."""
     by_step = lines_by_step(run, [line for line in lines if key in line])
     records = list(by_step.values())
@@ -46,12 +46,12 @@ def curve_of(run: RunData, lines: Sequence[MetricsLine], key: str) -> Curve | No
     if not np.isfinite(values).any():
         return None
     steps = np.array(list(by_step), float)
-    return Curve(steps, np.array(run.seconds(records)), sent_until(run, steps), values)
+    return Curve(steps, np.array(run.seconds(records)), cumulative_sent_bytes(run, steps), values)
 
 
 def evaluation_curve(run: RunData, key: str) -> Curve | None:
     """Return the curve of an evaluation metric of the consensus model or the local models."""
-    return curve_of(run, run.all_evaluations, key)
+    return metric_curve(run, run.all_evaluations, key)
 
 
 def worker_curve(run: RunData, key: str) -> Curve | None:
@@ -60,17 +60,17 @@ def worker_curve(run: RunData, key: str) -> Curve | None:
     intervals = defaultdict(list)
     for line in run.worker_lines:
         if key in line:
-            intervals[-(-job_step(line) // log_every)].append(line)
-    time_key = SIMULATED if run.is_simulated else "time"
+            intervals[-(-global_step(line) // log_every)].append(line)
+    time_key = SIMULATED_TIME_KEY if run.is_simulated else "time"
     means = [
         {
-            "step": fmean(map(job_step, lines)),
+            "step": fmean(map(global_step, lines)),
             time_key: fmean(line[time_key] for line in lines),
             key: fmean(np.nan if line[key] is None else line[key] for line in lines),
         }
         for lines in intervals.values()
     ]
-    return curve_of(run, means, key)
+    return metric_curve(run, means, key)
 
 
 def cost_to_target(run: RunData) -> tuple[float, float | None] | None:
@@ -78,22 +78,22 @@ def cost_to_target(run: RunData) -> tuple[float, float | None] | None:
     evaluation = None if run.target is None else run.target.first_reaching(run.all_evaluations)
     if evaluation is None:
         return None
-    (sent,) = sent_until(run, np.array([evaluation["step"]], float))
+    (sent,) = cumulative_sent_bytes(run, np.array([evaluation["step"]], float))
     return max(0.0, *run.seconds([evaluation])), None if run.sent_bytes is None else float(sent)
 
 
-def sent_until(run: RunData, steps: Array) -> Array:
+def cumulative_sent_bytes(run: RunData, steps: Array) -> Array:
     """Return the cumulative bytes sent per worker at the given global steps, interpolated between logged steps."""
     if run.sent_bytes is None:
         return np.full_like(steps, np.nan)
     total = np.zeros_like(steps)
     for lines in run.workers.values():
-        logged_steps = np.maximum.accumulate([0, *map(job_step, lines)])  # a restart may go back to a checkpoint
+        logged_steps = np.maximum.accumulate([0, *map(global_step, lines)])  # a restart may go back to a checkpoint
         total += np.interp(steps, logged_steps, np.cumsum([0, *(line["new_sent_bytes"] for line in lines)]))
     return total / len(run.workers)
 
 
-def band_of(curves: Sequence[Curve], are_complete: bool) -> Band:
+def average_curves(curves: Sequence[Curve], are_complete: bool) -> ErrorBand:
     """Average curves step by step, over the range of steps that all of them cover.
 
     Args:
@@ -101,7 +101,7 @@ def band_of(curves: Sequence[Curve], are_complete: bool) -> Band:
             asynchronous jobs end at slightly different steps.
     """
     if len(curves) == 1:
-        return Band(curves[0], None)
+        return ErrorBand(curves[0], None)
     steps = min((curve.steps for curve in curves), key=lambda steps: steps[-1])
     if are_complete:
         steps = steps[:-1]
@@ -111,4 +111,4 @@ def band_of(curves: Sequence[Curve], are_complete: bool) -> Band:
         curve_steps = np.append(steps, curve.steps[-1]) if are_complete else steps
         aligned.append([np.interp(curve_steps, curve.steps, quantity) for quantity in curve])
     stacked = np.array(aligned)  # [runs, fields of Curve, n]
-    return Band(Curve(*stacked.mean(0)), stacked[:, -1].std(0, ddof=1))
+    return ErrorBand(Curve(*stacked.mean(0)), stacked[:, -1].std(0, ddof=1))

@@ -6,10 +6,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
 
-from gosgd.launch.jobs.file_digests import CHANGED_TO
+from gosgd.launch.jobs.file_digests import DIGEST_SEPARATOR
 from gosgd.launch.report.run_reader import RunData
 
-FILES = "changed files"
+FILE_VERSIONS_KEY = "changed files"
 """Synthetic configuration key that holds the versions of a run's code and data files."""
 
 
@@ -18,7 +18,7 @@ def changed_files(runs: Sequence[RunData]) -> dict[str, list[str]]:
     versions: defaultdict[str, list[str]] = defaultdict(list)
     for run in sorted(runs, key=lambda run: run.began):
         for name, digests in run.files.items():
-            versions[name] = list(dict.fromkeys([*versions[name], *digests.split(CHANGED_TO)]))
+            versions[name] = list(dict.fromkeys([*versions[name], *digests.split(DIGEST_SEPARATOR)]))
     return {name: digests for name, digests in sorted(versions.items()) if len(digests) > 1}
 
 
@@ -27,11 +27,11 @@ def with_file_versions(runs: Sequence[RunData]) -> list[RunData]:
     changed = changed_files(runs)
 
     def version(run: RunData, name: str) -> str:
-        numbers = [changed[name].index(digest) + 1 for digest in run.files[name].split(CHANGED_TO)]
+        numbers = [changed[name].index(digest) + 1 for digest in run.files[name].split(DIGEST_SEPARATOR)]
         return f"{name} {' then '.join(f'v{number}' for number in numbers)}"
 
     labels = [", ".join(version(run, name) for name in changed if name in run.files) for run in runs]
     return [
-        replace(run, config=run.config | {FILES: label}) if label else run
+        replace(run, config=run.config | {FILE_VERSIONS_KEY: label}) if label else run
         for run, label in zip(runs, labels, strict=True)
     ]

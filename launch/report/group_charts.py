@@ -13,16 +13,16 @@ from matplotlib.ticker import EngFormatter, PercentFormatter
 
 from gosgd.launch.report import axes, tables
 from gosgd.launch.report.axes import Axes, Figure
-from gosgd.launch.report.colors import DISTINCT, color_of
-from gosgd.launch.report.curves import Band, Curve, band_of, curve_of, evaluation_curve, worker_curve
-from gosgd.launch.report.groups import SeedGroup, split_of
-from gosgd.launch.report.local_models import LOCAL
+from gosgd.launch.report.colors import PALETTE_SIZE, group_color
+from gosgd.launch.report.curves import Curve, ErrorBand, average_curves, evaluation_curve, metric_curve, worker_curve
+from gosgd.launch.report.groups import SeedGroup, evaluation_split
+from gosgd.launch.report.local_models import LOCAL_PREFIX
 from gosgd.launch.report.run_reader import RunData
 
-_CHARACTER_EM = 0.62
+_CHAR_WIDTH_EM = 0.62
 _MARKERS = "os^vDP<>X*"
 """Markers keep the groups distinguishable in greyscale print."""
-_MOST_MARKERS = 30
+_MAX_MARKERS = 30
 
 
 class _Column(NamedTuple):
@@ -33,14 +33,14 @@ class _Column(NamedTuple):
     groups: set[int]
 
 
-def _columns(groups: Sequence[SeedGroup]) -> list[_Column]:
+def _x_axis_columns(groups: Sequence[SeedGroup]) -> list[_Column]:
     """Return one column per x-axis: steps, time, then bytes. Simulated and wall-clock time get separate columns."""
     all_groups = {group.number for group in groups}
     simulated = {group.number for group in groups if group.is_simulated}
     columns = [
-        _Column("steps", axes.STEPS, all_groups),
-        _Column("seconds", axes.SIMULATED_TIME, simulated),
-        _Column("seconds", "wall-clock seconds" if simulated else axes.TIME, all_groups - simulated),
+        _Column("steps", axes.STEPS_LABEL, all_groups),
+        _Column("seconds", axes.SIMULATED_TIME_LABEL, simulated),
+        _Column("seconds", "wall-clock seconds" if simulated else axes.TIME_LABEL, all_groups - simulated),
         _Column("sent_bytes", "bytes sent per worker", all_groups),
     ]
     return [column for column in columns if column.groups]
@@ -51,55 +51,55 @@ class _Row(NamedTuple):
 
     key: str
     title: str
-    bands: dict[int, Band]
+    bands: dict[int, ErrorBand]
     target: float | None
 
 
-def final_results(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
+def plot_final_results(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Plot the final metrics, with a dot per run and an error bar (mean and standard deviation) per group."""
     if columns := _final_columns(groups):
         labels, height = _group_ticks(groups, 50)
-        figure, (row,) = axes.panels(1, len(columns), height, sharey=True)
+        figure, (row,) = axes.subplot_grid(1, len(columns), height, sharey=True)
         for axis, column in zip(row, columns, strict=True):
             _draw_final(axis, groups, labels, column)
         yield figure
 
 
-def consensus_model(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
+def plot_consensus_model(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Plot the consensus model's metrics on held-out data."""
-    return _figures(groups, _held_out_rows(groups, "", tables.CONSENSUS_MODEL))
+    return _draw_figures(groups, _held_out_rows(groups, "", tables.CONSENSUS_MODEL))
 
 
-def local_models(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
+def plot_local_models(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Plot the held-out metrics averaged over the workers' local models."""
-    return _figures(groups, _held_out_rows(groups, LOCAL, tables.LOCAL_MODELS))
+    return _draw_figures(groups, _held_out_rows(groups, LOCAL_PREFIX, tables.LOCAL_MODELS))
 
 
-def losses(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
+def plot_losses(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Draw the training loss and the held-out loss in one panel, in which overfitting shows as a growing gap."""
     rows = _loss_rows(groups)
-    for shown_groups in _in_tens(groups, rows[:1]):
-        figure, ((axis,),) = axes.panels(1, 1, 3.5)
+    for shown_groups in _chunk_groups(groups, rows[:1]):
+        figure, ((axis,),) = axes.subplot_grid(1, 1, 3.5)
         _draw_losses(axis, rows, shown_groups)
-        axes.legend_beside(axis)
+        axes.add_side_legend(axis)
         _legend_below(figure, shown_groups)
         yield figure
 
 
-def training(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
+def plot_training_metrics(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Draw the metrics of the training batches. A report of one run also shows each worker."""
     rows = [row for row in _training_rows(groups) if row.bands]
     run, *other_runs = (run for group in groups for run in group.runs)
-    for figure in _figures(groups, rows):
+    for figure in _draw_figures(groups, rows):
         if not other_runs:
             for panels, row in zip(np.reshape(figure.axes, (len(rows), -1)), rows, strict=True):
-                _draw_workers(panels, _columns(groups), run, row.key)
+                _draw_workers(panels, _x_axis_columns(groups), run, row.key)
         yield figure
 
 
-def consensus_error(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
+def plot_consensus_error(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
     """Draw the consensus error at the evaluations, without the 0 before the first step."""
-    return _figures(groups, _error_rows(groups))
+    return _draw_figures(groups, _error_rows(groups))
 
 
 def single_panels(groups: Sequence[SeedGroup]) -> Iterator[tuple[str, Figure]]:
@@ -110,16 +110,19 @@ def single_panels(groups: Sequence[SeedGroup]) -> Iterator[tuple[str, Figure]]:
         _draw_final(axis, groups, labels, result)
         yield f"final {result.title}", figure
     rows = _loss_rows(groups)
-    for shown_groups in _in_tens(groups, rows[:1]):
+    for shown_groups in _chunk_groups(groups, rows[:1]):
         figure, axis = axes.single_panel(2.4)
         _draw_losses(axis, rows, shown_groups)
         axis.legend(loc="lower center", bbox_to_anchor=(0.5, 1))
         _legend_below(figure, shown_groups)
         yield "losses", figure
-    rows = [*_held_out_rows(groups, "", tables.CONSENSUS_MODEL), *_held_out_rows(groups, LOCAL, tables.LOCAL_MODELS)]
+    rows = [
+        *_held_out_rows(groups, "", tables.CONSENSUS_MODEL),
+        *_held_out_rows(groups, LOCAL_PREFIX, tables.LOCAL_MODELS),
+    ]
     for row in [*rows, *_training_rows(groups), *_error_rows(groups)]:
         for column in _columns_with_data(groups, [row]):
-            for shown_groups in _in_tens([group for group in groups if group.number in column.groups], [row]):
+            for shown_groups in _chunk_groups([group for group in groups if group.number in column.groups], [row]):
                 figure, axis = axes.single_panel()
                 _draw_row([axis], [column], row, shown_groups)
                 _label_column(axis, column, [row])
@@ -133,20 +136,20 @@ def _final_columns(groups: Sequence[SeedGroup]) -> list[tables.Column]:
 
 def _group_ticks(groups: Sequence[SeedGroup], width: int) -> tuple[list[str], float]:
     """Return the groups' y-axis tick labels and the subplot height in inches that they need."""
-    labels = [axes.wrapped(_legend_label(group), width) for group in groups]
+    labels = [axes.wrap_label(_legend_label(group), width) for group in groups]
     lines = 1 + max(label.count("\n") for label in labels)
     return labels, 0.6 + (0.08 + 0.16 * lines) * len(groups)
 
 
 def _draw_final(axis: Axes, groups: Sequence[SeedGroup], labels: Sequence[str], column: tables.Column) -> None:
-    values = [tables.values(group, column.key) for group in groups]
+    values = [tables.metric_values(group, column.key) for group in groups]
     for group, run_values in zip(groups, values, strict=True):
         mean, std, count = tables.statistic(group, column.key)
         if count:
-            color = color_of(group.number)
+            color = group_color(group.number)
             axis.plot(run_values, [group.number] * count, "o", color=color, alpha=0.35, markersize=4)
             axis.errorbar(mean, group.number, xerr=std, marker="D", markersize=5, capsize=3, color=color)
-    axis.set_xlabel(_on_two_lines(column.title))
+    axis.set_xlabel(_wrap_title(column.title))
     axis.locator_params("x", nbins=4)
     if column.key.endswith("accuracy"):
         axis.xaxis.set_major_formatter(PercentFormatter(1.0))
@@ -162,71 +165,75 @@ def _draw_losses(axis: Axes, rows: Sequence[_Row], shown_groups: Sequence[SeedGr
         for group in shown_groups:
             if band := row.bands.get(group.number):
                 steps = band.mean.steps
-                axis.plot(steps, band.mean.values, linestyle=linestyle, **_style(group.number, len(steps)))
-    axis.set(xlabel=axes.STEPS, ylabel="loss")
-    axes.scale_for(axis, "loss", [band.mean.values for row in rows for band in row.bands.values()])
+                axis.plot(steps, band.mean.values, linestyle=linestyle, **_line_style(group.number, len(steps)))
+    axis.set(xlabel=axes.STEPS_LABEL, ylabel="loss")
+    axes.set_y_scale(axis, "loss", [band.mean.values for row in rows for band in row.bands.values()])
 
 
-def _style(number: int, points: int = 1) -> dict[str, Any]:
-    marker_stride = 1 + points // _MOST_MARKERS
+def _line_style(number: int, points: int = 1) -> dict[str, Any]:
+    marker_stride = 1 + points // _MAX_MARKERS
     return {
-        "color": color_of(number),
-        "marker": _MARKERS[number % DISTINCT],
+        "color": group_color(number),
+        "marker": _MARKERS[number % PALETTE_SIZE],
         "markersize": 2.5,
         "markevery": marker_stride,
     }
 
 
-def _on_two_lines(title: str) -> str:
+def _wrap_title(title: str) -> str:
     return title.replace(": ", ":\n")
 
 
 def _held_out_rows(groups: Sequence[SeedGroup], prefix: str, model: str) -> list[_Row]:
     names = dict.fromkeys(["accuracy", "mae", "loss", *tables.metric_names(groups, 2)])
-    split = split_of(groups)
-    return [_row(groups, f"{model}: {split} {name}", evaluation_curve, f"test_{prefix}{name}") for name in names]
+    split = evaluation_split(groups)
+    return [_metric_row(groups, f"{model}: {split} {name}", evaluation_curve, f"test_{prefix}{name}") for name in names]
 
 
 def _loss_rows(groups: Sequence[SeedGroup]) -> list[_Row]:
     return [
-        _row(groups, f"{tables.CONSENSUS_MODEL}: {split_of(groups)}", evaluation_curve, "test_loss"),
-        _row(groups, f"{tables.LOCAL_MODELS}: training", worker_curve, "loss"),
+        _metric_row(groups, f"{tables.CONSENSUS_MODEL}: {evaluation_split(groups)}", evaluation_curve, "test_loss"),
+        _metric_row(groups, f"{tables.LOCAL_MODELS}: training", worker_curve, "loss"),
     ]
 
 
 def _training_rows(groups: Sequence[SeedGroup]) -> list[_Row]:
-    return [_row(groups, f"{tables.LOCAL_MODELS}: training {key}", worker_curve, key) for key in ("loss", "accuracy")]
+    return [
+        _metric_row(groups, f"{tables.LOCAL_MODELS}: training {key}", worker_curve, key) for key in ("loss", "accuracy")
+    ]
 
 
 def _error_rows(groups: Sequence[SeedGroup]) -> list[_Row]:
     def get_curve(run: RunData, key: str) -> Curve | None:
-        return curve_of(run, [line for line in run.evaluations if line["step"]], key)
+        return metric_curve(run, [line for line in run.evaluations if line["step"]], key)
 
-    after = _row(groups, "consensus error: after the exchange", get_curve, "consensus_error_after_exchange")
+    after = _metric_row(groups, "consensus error: after the exchange", get_curve, "consensus_error_after_exchange")
     if not any((band.mean.values > 0).any() for band in after.bands.values()):
-        return [_row(groups, "consensus error", get_curve, "consensus_error")]
+        return [_metric_row(groups, "consensus error", get_curve, "consensus_error")]
     # The error before an exchange is dominated by the last local step. Only the error after it compares topologies.
-    return [_row(groups, "consensus error: before the exchange", get_curve, "consensus_error"), after]
+    return [_metric_row(groups, "consensus error: before the exchange", get_curve, "consensus_error"), after]
 
 
-def _row(groups: Sequence[SeedGroup], title: str, get_curve: Callable[[RunData, str], Curve | None], key: str) -> _Row:
+def _metric_row(
+    groups: Sequence[SeedGroup], title: str, get_curve: Callable[[RunData, str], Curve | None], key: str
+) -> _Row:
     bands = {}
     has_results = any(group.finished for group in groups)
     for group in groups:
         # The values of a diverged run would flatten all other curves.
         runs = [run for run in group.plotted if not (has_results and run.state == "diverged")]
         if curves := [curve for run in runs if (curve := get_curve(run, key)) is not None]:
-            bands[group.number] = band_of(curves, are_complete=bool(group.finished))
+            bands[group.number] = average_curves(curves, are_complete=bool(group.finished))
     target = groups[0].runs[0].target
     return _Row(key, title, bands, target.value if target and target.key == key else None)
 
 
-def _figures(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator[Figure]:
+def _draw_figures(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator[Figure]:
     """Yield one figure per ten groups, with the remaining groups greyed out."""
     rows = [row for row in rows if row.bands]
     columns = _columns_with_data(groups, rows)
-    for shown_groups in _in_tens(groups, rows):
-        figure, grid = axes.panels(len(rows), len(columns), 3.0, sharex="col", sharey="row")
+    for shown_groups in _chunk_groups(groups, rows):
+        figure, grid = axes.subplot_grid(len(rows), len(columns), 3.0, sharex="col", sharey="row")
         for panels, row in zip(grid, rows, strict=True):
             _draw_row(panels, columns, row, shown_groups)
         for axis, column in zip(grid[-1], columns, strict=True):
@@ -235,16 +242,16 @@ def _figures(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator[Figu
         yield figure
 
 
-def _in_tens(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator[list[SeedGroup]]:
+def _chunk_groups(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator[list[SeedGroup]]:
     """Split the groups that have data into chunks of at most ten, so that colours are unique within a chunk."""
     with_curves = [group for group in groups if any(group.number in row.bands for row in rows)]
-    for _, shown_groups in itertools.groupby(with_curves, lambda group: group.number // DISTINCT):
+    for _, shown_groups in itertools.groupby(with_curves, lambda group: group.number // PALETTE_SIZE):
         yield list(shown_groups)
 
 
 def _columns_with_data(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> list[_Column]:
     has_bytes = any((band.mean.sent_bytes > 0).any() for row in rows for band in row.bands.values())
-    return _columns(groups) if has_bytes else _columns(groups)[:-1]
+    return _x_axis_columns(groups) if has_bytes else _x_axis_columns(groups)[:-1]
 
 
 def _label_column(axis: Axes, column: _Column, rows: Sequence[_Row]) -> None:
@@ -267,8 +274,8 @@ def _draw_row(panels: Sequence[Axes], columns: Sequence[_Column], row: _Row, sho
             if number not in shown_indices:
                 axis.plot(x, y, color="#dde1e6", linewidth=0.7, zorder=0.5)
                 continue
-            color = color_of(number)
-            axis.plot(x, y, **_style(number, len(x)))
+            color = group_color(number)
+            axis.plot(x, y, **_line_style(number, len(x)))
             if deviation is not None and len(x) == 1:
                 axis.errorbar(x, y, deviation, color=color, capsize=3)
             elif deviation is not None:
@@ -279,22 +286,22 @@ def _draw_row(panels: Sequence[Axes], columns: Sequence[_Column], row: _Row, sho
         for group in shown_groups:
             if column.field == "seconds" and group.number in column.groups:
                 for run in group.plotted:
-                    axes.mark_failures(axis, run, color_of(group.number))
-    panels[0].set_ylabel(_on_two_lines(row.title))
-    axes.scale_for(panels[0], row.title, [band.mean.values for band in row.bands.values()])
+                    axes.mark_failures(axis, run, group_color(group.number))
+    panels[0].set_ylabel(_wrap_title(row.title))
+    axes.set_y_scale(panels[0], row.title, [band.mean.values for band in row.bands.values()])
 
 
 def _draw_workers(panels: Sequence[Axes], columns: Sequence[_Column], run: RunData, key: str) -> None:
     for lines in run.workers.values():
-        if (curve := curve_of(run, lines, key)) is not None:
+        if (curve := metric_curve(run, lines, key)) is not None:
             for axis, column in zip(panels, columns, strict=False):
-                axis.plot(getattr(curve, column.field), curve.values, color=color_of(0), alpha=0.25, linewidth=0.8)
+                axis.plot(getattr(curve, column.field), curve.values, color=group_color(0), alpha=0.25, linewidth=0.8)
 
 
 def _legend_below(figure: Figure, groups: Sequence[SeedGroup]) -> None:
-    characters = int(figure.get_figwidth() * 72 / (_CHARACTER_EM * matplotlib.rcParams["legend.fontsize"]))
-    labels = [axes.wrapped(_legend_label(group), min(60, characters - 8)) for group in groups]
-    handles = [Line2D([], [], **_style(group.number) | {"markersize": 5}) for group in groups]
+    characters = int(figure.get_figwidth() * 72 / (_CHAR_WIDTH_EM * matplotlib.rcParams["legend.fontsize"]))
+    labels = [axes.wrap_label(_legend_label(group), min(60, characters - 8)) for group in groups]
+    handles = [Line2D([], [], **_line_style(group.number) | {"markersize": 5}) for group in groups]
     longest = max(len(line) for label in labels for line in label.split("\n"))
     columns = min(5, characters // (longest + 8))
     legend = figure.legend(handles, ["?"] * len(labels), loc="outside lower center", ncols=columns)

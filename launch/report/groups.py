@@ -9,14 +9,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from gosgd.configs import stored_objects
-from gosgd.launch.report.file_versions import FILES
+from gosgd.launch.report.file_versions import FILE_VERSIONS_KEY
 from gosgd.launch.report.run_reader import FINISHED, RunData
 
 Config = dict[str, Any]
-_OF_ONE_RUN = ("seed", "name", "run.dir")
-_SELECTORS = ("name", "method")
+_PER_RUN_KEYS = ("seed", "name", "run.dir")
+_COMPONENT_NAME_KEYS = ("name", "method")
 """Keys that choose a component, as in `model.name` or `exchange.method`."""
-_NAMES = (*_SELECTORS, "schedule", "variant", "first run", FILES)
+_VALUE_ONLY_LABEL_KEYS = (*_COMPONENT_NAME_KEYS, "schedule", "variant", "first run", FILE_VERSIONS_KEY)
 """Keys with self-explanatory values, which labels show without the `key=` prefix."""
 
 
@@ -54,13 +54,13 @@ def group_runs(runs: Sequence[RunData]) -> list[SeedGroup]:
     runs_by_group: dict[tuple[str, int], list[RunData]] = defaultdict(list)
     seen: Counter[tuple[str, str]] = Counter()
     for run in runs:
-        config_key = as_text([run.variant, sorted(_shared_config(run).items())])
+        config_key = format_value([run.variant, sorted(_shared_config(run).items())])
         # A repeated seed starts a new group, because the user is probably comparing a change of code or hardware.
-        seed_key = config_key, as_text(run.config.get("seed"))
+        seed_key = config_key, format_value(run.config.get("seed"))
         runs_by_group[config_key, seen[seed_key]].append(run)
         seen[seed_key] += 1
     first_runs = [group[0] for group in runs_by_group.values()]
-    settings = _settings(first_runs)
+    settings = _distinguishing_settings(first_runs)
     if len(first_runs) == len(runs) and runs[0].planned is None:  # outside a sweep, the user chose the run names
         labels = [run.name for run in runs]
     else:
@@ -70,7 +70,7 @@ def group_runs(runs: Sequence[RunData]) -> list[SeedGroup]:
     return list(map(SeedGroup, range(len(first_runs)), labels, settings, runs_by_group.values()))
 
 
-def split_of(groups: Sequence[SeedGroup]) -> str:
+def evaluation_split(groups: Sequence[SeedGroup]) -> str:
     """Return the name of the evaluation split, or `held-out` if the groups used different splits."""
     first, *others = {group.runs[0].split for group in groups}
     return "held-out" if others else first
@@ -83,43 +83,43 @@ def differing_keys(runs: Sequence[RunData]) -> list[str]:
     return [key for key in keys if _differs(key, configs)]
 
 
-def as_text(value: Any) -> str:
+def format_value(value: Any) -> str:
     """Format a configuration value as the user would write it."""
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=str)
 
 
 def _shared_config(run: RunData) -> Config:
     """Return the run's configuration without None values and without per-run keys such as the seed."""
-    return {key: value for key, value in run.config.items() if key not in _OF_ONE_RUN and value is not None}
+    return {key: value for key, value in run.config.items() if key not in _PER_RUN_KEYS and value is not None}
 
 
 def _differs(key: str, configs: Sequence[Config]) -> bool:
-    values = {as_text(config[key]) for config in configs if key in config}
+    values = {format_value(config[key]) for config in configs if key in config}
     if len(values) > 1:
         return True
     if values <= {"[]", "{}"} and any(other.startswith(f"{key}.") for config in configs for other in config):
         return False  # an empty container; the nested keys already show the difference
-    components_with_key = {_components_around(key, config) for config in configs if key in config}
-    return any(_components_around(key, config) in components_with_key for config in configs if key not in config)
+    components_with_key = {_enclosing_components(key, config) for config in configs if key in config}
+    return any(_enclosing_components(key, config) in components_with_key for config in configs if key not in config)
 
 
-def _components_around(key: str, config: Config) -> str:
+def _enclosing_components(key: str, config: Config) -> str:
     """Return the `name` and `method` values of the configuration sections that enclose `key`."""
     parts = key.split(".")
-    selectors = [".".join([*parts[:end], name]) for end in range(1, len(parts)) for name in _SELECTORS]
-    return as_text([config.get(selector) for selector in selectors if selector != key])
+    selectors = [".".join([*parts[:end], name]) for end in range(1, len(parts)) for name in _COMPONENT_NAME_KEYS]
+    return format_value([config.get(selector) for selector in selectors if selector != key])
 
 
-def _settings(first_runs: Sequence[RunData]) -> list[Config]:
+def _distinguishing_settings(first_runs: Sequence[RunData]) -> list[Config]:
     # Sort component names first, so that a group is labelled by its method rather than by its learning rate.
-    keys = sorted(differing_keys(first_runs), key=lambda key: key.rpartition(".")[2] not in _NAMES)
+    keys = sorted(differing_keys(first_runs), key=lambda key: key.rpartition(".")[2] not in _VALUE_ONLY_LABEL_KEYS)
     # Sort tuned keys last, because a tuned value is a result and makes a poor label.
     tuned = tuple(f"{key}." for run in first_runs for key in run.tuning.values)
     keys.sort(key=lambda key: f"{key}.".startswith(tuned))
     settings = [{key: run.config.get(key) for key in keys} for run in first_runs]
     if any(run.variant for run in first_runs):
         settings = [{"variant": run.variant} | values for run, values in zip(first_runs, settings, strict=True)]
-    if len(set(map(as_text, settings))) < len(settings) or not settings[0]:
+    if len(set(map(format_value, settings))) < len(settings) or not settings[0]:
         settings = [values | {"first run": run.name} for run, values in zip(first_runs, settings, strict=True)]
     return settings
 
@@ -134,18 +134,18 @@ def _labels(first_runs: Sequence[RunData], settings: Sequence[Config]) -> list[s
         parts = []
         ambiguous = list(settings)
         for key, value in group_settings.items():
-            remaining = [other for other in ambiguous if as_text(other[key]) == as_text(value)]
+            remaining = [other for other in ambiguous if format_value(other[key]) == format_value(value)]
             if len(remaining) < len(ambiguous):
-                parts.append(_describe(key, value, is_ambiguous=leaf_counts[key.rpartition(".")[2]] > 1))
+                parts.append(_format_setting(key, value, is_ambiguous=leaf_counts[key.rpartition(".")[2]] > 1))
             ambiguous = remaining
         labels.append(", ".join(parts))
     return labels
 
 
-def _describe(key: str, value: Any, is_ambiguous: bool) -> str:
+def _format_setting(key: str, value: Any, is_ambiguous: bool) -> str:
     section, _, leaf = key.rpartition(".")
     if value is None:
-        return f"no {section.removesuffix('.0') if leaf in _SELECTORS else key}"
-    if leaf in _NAMES:
-        return as_text(value).removeprefix(f"{stored_objects.MODULE}:")
-    return f"{key if is_ambiguous else leaf}={as_text(value)}"
+        return f"no {section.removesuffix('.0') if leaf in _COMPONENT_NAME_KEYS else key}"
+    if leaf in _VALUE_ONLY_LABEL_KEYS:
+        return format_value(value).removeprefix(f"{stored_objects.MODULE}:")
+    return f"{key if is_ambiguous else leaf}={format_value(value)}"

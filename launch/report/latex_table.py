@@ -10,7 +10,7 @@ from gosgd.launch.report import tables
 from gosgd.launch.report.groups import SeedGroup
 from gosgd.launch.report.notes import notes
 
-_MOST_COLUMNS = 7
+_MAX_COLUMNS = 7
 """Number of columns that fit on a page. A wider table keeps only the first metric and the target metric."""
 # pdfLaTeX cannot typeset Greek letters in text, and names such as "ρ=0.1" are common.
 _GREEK = {
@@ -40,7 +40,7 @@ def escape(text: str) -> str:
 def latex_table(groups: Sequence[SeedGroup]) -> bytes:
     """Return the summary table as a LaTeX `tabular`, with the footnotes as comments."""
     headings, titles, *rows = tables.summary_rows(groups)
-    if len(titles) > _MOST_COLUMNS:
+    if len(titles) > _MAX_COLUMNS:
         headings, titles, *rows = tables.summary_rows(groups, metrics=1)
     spans, rules = [], []
     first = 1
@@ -56,14 +56,14 @@ def latex_table(groups: Sequence[SeedGroup]) -> bytes:
         rf"\begin{{tabular}}{{l{'r' * (len(titles) - 1)}}}",
         r"\toprule",
         " & ".join(spans) + r" \\ " + " ".join(rules),
-        _row(["", *titles[1:]]),
+        _format_row(["", *titles[1:]]),
         r"\midrule",
-        *map(_row, rows),
+        *map(_format_row, rows),
         r"\bottomrule",
         r"\end{tabular}",
     ]
     return "".join(f"{line}\n" for line in lines).encode(errors="replace")
 
 
-def _row(cells: Sequence[str]) -> str:
+def _format_row(cells: Sequence[str]) -> str:
     return " & ".join(map(escape, cells)).replace(r" $\pm$ ", r"\,$\pm$\,") + r" \\"

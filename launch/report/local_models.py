@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 MetricsLine = dict[str, Any]
-LOCAL = "local_"
-_FINAL = math.inf
+LOCAL_PREFIX = "local_"
+_FINAL_STEP = math.inf
 
 
 class LocalEvaluations(NamedTuple):
@@ -42,8 +42,8 @@ def average_local_models(
     for rank, lines in workers.items():
         evaluated = [line for line in lines if "test_loss" in line]
         for line in evaluated:
-            is_final = line is evaluated[-1] and _ends_training(line, config, environment, summary)
-            by_step[_FINAL if is_final else _evaluation_step(line, config)][rank] = line
+            is_final = line is evaluated[-1] and _is_final_evaluation(line, config, environment, summary)
+            by_step[_FINAL_STEP if is_final else _evaluation_step(line, config)][rank] = line
     if not events and not environment.get("job"):
         # One step of a slow worker can span several evaluation points, so fill the gaps with its next evaluation.
         for next_step, step in itertools.pairwise(sorted(by_step, reverse=True)):
@@ -51,10 +51,12 @@ def average_local_models(
 
     consensus = {line["step"]: line for line in evaluations}
     if evaluations and summary and not summary.get("interrupted"):
-        consensus[_FINAL] = consensus.pop(evaluations[-1]["step"])
+        consensus[_FINAL_STEP] = consensus.pop(evaluations[-1]["step"])
     initial_ranks = set(range(environment.get("workers", len(workers))))
     matched = [step for step in consensus if step in by_step]
-    means = {step: _mean(list(by_step[step].values())) for step in matched if initial_ranks <= by_step[step].keys()}
+    means = {
+        step: _weighted_mean(list(by_step[step].values())) for step in matched if initial_ranks <= by_step[step].keys()
+    }
     averaged = []
     for step, mean in means.items():
         records = [consensus[step], *by_step[step].values()]
@@ -63,10 +65,12 @@ def average_local_models(
         }
         metrics = {f"test_{name}": value for name, value in mean.items()}
         averaged.append({"step": records[0]["step"]} | times | metrics)
-    return LocalEvaluations(averaged, means.get(_FINAL), len(matched) - len(means))
+    return LocalEvaluations(averaged, means.get(_FINAL_STEP), len(matched) - len(means))
 
 
-def _ends_training(line: MetricsLine, config: MetricsLine, environment: MetricsLine, summary: MetricsLine) -> bool:
+def _is_final_evaluation(
+    line: MetricsLine, config: MetricsLine, environment: MetricsLine, summary: MetricsLine
+) -> bool:
     if "eval_step" in line:
         return bool(line.get("eval_final"))
     position = line["step" if config.get("train.stop") == "each" else "job_step"]
@@ -79,14 +83,14 @@ def _evaluation_step(line: MetricsLine, config: MetricsLine) -> int:
     return int(line.get("eval_step", line["job_step"] // eval_every * eval_every))
 
 
-def _mean(lines: Sequence[MetricsLine]) -> MetricsLine:
+def _weighted_mean(lines: Sequence[MetricsLine]) -> MetricsLine:
     """Average metrics, weighted by each worker's sample count. A metric is None if any worker's is not finite."""
     counts = [line.get("eval_count", 1) for line in lines]
     mean = {}
     for key in lines[0]:
         if key.startswith("test_"):
             values: list[Any] = [line.get(key) for line in lines]
-            mean[LOCAL + key.removeprefix("test_")] = (
+            mean[LOCAL_PREFIX + key.removeprefix("test_")] = (
                 None if None in values else float(np.average(values, weights=counts))
             )
     return mean

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from gosgd.launch.report.file_versions import FILES, changed_files
-from gosgd.launch.report.groups import SeedGroup, split_of
+from gosgd.launch.report.file_versions import FILE_VERSIONS_KEY, changed_files
+from gosgd.launch.report.groups import SeedGroup, evaluation_split
 from gosgd.launch.report.run_reader import FINISHED, RunData
-from gosgd.trainers.data.summary_line import listed
+from gosgd.trainers.data.summary_line import name_list
 
-EDGE_MARK = "*"
+GRID_EDGE_MARK = "*"
 
 
 def notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
     """Yield the footnotes and warnings that are needed to interpret the result tables."""
     runs = [run for group in groups for run in group.runs]
     if (target := runs[0].target) is not None:
-        yield f"target: the first evaluation with {target} on {split_of(groups)} data"
+        yield f"target: the first evaluation with {target} on {evaluation_split(groups)} data"
         if not any(target.key in line for run in runs for line in run.all_evaluations):
             yield f"no run has evaluated the metric {target.metric}"
         if final_eval_only := [
@@ -25,22 +25,22 @@ def notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
         ]:
             yield (
                 "these runs were evaluated only at the end; set run.eval_every to measure their time to the target:"
-                f" {listed(final_eval_only)}"
+                f" {name_list(final_eval_only)}"
             )
     yield from _tuning_notes(groups)
-    yield from _missing_workers(runs)
+    yield from _missing_worker_notes(runs)
     if monitored := list(dict.fromkeys(run.best["metric"] for run in runs if run.best)):
         yield f"best model: selected by {' or '.join(monitored)} and saved in best/; other metrics are the last model's"
     if on_subset := [run.name for run in runs if run.best.get("eval_samples")]:
-        yield f"the best model was evaluated on at most run.eval_samples samples: {listed(on_subset)}"
+        yield f"the best model was evaluated on at most run.eval_samples samples: {name_list(on_subset)}"
     if stopped := [f"{run.name} at step {run.summary['steps']:,}" for run in runs if run.summary.get("stopped_early")]:
-        yield f"stopped early: {listed(stopped)}"
+        yield f"stopped early: {name_list(stopped)}"
     if changed := list(changed_files(runs)):
-        grouped_by_version = any(FILES in run.config for run in runs)
+        grouped_by_version = any(FILE_VERSIONS_KEY in run.config for run in runs)
         effect = "they are not averaged unless you give" if grouped_by_version else "they are averaged because of"
-        yield f"warning: the runs used different versions of {listed(changed)}; {effect} --ignore-changed-files"
+        yield f"warning: the runs used different versions of {name_list(changed)}; {effect} --ignore-changed-files"
     if irreproducible := [run.name for run in runs if run.is_simulated and run.summary.get("deviations")]:
-        yield f"may not be reproducible, because of a failure or a resume: {listed(irreproducible)}"
+        yield f"may not be reproducible, because of a failure or a resume: {name_list(irreproducible)}"
 
 
 def _tuning_notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
@@ -51,14 +51,14 @@ def _tuning_notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
     for criterion, names in labels.items():
         yield f"tuned on validation data by {criterion}" + (f": {', '.join(names)}" if len(labels) > 1 else "")
     if any(group.runs[0].tuning.edges for group in groups):
-        yield f"{EDGE_MARK} at the edge of the grid; a value beyond it may be better"
+        yield f"{GRID_EDGE_MARK} at the edge of the grid; a value beyond it may be better"
     if planned := groups[0].runs[0].planned:
         yield from planned.notes
 
 
-def _missing_workers(runs: Sequence[RunData]) -> Iterator[str]:
+def _missing_worker_notes(runs: Sequence[RunData]) -> Iterator[str]:
     for key, description in (("eval_local", "local models"), ("pooled_sets", "held-out data")):
         if partial := [run.name for run in runs if (run.summary.get(key) or {}).get("missing")]:
-            yield f"warning: the final results lack the {description} of some workers: {listed(partial)}"
+            yield f"warning: the final results lack the {description} of some workers: {name_list(partial)}"
     if gaps := [f"{run.local.incomplete} in {run.name}" for run in runs if run.local.incomplete]:
-        yield f"local models: curves and targets skip the evaluations that lack a worker: {listed(gaps)}"
+        yield f"local models: curves and targets skip the evaluations that lack a worker: {name_list(gaps)}"

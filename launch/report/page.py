@@ -11,21 +11,21 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gosgd.launch.errors import DONE
-from gosgd.launch.output import fill_template, load_pyplot, write_here
+from gosgd.launch.output import fill_template, load_pyplot, write_no_follow
 from gosgd.launch.report import tables
-from gosgd.launch.report.class_tables import class_table, pooled
-from gosgd.launch.report.colors import color_of
-from gosgd.launch.report.groups import as_text, group_runs, split_of
+from gosgd.launch.report.class_tables import class_table, sum_confusion_matrices
+from gosgd.launch.report.colors import group_color
+from gosgd.launch.report.groups import evaluation_split, format_value, group_runs
 from gosgd.launch.report.latex_table import latex_table
 from gosgd.launch.report.notes import notes
-from gosgd.launch.report.run_reader import FIGURES, MetricsLine, RunData
-from gosgd.trainers.data.summary_line import counted
+from gosgd.launch.report.run_reader import FIGURES_DIR_SUFFIX, MetricsLine, RunData
+from gosgd.trainers.data.summary_line import pluralize
 from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
-    from gosgd.launch.report.charts import Picture
+    from gosgd.launch.report.charts import RenderedFigure
 
-_CAUSES = (("signal", "signal"), ("exit code", "exit_code"))
+_FAILURE_CAUSE_FIELDS = (("signal", "signal"), ("exit code", "exit_code"))
 
 
 def write_report(runs: Sequence[RunData], page: Path) -> int:
@@ -42,7 +42,7 @@ def write_report(runs: Sequence[RunData], page: Path) -> int:
     count = _write_files(runs, page, f"{page.stem}-", why_no_plots="")
     if len(runs) > 1 or runs[0].target is not None:
         print(tables.terminal_table(group_runs(runs)))
-    print(f"{page} (and beside it tables as CSV and LaTeX, {counted(count, 'plot')} as PNG and PDF)")
+    print(f"{page} (and beside it tables as CSV and LaTeX, {pluralize(count, 'plot')} as PNG and PDF)")
     return DONE
 
 
@@ -67,7 +67,7 @@ def _write_files(runs: Sequence[RunData], page: Path, table_prefix: str, why_no_
 
     def write(name: str, content: bytes) -> None:
         try:
-            write_here(page.parent / name, content)
+            write_no_follow(page.parent / name, content)
         except OSError as error:
             raise UserError(f"--out: got {page.parent / name}, which cannot be written: {error.strerror}") from None
 
@@ -78,11 +78,11 @@ def _write_files(runs: Sequence[RunData], page: Path, table_prefix: str, why_no_
     write(f"{table_prefix}table.tex", latex_table(groups))
     plots = {}
     if not why_no_plots:
-        from gosgd.launch.report.charts import paper_figures, pictures
+        from gosgd.launch.report.charts import paper_figures, render_charts
 
-        plots = dict(pictures(runs))
+        plots = dict(render_charts(runs))
         if len(runs) > 1 or runs[0].planned:
-            folder = page.with_name(page.stem + FIGURES)
+            folder = page.with_name(page.stem + FIGURES_DIR_SUFFIX)
             if folder.is_symlink() or folder.is_file():  # do not follow a link that another user may have planted
                 raise UserError(f"--out: got {folder}, which is a link or a file; expected a folder for the figures")
             folder.mkdir(exist_ok=True)
@@ -93,48 +93,50 @@ def _write_files(runs: Sequence[RunData], page: Path, table_prefix: str, why_no_
             stem = f"{page.stem}-{name}" if number == 1 else f"{page.stem}-{name}-{number}"
             write(f"{stem}.png", picture.png)
             write(f"{stem}.pdf", picture.pdf)
-    write(page.name, render(runs, plots.items(), why_no_plots).encode(errors="backslashreplace"))
+    write(page.name, render_html(runs, plots.items(), why_no_plots).encode(errors="backslashreplace"))
     return sum(map(len, plots.values()))
 
 
-def render(runs: Sequence[RunData], plots: Iterable[tuple[str, list[Picture]]], why_no_plots: str = "") -> str:
+def render_html(
+    runs: Sequence[RunData], plots: Iterable[tuple[str, list[RenderedFigure]]], why_no_plots: str = ""
+) -> str:
     groups = group_runs(runs)
-    matrices = [(group, pooled([run.confusion for run in group.finished])) for group in groups]
+    matrices = [(group, sum_confusion_matrices([run.confusion for run in group.finished])) for group in groups]
     return fill_template(
         Path(__file__).with_name("page.html"),
         runs=runs,
         groups=groups,
-        summary=_summary(runs),
-        split=split_of(groups),
+        summary=_summary_line(runs),
+        split=evaluation_split(groups),
         notes=list(notes(groups)),
         group_rows=tables.group_rows(groups),
-        group_colors=[color_of(group.number) for group in groups],
+        group_colors=[group_color(group.number) for group in groups],
         run_rows=tables.run_rows(groups),
-        run_colors=[color_of(group.number) for group in groups for _ in group.runs],
+        run_colors=[group_color(group.number) for group in groups for _ in group.runs],
         pictures={name: [base64.b64encode(image.png).decode() for image in figures] for name, figures in plots},
         class_tables=[(group, class_table(matrix)) for group, matrix in matrices if matrix is not None],
         why_no_plots=why_no_plots,
-        events=[_event(run, event) for run in runs for event in run.events],
-        shown=as_text,
+        events=[_event_row(run, event) for run in runs for event in run.events],
+        shown=format_value,
     )
 
 
-def _summary(runs: Sequence[RunData]) -> str:
+def _summary_line(runs: Sequence[RunData]) -> str:
     methods = dict.fromkeys(run.method for run in runs)
     workers = dict.fromkeys(run.environment.get("workers", run.config.get("run.workers", 1)) for run in runs)
-    sizes = " or ".join(counted(count, "worker") for count in workers)
-    return f"{', '.join(methods)} with {sizes}, {'; '.join(dict.fromkeys(map(_subject, runs)))}"
+    sizes = " or ".join(pluralize(count, "worker") for count in workers)
+    return f"{', '.join(methods)} with {sizes}, {'; '.join(dict.fromkeys(map(_describe_workload, runs)))}"
 
 
-def _subject(run: RunData) -> str:
+def _describe_workload(run: RunData) -> str:
     if "script.path" in run.config:
         return f"script {run.config['script.path']}"
     return f"{run.config.get('model.name')} on {run.config.get('data.name')}"
 
 
-def _event(run: RunData, event: MetricsLine) -> list[str]:
+def _event_row(run: RunData, event: MetricsLine) -> list[str]:
     process = f"worker {event['worker']}" if "worker" in event else "server"
-    cause = "".join(f"{name} {event[key]}" for name, key in _CAUSES if key in event)
+    cause = "".join(f"{name} {event[key]}" for name, key in _FAILURE_CAUSE_FIELDS if key in event)
     kind, attempt = event["event"].replace("_", " "), str(event.get("attempt", ""))
     when = f"{run.seconds([event])[0]:.1f}{' (simulated)' if run.is_simulated else ''}"
     return [run.name, when, process, kind, cause, attempt]

@@ -18,20 +18,20 @@ from typing import Any
 import numpy as np
 
 from gosgd.configs.loader import flatten
-from gosgd.launch.report.local_models import LOCAL, LocalEvaluations, average_local_models
+from gosgd.launch.report.local_models import LOCAL_PREFIX, LocalEvaluations, average_local_models
 from gosgd.launch.report.target import Target
-from gosgd.trainers.evaluation.confusion_matrix import ConfusionMatrix, stored_confusion
-from gosgd.trainers.run_files.run_directory import RESOLVED, RunDirectory, read_lines, read_object
-from gosgd.trainers.run_files.run_summary import task_figures
+from gosgd.trainers.evaluation.confusion_matrix import ConfusionMatrix, read_confusion_matrix
+from gosgd.trainers.run_files.run_directory import RESOLVED, RunDirectory, read_json_object, read_lines
+from gosgd.trainers.run_files.run_summary import task_metrics
 from gosgd.utils.errors import UserError
 
 MetricsLine = dict[str, Any]
 FINISHED = "finished"
-SIMULATED = "simulated_seconds"
-FIGURES = "-figures"
+SIMULATED_TIME_KEY = "simulated_seconds"
+FIGURES_DIR_SUFFIX = "-figures"
 """Name suffix of the directory next to the HTML page that holds the single-panel figures."""
-_FAULTS = ("failure", "restart", "restart_all", "leave")
-_SHORTEST_PAUSE_S = 0.2
+_FAULT_EVENTS = ("failure", "restart", "restart_all", "leave")
+_MIN_PAUSE_S = 0.2
 """A resume takes longer than this, so shorter gaps between metrics records are just logging overhead."""
 
 
@@ -154,13 +154,13 @@ class RunData:
     @property
     def elapsed(self) -> float | None:
         """Seconds from the start of training to the last metrics record."""
-        return _end(self.workers) - self.began if self.workers else None
+        return _end_time(self.workers) - self.began if self.workers else None
 
     @property
     def figures(self) -> MetricsLine:
         """Task metrics of the final model, or of the latest evaluation if the run has not ended."""
         if self.summary:
-            metrics = task_figures(self.summary)
+            metrics = task_metrics(self.summary)
             return {name: value for name, value in metrics.items() if isinstance(value, int | float | None)}
         newest = self.evaluations[-1] if self.evaluations else {}
         return {name.removeprefix("test_"): value for name, value in newest.items() if name.startswith("test_")}
@@ -183,17 +183,17 @@ class RunData:
 
     def seconds(self, lines: Iterable[MetricsLine]) -> list[float]:
         """Return each record's time in seconds since training started, using simulated time in a simulated run."""
-        return [line[SIMULATED] if self.is_simulated else line["time"] - self.began for line in lines]
+        return [line[SIMULATED_TIME_KEY] if self.is_simulated else line["time"] - self.began for line in lines]
 
 
-def value_of(line: MetricsLine, key: str) -> Any:
+def get_metric(line: MetricsLine, key: str) -> Any:
     """Look up `key` or a nested `section.key` in a metrics record. Return None if it is missing."""
     section, _, name = key.rpartition(".")
     return line[key] if key in line else (line.get(section) or {}).get(name)
 
 
-def job_step(line: MetricsLine) -> Any:
-    """Return a record's global step, which is stored as `job_step` by workers and as `step` by evaluations."""
+def global_step(line: MetricsLine) -> Any:
+    """Return a record's global step, which is stored as `global_step` by workers and as `step` by evaluations."""
     return line.get("job_step", line["step"])
 
 
@@ -204,11 +204,11 @@ def read_all(paths: Sequence[Path]) -> list[RunData]:
         UserError: a path has no run, or no run has metrics yet.
     """
     # A pattern such as runs/* also matches the files of an earlier report.
-    folders = [path for path in paths if not path.is_file() and not _has_figures(path)] or paths
+    folders = [path for path in paths if not path.is_file() and not _is_figures_dir(path)] or paths
     run_dirs = [run for folder in folders for run in _find_runs(folder)]
     if len({path.resolve() for path in run_dirs}) < len(run_dirs):
         raise UserError("got the same RUN_DIR twice, expected different ones")
-    runs = list(map(_read, run_dirs, _unique_names(run_dirs)))
+    runs = list(map(_read_run, run_dirs, _unique_names(run_dirs)))
     if not any(run.workers for run in runs):
         raise UserError(
             f"got {run_dirs[0]}, which has no metrics yet; expected a run with at least one line of metrics"
@@ -216,19 +216,22 @@ def read_all(paths: Sequence[Path]) -> list[RunData]:
     return runs
 
 
-def read_planned(planned: Sequence[PlannedRun]) -> list[RunData]:
+def read_sweep_runs(planned: Sequence[PlannedRun]) -> list[RunData]:
     """Read the runs of a sweep. An unreadable run is returned without results instead of failing the report."""
     runs = []
     for entry, name in zip(planned, _unique_names([entry.path for entry in planned]), strict=True):
         run = RunData(name, {})
         with contextlib.suppress(UserError, OSError):
-            run = _read(entry.path, name)
+            run = _read_run(entry.path, name)
         runs.append(replace(run, config=flatten(entry.config), planned=entry))
     return runs
 
 
-def _has_figures(folder: Path) -> bool:
-    return folder.name.endswith(FIGURES) and folder.with_name(f"{folder.name.removesuffix(FIGURES)}.html").is_file()
+def _is_figures_dir(folder: Path) -> bool:
+    return (
+        folder.name.endswith(FIGURES_DIR_SUFFIX)
+        and folder.with_name(f"{folder.name.removesuffix(FIGURES_DIR_SUFFIX)}.html").is_file()
+    )
 
 
 def _find_runs(folder: Path) -> list[Path]:
@@ -255,52 +258,54 @@ def _unique_names(paths: Sequence[Path]) -> list[str]:
     return [str(path) if names.count(name) > 1 else name for path, name in zip(paths, names, strict=True)]
 
 
-def _read(path: Path, name: str) -> RunData:
+def _read_run(path: Path, name: str) -> RunData:
     directory = RunDirectory(path)
     version = directory.check_version()
     config = flatten(directory.read_config())
     workers = directory.read_worker_metrics()
     environment = {"samples_per_step": 1} | directory.read_environment()
     if version == 1:
-        _complete_version_1(config, environment, workers)
+        _upgrade_version_1(config, environment, workers)
     run = RunData(
         name=name,
         config=config,
         environment=environment,
         evaluations=read_lines(directory.metrics),
         workers=workers,
-        events=[line for line in read_lines(path / "events.jsonl") if line.get("event") in _FAULTS],
+        events=[line for line in read_lines(path / "events.jsonl") if line.get("event") in _FAULT_EVENTS],
         summary=directory.summary_of_last_job(),
-        shards=read_object(path / "shards.json"),
-        confusion=stored_confusion(directory.final),
+        shards=read_json_object(path / "shards.json"),
+        confusion=read_confusion_matrix(directory.final),
         timelines={
-            rank: timeline for rank in workers if (timeline := read_object(directory.timeline(rank))).get("compute")
+            rank: timeline
+            for rank in workers
+            if (timeline := read_json_object(directory.timeline(rank))).get("compute")
         },
     )
     if run.is_simulated:
-        _follow_simulated_time(run)
+        _apply_simulated_time(run)
     if not workers:
         return replace(run, began=min((line["time"] for line in run.events + run.evaluations), default=0.0))
     _remove_pauses(run)
-    start_time = _start([lines[0] for lines in workers.values()], config, environment)
+    start_time = _start_time([lines[0] for lines in workers.values()], config, environment)
     if "hosts" in environment and run.summary:  # the job may have begun before this host joined it
-        start_time = min(start_time, _end(workers) - run.summary["seconds"])
+        start_time = min(start_time, _end_time(workers) - run.summary["seconds"])
     local = average_local_models(run.evaluations, workers, config, environment, run.summary, run.events)
-    if local.final and f"{LOCAL}loss" not in run.summary:  # run directories before format version 9
+    if local.final and f"{LOCAL_PREFIX}loss" not in run.summary:  # run directories before format version 9
         run.summary.update(local.final)
     return replace(run, began=start_time, local=local)
 
 
-def _follow_simulated_time(run: RunData) -> None:
+def _apply_simulated_time(run: RunData) -> None:
     """Add simulated timestamps to the events, and drop metrics records that a restart rolled back."""
-    time_pairs = sorted((line["time"], line[SIMULATED]) for line in run.worker_lines) or [(0.0, 0.0)]
+    time_pairs = sorted((line["time"], line[SIMULATED_TIME_KEY]) for line in run.worker_lines) or [(0.0, 0.0)]
     times, simulated_times = np.array(time_pairs).T
     for event in run.events:
-        event[SIMULATED] = float(np.interp(event["time"], times, simulated_times))
+        event[SIMULATED_TIME_KEY] = float(np.interp(event["time"], times, simulated_times))
     for lines in (run.evaluations, *run.workers.values()):
         next_position = math.inf, math.inf
         for index in reversed(range(len(lines))):
-            position = lines[index][SIMULATED], lines[index]["step"]
+            position = lines[index][SIMULATED_TIME_KEY], lines[index]["step"]
             if position < next_position:
                 next_position = position
             else:
@@ -317,18 +322,18 @@ def _remove_pauses(run: RunData) -> None:
     pauses = []
     trained_until = intervals[0][0]
     for start, end in intervals:
-        if start - trained_until > _SHORTEST_PAUSE_S and not any(trained_until < t < start for t in restarts):
+        if start - trained_until > _MIN_PAUSE_S and not any(trained_until < t < start for t in restarts):
             pauses.append((trained_until, start))
         trained_until = max(trained_until, end)
     for line in lines + run.evaluations + run.events:
         line["time"] -= sum(min(line["time"], end) - start for start, end in pauses if start < line["time"])
 
 
-def _end(workers: dict[int, list[MetricsLine]]) -> float:
+def _end_time(workers: dict[int, list[MetricsLine]]) -> float:
     return float(max(lines[-1]["time"] for lines in workers.values()))
 
 
-def _complete_version_1(
+def _upgrade_version_1(
     config: dict[str, Any], environment: dict[str, Any], workers: dict[int, list[MetricsLine]]
 ) -> None:
     """Fill in the fields that version 1 of the run directory format lacks."""
@@ -338,7 +343,7 @@ def _complete_version_1(
             line.setdefault("job_step", line["step"])
 
 
-def _start(first_lines: list[MetricsLine], config: dict[str, Any], environment: dict[str, Any]) -> float:
+def _start_time(first_lines: list[MetricsLine], config: dict[str, Any], environment: dict[str, Any]) -> float:
     """Return when training started, from the duration of the first logging interval or else from the throughput."""
     if all("seconds" in line for line in first_lines):
         return float(min(line["time"] - line["seconds"] for line in first_lines))

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gosgd.launch.csv_output import spreadsheet_text
-from gosgd.launch.output import figure_format, table
-from gosgd.launch.report.curves import cost_to_target, lines_by_step, sent_until
-from gosgd.launch.report.groups import SeedGroup, as_text, differing_keys, split_of
-from gosgd.launch.report.local_models import LOCAL
-from gosgd.launch.report.notes import EDGE_MARK, notes
-from gosgd.launch.report.run_reader import FINISHED, SIMULATED, RunData
+from gosgd.launch.csv_output import escape_formula
+from gosgd.launch.output import metric_format, table
+from gosgd.launch.report.curves import cost_to_target, cumulative_sent_bytes, lines_by_step
+from gosgd.launch.report.groups import SeedGroup, differing_keys, evaluation_split, format_value
+from gosgd.launch.report.local_models import LOCAL_PREFIX
+from gosgd.launch.report.notes import GRID_EDGE_MARK, notes
+from gosgd.launch.report.run_reader import FINISHED, SIMULATED_TIME_KEY, RunData
 from gosgd.utils.byte_sizes import size
 
 
@@ -39,12 +39,12 @@ class Statistic(NamedTuple):
 
 
 CONSENSUS_MODEL, LOCAL_MODELS = "consensus model", "local models"
-_SIZE = [Column("workers", "workers", "{:,.0f}".format), Column("steps", "steps/worker", "{:,.0f}".format)]
-_ERROR = Column("consensus_error", "consensus error", "{:.3g}".format)
-_SECONDS = Column("seconds_of_all_jobs", "seconds", "{:,.1f}".format)
-_BYTES = Column("sent_bytes_per_worker", "sent/worker", size)
-_SPEED = Column("samples_per_second", "samples/s", lambda rate: f"{rate:,.0f}" if rate else "-")
-_SIMULATED = Column(SIMULATED, "simulated seconds", "{:,.2f}".format)
+_JOB_SIZE_COLUMNS = [Column("workers", "workers", "{:,.0f}".format), Column("steps", "steps/worker", "{:,.0f}".format)]
+_ERROR_COLUMN = Column("consensus_error", "consensus error", "{:.3g}".format)
+_SECONDS_COLUMN = Column("seconds_of_all_jobs", "seconds", "{:,.1f}".format)
+_BYTES_COLUMN = Column("sent_bytes_per_worker", "sent/worker", size)
+_THROUGHPUT_COLUMN = Column("samples_per_second", "samples/s", lambda rate: f"{rate:,.0f}" if rate else "-")
+_SIMULATED_TIME_COLUMN = Column(SIMULATED_TIME_KEY, "simulated seconds", "{:,.2f}".format)
 _TIME_TO_TARGET = {
     False: Column("seconds_to_target", "to target: wall-clock seconds", "{:,.1f}".format),
     True: Column("simulated_seconds_to_target", "to target: simulated seconds", "{:,.2f}".format),
@@ -52,15 +52,20 @@ _TIME_TO_TARGET = {
 """Keyed by `is_simulated`, because simulated and wall-clock times must not share a column."""
 _BYTES_TO_TARGET = Column("bytes_to_target", "to target: sent/worker", size)
 _NOT_REACHED = "not reached"
-_LOST = Column("mass_lost", "mass lost", "{:.4g}".format)
+_LOST_MASS_COLUMN = Column("mass_lost", "mass lost", "{:.4g}".format)
 _BEST_STEP = Column("best_step", "best model: step", "{:,.0f}".format)
 
 
-def results(run: RunData) -> dict[str, Any]:
+def run_results(run: RunData) -> dict[str, Any]:
     """Return a run's summary, plus its total time and traffic across resumes, best model and time to target."""
     never_resumed = run.summary and not run.summary.get("job")
     seconds = run.summary.get("seconds") if never_resumed else run.elapsed
-    return run.summary | {_SECONDS.key: seconds, _BYTES.key: run.sent_bytes} | _best_results(run) | _target_results(run)
+    return (
+        run.summary
+        | {_SECONDS_COLUMN.key: seconds, _BYTES_COLUMN.key: run.sent_bytes}
+        | _best_results(run)
+        | _target_results(run)
+    )
 
 
 def _best_results(run: RunData) -> dict[str, Any]:
@@ -78,19 +83,19 @@ def _target_results(run: RunData) -> dict[str, float | str | None]:
     return {_TIME_TO_TARGET[run.is_simulated].key: seconds, _BYTES_TO_TARGET.key: sent}
 
 
-def values(group: SeedGroup, key: str) -> list[float]:
+def metric_values(group: SeedGroup, key: str) -> list[float]:
     """Return the finite values of the result `key` from the group's finished runs."""
-    return list(_by_name(group.finished, key).values())
+    return list(_values_by_run(group.finished, key).values())
 
 
-def _by_name(runs: Sequence[RunData], key: str) -> dict[str, float]:
-    by_run = {run.name: results(run).get(key) for run in runs}
+def _values_by_run(runs: Sequence[RunData], key: str) -> dict[str, float]:
+    by_run = {run.name: run_results(run).get(key) for run in runs}
     return {name: value for name, value in by_run.items() if isinstance(value, int | float) and math.isfinite(value)}
 
 
 def statistic(group: SeedGroup, key: str) -> Statistic:
     """Return the mean, standard deviation and count of the result `key` over the group's finished runs."""
-    run_values = values(group, key)
+    run_values = metric_values(group, key)
     mean = statistics.fmean(run_values) if run_values else None
     return Statistic(mean, statistics.stdev(run_values) if len(run_values) > 1 else None, len(run_values))
 
@@ -98,24 +103,28 @@ def statistic(group: SeedGroup, key: str) -> Statistic:
 def metric_names(groups: Sequence[SeedGroup], most: int | None = None) -> list[str]:
     """Return the names of the first `most` task metrics (all by default), plus the target metric."""
     available = dict.fromkeys(name for group in groups for run in group.runs for name in run.figures)
-    names = [name for name in available if not (name.startswith(LOCAL) and name.removeprefix(LOCAL) in available)]
+    names = [
+        name
+        for name in available
+        if not (name.startswith(LOCAL_PREFIX) and name.removeprefix(LOCAL_PREFIX) in available)
+    ]
     target = groups[0].runs[0].target
-    return [name for name in names if name in names[:most] or (target and target.metric in (name, LOCAL + name))]
+    return [name for name in names if name in names[:most] or (target and target.metric in (name, LOCAL_PREFIX + name))]
 
 
 def task_columns(groups: Sequence[SeedGroup], most: int | None = None) -> list[Column]:
     """Return the metric columns of the consensus model, and of the local models if they were evaluated."""
     available = {name for group in groups for run in group.runs for name in run.figures}
     return [
-        _metric_column(prefix, name, model, split_of(groups))
-        for prefix, model in (("", CONSENSUS_MODEL), (LOCAL, LOCAL_MODELS))
+        _metric_column(prefix, name, model, evaluation_split(groups))
+        for prefix, model in (("", CONSENSUS_MODEL), (LOCAL_PREFIX, LOCAL_MODELS))
         for name in metric_names(groups, most)
         if prefix + name in available
     ]
 
 
 def _metric_column(prefix: str, name: str, model: str, split: str) -> Column:
-    return Column(prefix + name, f"{model}: {split} {name.replace('_', ' ')}", f"{{:{figure_format(name)}}}".format)
+    return Column(prefix + name, f"{model}: {split} {name.replace('_', ' ')}", f"{{:{metric_format(name)}}}".format)
 
 
 def _best_columns(groups: Sequence[SeedGroup], only_monitored: bool = False) -> list[Column]:
@@ -124,9 +133,9 @@ def _best_columns(groups: Sequence[SeedGroup], only_monitored: bool = False) -> 
     names = dict.fromkeys(
         name for best in best_models for name in ([best["metric"]] if only_monitored else best["metrics"])
     )
-    columns = [_metric_column("best_", name, "best model", split_of(groups)) for name in names]
+    columns = [_metric_column("best_", name, "best model", evaluation_split(groups)) for name in names]
     for name in dict.fromkeys([*metric_names(groups, 2), *names]):
-        if any(values(group, f"best_test_{name}") for group in groups):
+        if any(metric_values(group, f"best_test_{name}") for group in groups):
             columns.append(_metric_column("best_test_", name, "best model", "test"))
     return [*columns, _BEST_STEP] if best_models else []
 
@@ -137,8 +146,8 @@ def _model_columns(groups: Sequence[SeedGroup]) -> list[Column]:
 
 def _time_columns(groups: Sequence[SeedGroup]) -> list[Column]:
     if any(group.is_simulated for group in groups):
-        return [_SIMULATED, _SECONDS._replace(title="wall-clock seconds")]
-    return [_SECONDS]
+        return [_SIMULATED_TIME_COLUMN, _SECONDS_COLUMN._replace(title="wall-clock seconds")]
+    return [_SECONDS_COLUMN]
 
 
 def _target_columns(groups: Sequence[SeedGroup]) -> list[Column]:
@@ -152,20 +161,20 @@ def _target_columns(groups: Sequence[SeedGroup]) -> list[Column]:
 
 def group_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
     """Return the header and a row for each group: its settings, its number of runs and its results."""
-    columns = [*_model_columns(groups), *_target_columns(groups), _ERROR, *_time_columns(groups), _BYTES]
+    columns = [*_model_columns(groups), *_target_columns(groups), _ERROR_COLUMN, *_time_columns(groups), _BYTES_COLUMN]
     tuned = _tuned_keys(groups)
     keys = [key for key in groups[0].settings if key not in tuned]
     rows = [[*keys, *(f"tuned: {key}" for key in tuned), "runs", *(column.title for column in columns)]]
     for group in groups:
-        settings = ["-" if group.settings[key] is None else as_text(group.settings[key]) for key in keys]
+        settings = ["-" if group.settings[key] is None else format_value(group.settings[key]) for key in keys]
         settings += [_tuned_cell(group, key) for key in tuned]
-        rows.append([*settings, _count(group), *(_mean_and_deviation(group, column) for column in columns)])
+        rows.append([*settings, _format_run_count(group), *(_format_mean_std(group, column) for column in columns)])
     return rows
 
 
 def summary_rows(groups: Sequence[SeedGroup], metrics: int = 2) -> list[list[str]]:
     """Return the main results: a row of shared headings, a row of titles, and a row for each group."""
-    simulated = [_SIMULATED] if any(group.is_simulated for group in groups) else []
+    simulated = [_SIMULATED_TIME_COLUMN] if any(group.is_simulated for group in groups) else []
     best = _best_columns(groups, only_monitored=True)
     columns = [*task_columns(groups, metrics), *best, *(_target_columns(groups) or simulated)]
     tuned = _tuned_keys(groups)
@@ -175,8 +184,8 @@ def summary_rows(groups: Sequence[SeedGroup], metrics: int = 2) -> list[list[str
     headings, _, subtitles = zip(*(title.rpartition(": ") for title in titles), strict=True)
     rows = [list(headings), list(subtitles)]
     for group in groups:
-        cells = [*(_tuned_cell(group, key) for key in tuned), *(_mean_and_deviation(group, col) for col in columns)]
-        rows.append([printable(group.label), _count(group), *cells])
+        cells = [*(_tuned_cell(group, key) for key in tuned), *(_format_mean_std(group, col) for col in columns)]
+        rows.append([printable(group.label), _format_run_count(group), *cells])
     return rows
 
 
@@ -192,8 +201,8 @@ def _tuned_keys(groups: Sequence[SeedGroup]) -> list[str]:
 def _tuned_cell(group: SeedGroup, key: str) -> str:
     run = group.runs[0]
     if key in run.tuning.values:
-        return as_text(run.tuning.values[key]) + (EDGE_MARK if key in run.tuning.edges else "")
-    return "-" if run.config.get(key) is None else f"{as_text(run.config[key])} (fixed)"
+        return format_value(run.tuning.values[key]) + (GRID_EDGE_MARK if key in run.tuning.edges else "")
+    return "-" if run.config.get(key) is None else f"{format_value(run.config[key])} (fixed)"
 
 
 def _best_groups(groups: Sequence[SeedGroup]) -> Iterator[str]:
@@ -201,24 +210,24 @@ def _best_groups(groups: Sequence[SeedGroup]) -> Iterator[str]:
     if len({group.runs[0].split for group in groups}) > 1:
         return
     for word, name, choose in (("highest", "accuracy", max), ("lowest", "loss", min)):
-        has_test_metrics = any(values(group, f"best_test_{name}") for group in groups)
+        has_test_metrics = any(metric_values(group, f"best_test_{name}") for group in groups)
         # With `train.monitor`, prefer the best checkpoint, because the final model is usually past its optimum.
         monitored = {"best_test_": "best model"} if has_test_metrics else {"best_": "best model", "": CONSENSUS_MODEL}
         winners = []
-        for models in [monitored] if has_test_metrics else [monitored, {LOCAL: LOCAL_MODELS}]:
-            if means := [mean for group in groups if (mean := _first_mean(group, name, models))]:
+        for models in [monitored] if has_test_metrics else [monitored, {LOCAL_PREFIX: LOCAL_MODELS}]:
+            if means := [mean for group in groups if (mean := _preferred_model_mean(group, name, models))]:
                 winners.append(choose(means, key=lambda mean: mean[0])[1])
         if winners:
-            yield f"{word} mean {'test' if has_test_metrics else split_of(groups)} {name}: {', '.join(winners)}"
+            yield f"{word} mean {'test' if has_test_metrics else evaluation_split(groups)} {name}: {', '.join(winners)}"
 
 
-def _first_mean(group: SeedGroup, name: str, models: dict[str, str]) -> tuple[float, str] | None:
+def _preferred_model_mean(group: SeedGroup, name: str, models: dict[str, str]) -> tuple[float, str] | None:
     """Return a metric's mean and a description, using the first key prefix in `models` that has results."""
     for prefix, model in models.items():
         mean, _, count = statistic(group, prefix + name)
         if mean is not None:
             partial = f", {count} of {len(group.runs)} runs" if count < len(group.runs) else ""
-            return mean, f"{group.label} ({mean:{figure_format(name)}}, {model}{partial})"
+            return mean, f"{group.label} ({mean:{metric_format(name)}}, {model}{partial})"
     return None
 
 
@@ -229,26 +238,26 @@ def printable(text: str) -> str:
 
 def run_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
     """Return the header and a row for each run."""
-    costs = [*_target_columns(groups), _SPEED, *_time_columns(groups), _BYTES]
-    columns = [*_SIZE, *_model_columns(groups), *costs, _ERROR, _LOST]
+    costs = [*_target_columns(groups), _THROUGHPUT_COLUMN, *_time_columns(groups), _BYTES_COLUMN]
+    columns = [*_JOB_SIZE_COLUMNS, *_model_columns(groups), *costs, _ERROR_COLUMN, _LOST_MASS_COLUMN]
     rows = [["run", "method", *(column.title for column in columns), "failures"]]
     for run in (run for group in groups for run in group.runs):
-        fields = _latest(run) | results(run)
+        fields = _latest_metrics(run) | run_results(run)
         state = "stopped early" if run.state == FINISHED and run.summary.get("stopped_early") else run.state
         name = run.name if state == FINISHED else f"{run.name} ({state})"
-        if run.split != split_of(groups):
+        if run.split != evaluation_split(groups):
             name += f" ({run.split})"
-        cells = [_shown(fields.get(column.key), column) for column in columns]
+        cells = [_format_cell(fields.get(column.key), column) for column in columns]
         failures = sum(event["event"] == "failure" for event in run.events)
         rows.append([name, run.method, *cells, str(failures)])
     return rows
 
 
-def _shown(value: float | str | None, column: Column) -> str:
+def _format_cell(value: float | str | None, column: Column) -> str:
     return column.show(value) if isinstance(value, int | float) else value or "-"
 
 
-def _latest(run: RunData) -> dict[str, Any]:
+def _latest_metrics(run: RunData) -> dict[str, Any]:
     """Return the latest logged values, as a fallback for a run that has no summary yet."""
     newest = run.evaluations[-1] if run.evaluations else {}
     return run.figures | {
@@ -259,19 +268,19 @@ def _latest(run: RunData) -> dict[str, Any]:
     }
 
 
-def _left_out(group: SeedGroup) -> str:
+def _describe_excluded_runs(group: SeedGroup) -> str:
     states = Counter(run.state for run in group.runs if run.state != FINISHED)
     return ", ".join(f"{count} {state}" for state, count in states.items())
 
 
-def _count(group: SeedGroup) -> str:
-    excluded = _left_out(group)
+def _format_run_count(group: SeedGroup) -> str:
+    excluded = _describe_excluded_runs(group)
     return f"{len(group.finished)} of {len(group.runs)} ({excluded})" if excluded else str(len(group.runs))
 
 
-def _mean_and_deviation(group: SeedGroup, column: Column) -> str:
+def _format_mean_std(group: SeedGroup, column: Column) -> str:
     mean, std, count = statistic(group, column.key)
-    missed = sum(results(run).get(column.key) == _NOT_REACHED for run in group.finished)
+    missed = sum(run_results(run).get(column.key) == _NOT_REACHED for run in group.finished)
     if mean is None:
         return _NOT_REACHED if missed else "-"
     is_constant_traffic = column.show is size and size(std or 0) == size(0)
@@ -301,35 +310,47 @@ def runs_csv(runs: Sequence[RunData]) -> bytes:
     """Return a CSV file with the state, settings and results of each run."""
     rows = []
     for run, row in zip(runs, _identifying_cells(runs), strict=True):
-        rows.append(row | {key: value for key, value in results(run).items() if key not in row})
-    return _csv(rows)
+        rows.append(row | {key: value for key, value in run_results(run).items() if key not in row})
+    return _to_csv(rows)
 
 
 def curves_csv(runs: Sequence[RunData]) -> bytes:
     """Return a CSV file with one row per run and evaluation."""
     rows = []
     for run, cells in zip(runs, _identifying_cells(runs), strict=True):
-        time_key = SIMULATED if run.is_simulated else "seconds"
+        time_key = SIMULATED_TIME_KEY if run.is_simulated else "seconds"
         evaluations, local = lines_by_step(run, run.evaluations), lines_by_step(run, run.local.lines)
-        sent = sent_until(run, np.array(list(evaluations), float)).tolist()
+        sent = cumulative_sent_bytes(run, np.array(list(evaluations), float)).tolist()
         for (step, line), sent_bytes in zip(evaluations.items(), sent, strict=True):
             row = cells | {"step": step, time_key: run.seconds([line])[0]}
-            row[_BYTES.key] = None if math.isnan(sent_bytes) else sent_bytes
+            row[_BYTES_COLUMN.key] = None if math.isnan(sent_bytes) else sent_bytes
             for key, value in (line | local.get(step, {})).items():
-                if key.startswith(("test_", _ERROR.key)):
+                if key.startswith(("test_", _ERROR_COLUMN.key)):
                     row.setdefault(key.removeprefix("test_"), value)
             if step in local:
                 row[f"{time_key}_of_local_models"] = run.seconds([local[step]])[0]
             rows.append(row)
-    return _csv(rows, first_keys=("run", "variant", "seed", "step"))
+    return _to_csv(rows, first_keys=("run", "variant", "seed", "step"))
 
 
 def groups_csv(groups: Sequence[SeedGroup]) -> bytes:
     """Return a CSV file with each group's settings and the mean, standard deviation and count of its results."""
     rows = []
-    columns = [*_model_columns(groups), _ERROR, *_time_columns(groups), _BYTES, _SPEED, *_target_columns(groups)]
+    columns = [
+        *_model_columns(groups),
+        _ERROR_COLUMN,
+        *_time_columns(groups),
+        _BYTES_COLUMN,
+        _THROUGHPUT_COLUMN,
+        *_target_columns(groups),
+    ]
     for group in groups:
-        row = {"group": group.label, **group.settings, "count": len(group.finished), "left_out": _left_out(group)}
+        row = {
+            "group": group.label,
+            **group.settings,
+            "count": len(group.finished),
+            "left_out": _describe_excluded_runs(group),
+        }
         run = group.runs[0]
         row["held_out"] = run.split
         if tuned := _tuned_keys(groups):
@@ -338,23 +359,23 @@ def groups_csv(groups: Sequence[SeedGroup]) -> bytes:
         for key, _, _ in columns:
             row[f"{key}_mean"], row[f"{key}_std"], row[f"{key}_count"] = statistic(group, key)
         rows.append(row)
-    return _csv(rows)
+    return _to_csv(rows)
 
 
-def _csv(rows: Sequence[dict[str, Any]], first_keys: Sequence[str] = ()) -> bytes:
+def _to_csv(rows: Sequence[dict[str, Any]], first_keys: Sequence[str] = ()) -> bytes:
     widest = max([{}, *rows], key=len)  # the order of the columns must not depend on whether the first run has failed
     keys = dict.fromkeys(key for row in (first_keys, widest, *rows) for key in row)
     buffer = io.StringIO()
     writer = csv.writer(buffer, quoting=csv.QUOTE_NONNUMERIC)
-    writer.writerow(map(_cell, keys))
-    writer.writerows([_cell(row.get(key)) for key in keys] for row in rows)
+    writer.writerow(map(_csv_cell, keys))
+    writer.writerows([_csv_cell(row.get(key)) for key in keys] for row in rows)
     text = buffer.getvalue()
     # Excel needs a BOM to read UTF-8, but Python's csv reads it into the first column name, so omit it for ASCII.
     return text.encode("ascii" if text.isascii() else "utf-8-sig", errors="backslashreplace")
 
 
-def _cell(value: Any) -> str | float | None:
+def _csv_cell(value: Any) -> str | float | None:
     """Return a value for CSV. An apostrophe keeps a spreadsheet from running text as a formula."""
     if value is None or isinstance(value, int | float):
         return value
-    return spreadsheet_text(as_text(value))
+    return escape_formula(format_value(value))

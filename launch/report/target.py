@@ -7,11 +7,11 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from gosgd.launch.report.local_models import LOCAL
-from gosgd.trainers.monitor_options import usual_mode
+from gosgd.launch.report.local_models import LOCAL_PREFIX
+from gosgd.trainers.monitor_options import default_metric_mode
 from gosgd.utils.errors import UserError, describe
 
-_FORM = re.compile(r"\s*(?:test_)?([^<>=\s]+)\s*(>=|<=|=)\s*(\S+?)\s*(%?)\s*")
+_TARGET_PATTERN = re.compile(r"\s*(?:test_)?([^<>=\s]+)\s*(>=|<=|=)\s*(\S+?)\s*(%?)\s*")
 
 
 class Target(NamedTuple):
@@ -28,7 +28,7 @@ class Target(NamedTuple):
         Raises:
             UserError: the text is malformed, or it is unknown whether the metric is maximized or minimized.
         """
-        match = _FORM.fullmatch(text)
+        match = _TARGET_PATTERN.fullmatch(text)
         try:
             value = float(match[3]) / (100 if match[4] else 1) if match else math.nan
         except ValueError:
@@ -38,7 +38,7 @@ class Target(NamedTuple):
         metric, relation = match[1], match[2]
         if relation != "=":
             return cls(metric, value, relation == ">=")
-        mode = usual_mode(metric.removeprefix(LOCAL))
+        mode = default_metric_mode(metric.removeprefix(LOCAL_PREFIX))
         if metric.endswith("accuracy") and value > 1:
             raise UserError(f"--target: got {text}, expected an accuracy of at most 1, such as 0.9 or 90%")
         if mode is None:
@@ -68,6 +68,6 @@ class Target(NamedTuple):
         """Raise a `UserError` if evaluations exist but none of them contains the target metric."""
         known = {key.removeprefix("test_") for line in evaluations for key in line if key.startswith("test_")}
         if known and self.metric not in known:
-            is_local = self.metric.removeprefix(LOCAL) in known
+            is_local = self.metric.removeprefix(LOCAL_PREFIX) in known
             hint = "; train with run.eval_local=true to evaluate the local models" if is_local else ""
             raise UserError(f"--target: got the metric {self.metric}, expected one of {', '.join(sorted(known))}{hint}")

@@ -8,8 +8,8 @@ from gosgd.launch.report import axes
 from gosgd.launch.report.axes import Axes
 from gosgd.launch.report.run_reader import RunData
 
-_STEPS = 40
-_COMPUTING, _WAITING, _SENDING = "#4c8cbf", "#dde1e6", "#e8871e"
+_STEPS_SHOWN = 40
+_COMPUTE_COLOR, _WAIT_COLOR, _SEND_COLOR = "#4c8cbf", "#dde1e6", "#e8871e"
 
 
 def draw_timeline(run: RunData, axis: Axes) -> None:
@@ -17,22 +17,27 @@ def draw_timeline(run: RunData, axis: Axes) -> None:
     for index, (rank, activity) in enumerate(run.timelines.items()):
         last = max(end for spans in activity.values() for _, end in spans)
         bars = [
-            ("waiting", [[0.0, last]], (rank - 0.42, 0.56), _WAITING, _WAITING),
-            ("computing", activity["compute"], (rank - 0.42, 0.56), _COMPUTING, "white"),
-            ("sending", activity["send"], (rank + 0.18, 0.22), _SENDING, _SENDING),
+            ("waiting", [[0.0, last]], (rank - 0.42, 0.56), _WAIT_COLOR, _WAIT_COLOR),
+            ("computing", activity["compute"], (rank - 0.42, 0.56), _COMPUTE_COLOR, "white"),
+            ("sending", activity["send"], (rank + 0.18, 0.22), _SEND_COLOR, _SEND_COLOR),
         ]
         for label, spans, y_range, color, edge in bars:
             widths = [(start, end - start) for start, end in spans]
             axis.broken_barh(widths, y_range, facecolor=color, edgecolor=edge, lw=0.6, label=None if index else label)
-    axis.set(xlabel=axes.SIMULATED_TIME, ylabel="worker", xlim=(0, _end(run)), ylim=(max(run.timelines) + 0.6, -0.6))
+    axis.set(
+        xlabel=axes.SIMULATED_TIME_LABEL,
+        ylabel="worker",
+        xlim=(0, _time_axis_limit(run)),
+        ylim=(max(run.timelines) + 0.6, -0.6),
+    )
     axis.yaxis.set_major_locator(MaxNLocator(8, integer=True, min_n_ticks=1))
     axis.grid(False)
 
 
-def _end(run: RunData) -> float:
+def _time_axis_limit(run: RunData) -> float:
     """Return the x-axis limit: the method-independent compute time of the first steps, extended to show a message."""
     timelines = run.timelines.values()
     recorded = min(activity["compute"][-1][1] for activity in timelines)
-    first_steps = min(sum(end - start for start, end in activity["compute"][:_STEPS]) for activity in timelines)
+    first_steps = min(sum(end - start for start, end in activity["compute"][:_STEPS_SHOWN]) for activity in timelines)
     first_message = min((end for activity in timelines for _, end in activity["send"]), default=0.0)
     return min(recorded, max(first_steps, 1.2 * first_message))

@@ -13,13 +13,13 @@ from matplotlib.ticker import MaxNLocator, PercentFormatter
 
 from gosgd.launch.report import axes
 from gosgd.launch.report.axes import Axes, Figure
-from gosgd.launch.report.curves import curve_of, evaluation_curve
+from gosgd.launch.report.curves import evaluation_curve, metric_curve
 from gosgd.launch.report.groups import SeedGroup
-from gosgd.launch.report.run_reader import MetricsLine, RunData, value_of
+from gosgd.launch.report.run_reader import MetricsLine, RunData, get_metric
 from gosgd.launch.report.timeline_chart import draw_timeline
 
-_MOST_RUNS = 6
-_MOST_NAMES = 20
+_MAX_RUNS = 6
+_MAX_LABELS = 20
 """Maximum number of workers labelled in a legend, or of classes labelled on an axis."""
 _EVENT_STYLES = {
     "failure": ("x", "#c0392b"),
@@ -42,20 +42,18 @@ class WorkerChart(NamedTuple):
         runs = [run for group_runs in by_group for run in group_runs]
         if not runs:
             return []
-        shown = (
-            runs if len(runs) <= _MOST_RUNS else [group_runs[0] for group_runs in by_group if group_runs][:_MOST_RUNS]
-        )
-        figure, grid = axes.panels(len(shown), self.columns, 2.7)
+        shown = runs if len(runs) <= _MAX_RUNS else [group_runs[0] for group_runs in by_group if group_runs][:_MAX_RUNS]
+        figure, grid = axes.subplot_grid(len(shown), self.columns, 2.7)
         if len(shown) < len(runs):
             figure.suptitle(f"{len(shown)} of {len(runs)} runs; gosgd report RUN_DIR shows any other", fontsize=10)
         for panels, run in zip(grid, shown, strict=True):
-            panels[0].set_title(axes.wrapped(run.name, 100), loc="left")
+            panels[0].set_title(axes.wrap_label(run.name, 100), loc="left")
             self.draw(run, *panels)
-            axes.legend_beside(panels[-1])
+            axes.add_side_legend(panels[-1])
         return [figure]
 
 
-def _shards(run: RunData, class_ax: Axes, fraction_ax: Axes) -> None:
+def _draw_data_shards(run: RunData, class_ax: Axes, fraction_ax: Axes) -> None:
     shards = run.shards["shards"]
     _draw_classes(class_ax, [shard.get("classes") or [] for shard in shards], run.shards.get("class_names", []))
     samples = np.array([shard.get("samples") for shard in shards], float)
@@ -85,45 +83,45 @@ def _draw_classes(axis: Axes, counts: Sequence[Sequence[int]], names: Sequence[s
     axis.figure.colorbar(image, label="samples")
     axis.grid(False)
     axis.set_ylabel("class")
-    if num_classes <= _MOST_NAMES:
+    if num_classes <= _MAX_LABELS:
         labels = names if len(names) == num_classes else range(num_classes)
-        axis.set_yticks(range(num_classes), [axes.wrapped(str(label)[:20], 20) for label in labels], fontsize=8)
+        axis.set_yticks(range(num_classes), [axes.wrap_label(str(label)[:20], 20) for label in labels], fontsize=8)
 
 
-def _own_models(run: RunData, axis: Axes) -> None:
-    name = "accuracy" if _having("test_accuracy")(run) else "loss"
+def _draw_local_models(run: RunData, axis: Axes) -> None:
+    name = "accuracy" if _has_metric("test_accuracy")(run) else "loss"
     for rank, lines in run.workers.items():
-        if curve := curve_of(run, lines, f"test_{name}"):
-            axis.plot(curve.steps, curve.values, linewidth=1, **_style(run, rank))
+        if curve := metric_curve(run, lines, f"test_{name}"):
+            axis.plot(curve.steps, curve.values, linewidth=1, **_worker_style(run, rank))
     if curve := evaluation_curve(run, f"test_{name}"):
         axis.plot(curve.steps, curve.values, color="black", linewidth=2.2, label="consensus")
-    axis.set(xlabel=axes.STEPS, ylabel=f"{run.split} {name}")
-    axes.scale_for(axis, name, [line.get_ydata() for line in axis.get_lines()])
+    axis.set(xlabel=axes.STEPS_LABEL, ylabel=f"{run.split} {name}")
+    axes.set_y_scale(axis, name, [line.get_ydata() for line in axis.get_lines()])
 
 
-def _split(run: RunData, batch_ax: Axes, speed_ax: Axes, wait_ax: Axes) -> None:
-    _stack_parts(batch_ax, run)
-    _by_time(batch_ax, run, "samples per step")
+def _draw_load_balancing(run: RunData, batch_ax: Axes, speed_ax: Axes, wait_ax: Axes) -> None:
+    _draw_batch_sizes(batch_ax, run)
+    _set_time_axis(batch_ax, run, "samples per step")
     _plot_workers(speed_ax, run, "exchange.speed")
-    _by_time(speed_ax, run, "samples/s while computing")
+    _set_time_axis(speed_ax, run, "samples/s while computing")
     speed_ax.set_ylim(bottom=0)
     if run.is_simulated:  # `waited_s` is wall-clock time; the timeline chart shows simulated waiting
         wait_ax.set_axis_off()
-        axes.legend_beside(speed_ax)
+        axes.add_side_legend(speed_ax)
         return
     for rank, lines in run.workers.items():
-        wait_ax.plot(run.seconds(lines[1:]), [*map(_waiting_share, lines, lines[1:])], **_style(run, rank))
-    _by_time(wait_ax, run, "time spent waiting")
+        wait_ax.plot(run.seconds(lines[1:]), [*map(_waiting_fraction, lines, lines[1:])], **_worker_style(run, rank))
+    _set_time_axis(wait_ax, run, "time spent waiting")
     wait_ax.set_ylim(0, 1)
     wait_ax.yaxis.set_major_formatter(PercentFormatter(1.0))
 
 
-def _stack_parts(axis: Axes, run: RunData) -> None:
+def _draw_batch_sizes(axis: Axes, run: RunData) -> None:
     """Draw the workers' local batch sizes as a stacked area plot. A worker that did not log a step counts as 0."""
     steps: dict[int, dict[int, MetricsLine]] = defaultdict(dict)
     for rank, lines in run.workers.items():
         for line in lines:
-            if value_of(line, "exchange.part") is not None:
+            if get_metric(line, "exchange.part") is not None:
                 steps[line["step"]][rank] = line
     # Use only regular logging steps, because a departing worker logs one extra record on its own.
     regular = [lines for step, lines in steps.items() if step % run.config.get("run.log_every", 1) == 0]
@@ -134,55 +132,55 @@ def _stack_parts(axis: Axes, run: RunData) -> None:
         for rank in run.workers
     ]
     axis.stackplot(
-        times, batch_sizes, colors=[_style(run, rank)["color"] for rank in run.workers], alpha=0.7, step="pre"
+        times, batch_sizes, colors=[_worker_style(run, rank)["color"] for rank in run.workers], alpha=0.7, step="pre"
     )
 
 
-def _waiting_share(before: MetricsLine, after: MetricsLine) -> float:
+def _waiting_fraction(before: MetricsLine, after: MetricsLine) -> float:
     """Return the fraction of a logging interval spent waiting for the gradient all-reduce; NaN across a restart."""
-    waited = [value_of(line, "exchange.waited_s") for line in (before, after)]
+    waited = [get_metric(line, "exchange.waited_s") for line in (before, after)]
     if None in waited or waited[1] < waited[0] or after["time"] == before["time"]:
         return math.nan
     return float((waited[1] - waited[0]) / (after["time"] - before["time"]))
 
 
-def _mass(run: RunData, axis: Axes) -> None:
+def _draw_mass(run: RunData, axis: Axes) -> None:
     _plot_workers(axis, run, "exchange.mass")
     for key, style, label in (("ledger.in_flight", "k:", "in flight"), ("ledger.lost", "r-", "lost")):
-        if lines := [line for line in run.evaluations if value_of(line, key)]:
-            axis.plot(run.seconds(lines), [value_of(line, key) for line in lines], style, label=label)
-    _by_time(axis, run, "mass")
+        if lines := [line for line in run.evaluations if get_metric(line, key)]:
+            axis.plot(run.seconds(lines), [get_metric(line, key) for line in lines], style, label=label)
+    _set_time_axis(axis, run, "mass")
 
 
-def _rate(run: RunData, axis: Axes) -> None:
+def _draw_message_rate(run: RunData, axis: Axes) -> None:
     _plot_workers(axis, run, "exchange.rho")
     _plot_workers(axis, run, "exchange.rho_between_hosts", alpha=0.3, label=None)
     axis.set_ylim(0, 1.1 * axis.get_ylim()[1])
-    _by_time(axis, run, "messages per step")
+    _set_time_axis(axis, run, "messages per step")
 
 
-def _period(run: RunData, axis: Axes) -> None:
+def _draw_period(run: RunData, axis: Axes) -> None:
     _plot_workers(axis, run, "exchange.period")
     axis.set_ylim(0, 1.1 * axis.get_ylim()[1])
-    _by_time(axis, run, "period (steps)")
+    _set_time_axis(axis, run, "period (steps)")
 
 
-def _staleness(run: RunData, axis: Axes) -> None:
+def _draw_staleness(run: RunData, axis: Axes) -> None:
     _plot_workers(axis, run, "exchange.staleness_mean")
     _plot_workers(axis, run, "exchange.staleness_max", alpha=0.3, label=None)
-    _by_time(axis, run, "staleness (steps)")
+    _set_time_axis(axis, run, "staleness (steps)")
 
 
-def _pace(run: RunData, speed_ax: Axes, exchange_ax: Axes) -> None:
+def _draw_throughput(run: RunData, speed_ax: Axes, exchange_ax: Axes) -> None:
     _plot_workers(speed_ax, run, "samples_per_second")
     speed_ax.set_ylim(bottom=0)
-    _by_time(speed_ax, run, "samples/s of a worker")
+    _set_time_axis(speed_ax, run, "samples/s of a worker")
     _plot_workers(exchange_ax, run, "exchange.longest_ms")
-    axes.scale_for(exchange_ax, "time", [line.get_ydata() for line in exchange_ax.get_lines()])
-    _by_time(exchange_ax, run, "longest exchange (ms)")
+    axes.set_y_scale(exchange_ax, "time", [line.get_ydata() for line in exchange_ax.get_lines()])
+    _set_time_axis(exchange_ax, run, "longest exchange (ms)")
 
 
-def _faults(run: RunData, axis: Axes) -> None:
+def _draw_faults(run: RunData, axis: Axes) -> None:
     for rank, lines in run.workers.items():
         axis.plot(run.seconds(lines), [rank] * len(lines), "|", color="#9aa5b1", markersize=7)
     for kind, (marker, color) in _EVENT_STYLES.items():
@@ -192,44 +190,44 @@ def _faults(run: RunData, axis: Axes) -> None:
     ranks = sorted({event.get("worker", -1) for event in run.events} | {*run.workers})
     axis.set_yticks(ranks, ["server" if rank < 0 else f"worker {rank}" for rank in ranks])
     axis.set_ylim(max(ranks) + 0.6, min(ranks) - 0.6)
-    _by_time(axis, run, "")
+    _set_time_axis(axis, run, "")
 
 
-def _by_time(axis: Axes, run: RunData, label: str) -> None:
-    axis.set(xlabel=axes.SIMULATED_TIME if run.is_simulated else axes.TIME, ylabel=label)
+def _set_time_axis(axis: Axes, run: RunData, label: str) -> None:
+    axis.set(xlabel=axes.SIMULATED_TIME_LABEL if run.is_simulated else axes.TIME_LABEL, ylabel=label)
     axes.mark_failures(axis, run)
 
 
-def _style(run: RunData, rank: int) -> dict[str, Any]:
+def _worker_style(run: RunData, rank: int) -> dict[str, Any]:
     """Return a worker's line colour and legend label. The colours are unique and differ from the group palette."""
     index, count = list(run.workers).index(rank), len(run.workers)
     palette = matplotlib.colormaps["Dark2"]
     color = palette(index) if count <= palette.N else matplotlib.colormaps["turbo"]((index + 1) / count)
-    in_legend = index % math.ceil(count / _MOST_NAMES) == 0
+    in_legend = index % math.ceil(count / _MAX_LABELS) == 0
     return {"color": color, "label": f"worker {rank}" if in_legend else None}
 
 
 def _plot_workers(axis: Axes, run: RunData, key: str, **style: Any) -> None:
     """Plot the metric `key` over time, with one line per worker."""
     for rank, lines in run.workers.items():
-        records = [line for line in lines if value_of(line, key) is not None]
-        axis.plot(run.seconds(records), [value_of(line, key) for line in records], **_style(run, rank) | style)
+        records = [line for line in lines if get_metric(line, key) is not None]
+        axis.plot(run.seconds(records), [get_metric(line, key) for line in records], **_worker_style(run, rank) | style)
 
 
-def _having(key: str) -> Callable[[RunData], bool]:
+def _has_metric(key: str) -> Callable[[RunData], bool]:
     """Return a predicate that checks whether any worker of a run logged `key`."""
-    return lambda run: any(value_of(line, key) is not None for line in run.worker_lines)
+    return lambda run: any(get_metric(line, key) is not None for line in run.worker_lines)
 
 
 CHARTS = {
     "timeline": WorkerChart(draw_timeline, lambda run: run.timelines),
-    "shards": WorkerChart(_shards, lambda run: run.shards.get("shards"), columns=2),
-    "own-models": WorkerChart(_own_models, _having("test_loss")),
-    "split": WorkerChart(_split, _having("exchange.part"), columns=3),
-    "mass": WorkerChart(_mass, _having("exchange.mass")),
-    "rate": WorkerChart(_rate, _having("exchange.rho")),
-    "period": WorkerChart(_period, _having("exchange.period")),
-    "staleness": WorkerChart(_staleness, _having("exchange.staleness_mean")),
-    "pace": WorkerChart(_pace, lambda run: run.workers and not run.is_simulated, columns=2),
-    "faults": WorkerChart(_faults, lambda run: run.events),
+    "shards": WorkerChart(_draw_data_shards, lambda run: run.shards.get("shards"), columns=2),
+    "own-models": WorkerChart(_draw_local_models, _has_metric("test_loss")),
+    "split": WorkerChart(_draw_load_balancing, _has_metric("exchange.part"), columns=3),
+    "mass": WorkerChart(_draw_mass, _has_metric("exchange.mass")),
+    "rate": WorkerChart(_draw_message_rate, _has_metric("exchange.rho")),
+    "period": WorkerChart(_draw_period, _has_metric("exchange.period")),
+    "staleness": WorkerChart(_draw_staleness, _has_metric("exchange.staleness_mean")),
+    "pace": WorkerChart(_draw_throughput, lambda run: run.workers and not run.is_simulated, columns=2),
+    "faults": WorkerChart(_draw_faults, lambda run: run.events),
 }

@@ -18,7 +18,7 @@ from typing import IO
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.errors import DONE
-from gosgd.launch.process_setup import DETACHED
+from gosgd.launch.process_setup import DETACHED_ENV
 from gosgd.launch.supervisor.job_spec import JobSpec
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import SupervisorCallback
@@ -26,7 +26,7 @@ from gosgd.launch.supervisor.supervisor import SupervisorCallback
 _POLL_S = 0.05
 
 
-class Background(SupervisorCallback):
+class DetachCallback(SupervisorCallback):
     """Daemonizes the launcher. The constructor returns only in the child; the parent waits for startup and exits."""
 
     def __init__(self) -> None:
@@ -41,12 +41,12 @@ class Background(SupervisorCallback):
         os.setsid()
         with open(os.devnull) as devnull:  # noqa: PTH123
             os.dup2(devnull.fileno(), 0)
-        _write_output_to(self._early_output)
+        _redirect_output(self._early_output)
 
     def follow(self, plan: JobSpec) -> None:
         self._directory = plan.directory
         if plan.method_traits.survives_any_loss:
-            os.environ[DETACHED] = str(os.getpid())
+            os.environ[DETACHED_ENV] = str(os.getpid())
 
     def prepare(self, job: ShmDirectory) -> None:
         self._members = JobMembers(job)
@@ -58,8 +58,8 @@ class Background(SupervisorCallback):
         self._announced = True
         path = self._directory.logs.absolute() / "launcher.log"
         with path.open("a") as log:
-            log.write(_content(self._early_output))
-            _write_output_to(log)
+            log.write(_read_all(self._early_output))
+            _redirect_output(log)
         instructions = (
             f"run directory  {self._directory.path}\n"
             f"process id     {os.getpid()}\n"
@@ -77,20 +77,20 @@ def _wait_for_start(launcher: int, reader: int, early_output: IO[str]) -> int:
     while not select.select([reader], [], [], _POLL_S)[0]:
         ended, status = os.waitpid(launcher, os.WNOHANG)
         if ended:
-            print(_content(early_output), end="", file=sys.stderr)
+            print(_read_all(early_output), end="", file=sys.stderr)
             code = os.waitstatus_to_exitcode(status)
             return code if code >= 0 else 128 - code
     print(os.fsdecode(os.read(reader, 1 << 16)), end="")
     return DONE
 
 
-def _content(file: IO[str]) -> str:
+def _read_all(file: IO[str]) -> str:
     _flush()
     file.seek(0)
     return file.read()
 
 
-def _write_output_to(file: IO[str]) -> None:
+def _redirect_output(file: IO[str]) -> None:
     for descriptor in (1, 2):
         os.dup2(file.fileno(), descriptor)
 

@@ -26,10 +26,10 @@ def describe_ranks(ranks: Sequence[int]) -> str:
 def report_interrupted_start(interrupted: int) -> int:
     """Report a signal that was received before the job was created. Returns the exit code."""
     print_message("interrupted before any worker was started")
-    return _code(interrupted)
+    return _exit_code_for_signal(interrupted)
 
 
-def _code(interrupted: int) -> int:
+def _exit_code_for_signal(interrupted: int) -> int:
     return DONE if interrupted in _PREEMPTION_SIGNALS else 128 + interrupted
 
 
@@ -53,7 +53,7 @@ def report_end(plan: JobSpec, step: int, others: Sequence[int], interrupted: int
         print_message(f"interrupted after step {step}; {next_action} (run directory {directory.path})")
         for reason in unsaved:
             print_message(reason)
-        return 128 + interrupted if unsaved else _code(interrupted)
+        return 128 + interrupted if unsaved else _exit_code_for_signal(interrupted)
     if summary is None and others:
         print(f"done; {remaining} will write {directory.summary}")
         return DONE

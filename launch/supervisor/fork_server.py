@@ -44,11 +44,11 @@ from typing_extensions import Self
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, SIGNALS, prctl, python_path
 from gosgd.utils.errors import UserError
 
-METHOD = "GOSGD_START_METHOD"
+START_METHOD_ENV = "GOSGD_START_METHOD"
 """Environment variable: with `spawn` all workers start in fresh interpreters."""
 
 # torch._dynamo is imported by the first step of any optimizer.
-_IMPORTS = (
+_PRELOADED_MODULES = (
     "gosgd.launch.cli.train",  # for the runs of a sweep
     "gosgd.launch.workers.yaml_main",
     "gosgd.launch.workers.yaml_worker",
@@ -57,9 +57,9 @@ _IMPORTS = (
     "torch._dynamo",
     "torch.utils.serialization",
 )
-_ANSWER_S = 10.0
-_IMPORT_S = 60.0
-_LONGEST_MESSAGE = 1 << 18
+_RESPONSE_TIMEOUT_S = 10.0
+_IMPORT_TIMEOUT_S = 60.0
+_MAX_MESSAGE_BYTES = 1 << 18
 _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 15, 36
 
 
@@ -108,8 +108,8 @@ class ForkServer:
 
     def __init__(self) -> None:
         self.pid: int | None = None
-        self._imported = False
-        if sys.platform != "linux" or os.environ.get(METHOD) == "spawn":
+        self._imports_done = False
+        if sys.platform != "linux" or os.environ.get(START_METHOD_ENV) == "spawn":
             return
         launcher_socket, server_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         sys.stdout.flush()
@@ -120,17 +120,17 @@ class ForkServer:
             _serve(server_socket)
         _adopt_orphans(False)
         server_socket.close()
-        launcher_socket.settimeout(_ANSWER_S)
+        launcher_socket.settimeout(_RESPONSE_TIMEOUT_S)
         self.pid, self._socket = pid, launcher_socket
-        self._deadline = time.monotonic() + _IMPORT_S
+        self._deadline = time.monotonic() + _IMPORT_TIMEOUT_S
 
     @property
     def ready(self) -> bool:
         """Whether `start` would not block, because the server has finished its imports or is not in use."""
-        if self.pid is None or self._imported:
+        if self.pid is None or self._imports_done:
             return True
         if select.select([self._socket], [], [], 0)[0]:
-            self._imported = self._answer() is not None
+            self._imports_done = self._answer() is not None
             return True
         return time.monotonic() > self._deadline
 
@@ -159,9 +159,9 @@ class ForkServer:
 
     def _request(self, spec: ProcessSpec) -> int | None:
         """Ask the server to fork a process. Return its PID, or None if the server does not respond."""
-        if not self._imported and self._answer() is None:
+        if not self._imports_done and self._answer() is None:
             return None
-        self._imported = True
+        self._imports_done = True
         launcher_state = {"cwd": str(Path.cwd()), "path": sys.path, "environment": {**os.environ, **spec.environment}}
         _adopt_orphans(True)
         try:
@@ -179,7 +179,7 @@ class ForkServer:
     def _answer(self) -> Any:
         """Receive a message from the server or a new process. Return None on timeout or if the server has exited."""
         try:
-            message = self._socket.recv(_LONGEST_MESSAGE)
+            message = self._socket.recv(_MAX_MESSAGE_BYTES)
         except OSError:
             return None
         return json.loads(message) if message else None
@@ -220,28 +220,28 @@ def _serve(requests: socket.socket) -> NoReturn:
         for descriptor in range(3):
             _redirect(descriptor, os.devnull, os.O_RDWR)
         gc.disable()  # garbage collection would trigger copy-on-write of pages shared with the launcher
-        for name in _IMPORTS:
+        for name in _PRELOADED_MODULES:
             importlib.import_module(name)
-        from gosgd.trainers.run_files.run_directory import packages
+        from gosgd.trainers.run_files.run_directory import package_versions
 
-        packages()  # cache the package versions, which every worker writes to its checkpoints
+        package_versions()  # cache the package versions, which every worker writes to its checkpoints
         gc.freeze()  # keep garbage collection in the workers from copying the shared pages
         gc.enable()
         requests.send(b"{}")
-        while request := requests.recv(_LONGEST_MESSAGE):
-            _start_for_launcher(requests, launcher, json.loads(request))
+        while request := requests.recv(_MAX_MESSAGE_BYTES):
+            _double_fork(requests, launcher, json.loads(request))
     finally:
         os._exit(0)
 
 
-def _start_for_launcher(requests: socket.socket, launcher: int, request: dict[str, Any]) -> None:
+def _double_fork(requests: socket.socket, launcher: int, request: dict[str, Any]) -> None:
     """Double-fork the requested process, so that it is reparented to the launcher."""
     intermediate = _fork()
     if not intermediate:
         code = 1
         try:
             target = (requests, launcher, os.getpid(), request)
-            multiprocessing.get_context("fork").Process(target=_run, args=target).start()
+            multiprocessing.get_context("fork").Process(target=_run_forked_process, args=target).start()
             code = 0
         finally:
             os._exit(code)
@@ -249,7 +249,7 @@ def _start_for_launcher(requests: socket.socket, launcher: int, request: dict[st
         raise RuntimeError("no process could be started")
 
 
-def _run(requests: socket.socket, launcher: int, intermediate: int, request: dict[str, Any]) -> NoReturn:
+def _run_forked_process(requests: socket.socket, launcher: int, intermediate: int, request: dict[str, Any]) -> NoReturn:
     """Entry point of a forked process: send its PID to the launcher, then call the module's `main`."""
     while os.getppid() == intermediate:
         time.sleep(0.001)

@@ -10,19 +10,19 @@ from typing import TextIO
 
 from tqdm import tqdm
 
-_BAR = re.compile(r".*?\[[\d:]+(<[\d:?]+)?, +[\d.?]+ ?\S*/\S*?(, [^\]]*)?\](\x1b\[A)*")
+_TQDM_BAR_PATTERN = re.compile(r".*?\[[\d:]+(<[\d:?]+)?, +[\d.?]+ ?\S*/\S*?(, [^\]]*)?\](\x1b\[A)*")
 """Matches a tqdm progress bar, which ends with the elapsed time and rate in brackets."""
 
 
-def _without_bar(line: str) -> str | None:
+def _strip_progress_bar(line: str) -> str | None:
     """Strip a tqdm progress bar from a line. Return None if the line contains nothing else."""
     if "\r" not in line:
         return line
     last = line.rpartition("\r")[2]
-    return (last[bar.end() :].strip() or None) if (bar := _BAR.match(last)) else None
+    return (last[bar.end() :].strip() or None) if (bar := _TQDM_BAR_PATTERN.match(last)) else None
 
 
-class GrowingLog:
+class LogTailer:
     """Tails a file that another process appends to, starting at byte offset `position`."""
 
     def __init__(self, path: Path, position: int = 0) -> None:
@@ -43,7 +43,7 @@ class GrowingLog:
         # Reread an unfinished line from its last carriage return, so that it is still recognized as a progress bar.
         self._position += max(after_last_line, text.rfind(b"\r"))
         lines = text.decode(errors="replace").split("\n")[:-1]
-        return [shown for line in lines if (shown := _without_bar(line.rstrip("\r"))) is not None]
+        return [shown for line in lines if (shown := _strip_progress_bar(line.rstrip("\r"))) is not None]
 
 
 def show_lines(lines: Iterable[str], stream: TextIO) -> None:

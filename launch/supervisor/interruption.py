@@ -11,7 +11,7 @@ from typing_extensions import Self
 
 from gosgd.launch.process_setup import SIGNALS
 
-_PAIR_S = 1.0
+_SIGNAL_DEBOUNCE_S = 1.0
 """Signals within this window count as one stop request, because shells and systemd send two signals at once."""
 
 
@@ -26,7 +26,7 @@ class Interruption:
     def __init__(self) -> None:
         self.signal = 0
         self.repeated = 0
-        self._first_at = 0.0
+        self._first_signal_time = 0.0
         self._previous_handlers: dict[int, Any] = {}
 
     def __enter__(self) -> Self:
@@ -45,10 +45,10 @@ class Interruption:
         now = time.monotonic()
         if not self.signal:
             self.signal = number
-            self._first_at = now
+            self._first_signal_time = now
         elif number == signal.SIGUSR2:
             return  # not a second request: the SLURM scripts resend SIGUSR2 until all workers have saved
-        elif now - self._first_at > _PAIR_S:
+        elif now - self._first_signal_time > _SIGNAL_DEBOUNCE_S:
             self.repeated += 1
         elif number == signal.SIGTERM and self.signal == signal.SIGHUP:
             self.signal = number  # Python handles SIGHUP first if both have arrived

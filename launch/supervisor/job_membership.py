@@ -38,7 +38,7 @@ class JobMembership:
     def __init__(self, plan: JobSpec, running: ShmDirectory | None = None, added: int = 0) -> None:
         self._plan = plan
         self._running = running
-        self._added = added
+        self._workers_to_add = added
         self._job: ShmDirectory | None = None
         self.ranks: Sequence[int] = range(plan.workers) if running is None else []
         self.servers = plan.method_traits.servers if running is None else 0
@@ -64,16 +64,16 @@ class JobMembership:
         ranks: list[int] = []
         try:
             for rank in range(job.founders, job.capacity):
-                if len(ranks) < self._added and job.reserve_rank(rank):
+                if len(ranks) < self._workers_to_add and job.reserve_rank(rank):
                     ranks.append(rank)
         except FileNotFoundError:
             raise UserError(
                 f"--join: got {self._plan.directory.path}, whose job has just ended; expected the directory of a"
                 " running job"
             ) from None
-        if len(ranks) < self._added:
+        if len(ranks) < self._workers_to_add:
             raise UserError(
-                f"--join: got --workers {self._added}, expected at most {len(ranks)}: the job allows"
+                f"--join: got --workers {self._workers_to_add}, expected at most {len(ranks)}: the job allows"
                 f" {job.capacity} workers ({self._plan.setting('max_workers')}) and already has"
                 f" {len(job.ranks_in_use()) - len(ranks)}"
             )

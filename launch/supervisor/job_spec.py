@@ -60,7 +60,7 @@ class _RunOptions(Protocol):
     def grace_s(self) -> float: ...
 
 
-def limits_of(options: _RunOptions, threads: int) -> Limits:
+def limits_from_options(options: _RunOptions, threads: int) -> Limits:
     return Limits(max(options.workers, options.max_workers), options.restarts, options.grace_s, threads)
 
 
@@ -122,10 +122,10 @@ class JobSpec(ABC):
         """Create the run directory, or prepare an existing directory for a new job."""
 
     @abstractmethod
-    def worker_command(self, further_arguments: Sequence[str]) -> Command:
+    def worker_command(self, extra_arguments: Sequence[str]) -> Command:
         """Return the command that all workers run. The rank and shared-memory directory come from the environment."""
 
-    def workers_have_started(self) -> None:  # noqa: B027 (only YAML jobs need it)
+    def on_workers_started(self) -> None:  # noqa: B027 (only YAML jobs need it)
         """Called once all workers have joined the job, and again whenever a restarted worker rejoins."""
 
     def fallback(self, output: Sequence[str]) -> Fallback | None:

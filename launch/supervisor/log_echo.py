@@ -10,21 +10,21 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from gosgd.launch.supervisor.growing_log import GrowingLog, show_lines
+from gosgd.launch.supervisor.growing_log import LogTailer, show_lines
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import SupervisorCallback
 from gosgd.utils.errors import one_line
 
-_LOGGED = re.compile(r"[\d-]+ [\d:,]+ [A-Z]+ ")
-_LOGGED_PROBLEM = re.compile(r"[\d-]+ [\d:,]+ (?P<level>WARNING|ERROR|CRITICAL) (?P<text>.*)")
+_LOG_LINE_PATTERN = re.compile(r"[\d-]+ [\d:,]+ [A-Z]+ ")
+_LOG_WARNING_PATTERN = re.compile(r"[\d-]+ [\d:,]+ (?P<level>WARNING|ERROR|CRITICAL) (?P<text>.*)")
 _PYTHON_WARNING = re.compile(r"\S.*?:\d+: \w*(?P<level>Warning): (?P<text>.*)")
-_WORKER = re.compile(r"^worker \d+: ")
+_WORKER_PREFIX = re.compile(r"^worker \d+: ")
 _PATH_OR_NUMBER = re.compile(r"\S*/\S*|\d+")
-_MOST_SIMILAR = 5
+_MAX_SIMILAR_WARNINGS = 5
 """Maximum number of repeats shown for warnings that differ only in numbers and paths, e.g. for corrupt images."""
 
 
-class PrintedText:
+class StderrRecorder:
     """Records the launcher's stderr while it builds the data and model, to suppress the same warnings from workers."""
 
     def __init__(self) -> None:
@@ -55,12 +55,12 @@ class LogEcho(SupervisorCallback):
     """
 
     def __init__(self, everything: bool, printed: str = "") -> None:
-        self._everything = everything
-        self._printed = printed
+        self._echo_all = everything
+        self._launcher_output = printed
         self._workers: Sequence[WorkerProcess] = ()
-        self._logs: dict[Path, GrowingLog] = {}
+        self._logs: dict[Path, LogTailer] = {}
         self._shown: set[str] = set()
-        self._similar: Counter[str] = Counter()
+        self._similar_counts: Counter[str] = Counter()
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:
         self._workers = workers
@@ -73,28 +73,34 @@ class LogEcho(SupervisorCallback):
                 continue
             log = worker.logs.stderr
             show_lines(self.select(self._new_lines(log), log), sys.stderr)
-            if self._everything:
+            if self._echo_all:
                 show_lines(self._new_lines(worker.logs.stdout), sys.stdout)
 
     def _new_lines(self, log: Path) -> list[str]:
-        return self._logs.setdefault(log, GrowingLog(log)).new_lines()
+        return self._logs.setdefault(log, LogTailer(log)).new_lines()
 
     def select(self, lines: Iterable[str], log: Path) -> Iterator[str]:
         """Filter and format a worker's new stderr lines for the terminal."""
         for line in lines:
-            if self._everything and _LOGGED.match(line):
+            if self._echo_all and _LOG_LINE_PATTERN.match(line):
                 yield line
-            elif problem := _LOGGED_PROBLEM.match(line) or _PYTHON_WARNING.match(line):
-                yield from self._once(problem["level"].lower(), problem["text"] or f"see {log}", log)
+            elif problem := _LOG_WARNING_PATTERN.match(line) or _PYTHON_WARNING.match(line):
+                yield from self._deduplicate(problem["level"].lower(), problem["text"] or f"see {log}", log)
 
-    def _once(self, level: str, text: str, log: Path) -> Iterator[str]:
-        message = _WORKER.sub("", text)
+    def _deduplicate(self, level: str, text: str, log: Path) -> Iterator[str]:
+        message = _WORKER_PREFIX.sub("", text)
         pattern = _PATH_OR_NUMBER.sub("", message)
-        if message in self._shown or f"{message}\n" in self._printed or self._similar[pattern] > _MOST_SIMILAR:
+        if (
+            message in self._shown
+            or f"{message}\n" in self._launcher_output
+            or self._similar_counts[pattern] > _MAX_SIMILAR_WARNINGS
+        ):
             return
         self._shown.add(message)
-        self._similar[pattern] += 1
+        self._similar_counts[pattern] += 1
         suffix = (
-            f" (similar messages go only to the logs, such as {log})" if self._similar[pattern] > _MOST_SIMILAR else ""
+            f" (similar messages go only to the logs, such as {log})"
+            if self._similar_counts[pattern] > _MAX_SIMILAR_WARNINGS
+            else ""
         )
         yield f"gosgd: {level}: {one_line(text)}{suffix}"

@@ -7,11 +7,11 @@ from collections import deque
 from pathlib import Path
 from typing import Any
 
-from gosgd.launch.supervisor.growing_log import GrowingLog
-from gosgd.trainers.run_files.run_directory import RunDirectory, timed_objects
+from gosgd.launch.supervisor.growing_log import LogTailer
+from gosgd.trainers.run_files.run_directory import RunDirectory, parse_timestamped_records
 
 
-class NewMetrics:
+class MetricsTailer:
     """Reads the metrics records that are appended after this object is created.
 
     Args:
@@ -20,8 +20,8 @@ class NewMetrics:
 
     def __init__(self, directory: RunDirectory, workers: int) -> None:
         self._directory = directory
-        existing = [path for path in (directory.metrics, *self._files_of_workers()) if path.exists()]
-        self._logs = {path: GrowingLog(path, path.stat().st_size) for path in existing}
+        existing = [path for path in (directory.metrics, *self._worker_metrics_files()) if path.exists()]
+        self._logs = {path: LogTailer(path, path.stat().st_size) for path in existing}
         self._losses: deque[float] = deque(maxlen=workers)
 
     def evaluations(self) -> list[dict[str, Any]]:
@@ -33,14 +33,14 @@ class NewMetrics:
 
         Averaging each worker's last record instead would include stale losses from failed workers.
         """
-        lines = [line for path in self._files_of_workers() for line in self._new_lines(path) if "loss" in line]
+        lines = [line for path in self._worker_metrics_files() for line in self._new_lines(path) if "loss" in line]
         for line in sorted(lines, key=lambda line: line["time"]):
             self._losses.append(math.nan if line["loss"] is None else line["loss"])
         return sum(self._losses) / len(self._losses) if self._losses else None
 
-    def _files_of_workers(self) -> list[Path]:
+    def _worker_metrics_files(self) -> list[Path]:
         return list(self._directory.path.glob("workers/*/metrics.jsonl"))
 
     def _new_lines(self, path: Path) -> list[dict[str, Any]]:
-        lines = self._logs.setdefault(path, GrowingLog(path)).new_lines()
-        return list(timed_objects("\n".join(lines)))
+        lines = self._logs.setdefault(path, LogTailer(path)).new_lines()
+        return list(parse_timestamped_records("\n".join(lines)))

@@ -22,18 +22,18 @@ from typing_extensions import Self
 
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.launch.output import figure_format, number, table
+from gosgd.launch.output import metric_format, number, table
 from gosgd.launch.supervisor.job_spec import JobSpec
-from gosgd.launch.supervisor.new_metrics import NewMetrics
+from gosgd.launch.supervisor.new_metrics import MetricsTailer
 from gosgd.launch.supervisor.shard_results import format_shards
-from gosgd.trainers.data.summary_line import counted
+from gosgd.trainers.data.summary_line import pluralize
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_last_line
-from gosgd.trainers.run_files.run_summary import Coverage, task_figures
+from gosgd.trainers.run_files.run_summary import Coverage, task_metrics
 from gosgd.utils.errors import clip
 
-_PERIOD_S = 0.5
-_LINE_PERIOD_S = 30.0
-_RATE_OVER_S = 10.0
+_REFRESH_INTERVAL_S = 0.5
+_STATUS_LINE_INTERVAL_S = 30.0
+_THROUGHPUT_WINDOW_S = 10.0
 _DEFAULT_COLUMNS = 80
 
 
@@ -48,17 +48,17 @@ class ProgressBar:
     def __init__(self, plan: JobSpec, job: ShmDirectory, workers: int | None = None) -> None:
         self._plan = plan
         self._workers = workers or plan.workers
-        self._where = "" if self._workers == plan.workers else " on this host"
+        self._host_suffix = "" if self._workers == plan.workers else " on this host"
         self._total = self._workers * plan.known_steps()
         self._view = JobView.open(job)
         self._bar: tqdm[Any] | None = None
         if sys.stderr.isatty():
-            self._bar = tqdm(bar_format="starting", ncols=_columns(), nrows=20)
+            self._bar = tqdm(bar_format="starting", ncols=_terminal_width(), nrows=20)
         self._created = time.monotonic()
         self._first_progress: tuple[float, int] | None = None
         self._last_drawn = time.monotonic()
         self._history: deque[tuple[float, int]] = deque()
-        self._metrics = NewMetrics(plan.directory, self._workers)
+        self._metrics = MetricsTailer(plan.directory, self._workers)
         self._evaluation: dict[str, Any] = {}
         # A launcher that joins a running job skips the messages that were already shown.
         self._has_shown_setup = "setup" in plan.directory.read_environment()
@@ -79,14 +79,14 @@ class ProgressBar:
     def update(self) -> None:
         """Redraw the display if the refresh interval has elapsed."""
         now = time.monotonic()
-        if now - self._last_read >= _PERIOD_S:
-            self._show_news()
-        if now - self._last_drawn >= (_LINE_PERIOD_S if self._bar is None else _PERIOD_S):
+        if now - self._last_read >= _REFRESH_INTERVAL_S:
+            self._show_updates()
+        if now - self._last_drawn >= (_STATUS_LINE_INTERVAL_S if self._bar is None else _REFRESH_INTERVAL_S):
             self._last_drawn = now
             with contextlib.suppress(OSError):  # the terminal may have been closed
                 self._draw(now, self._position())
 
-    def _show_news(self) -> None:
+    def _show_updates(self) -> None:
         """Print the workers' accelerator setup and any new notices, and read new evaluation results."""
         self._last_read = time.monotonic()
         self._total = self._workers * self._plan.known_steps()  # a script reports its step count only after starting
@@ -116,7 +116,7 @@ class ProgressBar:
         if self._history and not 0 < self._history[-1][1] <= total_steps:
             self._history.clear()
         self._history.append((now, total_steps))
-        while now - self._history[0][0] > _RATE_OVER_S and len(self._history) > 2:
+        while now - self._history[0][0] > _THROUGHPUT_WINDOW_S and len(self._history) > 2:
             self._history.popleft()
         start_time, start_steps = self._history[0]
         _, end_steps = self._history[-1]
@@ -144,13 +144,13 @@ class ProgressBar:
         if self._bar is None:
             count = f"{step:,} of {steps:,}" if steps else f"{step:,}"
             evaluation = format_evaluation(latest) if latest else ""
-            parts = [f"{count} steps{self._where}", loss and f"train {loss}", speed, evaluation, age]
+            parts = [f"{count} steps{self._host_suffix}", loss and f"train {loss}", speed, evaluation, age]
             self.say(", ".join(filter(None, parts)))
             return
         tests = [f"test {metric}" for metric in _test_metrics(latest)]
-        job = f"{self._plan.method_traits.method} x{self._workers}{self._where}"
+        job = f"{self._plan.method_traits.method} x{self._workers}{self._host_suffix}"
         parts = [self._describe_time(now, completed), loss, *tests[:1], speed, *tests[1:], age, job]
-        self._bar.ncols = columns = _columns()
+        self._bar.ncols = columns = _terminal_width()
         self._bar.bar_format = bar_format(step, steps, parts, columns)
         self._bar.total = steps or None
         self._bar.n = step
@@ -163,12 +163,12 @@ class ProgressBar:
 
     def in_background(self) -> Self:
         """Update the display from a thread."""
-        self._thread = threading.Thread(target=self._keep_drawing, name="gosgd-progress", daemon=True)
+        self._thread = threading.Thread(target=self._refresh_loop, name="gosgd-progress", daemon=True)
         self._thread.start()
         return self
 
-    def _keep_drawing(self) -> None:
-        while not self._stop.wait(_PERIOD_S):
+    def _refresh_loop(self) -> None:
+        while not self._stop.wait(_REFRESH_INTERVAL_S):
             self.update()
 
     def close(self) -> None:
@@ -176,7 +176,7 @@ class ProgressBar:
         self._stop.set()
         if self._thread is not None:
             self._thread.join()
-        self._show_news()
+        self._show_updates()
         if self._bar is None:
             return
         with contextlib.suppress(OSError):
@@ -194,7 +194,7 @@ class ProgressBar:
         self.close()
 
 
-def _columns() -> int:
+def _terminal_width() -> int:
     """Return the terminal width minus one, because writing to the last column may wrap the line."""
     return (os.get_terminal_size(sys.stderr.fileno()).columns or _DEFAULT_COLUMNS) - 1
 
@@ -226,7 +226,7 @@ def format_evaluation(line: dict[str, Any]) -> str:
 def _test_metrics(line: dict[str, Any]) -> list[str]:
     metrics = {name.removeprefix("test_"): value for name, value in line.items() if name.startswith("test_")}
     return [
-        f"{name.replace('_', ' ')} {'not finite' if value is None else format(value, figure_format(name))}"
+        f"{name.replace('_', ' ')} {'not finite' if value is None else format(value, metric_format(name))}"
         for name, value in metrics.items()
     ]
 
@@ -245,7 +245,7 @@ def _monitor_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     rows = []
     if best := summary.get("best"):
         name = best["metric"]
-        value = number(best["metrics"][name], figure_format(name))
+        value = number(best["metrics"][name], metric_format(name))
         subset = f" on up to {best['eval_samples']:,} samples" if best["eval_samples"] else ""
         rows.append((f"best {name.replace('_', ' ')}", f"{value}{subset} at step {best['step']:,}, saved in best/"))
     if summary.get("stopped_early"):
@@ -264,20 +264,20 @@ def _mass_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def _format_metrics(metrics: dict[str, Any]) -> dict[str, str]:
-    return {name.replace("_", " "): number(value, figure_format(name)) for name, value in metrics.items()}
+    return {name.replace("_", " "): number(value, metric_format(name)) for name, value in metrics.items()}
 
 
 def _format_coverage(coverage: Coverage) -> str:
     workers, missing = coverage["workers"], coverage["missing"]
     if not missing:
-        return counted(workers, "worker")
+        return pluralize(workers, "worker")
     ranks = clip(", ".join(map(str, missing)), 40)
     return f"only {workers} of {workers + len(missing)} workers (missing ranks: {ranks})"
 
 
 def format_summary(summary: dict[str, Any], where: Path) -> str:
     """Format the contents of `final/summary.json`."""
-    metrics = task_figures(summary)
+    metrics = task_metrics(summary)
     local = {
         name: metrics[f"local_{name}"] for name in metrics if "eval_local" in summary and f"local_{name}" in metrics
     }

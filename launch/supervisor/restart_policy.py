@@ -7,8 +7,8 @@ condition, user code that always fails at the same step would be restarted forev
 
 from __future__ import annotations
 
-SETTLED_S = 60.0
-_LONGEST_S = 8.0
+STABLE_UPTIME_S = 60.0
+_MAX_BACKOFF_S = 8.0
 
 
 class RestartPolicy:
@@ -18,7 +18,7 @@ class RestartPolicy:
         self._restarts = restarts
         self._failures = 0
         self._started = 0.0
-        self._farthest = -1
+        self._max_failure_step = -1
 
     def started(self, now: float) -> None:
         """Record the process's start time, from `time.monotonic()`."""
@@ -34,15 +34,15 @@ class RestartPolicy:
         Returns:
             Seconds until the restart: 0 at first, then 1, 2, 4, 8, 8 ...; None if no restart is left.
         """
-        if now - self._started >= SETTLED_S and step > self._farthest:
+        if now - self._started >= STABLE_UPTIME_S and step > self._max_failure_step:
             self._failures = 0
-        self._farthest = max(self._farthest, step)
+        self._max_failure_step = max(self._max_failure_step, step)
         self._failures += 1
         if self._failures > self._restarts:
             return None
         if self._failures == 1 or killed_in_training:
             return 0.0
-        return min(_LONGEST_S, 2.0 ** min(self._failures - 2, 10))
+        return min(_MAX_BACKOFF_S, 2.0 ** min(self._failures - 2, 10))
 
     @property
     def used(self) -> str:

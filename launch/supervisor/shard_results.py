@@ -5,13 +5,13 @@ from __future__ import annotations
 import textwrap
 from statistics import median
 
-from gosgd.launch.output import figure_format, number, table
+from gosgd.launch.output import metric_format, number, table
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.shard_records import read_results
 
-_UNEQUAL = 1.5
+_MAX_STEP_IMBALANCE = 1.5
 """Warn if one data shard gets more than this many times the steps of another."""
-_MOST_ROWS = 8
+_MAX_ROWS = 8
 
 
 def format_shards(directory: RunDirectory, split: str = "held-out data") -> str:
@@ -20,13 +20,13 @@ def format_shards(directory: RunDirectory, split: str = "held-out data") -> str:
     if not results:
         return ""
     names = list(dict.fromkeys(name for result in results for name in result.metrics))
-    formats = [",.0f", ".1%", *map(figure_format, names)]
+    formats = [",.0f", ".1%", *map(metric_format, names)]
     values: dict[str, list[float | None]] = {
         str(rank): [result.samples, result.step_share, *map(result.metrics.get, names)]
         for rank, result in enumerate(results)
     }
     heading = "worker"
-    if len(results) > _MOST_ROWS:
+    if len(results) > _MAX_ROWS:
         heading = f"{len(results)} workers"
         columns = [[value for value in column if value is not None] for column in zip(*values.values(), strict=True)]
         values = {
@@ -39,7 +39,7 @@ def format_shards(directory: RunDirectory, split: str = "held-out data") -> str:
     title = f"data shards, and local models on {split}" if names else "data shards"
     text = f"{title}\n{textwrap.indent(table(rows), '  ')}\n"
     step_fractions = [result.step_share for result in results if result.step_share is not None]
-    if step_fractions and max(step_fractions) > _UNEQUAL * min(step_fractions):
+    if step_fractions and max(step_fractions) > _MAX_STEP_IMBALANCE * min(step_fractions):
         text += (
             f"warning: the data shards got between {min(step_fractions):.1%} and {max(step_fractions):.1%} of the"
             " steps, so they are weighted unequally;\n"

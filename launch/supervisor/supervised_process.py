@@ -10,18 +10,18 @@ from pathlib import Path
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import JOB
-from gosgd.launch.process_setup import GRACE, SUPERVISOR
+from gosgd.launch.process_setup import GRACE_PERIOD_ENV, SUPERVISOR_ENV
 from gosgd.launch.supervisor.fork_server import ForkServer, ProcessSpec
 from gosgd.launch.supervisor.job_membership import Placement
 from gosgd.launch.supervisor.job_spec import Command, Fallback, JobSpec
 from gosgd.launch.supervisor.restart_policy import RestartPolicy
 from gosgd.utils.atomic_files import write_atomically
 
-_KILL_S = 5.0
-_READ = 1 << 20
+_KILL_TIMEOUT_S = 5.0
+_LOG_TAIL_BYTES = 1 << 20
 """Bytes that are read from the end of a log. The whole log of a long job may not fit into the memory."""
 
-ATTEMPT = "GOSGD_ATTEMPT"
+ATTEMPT_ENV = "GOSGD_ATTEMPT"
 """Environment variable with the number of times that this supervisor has restarted the worker."""
 
 
@@ -51,7 +51,7 @@ class Logs:
         if not self.stderr.exists():
             return []
         with self.stderr.open("rb") as file:
-            file.seek(max(0, self.stderr.stat().st_size - _READ))
+            file.seek(max(0, self.stderr.stat().st_size - _LOG_TAIL_BYTES))
             text = file.read().decode(errors="replace")
         return [line for line in text.splitlines() if line.strip()]
 
@@ -139,9 +139,9 @@ class WorkerProcess:
             "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(limits.threads)),
             "MKL_NUM_THREADS": os.environ.get("MKL_NUM_THREADS", str(limits.threads)),
             JOB: str(self._job.path),
-            SUPERVISOR: str(os.getpid()),
-            GRACE: str(limits.grace_s),
-            ATTEMPT: str(self.attempt),
+            SUPERVISOR_ENV: str(os.getpid()),
+            GRACE_PERIOD_ENV: str(limits.grace_s),
+            ATTEMPT_ENV: str(self.attempt),
         }
         if self.rank is not None:
             environment["RANK"] = str(self.rank)
@@ -173,7 +173,7 @@ class WorkerProcess:
             return
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.pid, signal.SIGKILL)
-        deadline = time.monotonic() + _KILL_S
+        deadline = time.monotonic() + _KILL_TIMEOUT_S
         while wait and self.poll() is None and self.running and time.monotonic() < deadline:
             time.sleep(0.01)
 

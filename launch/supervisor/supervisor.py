@@ -22,13 +22,13 @@ from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.health.recovery import reported_divergence
-from gosgd.gossip.runtime.lifecycle.shared_memory_space import make_room
+from gosgd.gossip.runtime.lifecycle.shared_memory_space import choose_tensor_directory
 from gosgd.gossip.runtime.traits.base import Failure, JobCannotContinueError, Reaction
-from gosgd.launch.diagnosis.crashes import Crashes
-from gosgd.launch.diagnosis.hang_watch import HangWatch
+from gosgd.launch.diagnosis.crashes import CrashAnalyzer
+from gosgd.launch.diagnosis.hang_watch import HangDetector
 from gosgd.launch.diagnosis.local_ranks import StackFiles
-from gosgd.launch.diagnosis.patience import OVERLOAD, Patience
-from gosgd.launch.errors import DONE, INVALID_INPUT, UNSAVED, RunDivergedError, RunFailedError, last_message
+from gosgd.launch.diagnosis.patience import OVERLOAD_ENV, HangTimeouts
+from gosgd.launch.errors import CHECKPOINT_FAILED, DONE, INVALID_INPUT, RunDivergedError, RunFailedError, last_message
 from gosgd.launch.process_setup import reap_orphans
 from gosgd.launch.supervisor.exit_message import describe_exit, report_end, report_interrupted_start
 from gosgd.launch.supervisor.fork_server import ForkServer
@@ -39,23 +39,23 @@ from gosgd.launch.supervisor.progress import ProgressBar
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.utils.atomic_files import append_line
 from gosgd.utils.errors import UserError
-from gosgd.utils.usable_processors import overload
+from gosgd.utils.usable_processors import oversubscription_factor
 
 _POLL_S = 0.05
-_STOP_MESSAGE_S = 5.0
+_STOP_NOTICE_DELAY_S = 5.0
 """Time after which the user is told which processes are still saving."""
-_STOP_S = 10.0
+_STOP_TIMEOUT_S = 10.0
 """Timeout for processes to exit after a job error, before they are killed."""
-_SNAPSHOT_S = 600.0
+_FINAL_SAVE_TIMEOUT_S = 600.0
 """Timeout for the parameter server to save the final central weights, or for a deadlocked script to save its model."""
 _SHOWN_LOG_LINES = 12
-_OTHER_FILES = 2**20
+_DISK_OVERHEAD_BYTES = 2**20
 """Bytes that a run without checkpoints writes in addition to the final model."""
-_REPEATABLE_S = 60.0
+_RESTART_FROM_SCRATCH_LIMIT_S = 60.0
 """A job without checkpoints starts again from the beginning only if it has run for less than this."""
 
 
-class Exit(NamedTuple):
+class ProcessExit(NamedTuple):
     """A process that has ended, and its exit code, which is negative for a signal."""
 
     process: WorkerProcess
@@ -101,12 +101,12 @@ class Supervisor:
         self._membership = JobMembership(plan) if membership is None else membership
         self._interruption = Interruption()
         self._not_restarted: list[WorkerProcess] = []
-        self._failed_members: set[WorkerId] = set()
-        self._unsaved: list[str] = []
-        self._refused = False
-        self._patience = Patience.from_environment()
+        self._failed_worker_ids: set[WorkerId] = set()
+        self._checkpoint_failures: list[str] = []
+        self._discard_run_dir = False
+        self._hang_timeouts = HangTimeouts.from_environment()
         self._stacks = StackFiles(plan.directory.path)
-        self._crashes = Crashes(self._stacks)
+        self._crash_analyzer = CrashAnalyzer(self._stacks)
         self._warnings: list[str] = []
 
     @property
@@ -134,10 +134,10 @@ class Supervisor:
                 step = self._run_processes()
             finally:
                 other_ranks = self._membership.leave()
-                if self._refused:
+                if self._discard_run_dir:
                     self.plan.directory.discard()
                 self.plan.directory.release()
-        code = report_end(self.plan, step, other_ranks, self.interrupted, self._unsaved)
+        code = report_end(self.plan, step, other_ranks, self.interrupted, self._checkpoint_failures)
         sys.stdout.flush()  # keep the summary ahead of the warnings when stdout and stderr share a file
         for warning in self._warnings:
             self._progress.say(warning)
@@ -157,16 +157,16 @@ class Supervisor:
     def _enter_job(self) -> None:
         self._job = self._membership.enter()
         if self.plan.shared_memory:  # validation has already warned if this falls back to the temporary directory
-            make_room(self.plan.shared_memory, self._job)
+            choose_tensor_directory(self.plan.shared_memory, self._job)
         self._view = JobView.open(self._job)
         self._started: list[WorkerId] = []
-        self._patience = Patience.from_environment(overload(len(self._membership.ranks)))
-        self._hangs = HangWatch(self._job, self._stacks, self._patience)
+        self._hang_timeouts = HangTimeouts.from_environment(oversubscription_factor(len(self._membership.ranks)))
+        self._hang_detector = HangDetector(self._job, self._stacks, self._hang_timeouts)
 
     def _run_processes(self) -> int:
         """Create or join the job, run its processes until all have exited, and return the global step."""
         self._enter_job()
-        environment = {**self.plan.environment, OVERLOAD: str(self._patience.overload)}
+        environment = {**self.plan.environment, OVERLOAD_ENV: str(self._hang_timeouts.overload)}
         self.plan = dataclasses.replace(self.plan, environment=environment)
         self._workers = [self._process(rank) for rank in self._membership.ranks]
         servers = [self._process(None) for _ in range(self._membership.servers)]
@@ -177,14 +177,14 @@ class Supervisor:
             try:
                 self._watch()
             except Exception:
-                self._stop(_STOP_S)
-                for warning in self._hangs.warnings():  # these warnings may explain the failure
+                self._stop(_STOP_TIMEOUT_S)
+                for warning in self._hang_detector.warnings():  # these warnings may explain the failure
                     self._progress.say(warning)
                 raise
             finally:
                 self._callback.finish()
                 self._stop(0.0)
-            self._warnings = self._hangs.warnings()
+            self._warnings = self._hang_detector.warnings()
             return self._progress.step()
 
     def _process(self, rank: int | None) -> WorkerProcess:
@@ -199,42 +199,46 @@ class Supervisor:
                 self._progress.say(line)
             self._start_due_processes()
             if self.interrupted:
-                self._let_workers_save()
+                self._shut_down_gracefully()
                 return
             failures = self._collect_exits()
             if failures:
                 self._handle_failures(failures)
-            self._note_started_workers()
+            self._notify_workers_started()
             self._progress.update()
             self._look_for_hangs()
-            if self._hangs.deadlock:
-                self._end_deadlock()
+            if self._hang_detector.deadlock:
+                self._abort_on_deadlock()
             self._callback.poll(self._workers)
-            time.sleep(_POLL_S * self._patience.overload)
-        self._stop(_SNAPSHOT_S)  # the server ends by itself when all workers have left
+            time.sleep(_POLL_S * self._hang_timeouts.overload)
+        self._stop(_FINAL_SAVE_TIMEOUT_S)  # the server ends by itself when all workers have left
 
-    def _note_started_workers(self) -> None:
+    def _notify_workers_started(self) -> None:
         worker_ids = self._view.members()
         if worker_ids != self._started and len(worker_ids) >= len(self._workers):
             self._started = worker_ids
-            self.plan.workers_have_started()
+            self.plan.on_workers_started()
 
     def _look_for_hangs(self) -> None:
         pids = {worker.rank: worker.pid for worker in self._workers if worker.rank is not None}
-        for line in self._hangs.poll(pids, self._membership.other_hosts()):
+        for line in self._hang_detector.poll(pids, self._membership.other_hosts()):
             self._progress.say(line)
 
-    def _end_deadlock(self) -> NoReturn:
+    def _abort_on_deadlock(self) -> NoReturn:
         """Wait for deadlocked workers to save the model, then kill them. They cannot respond to a stop signal."""
         self._log_event("deadlock", self._workers[0])
-        deadline = time.monotonic() + _SNAPSHOT_S
-        while not (self._hangs.may_end or self.interrupted) and time.monotonic() < deadline:
+        deadline = time.monotonic() + _FINAL_SAVE_TIMEOUT_S
+        while not (self._hang_detector.may_end or self.interrupted) and time.monotonic() < deadline:
             time.sleep(_POLL_S)
             for worker in self._workers:
                 worker.poll()
             self._look_for_hangs()
         self._stop(0.0)
-        saved = f"the model is saved in {self._hangs.saved}" if self._hangs.saved else "no model has been saved"
+        saved = (
+            f"the model is saved in {self._hang_detector.saved}"
+            if self._hang_detector.saved
+            else "no model has been saved"
+        )
         raise RunFailedError(f"the job has ended in a deadlock; {saved}")
 
     def _start_due_processes(self) -> None:
@@ -245,20 +249,20 @@ class Supervisor:
                 if process.attempt:
                     self._log_event("restart", process)
 
-    def _collect_exits(self) -> list[Exit]:
+    def _collect_exits(self) -> list[ProcessExit]:
         """Mark the processes that exited cleanly as done, and return the failures."""
-        exits = [Exit(process, code) for process in self._processes if (code := process.poll()) is not None]
+        exits = [ProcessExit(process, code) for process in self._processes if (code := process.poll()) is not None]
         if os.getpid() == 1:
             reap_orphans({self._fork_server.pid, *(process.pid for process in self._processes)})
         for process, code in exits:
-            process.done = code in (DONE, UNSAVED)
-            if code == UNSAVED:
+            process.done = code in (DONE, CHECKPOINT_FAILED)
+            if code == CHECKPOINT_FAILED:
                 self._progress.say(f"{process.name} could not write its last checkpoint; see its log")
             if process.done and process.rank is not None:
                 self._check_departure(process, process.rank)
             elif process.rank is not None:
                 step = self._progress.step()
-                process.cause = self._crashes.explain(self._job, process.rank, code, step, process.output())
+                process.cause = self._crash_analyzer.explain(self._job, process.rank, code, step, process.output())
         return [entry for entry in exits if not entry.process.done]
 
     def _check_departure(self, worker: WorkerProcess, rank: int) -> None:
@@ -269,9 +273,9 @@ class Supervisor:
         self._log_event("leave", worker)
         self._progress.say(f"{worker.name} left")
         if not joined:
-            self._continue_without_founder(rank)
+            self._continue_without_initial_worker(rank)
 
-    def _continue_without_founder(self, rank: int) -> None:
+    def _continue_without_initial_worker(self, rank: int) -> None:
         if not self.plan.method_traits.continue_without_founder(self._job, rank):
             self._interruption.record(signal.SIGTERM)
 
@@ -292,20 +296,20 @@ class Supervisor:
 
     # ---- failures
 
-    def _handle_failures(self, failures: list[Exit]) -> None:
+    def _handle_failures(self, failures: list[ProcessExit]) -> None:
         """Restart the processes that failed, or end the job."""
         for process, code in failures:
             cause = {"signal": -code} if code < 0 else {"exit_code": code}
             self._log_event("failure", process, **cause)
-        self._check_refusals(failures)
+        self._raise_on_invalid_input(failures)
         if divergence := reported_divergence(self._job):  # a restart would diverge again
             raise RunDivergedError(divergence)
         for failure in failures:
-            if failure.process.rank is not None and self._crashes.has_returned(failure.process.rank):
+            if failure.process.rank is not None and self._crash_analyzer.is_repeated_failure(failure.process.rank):
                 raise self._run_failed(
                     failure, "the same error occurred again at the same step, so no restart can help"
                 )
-        first = min(failures, key=_order_of_causes)
+        first = min(failures, key=_root_cause_sort_key)
         servers = [entry for entry in failures if entry.process.rank is None]
         situation = Failure(
             of_server=bool(servers),
@@ -328,35 +332,35 @@ class Supervisor:
             for failure in failures:
                 self._restart(failure)
 
-    def _check_refusals(self, failures: list[Exit]) -> None:
+    def _raise_on_invalid_input(self, failures: list[ProcessExit]) -> None:
         """Raise a `UserError` if a process reported invalid input on its first attempt."""
         for process, code in failures:
             if code == INVALID_INPUT and process.attempt == 0:  # on a restart, the input was already accepted once
                 reason = last_message("\n".join(process.output()))
-                self._refused = bool(reason) and not self._progress.step()  # free the run directory for a retry
+                self._discard_run_dir = bool(reason) and not self._progress.step()  # free the run directory for a retry
                 raise UserError(reason or f"{process.name} failed to start")
 
-    def _finish(self, failure: Exit) -> None:
+    def _finish(self, failure: ProcessExit) -> None:
         self._progress.say(f"{failure} after the end of training; the final model has already been saved")
-        self._stop(_STOP_S)
+        self._stop(_STOP_TIMEOUT_S)
         for process in self._processes:
             process.done = True
 
-    def _postpone_restart(self, failure: Exit) -> None:
+    def _postpone_restart(self, failure: ProcessExit) -> None:
         failure.process.done = True
         self._not_restarted.append(failure.process)
         self._progress.say(f"{failure} while the job was ending; it is not restarted")
 
-    def _restart_all(self, failure: Exit) -> None:
+    def _restart_all(self, failure: ProcessExit) -> None:
         """Restart all workers from their latest common checkpoint, or from scratch if there is none."""
         policy = self._workers[0].restart_policy
         now = time.monotonic()
         fatal = f"a {self.plan.method_traits.method} job cannot continue without it"
         delay = policy.failed(now, self._progress.step())
         if delay is None:
-            raise self._run_failed(failure, f"{fatal}, and {self._no_restart_left()}")
+            raise self._run_failed(failure, f"{fatal}, and {self._restart_limit_message()}")
         step = self.plan.newest_common_step()
-        if step is None and time.time() - self._workers[0].began > _REPEATABLE_S:
+        if step is None and time.time() - self._workers[0].began > _RESTART_FROM_SCRATCH_LIMIT_S:
             raise self._run_failed(
                 failure, f"{fatal}, and has no checkpoints ({self.plan.setting('checkpoint_every')})"
             )
@@ -376,16 +380,16 @@ class Supervisor:
         self._progress.follow(self._job)
         self._callback.prepare(self._job)
 
-    def _restart(self, failure: Exit) -> None:
+    def _restart(self, failure: ProcessExit) -> None:
         """Schedule the restart of one process, unless it has failed too often."""
         process = failure.process
         now = time.monotonic()
         delay = process.restart_policy.failed(now, self._progress.step(), self._was_killed_in_training(failure))
-        if delay is None and self._can_go_on_without(failure):
+        if delay is None and self._can_continue_without(failure):
             self._give_up(failure)
             return
         if delay is None:
-            raise self._run_failed(failure, self._no_restart_left())
+            raise self._run_failed(failure, self._restart_limit_message())
         process.due = now + delay
         text = f"{failure}; {process.restart_policy.used}{_describe_delay(delay)}"
         if process.fallback is None:
@@ -394,19 +398,19 @@ class Supervisor:
                 text += f", {process.fallback.description}"
         self._progress.say(text)
 
-    def _was_killed_in_training(self, failure: Exit) -> bool:
+    def _was_killed_in_training(self, failure: ProcessExit) -> bool:
         """Return whether a signal killed the worker after it had taken steps. Call only once per failure."""
         rank = failure.process.rank
         worker_id = None if rank is None else self._view.newest(rank)
-        if worker_id is None or worker_id in self._failed_members:  # this process has not joined the job
+        if worker_id is None or worker_id in self._failed_worker_ids:  # this process has not joined the job
             return False
-        self._failed_members.add(worker_id)
+        self._failed_worker_ids.add(worker_id)
         return failure.code < 0 and self._view.status(worker_id).process_steps > 0
 
-    def _no_restart_left(self) -> str:
+    def _restart_limit_message(self) -> str:
         return f"no restart is left ({self.plan.setting('restarts')} = {self.plan.limits.restarts})"
 
-    def _can_go_on_without(self, failure: Exit) -> bool:
+    def _can_continue_without(self, failure: ProcessExit) -> bool:
         """Return whether the job can continue without a process that has used up its restarts."""
         return failure.code == INVALID_INPUT and self._is_dispensable(failure.process)
 
@@ -417,19 +421,19 @@ class Supervisor:
         others_train = any(not other.done for other in self._workers if other is not process)
         return others_train or self._has_final_model()
 
-    def _give_up(self, failure: Exit) -> None:
+    def _give_up(self, failure: ProcessExit) -> None:
         """Continue without a worker that has no restart left, for example because its model was changed."""
         worker = failure.process
         worker.done = True
         if worker.rank is not None and not self._view.has_joined(worker.rank):
-            self._continue_without_founder(worker.rank)
+            self._continue_without_initial_worker(worker.rank)
         if failure.code != INVALID_INPUT:
-            self._progress.say(f"{failure}; {self._no_restart_left()}, so the other workers continue without it")
+            self._progress.say(f"{failure}; {self._restart_limit_message()}, so the other workers continue without it")
             return
         reason = " ".join(last_message("\n".join(worker.output())).split())
         self._progress.say(f"{worker.name} failed to start, and the other workers continue without it: {reason}")
 
-    def _run_failed(self, failure: Exit, reason: str) -> RunFailedError:
+    def _run_failed(self, failure: ProcessExit, reason: str) -> RunFailedError:
         """Show the end of a process's log, and return the error that ends the job."""
         process = failure.process
         assert process.logs is not None
@@ -437,7 +441,7 @@ class Supervisor:
             self._progress.say(f"{process.name} | {line}")
         text = f"{failure}; {reason}; its log: {process.logs.stderr}"
         free = self.plan.directory.free_bytes()
-        if free is not None and free < 4 * self.plan.parameters + _OTHER_FILES:
+        if free is not None and free < 4 * self.plan.parameters + _DISK_OVERHEAD_BYTES:
             text += f"; {free:,} bytes are free on the disk of {self.plan.directory.path}"
         return RunFailedError(text)
 
@@ -451,18 +455,20 @@ class Supervisor:
 
     # ---- stopping
 
-    def _let_workers_save(self) -> None:
+    def _shut_down_gracefully(self) -> None:
         """Shut down gracefully after a signal, and record which processes failed to save a checkpoint."""
         grace_s = self.plan.limits.grace_s
         codes = self._stop(grace_s)
         killed = ", ".join(process.name for process, code in codes.items() if code is None)
         if killed:
             limit = f"{self.plan.setting('grace_s')} = {grace_s:g} s"
-            self._unsaved.append(f"{killed}: killed after not exiting within {limit} of the signal")
+            self._checkpoint_failures.append(f"{killed}: killed after not exiting within {limit} of the signal")
         for process, code in codes.items():
             joined = process.rank is not None and self._view.has_joined(process.rank)  # if not, it has no state to save
             if joined and code and code != -signal.SIGTERM:
-                self._unsaved.append(f"{Exit(process, code)} before it had saved a checkpoint, see its log")
+                self._checkpoint_failures.append(
+                    f"{ProcessExit(process, code)} before it had saved a checkpoint, see its log"
+                )
 
     def _stop(self, timeout_s: float) -> dict[WorkerProcess, int | None]:
         """Send SIGTERM to all processes, then SIGKILL to those still running after the timeout or a second signal.
@@ -481,7 +487,7 @@ class Supervisor:
             time.sleep(0.02)
             codes |= {process: process.poll() for process in running}
             running = [process for process in running if codes[process] is None]
-            if running and self.interrupted and not notified and time.monotonic() - start_time > _STOP_MESSAGE_S:
+            if running and self.interrupted and not notified and time.monotonic() - start_time > _STOP_NOTICE_DELAY_S:
                 notified = True
                 names = ", ".join(process.name for process in running)
                 self._progress.say(
@@ -496,7 +502,7 @@ class Supervisor:
         return codes
 
 
-def _order_of_causes(failure: Exit) -> tuple[bool, float]:
+def _root_cause_sort_key(failure: ProcessExit) -> tuple[bool, float]:
     """Sort key that puts the likely root cause first: killed processes, then the process whose log ends earliest."""
     logs = failure.process.logs
     last_output = logs.stderr.stat().st_mtime if logs is not None and logs.stderr.exists() else 0.0

@@ -17,7 +17,7 @@ from gosgd.launch.errors import DONE, FAILED, RunDivergedError, RunFailedError, 
 from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl, restore_python_path
 from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
-from gosgd.launch.sweep.runs import State, SweepRun, locked
+from gosgd.launch.sweep.runs import State, SweepRun, file_lock
 from gosgd.utils.errors import UserError
 
 _POLL_S = 0.1
@@ -34,7 +34,7 @@ def main(arguments: Sequence[str]) -> int:
         if os.getppid() != int(sweep_pid[0]):
             return os.EX_TEMPFAIL
         _append_output_to(run.log)
-    with locked(run.lock):
+    with file_lock(run.lock):
         while run.directory.locked() or run.directory.running() is not None:  # still running from an earlier sweep
             time.sleep(_POLL_S)
         if not run.state().is_final:

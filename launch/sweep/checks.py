@@ -10,11 +10,11 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from gosgd.launch.jobs.load_config import import_custom_components, stored_config
-from gosgd.launch.jobs.resources import Resources, cpus_of, memory_of
+from gosgd.launch.jobs.resources import Resources, required_cpus, required_memory
 from gosgd.launch.jobs.yaml_plan import build_components, make_plan
-from gosgd.launch.sweep.combinations import errors_of_run
+from gosgd.launch.sweep.combinations import prefix_errors_with_run
 from gosgd.launch.sweep.folder import SweepEntry
-from gosgd.launch.sweep.runs import SweepRun, identity
+from gosgd.launch.sweep.runs import SweepRun, config_key
 from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 
@@ -42,35 +42,35 @@ def check_runs(entries: Sequence[SweepEntry], max_gpus: int, on_this_host: bool 
     for entry in entries:
         if entry.run.state().is_final:
             continue
-        cache_key = _checked_settings(entry.loaded.config)
+        cache_key = _validation_cache_key(entry.loaded.config)
         if cache_key not in resources:
-            with errors_of_run(entry.run.name):
-                resources[cache_key] = _check(entry, max_gpus, on_this_host, printed)
+            with prefix_errors_with_run(entry.run.name):
+                resources[cache_key] = _check_run(entry, max_gpus, on_this_host, printed)
         checked[entry.run.name] = CheckedRun(entry.run, resources[cache_key])
     return list(checked.values())
 
 
-def _checked_settings(run: RunConfig) -> str:
+def _validation_cache_key(run: RunConfig) -> str:
     """Return a cache key for validation. The seed matters only with `data.partition`, where it may empty a shard."""
     if getattr(run.data, "partition", None) is None:
         run = run.model_copy(update={"seed": 0})
-    return identity(run)
+    return config_key(run)
 
 
-def _check(entry: SweepEntry, max_gpus: int, on_this_host: bool, printed: set[str]) -> Resources:
+def _check_run(entry: SweepEntry, max_gpus: int, on_this_host: bool, printed: set[str]) -> Resources:
     run = entry.loaded.config
-    gpus = _gpus_of(run, max_gpus)
+    gpus = _required_gpus(run, max_gpus)
     import_custom_components(entry.loaded)
     components = build_components(entry.loaded, accelerators=gpus > 0, stored=stored_config(entry.run.directory))
     if on_this_host:
-        with _without_repeated_lines(printed):
+        with _deduplicate_stderr(printed):
             make_plan(entry.loaded, "auto", components=components)
     workers = run.run.workers
-    cpus = cpus_of(run, workers, gpus, components.data)
-    return Resources(cpus, memory_of(run, components, workers, gpus > 0), gpus)
+    cpus = required_cpus(run, workers, gpus, components.data)
+    return Resources(cpus, required_memory(run, components, workers, gpus > 0), gpus)
 
 
-def _gpus_of(run: RunConfig, max_gpus: int) -> int:
+def _required_gpus(run: RunConfig, max_gpus: int) -> int:
     if run.run.device == "cpu" or not max_gpus:
         return 0
     processes = run.run.workers * run.train.processes
@@ -86,7 +86,7 @@ def _gpus_of(run: RunConfig, max_gpus: int) -> int:
 
 
 @contextlib.contextmanager
-def _without_repeated_lines(printed: set[str]) -> Iterator[None]:
+def _deduplicate_stderr(printed: set[str]) -> Iterator[None]:
     """Deduplicate stderr lines, because most runs load the same dataset and would print the same summary."""
     with contextlib.redirect_stderr(io.StringIO()) as output:
         yield

@@ -17,29 +17,29 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from gosgd.configs.inheritance import merged as merged
+from gosgd.configs.inheritance import merge_settings as merge_settings
 from gosgd.configs.loader import LoadedConfig, bundled_sweeps, dump_value, flatten, read_document, validate
 from gosgd.configs.overrides import override
 from gosgd.configs.yaml_document import Document, parse
 from gosgd.launch.process_setup import add_working_directory_to_path
-from gosgd.launch.report.local_models import LOCAL
+from gosgd.launch.report.local_models import LOCAL_PREFIX
 from gosgd.launch.report.run_reader import Tuning
 from gosgd.launch.report.target import Target
-from gosgd.launch.sweep.values import MOST_RUNS, Axis, parse_axis
+from gosgd.launch.sweep.values import MAX_RUNS, Axis, parse_axis
 from gosgd.trainers.config import RunConfig, evaluates_local_models
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import ConfigError, KeyPath, UserError, describe, dotted, suggestion
 
 Settings = dict[str, Any]
-_Point = list[tuple[Axis, str]]
+_GridPoint = list[tuple[Axis, str]]
 
 _VARIANT = "variant"
 _TUNE = "tune"
 _SEED = "seed"
-_SPLIT = "data.held_out"
+_SPLIT_KEY = "data.held_out"
 _SWEEP_KEYS = ("base", "variants", "sweep", "target", _TUNE)
-_LONGEST_PART = 40
-_LONGEST_NAME = 120
+_MAX_NAME_PART_LENGTH = 40
+_MAX_NAME_LENGTH = 120
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ class Combination:
     target: Target | None = None
     lacks_eval_every: bool = False
     tests_best_model: bool = False
-    search: Search | None = None
+    search: GridSearch | None = None
     alternatives: Sequence[LoadedConfig[RunConfig]] = ()
     tuning: Tuning = field(default_factory=Tuning)
 
@@ -77,19 +77,19 @@ class Candidate(NamedTuple):
 
 
 @dataclass(frozen=True, eq=False)
-class Search:
+class GridSearch:
     """A grid search for one variant and one combination of swept values, shared by all seeds."""
 
     name: str
     candidates: list[Candidate]
 
 
-def combinations(config: str, words: Sequence[str], target: Target | None = None) -> list[Combination]:
+def combinations(config: str, overrides: Sequence[str], target: Target | None = None) -> list[Combination]:
     """Return all combinations. As in nested loops, the last key changes fastest.
 
     Args:
         config: a YAML file or the name of a recipe.
-        words: command-line overrides of the form `key=a,b`.
+        overrides: command-line overrides of the form `key=a,b`.
         target: overrides the sweep file's `target`.
 
     Raises:
@@ -98,54 +98,55 @@ def combinations(config: str, words: Sequence[str], target: Target | None = None
     add_working_directory_to_path()
     seed_all(0)  # applying an override may import user code that draws random numbers
     file = _SweepFile(config, target)
-    by_key = file.axes() | _axes_of(words)
+    by_key = file.axes() | _parse_axes(overrides)
     if "run.dir" in by_key:
         raise UserError("run.dir cannot be set in a sweep; use --out DIR, in which each run gets its own directory")
     variants = file.variants(by_key.pop(_VARIANT, None))
     axes = sorted(by_key.values(), key=lambda axis: axis.place is None)
     grids = {variant: file.grid(variant, by_key) for variant in variants}
     count = sum(math.prod(len(axis.values) for axis in [*axes, *grids[variant]]) for variant in variants)
-    if count > MOST_RUNS:
-        raise UserError(f"got {count:,} combinations, expected at most {MOST_RUNS:,}; sweep over fewer keys or values")
-    runs = [run for variant in variants for run in _of_variant(file, variant, axes, grids[variant])]
+    if count > MAX_RUNS:
+        raise UserError(f"got {count:,} combinations, expected at most {MAX_RUNS:,}; sweep over fewer keys or values")
+    runs = [run for variant in variants for run in _variant_combinations(file, variant, axes, grids[variant])]
     _check_distinct(runs)
     return runs
 
 
-def _points(axes: Sequence[Axis]) -> list[_Point]:
+def _grid_points(axes: Sequence[Axis]) -> list[_GridPoint]:
     return [list(zip(axes, values, strict=True)) for values in itertools.product(*(axis.values for axis in axes))]
 
 
-def _swept(point: _Point) -> Settings:
+def _swept_values(point: _GridPoint) -> Settings:
     return {axis.key: parse(value, str).data for axis, value in point if axis.swept}
 
 
-def _of_variant(
+def _variant_combinations(
     file: _SweepFile, variant: str | None, axes: Sequence[Axis], grid: Sequence[Axis]
 ) -> Iterator[Combination]:
     tuned = [axis for axis in grid if axis.key != _SEED]
-    seeds = _points([axis for axis in grid if axis.key == _SEED])
-    searches: dict[str, Search] = {}
-    for point in _points(axes):
+    seeds = _grid_points([axis for axis in grid if axis.key == _SEED])
+    searches: dict[str, GridSearch] = {}
+    for point in _grid_points(axes):
         if not tuned:
             yield file.combination(variant, point)
             continue
         shared = [(axis, value) for axis, value in point if axis.key != _SEED]
         if repr(shared) not in searches:
             candidates = []
-            for tuned_point in _points(tuned):
+            for tuned_point in _grid_points(tuned):
                 trials = [
-                    file.combination(variant, _with_tuned(shared, tuned_point + seed), is_trial=True) for seed in seeds
+                    file.combination(variant, _merge_tuned_values(shared, tuned_point + seed), is_trial=True)
+                    for seed in seeds
                 ]
-                candidates.append(Candidate(_swept(tuned_point), trials))
+                candidates.append(Candidate(_swept_values(tuned_point), trials))
             _check_distinct([trial for candidate in candidates for trial in candidate.trials])
-            searches[repr(shared)] = Search(_name(variant, _swept(shared)), candidates)
-        tuned_points = _points([axis._replace(swept=False) for axis in tuned])
-        runs = [file.combination(variant, _with_tuned(point, tuned_point)) for tuned_point in tuned_points]
+            searches[repr(shared)] = GridSearch(_run_name(variant, _swept_values(shared)), candidates)
+        tuned_points = _grid_points([axis._replace(swept=False) for axis in tuned])
+        runs = [file.combination(variant, _merge_tuned_values(point, tuned_point)) for tuned_point in tuned_points]
         yield replace(runs[0], search=searches[repr(shared)], alternatives=[run.loaded for run in runs])
 
 
-def _with_tuned(point: _Point, tuned: _Point) -> _Point:
+def _merge_tuned_values(point: _GridPoint, tuned: _GridPoint) -> _GridPoint:
     """Merge in the tuned values. Keys nested in a tuned section come last, so that they are not overwritten."""
     sections = tuple(f"{axis.key}." for axis, _ in tuned)
     return sorted([*point, *tuned], key=lambda setting: setting[0].key.startswith(sections))
@@ -164,7 +165,7 @@ def _check_distinct(runs: Sequence[Combination]) -> None:
 
 
 @contextlib.contextmanager
-def errors_of_run(name: str) -> Iterator[None]:
+def prefix_errors_with_run(name: str) -> Iterator[None]:
     """Prefix the message of any `UserError` with the run's name."""
     try:
         yield
@@ -172,7 +173,7 @@ def errors_of_run(name: str) -> Iterator[None]:
         raise UserError(f"run {name}: {error}") from error
 
 
-def _axes_of(overrides: Sequence[str]) -> dict[str, Axis]:
+def _parse_axes(overrides: Sequence[str]) -> dict[str, Axis]:
     axes: dict[str, Axis] = {}
     for axis in map(parse_axis, overrides):
         earlier = axes.pop(axis.key, None)
@@ -189,26 +190,26 @@ class _SweepFile:
         file = source if Path(source).is_file() else bundled_sweeps().get(source, source)
         self._path, self._text, self._document = read_document(file, RunConfig)
         self._target = target or self._read_target()
-        self._job = self._base()
+        self._job = self._load_base()
         job_settings = {key: value for key, value in self._document.data.items() if key not in _SWEEP_KEYS}
         for key in job_settings:
             if key.partition(".")[0] not in RunConfig.model_fields:
                 known = [*_SWEEP_KEYS, *RunConfig.model_fields]
                 hint = suggestion(key, known) or f", expected one of {', '.join(known)}"
-                raise ConfigError(f"{self._place((key,))}: {key}: got an unknown key{hint}")
-        self._change(self._job, job_settings, ())
-        self._tunes = any(self.grid(variant, {}) for variant in self.variants(None))
+                raise ConfigError(f"{self._source_location((key,))}: {key}: got an unknown key{hint}")
+        self._apply_overrides(self._job, job_settings, ())
+        self._has_tuning = any(self.grid(variant, {}) for variant in self.variants(None))
 
     def axes(self) -> dict[str, Axis]:
         """Return the swept keys and values of the `sweep` section."""
-        lists = self._mapping(("sweep",), "a list for each key, as in seed: [0, 1]")
+        lists = self._get_mapping(("sweep",), "a list for each key, as in seed: [0, 1]")
         return {key: self._axis(("sweep",), key, values, "seed: [0, 1]") for key, values in lists.items()}
 
-    def grid(self, variant: str | None, given: dict[str, Axis]) -> list[Axis]:
+    def grid(self, variant: str | None, sweep_axes: dict[str, Axis]) -> list[Axis]:
         """Return a variant's `tune` grid, without the keys that are set on the command line.
 
         Args:
-            given: the axes of the section `sweep` and of the command line.
+            sweep_axes: the axes of the section `sweep` and of the command line.
         """
         example = "optimizer.lr: [0.03, 0.1]"
         sections: list[KeyPath] = [(_TUNE,)]
@@ -216,29 +217,31 @@ class _SweepFile:
             sections.append(("variants", variant, _TUNE))
         axes: dict[str, Axis] = {}
         for section in sections:
-            for key, values in self._mapping(section, f"a list for each key, as in {example}").items():
+            for key, values in self._get_mapping(section, f"a list for each key, as in {example}").items():
                 if values is None and key in axes:
                     del axes[key]
                 else:
                     axes[key] = self._axis(section, key, values, example)
         for key, axis in axes.items():
-            if key in (_SPLIT, "run.dir", "train.monitor", "train.monitor.metric", "train.monitor.mode"):
+            if key in (_SPLIT_KEY, "run.dir", "train.monitor", "train.monitor.metric", "train.monitor.mode"):
                 raise ConfigError(f"{axis.place}: tune: got {key}, expected a hyperparameter; remove it from tune")
-            if key != _SEED and key in given and given[key].place is not None:
+            if key != _SEED and key in sweep_axes and sweep_axes[key].place is not None:
                 raise ConfigError(f"{axis.place}: got {key} in both tune and sweep, expected it in one of them")
-        return [axis for key, axis in axes.items() if key == _SEED or key not in given]
+        return [axis for key, axis in axes.items() if key == _SEED or key not in sweep_axes]
 
     def _axis(self, section: KeyPath, key: str, values: Any, example: str) -> Axis:
         if not isinstance(values, list) or not values:
             raise self._error((*section, key), values, f"a list of values, as in {example}")
-        return Axis(key, [dump_value(value) for value in values], place=self._place((*section, key)))
+        return Axis(key, [dump_value(value) for value in values], place=self._source_location((*section, key)))
 
     def _variant(self, name: str) -> Settings:
-        return self._mapping(("variants", name), "settings, as in {optimizer.lr: 0.01}")
+        return self._get_mapping(("variants", name), "settings, as in {optimizer.lr: 0.01}")
 
     def variants(self, chosen: Axis | None) -> Sequence[str | None]:
         """Return the selected variant names (all by default), or `[None]` if the file defines no variants."""
-        names = list(self._mapping(("variants",), "overrides for each variant name, as in slow: {optimizer.lr: 0.01}"))
+        names = list(
+            self._get_mapping(("variants",), "overrides for each variant name, as in slow: {optimizer.lr: 0.01}")
+        )
         if chosen is None:
             return names if names else [None]
         requested = [value.strip("'\"") for value in chosen.values]
@@ -248,35 +251,35 @@ class _SweepFile:
                 raise ConfigError(f"{_VARIANT}: got {describe(name)}, expected {expected}")
         return requested
 
-    def combination(self, variant: str | None, values: _Point, is_trial: bool = False) -> Combination:
+    def combination(self, variant: str | None, values: _GridPoint, is_trial: bool = False) -> Combination:
         """Build one run's configuration by applying the variant's overrides and then the swept values."""
         job = _copy(self._job)
         if variant is not None:
             overrides = {key: value for key, value in self._variant(variant).items() if key != _TUNE}
-            self._change(job, overrides, ("variants", variant))
+            self._apply_overrides(job, overrides, ("variants", variant))
         for axis, value in values:
-            _assign(job, axis.key, value, axis.place)
-        settings = _swept(values)
-        name = _name(variant, settings)
-        asks_for_validation = any(axis.key == _SPLIT and "validation" in value for axis, value in values)
-        reports_test = self._tunes and not is_trial and not asks_for_validation
-        with errors_of_run(name):
+            _apply_override(job, axis.key, value, axis.place)
+        settings = _swept_values(values)
+        name = _run_name(variant, settings)
+        asks_for_validation = any(axis.key == _SPLIT_KEY and "validation" in value for axis, value in values)
+        reports_test = self._has_tuning and not is_trial and not asks_for_validation
+        with prefix_errors_with_run(name):
             loaded = validate(self._path, self._text, job, RunConfig)
             run = loaded.config
             tests_best_model = reports_test and run.train.monitor is not None
-            implied = self._implied_by_target(run, is_trial)
+            implied = self._overrides_for_target(run, is_trial)
             if is_trial or tests_best_model:  # neither `tune` nor `train.monitor` may select on test data
-                implied[_SPLIT] = "validation"
+                implied[_SPLIT_KEY] = "validation"
             elif reports_test:
-                implied[_SPLIT] = "test"
+                implied[_SPLIT_KEY] = "test"
             for key, value in implied.items():
-                _assign(job, key, value, str(self._path))
+                _apply_override(job, key, value, str(self._path))
                 loaded = validate(self._path, self._text, job, RunConfig)
         lacks_eval_every = "eval_every" not in run.run.model_fields_set
         return Combination(name, loaded, settings, variant, self._target, lacks_eval_every, tests_best_model)
 
-    def _implied_by_target(self, run: RunConfig, is_trial: bool) -> dict[str, str]:
-        if self._target is None or not self._target.metric.startswith(LOCAL):
+    def _overrides_for_target(self, run: RunConfig, is_trial: bool) -> dict[str, str]:
+        if self._target is None or not self._target.metric.startswith(LOCAL_PREFIX):
             # Skip local evaluation in trials: it can cost more than training and does not affect which trial wins.
             return {"run.eval_local": "null"} if is_trial and run.run.eval_local else {}
         if evaluates_local_models(run):
@@ -290,9 +293,9 @@ class _SweepFile:
         try:
             return None if text is None else Target.parse(str(text))
         except UserError as error:
-            raise ConfigError(f"{self._place(('target',))}: {str(error).removeprefix('--')}") from None
+            raise ConfigError(f"{self._source_location(('target',))}: {str(error).removeprefix('--')}") from None
 
-    def _base(self) -> Document:
+    def _load_base(self) -> Document:
         base = self._document.data.get("base")
         if base is None:
             return Document({})
@@ -302,20 +305,20 @@ class _SweepFile:
         try:
             return read_document(sibling_path if sibling_path.is_file() else base, RunConfig)[2]
         except ConfigError as error:
-            raise ConfigError(f"{self._place(('base',))}: base: {error}") from None
+            raise ConfigError(f"{self._source_location(('base',))}: base: {error}") from None
 
-    def _change(self, job: Document, overrides: Settings, key_path: KeyPath) -> None:
+    def _apply_overrides(self, job: Document, overrides: Settings, key_path: KeyPath) -> None:
         """Merge overrides into `job`, keeping their source lines. Dotted keys work as on the command line."""
         sections = {key: value for key, value in overrides.items() if "." not in key}
-        job.data = merged(job.data, copy.deepcopy(sections))
+        job.data = merge_settings(job.data, copy.deepcopy(sections))
         for path, location in self._document.places.items():
             if path[: len(key_path)] == key_path:
-                job.set_place(path[len(key_path) :], location)
+                job.set_location(path[len(key_path) :], location)
         for key, value in overrides.items():
             if key not in sections:
-                _assign(job, key, dump_value(value), self._place((*key_path, key)))
+                _apply_override(job, key, dump_value(value), self._source_location((*key_path, key)))
 
-    def _mapping(self, path: KeyPath, expected: str) -> Settings:
+    def _get_mapping(self, path: KeyPath, expected: str) -> Settings:
         value = self._document.data
         for key in path:
             value = value.get(key)
@@ -323,30 +326,30 @@ class _SweepFile:
             raise self._error(path, value, expected)
         return value or {}
 
-    def _place(self, path: KeyPath) -> str:
+    def _source_location(self, path: KeyPath) -> str:
         return self._document.place(path)[1]
 
     def _error(self, path: KeyPath, value: Any, expected: str) -> ConfigError:
-        return ConfigError(f"{self._place(path)}: {dotted(path)}: got {describe(value)}, expected {expected}")
+        return ConfigError(f"{self._source_location(path)}: {dotted(path)}: got {describe(value)}, expected {expected}")
 
 
 def _copy(document: Document) -> Document:
     copied = Document(copy.deepcopy(document.data))
     for path, location in document.places.items():
-        copied.set_place(path, location)
+        copied.set_location(path, location)
     return copied
 
 
-def _assign(job: Document, key: str, value: str, place: str | None) -> None:
+def _apply_override(job: Document, key: str, value: str, place: str | None) -> None:
     """Apply an override, and record its source location for error messages."""
     before = dict(job.places)
     override(job, f"{key}={value}", RunConfig)
     if place is not None:
         for path, _ in job.places.items() - before.items():
-            job.set_place(path, place)
+            job.set_location(path, place)
 
 
-def _name(variant: str | None, settings: Settings) -> str:
+def _run_name(variant: str | None, settings: Settings) -> str:
     """Return a run name such as `persyn_lr-0.1_seed-0`. String values appear without their key."""
     parts = [variant] if variant else []
     for key, value in settings.items():
@@ -354,5 +357,5 @@ def _name(variant: str | None, settings: Settings) -> str:
         if not isinstance(leaves[0], str):
             leaves.insert(0, key.rpartition(".")[2])
         parts.append("-".join(map(str, leaves)).replace("e+", "e"))  # 1e+30 must not become 1e-30
-    sanitized = [re.sub(r"[^\w.]+", "-", part, flags=re.ASCII)[:_LONGEST_PART].strip("-.") for part in parts]
-    return "_".join(filter(None, sanitized))[:_LONGEST_NAME] or "base"
+    sanitized = [re.sub(r"[^\w.]+", "-", part, flags=re.ASCII)[:_MAX_NAME_PART_LENGTH].strip("-.") for part in parts]
+    return "_".join(filter(None, sanitized))[:_MAX_NAME_LENGTH] or "base"

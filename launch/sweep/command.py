@@ -18,53 +18,55 @@ from gosgd.launch.sweep.evaluations import evaluate_best_on_test
 from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
 from gosgd.launch.sweep.runs import State
 from gosgd.launch.sweep.scheduler import Machine, Scheduler
-from gosgd.launch.sweep.tuning import select, trials_of
-from gosgd.trainers.data.summary_line import counted, listed
+from gosgd.launch.sweep.tuning import apply_best_candidates, tuning_trials
+from gosgd.trainers.data.summary_line import name_list, pluralize
 from gosgd.utils.errors import UserError
 
-Check = Callable[[Sequence[SweepEntry]], list[CheckedRun]]
-Train = Callable[[SweepFolder, Sequence[SweepEntry], Sequence[CheckedRun]], int | None]
+CheckFn = Callable[[Sequence[SweepEntry]], list[CheckedRun]]
+TrainFn = Callable[[SweepFolder, Sequence[SweepEntry], Sequence[CheckedRun]], int | None]
 """Trains runs. Returns the interrupting signal's number, 0 if not interrupted, or None if SLURM will train them."""
 
 
-def run_here(given: Namespace) -> int:
+def run_locally(args: Namespace) -> int:
     """Run the sweep on this machine, skipping runs that already have a result. Return the exit code."""
     with ForkServer() as fork_server:
-        folder, planned = plan(given)
+        folder, planned = plan(args)
         machine = Machine.here()
-        gpus = given.gpus_per_run or len(machine.gpus)
+        gpus = args.gpus_per_run or len(machine.gpus)
         if gpus > len(machine.gpus):
             raise UserError(
                 f"--gpus-per-run: got {gpus}, expected at most {len(machine.gpus)}, the number of GPUs on this machine"
             )
 
         def train(destination: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> int:
-            print_message(_describe(destination, entries))
-            return Scheduler(fork_server, machine, given.parallel).train(runs, len(entries))
+            print_message(_status_line(destination, entries))
+            return Scheduler(fork_server, machine, args.parallel).train(runs, len(entries))
 
-        return run_sweep(folder, planned, lambda entries: check_runs(entries, gpus), train, given.dry_run)
+        return run_sweep(folder, planned, lambda entries: check_runs(entries, gpus), train, args.dry_run)
 
 
-def plan(given: Namespace) -> tuple[SweepFolder, list[Combination]]:
+def plan(args: Namespace) -> tuple[SweepFolder, list[Combination]]:
     """Return the sweep directory and the run configurations that the command line specifies."""
-    workers = [] if given.workers is None else [f"run.workers={given.workers}"]
-    target = None if given.target is None else Target.parse(given.target)
-    planned = combinations(given.config, [*given.overrides, *workers], target)
-    folder = SweepFolder(given.out or Path("runs", f"{Path(given.config).stem}-sweep"))
+    workers = [] if args.workers is None else [f"run.workers={args.workers}"]
+    target = None if args.target is None else Target.parse(args.target)
+    planned = combinations(args.config, [*args.overrides, *workers], target)
+    folder = SweepFolder(args.out or Path("runs", f"{Path(args.config).stem}-sweep"))
     folder.target = planned[0].target
-    folder.ignore_changed_files = given.ignore_changed_files
+    folder.ignore_changed_files = args.ignore_changed_files
     folder.tuning_failures = []
     return folder, planned
 
 
-def run_sweep(folder: SweepFolder, wanted: Sequence[Combination], check: Check, train: Train, dry_run: bool) -> int:
+def run_sweep(
+    folder: SweepFolder, planned: Sequence[Combination], check: CheckFn, train: TrainFn, dry_run: bool
+) -> int:
     """Train the tuning trials, if any, and then the final runs. Return the exit code."""
-    if trials := trials_of(wanted):
-        tuning_folder = folder.of_trials()
+    if trials := tuning_trials(planned):
+        tuning_folder = folder.trials_folder()
         entries = tuning_folder.assign(trials, folder.ignore_changed_files)
         if runs := check(entries):  # also validate the final runs now, to fail before tuning starts
-            check(folder.assign(wanted, ignore_changed_files=True))
-        final_runs = f"{counted(len(wanted), 'run')} with the selected values"
+            check(folder.assign(planned, ignore_changed_files=True))
+        final_runs = f"{pluralize(len(planned), 'run')} with the selected values"
         if dry_run:
             list_runs(tuning_folder, entries)
             print(f"after these trials: {final_runs}")
@@ -81,19 +83,19 @@ def run_sweep(folder: SweepFolder, wanted: Sequence[Combination], check: Check, 
             if interrupted:
                 print_message("run the same command again to continue the sweep")
                 return 128 + interrupted
-            wanted, folder.tuning_failures = select(wanted, read_runs([tuning_folder.path]))
-        print_message(_describe(tuning_folder, entries))
+            planned, folder.tuning_failures = apply_best_candidates(planned, read_runs([tuning_folder.path]))
+        print_message(_status_line(tuning_folder, entries))
         for failure in folder.tuning_failures:
             print_message(failure)
-        if not wanted:
+        if not planned:
             if folder.listed_runs():
                 print_message(f"the tables in {folder.path} are still those of an earlier command")
             return FAILED
-    return _train_and_compare(folder, wanted, check, train, dry_run)
+    return _train_and_compare(folder, planned, check, train, dry_run)
 
 
 def _train_and_compare(
-    folder: SweepFolder, planned: Sequence[Combination], check: Check, train: Train, dry_run: bool
+    folder: SweepFolder, planned: Sequence[Combination], check: CheckFn, train: TrainFn, dry_run: bool
 ) -> int:
     entries = folder.assign(planned, folder.ignore_changed_files)
     runs = check(entries)
@@ -118,7 +120,7 @@ def _train_and_compare(
 def list_runs(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
     """Print each run with its state."""
     print(table([(entry.run.name, entry.run.state().value) for entry in entries], left=2))
-    print(_describe(folder, entries))
+    print(_status_line(folder, entries))
     return DONE
 
 
@@ -126,22 +128,22 @@ def compare(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
     """Write and print the comparison. The exit code is 0 only if every run has finished."""
     print(update_comparison(folder.path))
     files = [folder.path / name for name in ("runs.csv", "curves.csv", "table.tex", "report-figures", "report.html")]
-    print("", _describe(folder, entries), *filter(Path.exists, files), sep="\n", flush=True)
+    print("", _status_line(folder, entries), *filter(Path.exists, files), sep="\n", flush=True)
     states = {entry.run.name: entry.run.state() for entry in entries}
     if old_runs := [run.name for run in folder.runs() if run.name not in states and run.has_begun]:
         print_message(
-            f"the comparison leaves out {counted(len(old_runs), 'run')} that an earlier sweep command started in this"
-            f" directory ({listed(old_runs)})"
+            f"the comparison leaves out {pluralize(len(old_runs), 'run')} that an earlier sweep command started in this"
+            f" directory ({name_list(old_runs)})"
         )
     for state in (State.DIVERGED, State.FAILED):
         if names := [name for name in states if states[name] is state]:
-            print_message(f"{state.value}: {listed(names)}")
+            print_message(f"{state.value}: {name_list(names)}")
     if not all(state.is_final for state in states.values()):
         print_message("run the same command again to continue the sweep")
     return DONE if set(states.values()) == {State.FINISHED} and not folder.tuning_failures else FAILED
 
 
-def _describe(folder: SweepFolder, entries: Sequence[SweepEntry]) -> str:
+def _status_line(folder: SweepFolder, entries: Sequence[SweepEntry]) -> str:
     counts = Counter(entry.run.state() for entry in entries)
     states = ", ".join(f"{counts[state]} {state.value}" for state in State if counts[state])
-    return f"{counted(len(entries), 'run')} in {folder.path}: {states}"
+    return f"{pluralize(len(entries), 'run')} in {folder.path}: {states}"

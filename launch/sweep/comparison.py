@@ -8,10 +8,10 @@ from pathlib import Path
 
 from gosgd.launch.report.file_versions import with_file_versions
 from gosgd.launch.report.page import write_comparison
-from gosgd.launch.report.run_reader import PlannedRun, RunData, read_all, read_planned
+from gosgd.launch.report.run_reader import PlannedRun, RunData, read_all, read_sweep_runs
 from gosgd.launch.report.target import Target
 from gosgd.launch.sweep.folder import ListedRun, SweepFolder, is_sweep
-from gosgd.launch.sweep.runs import JOBS, State, locked
+from gosgd.launch.sweep.runs import JOBS_DIR, State, file_lock
 
 
 def update_comparison(path: Path, plots: bool = True) -> str:
@@ -19,7 +19,7 @@ def update_comparison(path: Path, plots: bool = True) -> str:
 
     Plots take seconds, so they are drawn only when all runs have ended.
     """
-    with locked(path / JOBS / "comparison-lock"):  # tasks of a job array may end at the same time
+    with file_lock(path / JOBS_DIR / "comparison-lock"):  # tasks of a job array may end at the same time
         listed = SweepFolder(path).listed_runs()
         has_ended = not any(entry.run.state() in (State.UNFINISHED, State.PENDING) for entry in listed)
         return write_comparison(read_runs([path]), path, plots=plots and has_ended)
@@ -29,17 +29,17 @@ def read_runs(paths: Sequence[Path], target: Target | None = None, ignore_change
     """Read runs for `gosgd report`. For a single sweep directory, read its latest planned runs, even failed ones."""
     if len(paths) == 1 and is_sweep(paths[0]):
         folder = SweepFolder(paths[0])
-        runs = read_planned([_planned(listed, folder.tuning_failures) for listed in folder.listed_runs()])
+        runs = read_sweep_runs([_to_planned_run(listed, folder.tuning_failures) for listed in folder.listed_runs()])
         target = target or folder.target
         ignore_changed_files |= folder.ignore_changed_files
     else:  # the glob DIR/* also matches a sweep's jobs/ directory, which holds no runs
-        runs = read_all([path for path in paths if not (path.name == JOBS and is_sweep(path.parent))] or paths)
+        runs = read_all([path for path in paths if not (path.name == JOBS_DIR and is_sweep(path.parent))] or paths)
     if not ignore_changed_files:
         runs = with_file_versions(runs)
     return [replace(run, target=target) for run in runs]
 
 
-def _planned(listed: ListedRun, failures: Sequence[str]) -> PlannedRun:
+def _to_planned_run(listed: ListedRun, failures: Sequence[str]) -> PlannedRun:
     state = listed.run.state()
     state_override = None if state in (State.FINISHED, State.UNFINISHED) else state.value
     return PlannedRun(

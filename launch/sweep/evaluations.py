@@ -9,18 +9,18 @@ from gosgd.configs.loader import LoadedConfig
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.load_config import import_custom_components, locate_errors
-from gosgd.launch.sweep.combinations import Combination, errors_of_run
+from gosgd.launch.sweep.combinations import Combination, prefix_errors_with_run
 from gosgd.launch.sweep.runs import State, SweepRun
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.final_evaluation import evaluate_final_model
 from gosgd.trainers.evaluation.trained_model import TrainedModel
 from gosgd.trainers.local_step.train_step import step_count, training_batches
-from gosgd.trainers.run_data import data_of_run
+from gosgd.trainers.run_data import load_run_data
 
-_EVALUATIONS = 20
+_EVALUATIONS_PER_RUN = 20
 
 
-def with_learning_curves(combinations: Sequence[Combination]) -> list[Combination]:
+def with_default_eval_interval(combinations: Sequence[Combination]) -> list[Combination]:
     """Set a default `run.eval_every` where it is unset, so that every run has a learning curve."""
     steps: dict[str, int] = {}
     updated = []
@@ -31,25 +31,25 @@ def with_learning_curves(combinations: Sequence[Combination]) -> list[Combinatio
         run = combo.loaded.config
         cache_key = run.model_dump_json(include={"data": True, "train": True, "run": {"workers"}})
         if cache_key not in steps:
-            with errors_of_run(combo.name):
-                steps[cache_key] = run.train.steps or _steps_of_epochs(combo.loaded)
-        options = run.run.model_copy(update={"eval_every": max(1, steps[cache_key] // _EVALUATIONS)})
+            with prefix_errors_with_run(combo.name):
+                steps[cache_key] = run.train.steps or _steps_from_epochs(combo.loaded)
+        options = run.run.model_copy(update={"eval_every": max(1, steps[cache_key] // _EVALUATIONS_PER_RUN)})
         updated.append(replace(combo, loaded=replace(combo.loaded, config=run.model_copy(update={"run": options}))))
     return updated
 
 
-def _steps_of_epochs(loaded: LoadedConfig[RunConfig]) -> int:
+def _steps_from_epochs(loaded: LoadedConfig[RunConfig]) -> int:
     run = loaded.config
     import_custom_components(loaded)
     with locate_errors(loaded, "data"):
-        return step_count(run, training_batches(run, data_of_run(run, None), WorkerId(0, 0), run.run.workers))
+        return step_count(run, training_batches(run, load_run_data(run, None), WorkerId(0, 0), run.run.workers))
 
 
 def evaluate_best_on_test(run: SweepRun) -> None:
     """Evaluate the best model (see `train.monitor`) on test data, unless the result is already recorded."""
     if run.state() is not State.FINISHED or not run.directory.stored_summary().get("best") or run.best_on_test():
         return
-    with errors_of_run(run.name):
+    with prefix_errors_with_run(run.name):
         result = evaluate_final_model(TrainedModel(run.directory, best=True), ["data.held_out=test"])
     for warning in result.warnings:
         print_message(f"warning: {run.name}: {warning}")

@@ -22,23 +22,23 @@ from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.file_digests import file_digests
 from gosgd.launch.jobs.job_definition import with_directory
 from gosgd.launch.jobs.resources import with_periodic_checkpoints
-from gosgd.launch.report.run_reader import FIGURES, Tuning
+from gosgd.launch.report.run_reader import FIGURES_DIR_SUFFIX, Tuning
 from gosgd.launch.report.target import Target
 from gosgd.launch.sweep.combinations import Combination, Settings
-from gosgd.launch.sweep.evaluations import with_learning_curves
-from gosgd.launch.sweep.runs import JOBS, SweepRun, identity, locked, write_text
+from gosgd.launch.sweep.evaluations import with_default_eval_interval
+from gosgd.launch.sweep.runs import JOBS_DIR, SweepRun, config_key, file_lock, write_text
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.data.summary_line import counted, listed
-from gosgd.trainers.run_files.run_directory import RESOLVED, RunDirectory, read_object
+from gosgd.trainers.data.summary_line import name_list, pluralize
+from gosgd.trainers.run_files.run_directory import RESOLVED, RunDirectory, read_json_object
 from gosgd.utils import format_versions
-from gosgd.utils.atomic_files import private_folder, to_json
+from gosgd.utils.atomic_files import make_private_dir, to_json
 from gosgd.utils.errors import ConfigError, UserError
 from gosgd.utils.format_versions import SWEEP
 
-_INDEX = "sweep.json"
-_TRIALS = "tuning"
-_COMPARISON = ("runs.csv", "groups.csv", "curves.csv", "table.tex", "report.html", f"report{FIGURES}")
-_RESERVED = (_INDEX, JOBS, RESOLVED, _TRIALS, *_COMPARISON, "slurm.sh")
+_INDEX_FILE = "sweep.json"
+_TRIALS_DIR = "tuning"
+_REPORT_FILES = ("runs.csv", "groups.csv", "curves.csv", "table.tex", "report.html", f"report{FIGURES_DIR_SUFFIX}")
+_RESERVED_NAMES = (_INDEX_FILE, JOBS_DIR, RESOLVED, _TRIALS_DIR, *_REPORT_FILES, "slurm.sh")
 
 
 class SweepEntry(NamedTuple):
@@ -72,52 +72,58 @@ class SweepFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._index = path / _INDEX
+        self._index = path / _INDEX_FILE
         if path.exists() and not path.is_dir():
             raise UserError(f"--out: got {path}, which is a file; expected a directory")
         # The lock file is created before sweep.json, so it also identifies a sweep directory.
-        is_sweep_dir = is_sweep(path) or any((folder / JOBS / "lock").exists() for folder in (path, path / _TRIALS))
-        if not is_sweep_dir and (conflicts := [name for name in _RESERVED if (path / name).exists()]):
+        is_sweep_dir = is_sweep(path) or any(
+            (folder / JOBS_DIR / "lock").exists() for folder in (path, path / _TRIALS_DIR)
+        )
+        if not is_sweep_dir and (conflicts := [name for name in _RESERVED_NAMES if (path / name).exists()]):
             raise UserError(
                 f"--out: got {path}, which already contains {conflicts[0]} but is not a sweep directory; expected a new"
                 " directory"
             )
-        stored = read_object(self._index)
+        stored = read_json_object(self._index)
         self.target = Target.parse(stored["target"]) if stored.get("target") else None
         self.ignore_changed_files = bool(stored.get("ignore_changed_files"))
         self.tuning_failures: list[str] = stored.get("tuning_failures", [])
 
-    def of_trials(self) -> SweepFolder:
+    def trials_folder(self) -> SweepFolder:
         """Return the subdirectory for tuning trials, which inherits this sweep's report options."""
-        trials = SweepFolder(self.path / _TRIALS)
+        trials = SweepFolder(self.path / _TRIALS_DIR)
         trials.target, trials.ignore_changed_files = self.target, self.ignore_changed_files
         return trials
 
     def create(self) -> None:
         """Create the folder, or raise a `UserError` if it belongs to another user."""
-        RunDirectory(private_folder(self.path)).check_owner()
+        RunDirectory(make_private_dir(self.path)).check_owner()
 
     def runs(self) -> list[SweepRun]:
         """Return all runs in the directory, including runs from earlier invocations."""
         names = {path.parent.name for path in self.path.glob(f"*/{RESOLVED}")}
-        names |= {path.stem for path in self.path.glob(f"{JOBS}/*.yaml")}
+        names |= {path.stem for path in self.path.glob(f"{JOBS_DIR}/*.yaml")}
         return [SweepRun(self.path, name) for name in sorted(names)]
 
     def assign(self, combinations: Sequence[Combination], ignore_changed_files: bool = False) -> list[SweepEntry]:
         """Match each combination to an existing run with the same configuration, or to a new run. Writes no files."""
-        stored = self._runs_by_identity()
+        stored = self._runs_by_config()
         # Sweeps older than format 3 had no default `run.eval_every`. Do not add it, so that their runs still match.
         legacy_configs = (
             with_periodic_checkpoints(combo.loaded.config) for combo in combinations if combo.lacks_eval_every
         )
-        if not any(identity(config) in stored for config in legacy_configs):
-            combinations = with_learning_curves(combinations)
-        used_names = {*_RESERVED, *(run.name for run in self.runs()), *(path.name for path in self.path.glob("*"))}
+        if not any(config_key(config) in stored for config in legacy_configs):
+            combinations = with_default_eval_interval(combinations)
+        used_names = {
+            *_RESERVED_NAMES,
+            *(run.name for run in self.runs()),
+            *(path.name for path in self.path.glob("*")),
+        }
         entries = []
         outdated: list[list[str]] = []
         for combination in combinations:
             config = with_periodic_checkpoints(combination.loaded.config)
-            candidates = stored.setdefault(identity(config), [])
+            candidates = stored.setdefault(config_key(config), [])
             digests = file_digests(config, self.path) if candidates else {}
             usable = [run for run in candidates if not run.changed_files(digests)]
             if ignore_changed_files:
@@ -127,25 +133,25 @@ class SweepFolder:
             else:
                 if candidates:
                     outdated.append(candidates[-1].changed_files(digests))
-                run = SweepRun(self.path, _free_name(combination.name, used_names))
+                run = SweepRun(self.path, _unique_name(combination.name, used_names))
                 used_names.add(run.name)
                 candidates.append(run)
             config = with_directory(config, str(run.directory.path.absolute()))
             entries.append(SweepEntry(combination, run, dataclasses.replace(combination.loaded, config=config)))
         if outdated:
             print_message(
-                f"{counted(len(outdated), 'run')} must train again after a change of"
-                f" {listed(sorted(set().union(*outdated)))}; if the change does not affect the results, pass"
+                f"{pluralize(len(outdated), 'run')} must train again after a change of"
+                f" {name_list(sorted(set().union(*outdated)))}; if the change does not affect the results, pass"
                 " --ignore-changed-files"
             )
         return entries
 
-    def _runs_by_identity(self) -> dict[str, list[SweepRun]]:
+    def _runs_by_config(self) -> dict[str, list[SweepRun]]:
         runs_by_key: dict[str, list[SweepRun]] = {}
         for run in self.runs():
             try:
-                if not run.may_have_changed_midway():
-                    runs_by_key.setdefault(identity(run.config()), []).append(run)
+                if not run.may_have_changed_on_resume():
+                    runs_by_key.setdefault(config_key(run.config()), []).append(run)
             except ConfigError as error:
                 print_message(f"warning: cannot reuse the earlier run {run.name}: {error}")
         return runs_by_key
@@ -158,8 +164,8 @@ class SweepFolder:
             UserError: another sweep uses the folder, or it belongs to another user.
         """
         self.create()
-        with locked(private_folder(self.path / JOBS) / "lock", wait=False) as acquired:
-            if not acquired or any(map(_has_lost_its_name, entries)):
+        with file_lock(make_private_dir(self.path / JOBS_DIR) / "lock", wait=False) as acquired:
+            if not acquired or any(map(_has_name_conflict, entries)):
                 raise UserError(
                     f"--out: got {self.path}, which another sweep is using; use a different directory, or wait for"
                     " that sweep to end"
@@ -172,7 +178,7 @@ class SweepFolder:
                 "target": self.target and str(self.target),
                 "ignore_changed_files": self.ignore_changed_files,
                 "tuning_failures": self.tuning_failures,
-                "runs": list(map(_listing, entries)),
+                "runs": list(map(_index_entry, entries)),
             }
             write_text(self._index, to_json(index, indent=1) + "\n")
             yield
@@ -187,7 +193,7 @@ class SweepFolder:
                 run["variant"],
                 Tuning(**run.get("tuning", {})),
             )
-            for run in read_object(self._index).get("runs", [])
+            for run in read_json_object(self._index).get("runs", [])
         ]
 
 
@@ -197,20 +203,20 @@ def is_sweep(path: Path) -> bool:
     Raises:
         NewerFormatError: a newer gosgd version wrote the file.
     """
-    return SWEEP.check_object(path / _INDEX, read_object(path / _INDEX)) is not None
+    return SWEEP.check_object(path / _INDEX_FILE, read_json_object(path / _INDEX_FILE)) is not None
 
 
-def _free_name(name: str, used_names: set[str]) -> str:
+def _unique_name(name: str, used_names: set[str]) -> str:
     numbered = (f"{name}_v{number}" for number in itertools.count(2))
     return next(candidate for candidate in itertools.chain([name], numbered) if candidate not in used_names)
 
 
-def _has_lost_its_name(entry: SweepEntry) -> bool:
+def _has_name_conflict(entry: SweepEntry) -> bool:
     """Return whether a concurrent sweep has claimed this run's name for a different configuration."""
-    return entry.run.job_file.exists() and identity(entry.run.config()) != identity(entry.loaded.config)
+    return entry.run.job_file.exists() and config_key(entry.run.config()) != config_key(entry.loaded.config)
 
 
-def _listing(entry: SweepEntry) -> Settings:
+def _index_entry(entry: SweepEntry) -> Settings:
     return {
         "name": entry.run.name,
         "variant": entry.combination.variant,

@@ -11,66 +11,66 @@ from collections.abc import Sequence
 from tqdm import tqdm
 from typing_extensions import Self
 
-from gosgd.launch.output import figure_format, number
-from gosgd.launch.supervisor.growing_log import GrowingLog
+from gosgd.launch.output import metric_format, number
+from gosgd.launch.supervisor.growing_log import LogTailer
 from gosgd.launch.supervisor.log_echo import LogEcho
 from gosgd.launch.sweep.runs import State, SweepRun
 from gosgd.launch.tools.status.recorded_workers import recorded_workers
-from gosgd.trainers.run_files.run_summary import task_figures
+from gosgd.trainers.run_files.run_summary import task_metrics
 from gosgd.utils.errors import one_line
 
 _BAR_PERIOD_S = 1.0
 _LINE_PERIOD_S = 60.0
-_BAR = "{n}/{total} runs |{bar:12}| {elapsed}<{remaining} {desc}"
-_SHOWN_FIGURES = 2
+_BAR_FORMAT = "{n}/{total} runs |{bar:12}| {elapsed}<{remaining} {desc}"
+_MAX_METRICS_SHOWN = 2
 
 
 class SweepProgress:
     """Progress bar of a sweep. Without a terminal, it instead prints a line when a run starts and once a minute."""
 
     def __init__(self, ended: int, total: int) -> None:
-        self._ended = ended
+        self._num_ended = ended
         self._total = total
         self._running: list[SweepRun] = []
-        self._shown_at = time.monotonic()
+        self._last_refresh = time.monotonic()
         self._warnings = LogEcho(everything=False)
         columns, rows = shutil.get_terminal_size()
         self._bar = tqdm(
-            initial=ended, total=total, bar_format=_BAR, ncols=columns - 1, nrows=rows, leave=False, disable=None
+            initial=ended, total=total, bar_format=_BAR_FORMAT, ncols=columns - 1, nrows=rows, leave=False, disable=None
         )
 
     def started(self, run: SweepRun, gpus: Sequence[str]) -> None:
         self._running.append(run)
         if self._bar.disable:
             gpu_text = f" on GPU {', '.join(gpus)}" if gpus else ""
-            self._say(f"{run.name}: {'continues' if run.has_begun else 'starts'}{gpu_text}")
+            self._print(f"{run.name}: {'continues' if run.has_begun else 'starts'}{gpu_text}")
 
     def ended(self, run: SweepRun) -> None:
         """Print a run's result and any worker warnings that have not been shown for another run."""
         self._running.remove(run)
         for log in sorted(run.directory.logs.glob("worker-*/attempt-*/stderr.log")):
-            for line in self._warnings.select(GrowingLog(log).new_lines(), log):
-                self._say(f"{run.name}: {line.removeprefix('gosgd: ')}")
+            for line in self._warnings.select(LogTailer(log).new_lines(), log):
+                self._print(f"{run.name}: {line.removeprefix('gosgd: ')}")
         if run.state() in (State.UNFINISHED, State.PENDING):
-            self._say(f"{run.name}: interrupted")
+            self._print(f"{run.name}: interrupted")
             return
-        self._ended += 1
+        self._num_ended += 1
         self._bar.update()
-        self._say(f"[{self._ended}/{self._total}] {run.name}: {_result(run)}")
+        self._print(f"[{self._num_ended}/{self._total}] {run.name}: {_format_result(run)}")
 
     def update(self) -> None:
         """Refresh the step counts of the active runs, at most once per refresh interval."""
         period_s = _LINE_PERIOD_S if self._bar.disable else _BAR_PERIOD_S
-        if not self._running or time.monotonic() - self._shown_at < period_s:
+        if not self._running or time.monotonic() - self._last_refresh < period_s:
             return
-        self._shown_at = time.monotonic()
-        text = ", ".join(f"{run.name}: {_position(run)}" for run in self._running)
+        self._last_refresh = time.monotonic()
+        text = ", ".join(f"{run.name}: {_format_progress(run)}" for run in self._running)
         if self._bar.disable:
-            self._say(text)
+            self._print(text)
         else:
             self._bar.set_description_str(text)
 
-    def _say(self, text: str) -> None:
+    def _print(self, text: str) -> None:
         with contextlib.suppress(OSError):  # the terminal may have been closed
             tqdm.write(text, file=sys.stderr)
 
@@ -81,7 +81,7 @@ class SweepProgress:
         self._bar.close()
 
 
-def _position(run: SweepRun) -> str:
+def _format_progress(run: SweepRun) -> str:
     steps = run.directory.read_environment().get("steps")
     if not steps:
         return "starting"
@@ -89,18 +89,18 @@ def _position(run: SweepRun) -> str:
     return f"step {min(step, steps):,} of {steps:,}"
 
 
-def _result(run: SweepRun) -> str:
+def _format_result(run: SweepRun) -> str:
     state = run.state()
     if state is State.FAILED:
         return f"failed, see {run.log}\n  {one_line(run.reason())}"
     if state is State.DIVERGED:
         return "diverged"
     summary = run.directory.stored_summary()
-    metrics = list(task_figures(summary).items())[:_SHOWN_FIGURES]
-    text = ", ".join(f"{name} {number(value, figure_format(name))}" for name, value in metrics)
+    metrics = list(task_metrics(summary).items())[:_MAX_METRICS_SHOWN]
+    text = ", ".join(f"{name} {number(value, metric_format(name))}" for name, value in metrics)
     if best := summary.get("best"):
         name = best["metric"]
-        text += f"; best {name} {number(best['metrics'][name], figure_format(name))} at step {best['step']:,}"
+        text += f"; best {name} {number(best['metrics'][name], metric_format(name))} at step {best['step']:,}"
     if summary.get("stopped_early"):
         text += f"; stopped early at step {summary['steps']:,}"
     return text

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.configs.loader import load
-from gosgd.launch.jobs.file_digests import recorded_digests, with_changes
+from gosgd.launch.jobs.file_digests import merge_digests, recorded_digests
 from gosgd.launch.jobs.load_config import stored_config
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.run_files.run_directory import RunDirectory, read_object
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_json_object
 from gosgd.utils.atomic_files import open_to_append, to_json, write_atomically
 
-JOBS = "jobs"
+JOBS_DIR = "jobs"
 
 
 class State(Enum):
@@ -49,10 +49,10 @@ class SweepRun:
         self.folder = folder
         self.name = name
         self.directory = RunDirectory(folder / name)
-        self.job_file = folder / JOBS / f"{name}.yaml"
-        self.log = folder / JOBS / f"{name}.log"
-        self.lock = folder / JOBS / f"{name}.lock"
-        self._record = folder / JOBS / f"{name}.json"
+        self.job_file = folder / JOBS_DIR / f"{name}.yaml"
+        self.log = folder / JOBS_DIR / f"{name}.log"
+        self.lock = folder / JOBS_DIR / f"{name}.lock"
+        self._record_file = folder / JOBS_DIR / f"{name}.json"
 
     @property
     def has_begun(self) -> bool:
@@ -67,17 +67,17 @@ class SweepRun:
         """
         return stored_config(self.directory) or load(self.job_file, [], RunConfig).config
 
-    def may_have_changed_midway(self) -> bool:
+    def may_have_changed_on_resume(self) -> bool:
         """Return whether the run may have been resumed manually with other settings, so that it cannot be reused."""
         if not self.has_begun:
             return False
         if not self.job_file.is_file():
             return self.directory.job_number() > 0
         planned, stored = (
-            identity(load(path, [], RunConfig).config) for path in (self.job_file, self.directory.resolved)
+            config_key(load(path, [], RunConfig).config) for path in (self.job_file, self.directory.resolved)
         )
         # Also compare with `config()`, which fills in legacy defaults for keys that older versions did not store.
-        return planned != stored and planned != identity(self.config())
+        return planned != stored and planned != config_key(self.config())
 
     def state(self) -> State:
         """Read the state from the summary, or else from the record of the last attempt."""
@@ -94,14 +94,14 @@ class SweepRun:
 
     def _failure(self) -> dict[str, Any]:
         """Return the recorded failure, unless the run directory has been deleted or resumed since."""
-        failure: dict[str, Any] = read_object(self._record).get("failure") or {}
+        failure: dict[str, Any] = read_json_object(self._record_file).get("failure") or {}
         return failure if failure.get("job") == self.directory.job_number() else {}
 
     def files(self) -> dict[str, str]:
         """Return the digests of the user files used for training. Sweep format 1 stored them in jobs/NAME.json."""
         if not self._has_trained():
             return {}
-        return with_changes(read_object(self._record).get("files", {}), recorded_digests(self.directory))
+        return merge_digests(read_json_object(self._record_file).get("files", {}), recorded_digests(self.directory))
 
     def changed_files(self, current_digests: dict[str, str]) -> list[str]:
         """Return the user's code and data files that have changed since the run was trained."""
@@ -112,24 +112,24 @@ class SweepRun:
 
     def record_start(self) -> None:
         """Clear the recorded failure. When training from scratch, also clear any legacy file digests."""
-        record = read_object(self._record) if self._has_trained() else {}
-        write_text(self._record, to_json(record | {"failure": None}, indent=2) + "\n")
+        record = read_json_object(self._record_file) if self._has_trained() else {}
+        write_text(self._record_file, to_json(record | {"failure": None}, indent=2) + "\n")
 
     def record_failure(self, reason: str, diverged: bool = False) -> None:
         self._update(failure={"reason": reason, "diverged": diverged, "job": self.directory.job_number()})
 
     def best_on_test(self) -> dict[str, float | None]:
         """Return the test metrics of the best model, if the sweep has evaluated it."""
-        return dict(read_object(self._record).get("best_on_test", {}))
+        return dict(read_json_object(self._record_file).get("best_on_test", {}))
 
     def record_best_on_test(self, metrics: dict[str, float]) -> None:
         self._update(best_on_test=metrics)
 
     def _update(self, **entries: Any) -> None:
-        write_text(self._record, to_json(read_object(self._record) | entries, indent=2) + "\n")
+        write_text(self._record_file, to_json(read_json_object(self._record_file) | entries, indent=2) + "\n")
 
 
-def identity(config: RunConfig) -> str:
+def config_key(config: RunConfig) -> str:
     """Return a key for comparing configurations. It excludes `run.dir`, because the sweep may have been moved."""
     return json.dumps(config.model_dump(mode="json", exclude={"run": {"dir"}}), sort_keys=True)
 
@@ -140,7 +140,7 @@ def write_text(path: Path, text: str) -> None:
 
 
 @contextlib.contextmanager
-def locked(path: Path, wait: bool = True) -> Iterator[bool]:
+def file_lock(path: Path, wait: bool = True) -> Iterator[bool]:
     """Hold a file lock that forked children do not inherit. Without `wait`, yield False if it is already held."""
     descriptor = open_to_append(path)
     try:

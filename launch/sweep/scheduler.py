@@ -23,7 +23,7 @@ from gosgd.utils.usable_memory import free_memory
 from gosgd.utils.usable_processors import CPUS, usable_processors
 
 _POLL_S = 0.05
-_VISIBLE = "CUDA_VISIBLE_DEVICES"
+_VISIBLE_DEVICES_ENV = "CUDA_VISIBLE_DEVICES"
 
 
 class Machine(NamedTuple):
@@ -43,7 +43,7 @@ class Machine(NamedTuple):
     def here(cls) -> Machine:
         """Detect this machine's resources. This initializes CUDA, so start the fork server first."""
         accelerators = find_accelerators()
-        visible = os.environ.get(_VISIBLE) if accelerators.kind == "cuda" else None
+        visible = os.environ.get(_VISIBLE_DEVICES_ENV) if accelerators.kind == "cuda" else None
         gpus = [visible.split(",")[index].strip() if visible else str(index) for index in accelerators.names]
         return cls(usable_processors(), free_memory(), gpus, divisible=accelerators.kind in ("cpu", "cuda"))
 
@@ -56,7 +56,7 @@ class Machine(NamedTuple):
             and sum(run.memory for run in runs) <= self.memory
         )
 
-    def cpu_share(self, needs: Resources, max_runs: int) -> int:
+    def cpus_per_run(self, needs: Resources, max_runs: int) -> int:
         """Return the CPUs per run when the machine is filled with up to `max_runs` runs with these requirements."""
         runs = 1
         while runs < max_runs and self.has_room_for([needs] * (runs + 1)):
@@ -64,7 +64,7 @@ class Machine(NamedTuple):
         return self.cpus // runs
 
 
-class _Running(NamedTuple):
+class _ActiveRun(NamedTuple):
     run: SweepRun
     needs: Resources
     gpus: list[str]
@@ -82,7 +82,7 @@ class Scheduler:
         self._fork_server = fork_server
         self._machine = machine
         self._parallel = parallel
-        self._running: dict[int, _Running] = {}
+        self._running: dict[int, _ActiveRun] = {}
         if machine.gpus:
             fork_server.close()  # GPU drivers are not fork-safe
 
@@ -100,7 +100,7 @@ class Scheduler:
                     while waiting and self._can_start(waiting[0].needs):
                         self._start(waiting.popleft(), max_runs, progress)
                     time.sleep(_POLL_S)
-                    self._collect(progress, interruption)
+                    self._reap_finished(progress, interruption)
                     progress.update()
             finally:
                 self._stop(progress, interruption)
@@ -116,15 +116,15 @@ class Scheduler:
         run, needs = checked
         used = {gpu for running in self._running.values() for gpu in running.gpus}
         gpus = [gpu for gpu in self._machine.gpus if gpu not in used][: needs.gpus]
-        environment = {_VISIBLE: ",".join(gpus)} if gpus else {}
-        environment[CPUS] = str(self._machine.cpu_share(needs, max_runs))
+        environment = {_VISIBLE_DEVICES_ENV: ",".join(gpus)} if gpus else {}
+        environment[CPUS] = str(self._machine.cpus_per_run(needs, max_runs))
         arguments = [str(run.folder.absolute()), run.name, str(os.getpid())]
         devnull = Path(os.devnull)  # the child redirects its output to the run's log file itself
         progress.started(run, gpus)
         spec = ProcessSpec("gosgd-train", attempt.__name__, arguments, environment, devnull, devnull)
-        self._running[self._fork_server.start(spec)] = _Running(run, needs, gpus)
+        self._running[self._fork_server.start(spec)] = _ActiveRun(run, needs, gpus)
 
-    def _collect(self, progress: SweepProgress, interruption: Interruption) -> None:
+    def _reap_finished(self, progress: SweepProgress, interruption: Interruption) -> None:
         for pid in list(self._running):
             has_ended, status = os.waitpid(pid, os.WNOHANG)
             if not has_ended:
@@ -146,4 +146,4 @@ class Scheduler:
                     os.kill(pid, signal.SIGTERM)
                     os.kill(pid, signal.SIGCONT)  # a suspended process cannot handle SIGTERM
             time.sleep(_POLL_S)
-            self._collect(progress, interruption)
+            self._reap_finished(progress, interruption)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from gosgd.launch.report.curves import cost_to_target
 from gosgd.launch.report.run_reader import FINISHED, RunData, Tuning
-from gosgd.launch.sweep.combinations import Candidate, Combination, Search
+from gosgd.launch.sweep.combinations import Candidate, Combination, GridSearch
 
 
 class TuningResult(NamedTuple):
@@ -39,23 +39,23 @@ class _Metric(NamedTuple):
         return f"the {'best' if self.is_monitored else 'final'} {self.name}"
 
 
-def trials_of(combinations: Sequence[Combination]) -> list[Combination]:
+def tuning_trials(combinations: Sequence[Combination]) -> list[Combination]:
     """Return the trials of all grid searches, counting a search that several seeds share only once."""
     searches = dict.fromkeys(combo.search for combo in combinations if combo.search)
     return [trial for search in searches for candidate in search.candidates for trial in candidate.trials]
 
 
-def select(combinations: Sequence[Combination], results: Sequence[RunData]) -> TuningResult:
+def apply_best_candidates(combinations: Sequence[Combination], results: Sequence[RunData]) -> TuningResult:
     """Apply the best hyperparameters from the tuning trials to each tuned combination.
 
     Args:
-        results: one result per trial, in the order of `trials_of(combinations)`.
+        results: one result per trial, in the order of `tuning_trials(combinations)`.
 
     Raises:
         UserError: no trial has evaluated the metric of the target.
     """
     remaining = iter(results)
-    chosen: dict[Search, tuple[int, Tuning]] = {}
+    chosen: dict[GridSearch, tuple[int, Tuning]] = {}
     failures = []
     for search in dict.fromkeys(combo.search for combo in combinations if combo.search):
         runs = [[next(remaining) for _ in candidate.trials] for candidate in search.candidates]
@@ -66,7 +66,7 @@ def select(combinations: Sequence[Combination], results: Sequence[RunData]) -> T
         elif not finished:
             failures.append(f"{search.name} is left out, because all its settings diverged; change its tune grid")
         else:
-            chosen[search] = _best(search.candidates, finished)
+            chosen[search] = _best_candidate(search.candidates, finished)
     selected = []
     for combo in combinations:
         if combo.search is None:
@@ -77,7 +77,7 @@ def select(combinations: Sequence[Combination], results: Sequence[RunData]) -> T
     return TuningResult(selected, failures)
 
 
-def _best(candidates: Sequence[Candidate], finished: dict[int, list[RunData]]) -> tuple[int, Tuning]:
+def _best_candidate(candidates: Sequence[Candidate], finished: dict[int, list[RunData]]) -> tuple[int, Tuning]:
     """Select the best candidate by time to target, then by the metric, then by the loss, then by grid order."""
     first = min(finished)
     example = finished[first][0]
@@ -104,11 +104,11 @@ def _best(candidates: Sequence[Candidate], finished: dict[int, list[RunData]]) -
     elif target:
         criterion += ", because no trial reached the target"
     values = candidates[best].values
-    edges = [key for key in values if _is_at_edge(values[key], [other.values[key] for other in candidates])]
+    edges = [key for key in values if _is_at_grid_edge(values[key], [other.values[key] for other in candidates])]
     return best, Tuning(values, edges, criterion)
 
 
-def _is_at_edge(value: Any, grid: Sequence[Any]) -> bool:
+def _is_at_grid_edge(value: Any, grid: Sequence[Any]) -> bool:
     """Return whether `value` is the minimum or maximum of a numeric grid. Zero is a natural limit, not an edge."""
     numbers = {item for item in grid if type(item) in (int, float)}
     return len(numbers) > 1 and value != 0 and value in (min(numbers), max(numbers))

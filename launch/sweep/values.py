@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from gosgd.utils.errors import ConfigError, clip
 
-MOST_RUNS = 10_000
-_FUNCTION = re.compile(r"(choice|range|glob|interval|shuffle|sort|tag)\((.*)\)", re.DOTALL)
+MAX_RUNS = 10_000
+_FUNCTION_PATTERN = re.compile(r"(choice|range|glob|interval|shuffle|sort|tag)\((.*)\)", re.DOTALL)
 _NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d{1,2})?")
 # A quote that follows a letter is an apostrophe and does not start a quoted string.
 _TOKEN = re.compile(r"""(?<!\w)'[^']*'|(?<!\w)"(?:\\.|[^"\\])*"|\\,|.""", re.DOTALL)
@@ -42,14 +42,14 @@ def parse_axis(argument: str) -> Axis:
     key = key.strip().lstrip("+")  # accept Hydra's `+key=value` syntax for adding a key
     if not equals or not key:
         raise ConfigError(f"{location}: expected KEY=VALUES without spaces, such as a.b.c=first,second")
-    values = _split(text)
-    function = _FUNCTION.fullmatch(text.strip())
+    values = _split_values(text)
+    function = _FUNCTION_PATTERN.fullmatch(text.strip())
     if function is None and len(values) == 1:
         return Axis(key, values, swept=False)
     if function is not None:
-        values = _split(function[2])
+        values = _split_values(function[2])
         if function[1] == "range":
-            values = _range(values, location)
+            values = _expand_range(values, location)
         elif function[1] != "choice":
             raise ConfigError(f"{location}: got {function[1]}(), expected a,b or choice(a,b) or range(start,stop,step)")
     if not all(values):
@@ -57,7 +57,7 @@ def parse_axis(argument: str) -> Axis:
     return Axis(key, values)
 
 
-def _split(text: str) -> list[str]:
+def _split_values(text: str) -> list[str]:
     values = [""]
     depth = 0
     for token in _TOKEN.findall(text):
@@ -72,7 +72,7 @@ def _split(text: str) -> list[str]:
     return [value.strip() for value in values]
 
 
-def _range(arguments: list[str], location: str) -> list[str]:
+def _expand_range(arguments: list[str], location: str) -> list[str]:
     """Return the values of Python's `range`, also for fractions. Decimal arithmetic keeps 3 * 0.1 at 0.3."""
     if len(arguments) > 3 or not all(map(_NUMBER.fullmatch, arguments)):
         raise ConfigError(f"{location}: got invalid arguments for range(start,stop,step), expected 1 to 3 numbers")
@@ -80,9 +80,9 @@ def _range(arguments: list[str], location: str) -> list[str]:
         arguments = ["0", *arguments]
     start, stop, step = map(Decimal, [*arguments, "1"][:3])
     count = max(0, math.ceil((stop - start) / step)) if step else 0
-    if not 1 <= count <= MOST_RUNS:
+    if not 1 <= count <= MAX_RUNS:
         raise ConfigError(
-            f"{location}: got {count:,} values from range(start,stop,step), expected 1 to {MOST_RUNS:,}; change the"
+            f"{location}: got {count:,} values from range(start,stop,step), expected 1 to {MAX_RUNS:,}; change the"
             " range (as in Python, it excludes stop)"
         )
     return [format(start + index * step, "f") for index in range(count)]

@@ -18,7 +18,7 @@ from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import UserError
 
 
-def figures_of(
+def estimate_costs(
     run: RunConfig, exchange: MethodConfig | None, options: SimulateConfig, flat: FlatParameters | None
 ) -> dict[str, Any]:
     """Return the `cluster` section of `gosgd explain --json`. `exchange` is None for a method with custom code."""
@@ -61,7 +61,7 @@ def figures_of(
     }
 
 
-def describe(estimates: dict[str, Any]) -> list[str]:
+def format_estimates(estimates: dict[str, Any]) -> list[str]:
     title = f"nodes: {estimates['nodes']}, GPUs per node: {estimates['gpus_per_node']}"
     if estimates["model_bytes"]:
         title += f", weights: {size(estimates['model_bytes'])}"

@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 
 from gosgd.launch.errors import DONE, print_message
-from gosgd.launch.output import load_pyplot, number, table, write_here
+from gosgd.launch.output import load_pyplot, number, table, write_no_follow
 from gosgd.launch.process_setup import add_working_directory_to_path
-from gosgd.regularizers.analysis.binary_activations import binarized, relus, tune
+from gosgd.regularizers.analysis.binary_activations import binarize, fine_tune, relus
 from gosgd.regularizers.analysis.collect_activations import collect
 from gosgd.regularizers.analysis.information_plane import InformationPlane, plot_plane
 from gosgd.regularizers.analysis.neuron_modes import fit_modes, plot_modes
@@ -24,38 +24,38 @@ from gosgd.regularizers.analysis.veca import veca
 from gosgd.regularizers.edm import edm_loss, group_means
 from gosgd.regularizers.layer_selection import Layers, linear_layers, named_layers, preactivation_layers, probe
 from gosgd.regularizers.row_space import row_space
-from gosgd.trainers.evaluation.completed_run import CompletedRun, earlier_weights, load_completed_run
+from gosgd.trainers.evaluation.completed_run import CompletedRun, load_completed_run, load_weight_history
 from gosgd.trainers.evaluation.held_out_metrics import evaluate
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import to_json, write_atomically
 from gosgd.utils.errors import UserError
 
-PARTS = ("scores", "modes", "binary", "information")
-GROUPS = 8
-ROWS = 5_000
+ANALYSES = ("scores", "modes", "binary", "information")
+EDM_GROUPS = 8
+SAMPLES_PER_LAYER = 5_000
 """Number of activation samples to collect per layer. Each spatial position of a convolution counts as a sample."""
-APART = 2.0
+BIMODAL_THRESHOLD = 2.0
 """A neuron counts as bimodal if the separation of its two modes (Ashman's D) exceeds this."""
 
-Figures = dict[str, Any]
+Metrics = dict[str, Any]
 Batch = tuple[Tensor, Tensor]
 
 
-def run(given: Namespace) -> int:
+def run(args: Namespace) -> int:
     """Analyze a finished run.
 
     Raises:
         UserError: an option is invalid, or the directory contains no finished run.
     """
-    analyses = selected_parts(given.only)
+    analyses = selected_analyses(args.only)
     for name, minimum in (("samples", 4), ("steps", 1)):
-        if getattr(given, name) < minimum:
-            raise UserError(f"--{name}: got {getattr(given, name)}, expected {minimum} or more")
+        if getattr(args, name) < minimum:
+            raise UserError(f"--{name}: got {getattr(args, name)}, expected {minimum} or more")
     if {"modes", "information"} & set(analyses):
         load_pyplot("--only modes,information")
     add_working_directory_to_path()
     torch.manual_seed(0)
-    directory = RunDirectory(given.run_dir)
+    directory = RunDirectory(args.run_dir)
     finished = load_completed_run(directory)
     if not finished.task.has_classes:
         raise UserError(f"{directory.path}: only classification runs can be analyzed, but this run has no classes")
@@ -64,11 +64,11 @@ def run(given: Namespace) -> int:
             f"{directory.path}: cannot analyze samples with several inputs, expected one input tensor per sample"
         )
     torch.set_num_threads(finished.run.train.threads)
-    layers = selected_layers(finished.model, given.layers)
-    batches = list(first_batches(finished.data.test_batches(given.samples), given.samples))
+    layers = selected_layers(finished.model, args.layers)
+    batches = list(first_batches(finished.data.test_batches(args.samples), args.samples))
     folder = directory.path / "analysis"
     folder.mkdir(exist_ok=True)
-    results: Figures = {
+    results: Metrics = {
         "run": finished.run.name,
         "steps": finished.steps,
         "samples": sum(len(y) for _, y in batches),
@@ -76,33 +76,33 @@ def run(given: Namespace) -> int:
         "layers": {},
     }
     if {"scores", "modes"} & set(analyses):
-        values = collect(finished.model, layers, batches, ROWS)
+        values = collect(finished.model, layers, batches, SAMPLES_PER_LAYER)
         if (z := projected_inputs(finished.model, batches)) is not None:
             values["Z"] = z
-        results["layers"] = {name: layer_measures(activations) for name, activations in values.items()}
+        results["layers"] = {name: layer_metrics(activations) for name, activations in values.items()}
         if "modes" in analyses:
             picture = BytesIO()
             plot_modes(dict(reversed(values.items())), picture, f"{finished.run.name}: ")
-            write_here(folder / "modes.png", picture.getvalue())
+            write_no_follow(folder / "modes.png", picture.getvalue())
     if "binary" in analyses:
-        results["binary"] = binary_accuracies(finished, batches, given.steps)
+        results["binary"] = binary_accuracies(finished, batches, args.steps)
     if "information" in analyses:
-        plane = information_plane(finished, directory, layers, batches, given.steps)
+        plane = information_plane(finished, directory, layers, batches, args.steps)
         results["information"] = [point._asdict() for point in plane.points]
         picture = BytesIO()
         plot_plane(plane.points, picture, finished.data.classes)
-        write_here(folder / "information.png", picture.getvalue())
+        write_no_follow(folder / "information.png", picture.getvalue())
     text = to_json(results, indent=2) + "\n"
     write_atomically(folder / "analysis.json", lambda path: path.write_text(text))
-    print(text if given.json else describe(results, folder), end="")
+    print(text if args.json else format_results(results, folder), end="")
     return DONE
 
 
-def selected_parts(names: str | None) -> list[str]:
+def selected_analyses(names: str | None) -> list[str]:
     """Parse `--only` into the names of the analyses to run."""
-    analyses = list(PARTS) if names is None else [name.strip() for name in names.split(",")]
-    if unknown := [name for name in analyses if name not in PARTS]:
-        raise UserError(f"--only: got {unknown[0]!r}, expected some of {','.join(PARTS)}")
+    analyses = list(ANALYSES) if names is None else [name.strip() for name in names.split(",")]
+    if unknown := [name for name in analyses if name not in ANALYSES]:
+        raise UserError(f"--only: got {unknown[0]!r}, expected some of {','.join(ANALYSES)}")
     return analyses
 
 
@@ -134,9 +134,9 @@ def projected_inputs(model: nn.Module, batches: Sequence[Batch]) -> Tensor | Non
     return torch.cat(inputs).flatten(0, -2) @ basis @ basis.mT
 
 
-def layer_measures(values: Tensor) -> Figures:
+def layer_metrics(values: Tensor) -> Metrics:
     """Compute the decorrelation scores (VECA, EDM) and the bimodality of one layer's activations [N, D]."""
-    groups = min(GROUPS, values.shape[1])
+    groups = min(EDM_GROUPS, values.shape[1])
     non_constant = values[:, values.std(0) > 0]
     separation = fit_modes(non_constant).separation if non_constant.shape[1] else torch.zeros(1)
     return {
@@ -146,11 +146,11 @@ def layer_measures(values: Tensor) -> Figures:
         "edm": float(edm_loss(group_means(values.double(), groups))) if groups > 1 else None,
         "edm_groups": groups,
         "separation_median": float(separation.median()),
-        "share_apart": float((separation > APART).double().mean()),
+        "share_apart": float((separation > BIMODAL_THRESHOLD).double().mean()),
     }
 
 
-def binary_accuracies(finished: CompletedRun, batches: Sequence[Batch], steps: int) -> list[Figures]:
+def binary_accuracies(finished: CompletedRun, batches: Sequence[Batch], steps: int) -> list[Metrics]:
     """Measure the accuracy with each ReLU binarized in turn, before and after fine-tuning (thesis, table 4.2)."""
     try:
         calls = probe(finished.model, {**relus(finished.model)}, batches[0][0][:2])
@@ -167,10 +167,10 @@ def binary_accuracies(finished: CompletedRun, batches: Sequence[Batch], steps: i
     for name in names:
         stream = finished.data.batches(rank=0, world_size=1, seed=finished.run.seed)
         calibration_batches = list(islice(stream, max(2, min(steps, 2000 // finished.data.batch_size))))
-        binary_model, parameters = binarized(finished.model, name, calibration_batches)
+        binary_model, parameters = binarize(finished.model, name, calibration_batches)
         row = {"layer": name, "accuracy_at_once": evaluate(finished.task, binary_model, batches)["accuracy"]}
         if parameters:
-            tune(binary_model, parameters, islice(stream, steps))
+            fine_tune(binary_model, parameters, islice(stream, steps))
         rows.append(
             row | {"accuracy": evaluate(finished.task, binary_model, batches)["accuracy"], "tuned_steps": steps}
         )
@@ -186,7 +186,7 @@ def information_plane(
     model = copy.deepcopy(finished.model)
     copied_layers = {name: model.get_submodule(name) for name in layers}
     plane = InformationPlane(model, copied_layers, x, y, classes=finished.data.classes, steps=steps)
-    for step, state in earlier_weights(finished, directory):
+    for step, state in load_weight_history(finished, directory):
         model.load_state_dict(state)
         plane.measure(step)
     model.load_state_dict(finished.model.state_dict())
@@ -194,7 +194,7 @@ def information_plane(
     return plane
 
 
-def describe(found: Figures, folder: Path) -> str:
+def format_results(found: Metrics, folder: Path) -> str:
     accuracy = f"{found['accuracy']:.2%} on {found['samples']} held-out samples"
     parts = [f"{found['run']}: {found['steps']} steps, accuracy {accuracy}"]
     if found["layers"]:

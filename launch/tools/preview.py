@@ -14,14 +14,14 @@ from torch import Tensor
 
 from gosgd.launch.output import table
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.data.batch import IGNORED, Batch, inputs_of, targets_of
+from gosgd.trainers.data.batch import IGNORE_INDEX, Batch, get_inputs, get_targets
 from gosgd.trainers.data.map_style_dataset import MapStyleData
-from gosgd.trainers.data.summary_line import counted
+from gosgd.trainers.data.summary_line import pluralize
 from gosgd.utils.errors import clip, one_line
 
-_MARKS = ("⟦", "⟧")
-_COLOURED_MARKS = ("\x1b[32m⟦", "⟧\x1b[0m")
-_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+_LOSS_MARKERS = ("⟦", "⟧")
+_COLORED_LOSS_MARKERS = ("\x1b[32m⟦", "⟧\x1b[0m")
+_CONTROL_CHARS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """Control characters, which are escaped because they could move the terminal cursor and hide part of a sample."""
 _FEATURES_SHOWN = 30
 _VALUES_SHOWN = 8
@@ -56,54 +56,59 @@ def preview(data: Data, count: int, decode: Callable[[list[int]], str], coloured
         coloured: whether to use ANSI colours.
     """
     if data.task == "language_model":
-        return _sequences(list(data.first_samples(count)), decode, _COLOURED_MARKS if coloured else _MARKS)
+        return _preview_sequences(
+            list(data.first_samples(count)), decode, _COLORED_LOSS_MARKERS if coloured else _LOSS_MARKERS
+        )
     if data.feature_names:
-        return _rows(data, count)
+        return _preview_table(data, count)
     if len(data.shape) == 3 and isinstance(data, MapStyleData) and (counts := data.class_counts()):
-        return _classes(data, *counts)
-    return _tensors(list(data.first_samples(count)))
+        return _preview_image_classes(data, *counts)
+    return _preview_tensors(list(data.first_samples(count)))
 
 
-def check_images(data: Data, is_whole: bool) -> list[str]:
+def check_images(data: Data, check_all: bool) -> list[str]:
     """Decode the image files and return a warning for each unreadable file. Training checks only a few at startup."""
     splits = data.image_files() if isinstance(data, MapStyleData) else []
     total = sum(map(len, splits))
-    stride = 1 if is_whole else -(-total // _IMAGES_CHECKED)
+    stride = 1 if check_all else -(-total // _IMAGES_CHECKED)
     problems = [error for files in splits for error in files.find_unreadable(range(0, len(files), stride)).values()]
     warnings = [f"checked only 1 in {stride} of the {total:,} images; --all checks each"] if stride > 1 else []
     return warnings + [f"{problem}; training skips it or uses a grey image, so remove it" for problem in problems]
 
 
-def _sequences(batches: list[Batch], decode: Callable[[list[int]], str], marks: tuple[str, str]) -> Preview:
+def _preview_sequences(batches: list[Batch], decode: Callable[[list[int]], str], marks: tuple[str, str]) -> Preview:
     samples = []
-    paragraphs = [f"The tokens between {_MARKS[0]} and {_MARKS[1]} count in the loss."]
+    paragraphs = [f"The tokens between {_LOSS_MARKERS[0]} and {_LOSS_MARKERS[1]} count in the loss."]
     for number, batch in enumerate(batches, 1):
-        ids, loss_mask = _tokens_of(batch)
-        spans = _spans(ids, loss_mask, decode)
+        ids, loss_mask = _tokens_and_loss_mask(batch)
+        spans = _loss_spans(ids, loss_mask, decode)
         samples.append(Sample("".join(text for text, _ in spans), [text for text, trained in spans if trained]))
-        marked = "".join(_visible(text).join(marks) if trained else _visible(text) for text, trained in spans)
+        marked = "".join(
+            _escape_control_chars(text).join(marks) if trained else _escape_control_chars(text)
+            for text, trained in spans
+        )
         paragraphs.append(
-            f"--- sample {number}: {counted(len(ids), 'token')}, {sum(loss_mask):,} in the loss\n{marked}"
+            f"--- sample {number}: {pluralize(len(ids), 'token')}, {sum(loss_mask):,} in the loss\n{marked}"
         )
     return Preview(samples, "\n\n".join(paragraphs))
 
 
-def _tokens_of(batch: Batch) -> tuple[list[int], list[bool]]:
+def _tokens_and_loss_mask(batch: Batch) -> tuple[list[int], list[bool]]:
     """Return the token IDs and the loss mask of a single-sequence batch. The first token is never a target."""
-    targets = targets_of(batch)[0].tolist()
+    targets = get_targets(batch)[0].tolist()
     if isinstance(batch, dict):  # Hugging Face format, in which the model shifts the labels
         ids = batch["input_ids"][0].tolist()
         targets = targets[1:]
     else:
         ids = batch[0][0].tolist()
-        if targets[-1] == IGNORED:
+        if targets[-1] == IGNORE_INDEX:
             targets.pop()
         else:
             ids.append(targets[-1])
-    return ids, [False, *(target != IGNORED for target in targets)]
+    return ids, [False, *(target != IGNORE_INDEX for target in targets)]
 
 
-def _spans(ids: list[int], loss_mask: list[bool], decode: Callable[[list[int]], str]) -> list[tuple[str, bool]]:
+def _loss_spans(ids: list[int], loss_mask: list[bool], decode: Callable[[list[int]], str]) -> list[tuple[str, bool]]:
     """Split the decoded text into spans that are included in or excluded from the loss.
 
     Spans cannot be decoded separately, because tokenizers drop a leading space and split multi-byte characters.
@@ -121,18 +126,18 @@ def _spans(ids: list[int], loss_mask: list[bool], decode: Callable[[list[int]], 
     return spans
 
 
-def _visible(text: str) -> str:
-    return _CONTROL.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
+def _escape_control_chars(text: str) -> str:
+    return _CONTROL_CHARS.sub(lambda match: match[0].encode("unicode_escape").decode(), text)
 
 
-def _rows(data: Data, count: int) -> Preview:
+def _preview_table(data: Data, count: int) -> Preview:
     """Preview tabular data with one column per sample, because the features would not fit across a terminal."""
     samples = []
     heading = "class" if data.class_names else "target"
     columns = [["feature", *(clip(one_line(name), 40) for name in data.feature_names), heading]]
     for number, (features, target) in enumerate(data.first_samples(count), 1):
-        values = [_number(value) for value in features[0].numpy()]
-        name = data.class_names[int(target)] if data.class_names else _number(target.numpy()[0])
+        values = [_format_number(value) for value in features[0].numpy()]
+        name = data.class_names[int(target)] if data.class_names else _format_number(target.numpy()[0])
         samples.append(Sample(", ".join(map(": ".join, zip(data.feature_names, values, strict=True))), [name]))
         columns.append([f"sample {number}", *values, clip(one_line(name), 40)])
     rows = [list(row) for row in zip(*columns, strict=True)]
@@ -141,11 +146,11 @@ def _rows(data: Data, count: int) -> Preview:
     return Preview(samples, f"{table(rows)}\n\nThe values are those before data.normalize.")
 
 
-def _number(value: np.generic) -> str:
+def _format_number(value: np.generic) -> str:
     return str(value).removesuffix(".0")  # NumPy prints only the significant digits of a float32
 
 
-def _classes(data: Data, training: list[int], held_out: list[int]) -> Preview:
+def _preview_image_classes(data: Data, training: list[int], held_out: list[int]) -> Preview:
     shape = " x ".join(map(str, data.shape))
     samples = []
     rows = [["class", "number", "training", "held out"]]
@@ -156,8 +161,10 @@ def _classes(data: Data, training: list[int], held_out: list[int]) -> Preview:
     return Preview(samples, f"{table(rows)}\n\nThe model gets images of {shape} (channels x height x width).")
 
 
-def _tensors(batches: list[Batch]) -> Preview:
-    samples = [Sample(_described(inputs_of(batch)), [_described(targets_of(batch))]) for batch in batches]
+def _preview_tensors(batches: list[Batch]) -> Preview:
+    samples = [
+        Sample(_describe_tensors(get_inputs(batch)), [_describe_tensors(get_targets(batch))]) for batch in batches
+    ]
     paragraphs = [
         f"--- sample {number}\ninput:  {sample.text}\ntarget: {sample.trained[0]}"
         for number, sample in enumerate(samples, 1)
@@ -165,12 +172,12 @@ def _tensors(batches: list[Batch]) -> Preview:
     return Preview(samples, "\n\n".join(paragraphs))
 
 
-def _described(tensors: Tensor | tuple[Tensor, ...] | dict[str, Tensor]) -> str:
+def _describe_tensors(tensors: Tensor | tuple[Tensor, ...] | dict[str, Tensor]) -> str:
     """Format the dtype, shape and first values of each tensor in a single-sample batch."""
     if isinstance(tensors, dict):
-        return "; ".join(f"{name} {_described(tensor)}" for name, tensor in tensors.items())
+        return "; ".join(f"{name} {_describe_tensors(tensor)}" for name, tensor in tensors.items())
     if isinstance(tensors, tuple):
-        return "; ".join(map(_described, tensors))
+        return "; ".join(map(_describe_tensors, tensors))
     first = tensors.flatten()[:_VALUES_SHOWN].tolist()
     values = [str(value) if isinstance(value, int) else f"{value:.4g}" for value in first]
     if tensors.numel() > _VALUES_SHOWN:

@@ -9,22 +9,22 @@ from typing import Any
 import numpy as np
 
 from gosgd.gossip.communication_matrices import Matrix, Mix, Push
-from gosgd.gossip.periods import Exchanges
-from gosgd.gossip.schedules.mixing import rate_of
+from gosgd.gossip.periods import ExchangeSequence
+from gosgd.gossip.schedules.mixing import mixing_rate
 from gosgd.launch.output import load_pyplot
 
-_MOST_PANELS, _PANELS_A_ROW = 12, 4
-_MOST_LABELS = 32
-_SOURCES = {
+_MAX_PANELS, _PANELS_PER_ROW = 12, 4
+_MAX_LABELS = 32
+_GAP_SOURCE_TEXT = {
     "period": "from the product over the period",
     "expectation": "estimated from E[K^T K] as for independent random matrices",
     "product": "estimated from the product of these matrices",
 }
 
 
-def figures_of(exchanges: Exchanges[Mix], workers: int) -> dict[str, Any]:
+def mixing_stats(exchanges: ExchangeSequence[Mix], workers: int) -> dict[str, Any]:
     """Return the `schedule` section of `gosgd explain --json`."""
-    rate = rate_of(exchanges)
+    rate = mixing_rate(exchanges)
     factor = rate.factor if workers > 1 else 0.0
     count = len(exchanges.moves)
     max_in_degrees = [int(np.bincount(op.messages[0]).max(initial=0)) for op in exchanges.moves]
@@ -41,23 +41,23 @@ def figures_of(exchanges: Exchanges[Mix], workers: int) -> dict[str, Any]:
     }
 
 
-def describe(stats: dict[str, Any]) -> list[str]:
-    exchanges, searched = _counted(stats["exchanges"], "exchange"), stats["searched_steps"]
+def format_stats(stats: dict[str, Any]) -> list[str]:
+    exchanges, searched = _pluralize(stats["exchanges"], "exchange"), stats["searched_steps"]
     if stats["period"] is None:
         lines = [
             f"the topology does not repeat in the first {searched:,} steps; all results refer to their {exchanges}"
         ]
     else:
         caveat = "" if searched is None else f" (holds for the first {searched:,} steps)"
-        lines = [f"period: {exchanges} in {_counted(stats['period'], 'step')}{caveat}"]
+        lines = [f"period: {exchanges} in {_pluralize(stats['period'], 'step')}{caveat}"]
     if stats["exact_after"]:
-        lines.append(f"exact consensus after {_counted(stats['exact_after'], 'exchange')}: the spectral gap is 1")
+        lines.append(f"exact consensus after {_pluralize(stats['exact_after'], 'exchange')}: the spectral gap is 1")
     elif stats["exchanges"]:
         lines.append(
             f"spectral gap {stats['gap_per_exchange']:.4g} per exchange and {stats['gap_per_step']:.4g} per step,"
-            f" {_SOURCES[stats['gap_source']]}"
+            f" {_GAP_SOURCE_TEXT[stats['gap_source']]}"
         )
-    lines.append(f"a worker receives at most {_counted(stats['most_peers'], 'vector')} in an exchange")
+    lines.append(f"a worker receives at most {_pluralize(stats['most_peers'], 'vector')} in an exchange")
     if stats["push_sum"]:
         lines.append(
             "push-sum: the matrices are column-stochastic, so each worker's model is normalized by its push-sum weight"
@@ -65,15 +65,15 @@ def describe(stats: dict[str, Any]) -> list[str]:
     return lines
 
 
-def _counted(count: int, noun: str) -> str:
+def _pluralize(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def draw(path: Path, title: str, matrices: Sequence[Matrix]) -> None:
     """Plot the first mixing matrices as graphs, with the workers on a circle around the central weights (row 0)."""
     pyplot = load_pyplot("--plot")
-    shown = matrices[:_MOST_PANELS]
-    columns = min(_PANELS_A_ROW, len(shown))
+    shown = matrices[:_MAX_PANELS]
+    columns = min(_PANELS_PER_ROW, len(shown))
     rows = -(-len(shown) // columns)
     side = 6.0 if columns == 1 else 3.4
     figure, axes = pyplot.subplots(
@@ -109,5 +109,5 @@ def _draw_graph(axis: Any, matrix: Matrix) -> None:
     circle = load_pyplot("--plot").Circle
     for row in range(0 if 0 in targets or 0 in sources else 1, workers + 1):
         axis.add_patch(circle(positions[row], radius, color="C0" if row else "C1"))
-        if workers <= _MOST_LABELS:
+        if workers <= _MAX_LABELS:
             axis.text(*positions[row], row or "w~", color="white", ha="center", va="center", fontsize=8)

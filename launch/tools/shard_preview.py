@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from gosgd.launch.output import number, table
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data, split_options
-from gosgd.trainers.data.custom.custom_dataset import reload_own_shard
+from gosgd.trainers.data.custom.custom_dataset import reload_worker_shard
 from gosgd.trainers.data.sampling.partitions import OwnConfig
-from gosgd.trainers.data.shards import contents_of, shard_indices
+from gosgd.trainers.data.shards import count_shard_samples, shard_indices
 from gosgd.utils.errors import clip, one_line
 
-_MOST_COLUMNS = 12
-_LARGEST_SHOWN = 3
+_MAX_CLASS_COLUMNS = 12
+_TOP_CLASSES_SHOWN = 3
 
 
 def describe_shards(run: RunConfig, data: Data) -> str | None:
@@ -23,13 +23,13 @@ def describe_shards(run: RunConfig, data: Data) -> str | None:
     if partition is None:
         return None
     if isinstance(partition, OwnConfig):
-        shards = [contents_of(reload_own_shard(run.data, rank, workers)) for rank in range(workers)]
+        shards = [count_shard_samples(reload_worker_shard(run.data, rank, workers)) for rank in range(workers)]
     else:
-        shards = [contents_of(data, shard) for shard in shard_indices(data, partition, workers, run.seed)]
+        shards = [count_shard_samples(data, shard) for shard in shard_indices(data, partition, workers, run.seed)]
     classes = max(len(shard.classes or ()) for shard in shards)
     names = data.class_names if len(data.class_names) == classes else list(map(str, range(classes)))
     names = [clip(one_line(name), 16) for name in names]
-    rows = [["worker", "samples", *(names if classes <= _MOST_COLUMNS else ["classes", "the largest"])]]
+    rows = [["worker", "samples", *(names if classes <= _MAX_CLASS_COLUMNS else ["classes", "the largest"])]]
     for rank, shard in enumerate(shards):
         cells = [str(rank), number(shard.samples, ","), *_class_cells(shard.classes or [], names)]
         rows.append(cells + ["-"] * (len(rows[0]) - len(cells)))
@@ -37,7 +37,10 @@ def describe_shards(run: RunConfig, data: Data) -> str | None:
 
 
 def _class_cells(counts: Sequence[int], names: Sequence[str]) -> list[str]:
-    if len(names) <= _MOST_COLUMNS or not counts:
+    if len(names) <= _MAX_CLASS_COLUMNS or not counts:
         return [f"{count:,}" for count in counts]
     present = sorted((label for label, count in enumerate(counts) if count), key=lambda label: -counts[label])
-    return [f"{len(present):,}", "; ".join(f"{names[label]}: {counts[label]:,}" for label in present[:_LARGEST_SHOWN])]
+    return [
+        f"{len(present):,}",
+        "; ".join(f"{names[label]}: {counts[label]:,}" for label in present[:_TOP_CLASSES_SHOWN]),
+    ]

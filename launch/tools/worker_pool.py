@@ -21,7 +21,7 @@ from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl
 from gosgd.utils.errors import UserError
 
 _GRACE_S = 2.0
-_OF_WORKERS = {"OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1"}  # keep local files from shadowing modules
+_WORKER_ENV = {"OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1"}  # keep local files from shadowing modules
 
 
 class WorkerPool:
@@ -39,7 +39,7 @@ class WorkerPool:
         resource_tracker.ensure_running()  # this unblocks SIGINT, so it must come first
         previous = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
-            with _environment(_OF_WORKERS):
+            with _temporary_env(_WORKER_ENV):
                 forkserver.ensure_running()
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, previous)
@@ -109,7 +109,7 @@ class WorkerPool:
 
 
 @contextmanager
-def _environment(variables: Mapping[str, str]) -> Iterator[None]:
+def _temporary_env(variables: Mapping[str, str]) -> Iterator[None]:
     """Temporarily set environment variables, so that child processes inherit them."""
     previous = {name: os.environ.get(name) for name in variables}
     os.environ |= variables

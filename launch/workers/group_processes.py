@@ -27,9 +27,9 @@ from gosgd.launch.errors import FAILED
 from gosgd.launch.process_setup import (
     PR_SET_PDEATHSIG,
     SIGNALS,
-    SUPERVISOR,
+    SUPERVISOR_ENV,
     end_process,
-    orphaned,
+    is_orphaned,
     prctl,
     python_path,
     restore_python_path,
@@ -37,12 +37,12 @@ from gosgd.launch.process_setup import (
 from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.launch.supervisor.job_spec import Command
 
-_SHARD = "GOSGD_SHARD"
+_SHARD_ENV = "GOSGD_SHARD"
 """Environment variable with a process's index within its worker, the process count, and a launch ID."""
-_END_S = 60.0
-_ERROR_S = 10.0
+_SHUTDOWN_TIMEOUT_S = 60.0
+_TRACEBACK_GRACE_S = 10.0
 """After a child process dies, how long to wait for this process to raise its own error with a traceback."""
-_EXIT_S = 0.5
+_EXIT_CODE_TIMEOUT_S = 0.5
 """How long to wait for a killed process's exit code after its connections have closed."""
 _log = logging.getLogger("gosgd")
 
@@ -69,25 +69,25 @@ def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
             "LOCAL_RANK": str(job.local_rank * count + index),
             "WORLD_SIZE": str(job.workers * count),
             **python_path(),
-            SUPERVISOR: str(os.getpid()),
-            _SHARD: f"{index} {count} {launch_id}",
+            SUPERVISOR_ENV: str(os.getpid()),
+            _SHARD_ENV: f"{index} {count} {launch_id}",
         }
         environment[JOB if job.hosts is None or job.supervised else REPLICA] = str(job.directory.path)
         processes.append(subprocess.Popen(arguments, env=environment))
     shutting_down = threading.Event()
     for index, process in enumerate(processes, 1):
         watch_args = (index, process, shutting_down, job)
-        threading.Thread(target=_watch, args=watch_args, name="gosgd-shard", daemon=True).start()
+        threading.Thread(target=_watch_child, args=watch_args, name="gosgd-shard", daemon=True).start()
     try:
         child_pids = tuple(process.pid for process in processes)
         yield dataclasses.replace(job, shard=Shard(0, count, start=launch_id, others=child_pids))
-        deadline = time.monotonic() + _END_S
+        deadline = time.monotonic() + _SHUTDOWN_TIMEOUT_S
         for process in processes:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(max(0.0, deadline - time.monotonic()))
     except (Exception, SystemExit) as error:
         if not isinstance(error, SystemExit) or error.code:
-            _pass_on_kill(processes, job)
+            _propagate_kill_signal(processes, job)
         raise
     finally:
         shutting_down.set()
@@ -98,30 +98,30 @@ def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
             remove_stale()  # clean up the other shards' shared-memory directories
 
 
-def _watch(index: int, process: subprocess.Popen[bytes], shutting_down: threading.Event, job: Job) -> None:
+def _watch_child(index: int, process: subprocess.Popen[bytes], shutting_down: threading.Event, job: Job) -> None:
     """End this process if another process of the worker fails: a collective operation may wait for it forever."""
     code = process.wait()
     if code and not shutting_down.is_set():
         _log.error("process %d of this worker %s", index, describe_exit(code))
-        if not shutting_down.wait(_ERROR_S):
-            _end_like(code, job)
+        if not shutting_down.wait(_TRACEBACK_GRACE_S):
+            _exit_with_child_status(code, job)
 
 
-def _pass_on_kill(processes: Sequence[subprocess.Popen[bytes]], job: Job) -> None:
+def _propagate_kill_signal(processes: Sequence[subprocess.Popen[bytes]], job: Job) -> None:
     """If a signal killed a child, die from the same signal: the local connection error is only a symptom."""
-    deadline = time.monotonic() + _EXIT_S
+    deadline = time.monotonic() + _EXIT_CODE_TIMEOUT_S
     while time.monotonic() < deadline and any(process.returncode is None for process in processes):
         time.sleep(0.01)
     for process in processes:
         if _was_killed(process.returncode or 0):
-            _end_like(process.returncode, job)
+            _exit_with_child_status(process.returncode, job)
 
 
 def _was_killed(code: int) -> bool:
     return code < 0 and -code not in SIGNALS
 
 
-def _end_like(code: int, job: Job) -> NoReturn:
+def _exit_with_child_status(code: int, job: Job) -> NoReturn:
     """Exit after a child process has failed, re-raising the signal that killed it, if any.
 
     The launcher and torchrun see only this process, and must be able to distinguish an OOM kill from an exception.
@@ -145,7 +145,7 @@ def run_in_group(work: Callable[[Job], int]) -> NoReturn:
     with contextlib.suppress(OSError, AttributeError):  # not Linux
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     try:
-        if not orphaned():
+        if not is_orphaned():
             for number in SIGNALS:  # no-op handlers until training starts; the parent forwards its stop signals
                 if signal.getsignal(number) is not signal.SIG_IGN:  # keep ignored signals ignored, e.g. under nohup
                     signal.signal(number, lambda *_: None)
@@ -153,7 +153,7 @@ def run_in_group(work: Callable[[Job], int]) -> NoReturn:
             logging.basicConfig(
                 format="%(asctime)s %(levelname)s %(message)s", level=logging.WARNING, stream=sys.stderr
             )
-            index, count, launch_id = os.environ[_SHARD].split()
+            index, count, launch_id = os.environ[_SHARD_ENV].split()
             job = Job.from_environment(Shard(int(index), int(count), start=launch_id))
             # Datasets that shard by RANK must return the same samples in all processes of a worker.
             worker_env = {"RANK": job.rank, "LOCAL_RANK": job.local_rank, "WORLD_SIZE": job.workers}

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.launch.process_setup import (
-    SUPERVISOR,
+    SUPERVISOR_ENV,
     clean_up_after_launcher,
-    end_with_launcher,
+    exit_when_launcher_dies,
     log_to_stderr,
     restore_python_path,
 )
@@ -23,7 +23,7 @@ def main(arguments: Sequence[str]) -> int:
     """Serve the central weights until all workers have left, and return the exit code."""
     run, job, *snapshots = arguments
     restore_python_path()
-    end_with_launcher()
+    exit_when_launcher_dies()
     log_to_stderr()
     from gosgd.gossip.communication.parameter_server.server_process import serve
     from gosgd.trainers.run_files.loggers import Metrics
@@ -33,7 +33,7 @@ def main(arguments: Sequence[str]) -> int:
     folder = Path(*snapshots) if snapshots else directory.snapshots
     metrics = Metrics(directory.server_folder() / "metrics.jsonl")
     try:
-        serve(job, SUPERVISOR in os.environ, folder, metrics.write)
+        serve(job, SUPERVISOR_ENV in os.environ, folder, metrics.write)
     finally:
         metrics.close()
         clean_up_after_launcher(directory.path)  # the server's lock kept the last worker from cleaning up

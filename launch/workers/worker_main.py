@@ -12,8 +12,8 @@ from gosgd.launch.errors import FAILED, exit_code
 from gosgd.launch.process_setup import (
     clean_up_after_launcher,
     end_process,
-    end_with_launcher,
     exit_on_signals,
+    exit_when_launcher_dies,
     restore_python_path,
     signals_blocked,
 )
@@ -26,7 +26,7 @@ def run_as_worker(work: Callable[[], int], run_directory: Path) -> NoReturn:
     exit_on_signals()
     try:
         with signals_blocked():
-            end_with_launcher()
+            exit_when_launcher_dies()
         code = work()
     except SystemExit as end:  # raised by user code, or by a stop signal outside the training loop
         code = exit_code(end)

@@ -14,7 +14,7 @@ from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.launch.workers.group_processes import run_in_group
 from gosgd.launch.workers.yaml_worker import start_reporter
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.replicated_trainer import follow_first_process
+from gosgd.trainers.replicated_trainer import run_ddp_follower
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
 
@@ -29,7 +29,7 @@ def main(arguments: Sequence[str]) -> NoReturn:
         run = load(resolved, overrides, RunConfig).config
         directory = RunDirectory(Path(resolved).parent)
         if run.train.replicate > 1:
-            follow_first_process(run, directory, job)
+            run_ddp_follower(run, directory, job)
         else:
             Worker(run, directory, job, resume == "1").work()
         return DONE

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from gosgd.launch.errors import deprecations_in_one_line
+from gosgd.launch.errors import concise_deprecation_warnings
 from gosgd.launch.process_setup import (
     add_working_directory_to_path,
     ensure_utf8_mode,
@@ -31,7 +31,7 @@ def main(arguments: Sequence[str]) -> NoReturn:
         return train_worker(resolved, overrides, resume == "1")
 
     restore_standard_streams()
-    with deprecations_in_one_line():
+    with concise_deprecation_warnings():
         run_as_worker(train, Path(resolved).parent)
 
 

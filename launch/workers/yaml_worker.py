@@ -10,13 +10,21 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.configs import load
-from gosgd.configs.user_code_location import in_users_code, is_mistake, message
+from gosgd.configs.user_code_location import in_users_code, is_user_error, message
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.runtime.health.recovery import DivergedError
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.diagnosis.reporter import Reporter
-from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, UNSAVED, convert_path_errors, print_message, report
+from gosgd.launch.errors import (
+    CHECKPOINT_FAILED,
+    DONE,
+    FAILED,
+    INVALID_INPUT,
+    convert_path_errors,
+    print_message,
+    report,
+)
 from gosgd.launch.process_setup import exit_on_signals, log_to_stderr
 from gosgd.launch.supervisor.job_spec import Command, JobSpec
 from gosgd.launch.supervisor.progress import ProgressBar, format_summary
@@ -106,7 +114,7 @@ def _train(
         trained = worker is not None and worker.exchange.status.process_steps > 0
         if reporter is not None and worker is not None and trained and in_users_code(error):
             reporter.note_error(error, worker.exchange.steps)
-        if (trained and not isinstance(error, ConfigError)) or not is_mistake(error):
+        if (trained and not isinstance(error, ConfigError)) or not is_user_error(error):
             raise
         if job.supervised:
             traceback.print_exc()
@@ -115,4 +123,4 @@ def _train(
         job.abort()
         return INVALID_INPUT, False
     checkpoint_failed = job.supervised and worker is not None and worker.unsaved
-    return UNSAVED if checkpoint_failed else DONE, completed
+    return CHECKPOINT_FAILED if checkpoint_failed else DONE, completed

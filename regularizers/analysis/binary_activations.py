@@ -65,7 +65,7 @@ def positive_means(model: nn.Module, name: str, batches: Iterable[Batch]) -> Ten
     return torch.stack(sums).sum(0) / torch.stack(counts).sum(0).clamp_min(1)
 
 
-def binarized(model: nn.Module, name: str, batches: Iterable[Batch]) -> tuple[nn.Module, list[nn.Parameter]]:
+def binarize(model: nn.Module, name: str, batches: Iterable[Batch]) -> tuple[nn.Module, list[nn.Parameter]]:
     """Return a copy of the model with the ReLU `name` binarized, and the parameters of the layers after that ReLU.
 
     Args:
@@ -75,7 +75,7 @@ def binarized(model: nn.Module, name: str, batches: Iterable[Batch]) -> tuple[nn
     mean = positive_means(model, name, batch_list)
     model_copy = copy.deepcopy(model)
     model_copy.set_submodule(name, BinaryActivation(mean))
-    order = _order(model_copy, batch_list[0][0])
+    order = _call_order(model_copy, batch_list[0][0])
     later = order[order.index(name) + 1 :]
     upstream_ids = {
         id(p) for layer in order[: order.index(name)] for p in model_copy.get_submodule(layer).parameters(False)
@@ -84,7 +84,7 @@ def binarized(model: nn.Module, name: str, batches: Iterable[Batch]) -> tuple[nn
     return model_copy, [parameter for param_id, parameter in downstream.items() if param_id not in upstream_ids]
 
 
-def _order(model: nn.Module, x: Tensor) -> list[str]:
+def _call_order(model: nn.Module, x: Tensor) -> list[str]:
     """Return the names of the leaf modules in the order in which they are first called."""
     called: dict[str, None] = {}
 
@@ -96,7 +96,7 @@ def _order(model: nn.Module, x: Tensor) -> list[str]:
     return list(called)
 
 
-def tune(model: nn.Module, parameters: list[nn.Parameter], batches: Iterable[Batch], lr: float = 1e-3) -> None:
+def fine_tune(model: nn.Module, parameters: list[nn.Parameter], batches: Iterable[Batch], lr: float = 1e-3) -> None:
     """Fine-tune `parameters` with Adam, one step per batch. Eval mode keeps normalization statistics frozen."""
     model.eval()
     trainable_ids = {id(parameter) for parameter in parameters}

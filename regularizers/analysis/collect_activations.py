@@ -7,12 +7,12 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor, nn
 
-from gosgd.regularizers.layer_selection import Layers, probe, units_second
+from gosgd.regularizers.layer_selection import Layers, probe, to_channels_first
 
 Batch = tuple[Tensor, Tensor]
 
 
-def rows(output: Tensor, positions: int | None = None) -> Tensor:
+def flatten_positions(output: Tensor, positions: int | None = None) -> Tensor:
     """Reshape [K, C, ...] to [K · positions, C]; [K, D] is returned unchanged.
 
     Args:
@@ -37,5 +37,7 @@ def collect(model: nn.Module, layers: Layers, batches: Iterable[Batch], most: in
     positions = max(1, most // max(1, sum(len(x) for x, _ in batch_list)))
     for x, _ in batch_list:
         for name, calls in probe(model, layers, x).items():
-            parts[name] += [rows(units_second(layers[name], output), positions) for _, output in calls]
+            parts[name] += [
+                flatten_positions(to_channels_first(layers[name], output), positions) for _, output in calls
+            ]
     return {name: torch.cat(outputs) for name, outputs in parts.items()}

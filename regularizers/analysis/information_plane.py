@@ -12,13 +12,13 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from gosgd.regularizers.layer_selection import Layers, probe
-from gosgd.regularizers.mutual_information import INPUT_SIDE, features
+from gosgd.regularizers.mutual_information import MAX_INPUT_RESOLUTION, flatten_for_critic
 from gosgd.regularizers.mutual_information_critic import estimate
 from gosgd.utils.errors import UserError
 
-_VARIANCE = 0.1
+_NOISE_VARIANCE = 0.1
 """Variance of the added Gaussian noise, relative to the variance of the layer's activations."""
-_BATCH_SIZE = 256
+_CRITIC_BATCH_SIZE = 256
 
 
 class Point(NamedTuple):
@@ -50,7 +50,7 @@ class InformationPlane:
     ) -> None:
         self.points: list[Point] = []
         self._model, self._layers, self._inputs = model, layers, inputs
-        x = features(inputs, INPUT_SIDE)
+        x = flatten_for_critic(inputs, MAX_INPUT_RESOLUTION)
         self._x = functional.normalize(x - x.mean(0), dim=0) * len(x) ** 0.5
         self._labels = functional.one_hot(targets, classes).float()
         if len(inputs) < 4:
@@ -64,7 +64,7 @@ class InformationPlane:
         """Measure one point for each layer with the current weights, and append it to `points`."""
         new_points = []
         for name, calls in probe(self._model, self._layers, self._inputs).items():
-            t = features(calls[-1][1], side=4)
+            t = flatten_for_critic(calls[-1][1], side=4)
             t = t - t.mean(0)
             t = t / t.square().mean().sqrt().clamp_min(1e-12)
             new_points.append(Point(step, name, self._estimate(self._x, t), self._estimate(self._labels, t)))
@@ -79,12 +79,14 @@ class InformationPlane:
             def sample(count: int) -> tuple[Tensor, Tensor]:
                 indices = half[torch.randperm(len(half), generator=generator, device="cpu")[:count]].to(x.device)
                 noise = torch.randn(len(indices), t.shape[1], generator=generator, device="cpu")
-                return x[indices], t[indices] + _VARIANCE**0.5 * noise.to(t)
+                return x[indices], t[indices] + _NOISE_VARIANCE**0.5 * noise.to(t)
 
             return sample
 
         train_sampler, eval_sampler = (sampler(half) for half in halves)
-        return estimate(train_sampler, steps=self._steps, batch_size=min(_BATCH_SIZE, len(x) // 2), unseen=eval_sampler)
+        return estimate(
+            train_sampler, steps=self._steps, batch_size=min(_CRITIC_BATCH_SIZE, len(x) // 2), unseen=eval_sampler
+        )
 
 
 def plot_plane(points: list[Point], path: Path | BytesIO, classes: int) -> None:

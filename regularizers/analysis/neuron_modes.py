@@ -11,9 +11,9 @@ from torch import Tensor
 
 from gosgd.regularizers.densities import gaussian_log_density
 
-ITERATIONS = 40
-_FLOOR = 1e-6
-_GRID = 256
+EM_ITERATIONS = 40
+_EPS = 1e-6
+_GRID_POINTS = 256
 _COLUMNS = 6
 
 
@@ -44,8 +44,8 @@ def fit_modes(values: Tensor) -> Modes:
     scale = torch.where(variance > 0, variance, 1.0).sqrt()
     z = (values.double() - mean) / scale
     responsibility = torch.sigmoid(2 * z)
-    for _ in range(ITERATIONS):
-        mix_weight = responsibility.mean(0).clamp(_FLOOR, 1 - _FLOOR)
+    for _ in range(EM_ITERATIONS):
+        mix_weight = responsibility.mean(0).clamp(_EPS, 1 - _EPS)
         high, low = (_moments(z, weight) for weight in (responsibility, 1 - responsibility))
         log_odds = gaussian_log_density(z, *high) - gaussian_log_density(z, *low) + torch.logit(mix_weight)
         responsibility = torch.sigmoid(log_odds)
@@ -62,9 +62,9 @@ def fit_modes(values: Tensor) -> Modes:
 
 
 def _moments(z: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
-    total = weight.sum(0).clamp_min(_FLOOR)
+    total = weight.sum(0).clamp_min(_EPS)
     mean = (weight * z).sum(0) / total
-    return mean, ((weight * (z - mean).square()).sum(0) / total).clamp_min(_FLOOR)
+    return mean, ((weight * (z - mean).square()).sum(0) / total).clamp_min(_EPS)
 
 
 def density(values: Tensor, grid: Tensor) -> Tensor:
@@ -72,10 +72,10 @@ def density(values: Tensor, grid: Tensor) -> Tensor:
     low, high = torch.quantile(values, torch.tensor([0.25, 0.75], dtype=values.dtype, device=values.device))
     spread = torch.minimum(values.std(), (high - low) / 1.34)
     bandwidth = 0.9 * torch.where(spread > 0, spread, values.std()) * len(values) ** -0.2
-    return gaussian_log_density(grid[:, None], values, bandwidth.square().clamp_min(_FLOOR**2)).exp().mean(1)
+    return gaussian_log_density(grid[:, None], values, bandwidth.square().clamp_min(_EPS**2)).exp().mean(1)
 
 
-def spread_out(order: Tensor, count: int) -> list[int]:
+def evenly_spaced_neurons(order: Tensor, count: int) -> list[int]:
     """Sort the neurons by descending `order` [D], and return at most `count` evenly spaced neuron indices."""
     ranked = order.argsort(descending=True).tolist()
     count = min(count, len(ranked))
@@ -100,11 +100,13 @@ def plot_modes(layers: dict[str, Tensor], path: Path | BytesIO, title: str = "")
             axis.tick_params(labelsize=7)
             axis.spines[["top", "left", "right"]].set_visible(False)
         axes_row[0].set_ylabel(name, fontsize=8)
-        for axis, neuron in zip(axes_row, spread_out(modes.separation, _COLUMNS), strict=False):
+        for axis, neuron in zip(axes_row, evenly_spaced_neurons(modes.separation, _COLUMNS), strict=False):
             samples = non_constant[:, neuron]
             low, high = samples.quantile(0.001), samples.quantile(0.999)
             margin = 0.1 * (high - low)
-            grid = torch.linspace(float(low - margin), float(high + margin), _GRID, dtype=torch.double, device="cpu")
+            grid = torch.linspace(
+                float(low - margin), float(high + margin), _GRID_POINTS, dtype=torch.double, device="cpu"
+            )
             axis.fill_between(grid, density(samples[:5000], grid), color="tab:blue", alpha=0.3, lw=0)
             for mix_weight, mode, color in (
                 (modes.share, modes.high, "tab:red"),

@@ -30,8 +30,8 @@ def test_cpu_count_is_minimum_of_affinity_cgroup_quota_and_env_limit(
     for name, text in {"own": group, **files}.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    monkeypatch.setattr(usable_memory, "_GROUPS", tmp_path)
-    monkeypatch.setattr(usable_memory, "_OWN_GROUPS", tmp_path / "own")
+    monkeypatch.setattr(usable_memory, "_CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(usable_memory, "_PROC_CGROUP_FILE", tmp_path / "own")
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(64))
     monkeypatch.setenv(CPUS, share)
     assert usable_processors() == expected

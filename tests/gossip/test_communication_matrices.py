@@ -23,7 +23,7 @@ from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
-from gosgd.gossip.methods.method_comparison import alternatives, named
+from gosgd.gossip.methods.method_comparison import alternatives, format_method
 from gosgd.gossip.methods.none import NoneConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
 
@@ -261,7 +261,7 @@ def test_unstable_easgd_alpha_is_rejected(options, says):
 @pytest.mark.parametrize(
     "config",
     [GoSGDConfig(rho=1.0), GoSGDConfig(rho=0.0), PerSynConfig(tau=1), PerSynConfig(rho=0.02), EASGDConfig(tau=1)],
-    ids=named,
+    ids=format_method,
 )
 def test_suggested_alternative_configs_are_new_and_uniquely_named(config):
     found = list(alternatives(config, 4))

@@ -11,9 +11,9 @@ from torch import nn
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import FLAG, State, WorkerId
-from gosgd.gossip.communication.queue.copy_backends import GpuBackend, PageLocks, Streams
+from gosgd.gossip.communication.queue.copy_backends import GpuBackend, MemoryPinner, Streams
 from gosgd.gossip.communication.queue.copying import WeightCopier
-from gosgd.gossip.communication.queue.mass import TOTAL, share_out
+from gosgd.gossip.communication.queue.mass import TOTAL, initial_masses
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.transports.cuda_driver import Driver
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
@@ -41,8 +41,8 @@ class Worker:
         self.transport = InProcess(meeting, rank, self.flat.dimension, slots=0)
         self.slot = torch.zeros(D, pin_memory=True)
         meeting.slots(self.transport.me).append(self.slot)
-        mass = share_out(2)[rank]
-        self.transport.words[control_block.INITIAL] = mass
+        mass = initial_masses(2)[rank]
+        self.transport.words[control_block.INITIAL_MASS] = mass
         self.transport.words[control_block.STATE] = State.ACTIVE
         self.transport.appear()
         self.queue = MessageQueue(self.transport, mass, self._write, self._merge)
@@ -69,11 +69,13 @@ class Worker:
 
     def announced(self):
         other = 1 - self.transport.me.rank
-        return control_block.sequence_of(self.transport.words[control_block.announcement(other)])
+        return control_block.unpack_sequence(self.transport.words[control_block.announcement_index(other)])
 
     def acknowledged(self):
         other = 1 - self.transport.me.rank
-        return control_block.sequence_of(self.transport.words[control_block.acknowledgement(2, other)] & ~FLAG)
+        return control_block.unpack_sequence(
+            self.transport.words[control_block.acknowledgement_index(2, other)] & ~FLAG
+        )
 
     def _write(self, slot, message_id):
         return self.messages.write(slot)
@@ -112,8 +114,10 @@ def test_message_is_announced_only_after_copy_completes(stand_in_log):
         for _ in range(5):
             here.poll()
             assert (there.poll(), here.announced()) == (0, 0)
-        assert here.queue.mass == share_out(2)[0] - share_out(2)[0] // 2, "the shares have left with the snapshot"
-        assert audit(meeting, 2).held[WorkerId(0, 0)] == share_out(2)[0], "but nobody could have them yet"
+        assert here.queue.mass == initial_masses(2)[0] - initial_masses(2)[0] // 2, (
+            "the shares have left with the snapshot"
+        )
+        assert audit(meeting, 2).held[WorkerId(0, 0)] == initial_masses(2)[0], "but nobody could have them yet"
     assert here.announced() == 0, "only a later look says so"
     here.poll()
     assert (here.announced(), there.poll()) == (1, 1)
@@ -132,7 +136,7 @@ def test_message_is_acknowledged_and_buffer_freed_after_merge_completes(stand_in
             assert there.acknowledged() == 0
             assert not here.push(), "the slot may still be read"
         ledger = audit(meeting, 2)
-        assert (ledger.balanced, ledger.in_flight) == (True, share_out(2)[0] // 2)
+        assert (ledger.balanced, ledger.in_flight) == (True, initial_masses(2)[0] // 2)
     there.poll()
     assert there.acknowledged() == 1
     assert here.push()
@@ -169,7 +173,7 @@ def test_updates_and_merges_do_not_race_with_weight_snapshot(stand_in_log, overl
 def test_overlap_lets_forward_pass_run_during_weight_snapshot(overlap):
     _, here, _ = pair(overlap=overlap)
     compute = torch.accelerator.current_stream(here.device)
-    with blocked(here.messages.backend._streams._sides[0]):
+    with blocked(here.messages.backend._streams._side_streams[0]):
         here.push()
         assert compute.query() is overlap
         here.step()
@@ -232,7 +236,7 @@ def test_removing_dead_peer_waits_for_pending_copy_and_reclaims_mass(stand_in_lo
     here.queue.remove_dead()
     release.join()
     ledger = audit(meeting, 2)
-    assert (here.queue.mass, ledger.held[WorkerId(0, 0)], ledger.in_flight) == (share_out(2)[0],) * 2 + (0,)
+    assert (here.queue.mass, ledger.held[WorkerId(0, 0)], ledger.in_flight) == (initial_masses(2)[0],) * 2 + (0,)
     assert ledger.balanced and here.queue.peers == []
 
 
@@ -243,8 +247,8 @@ def test_unannounced_message_of_dead_sender_counts_as_lost_mass():
         meeting.kill(here.transport.me)
         there.queue.remove_dead()
     ledger = audit(meeting, 2)
-    assert (there.queue.counters.received, ledger.balanced, ledger.lost) == (0, True, share_out(2)[0])
-    assert there.queue.mass == TOTAL - share_out(2)[0]
+    assert (there.queue.counters.received, ledger.balanced, ledger.lost) == (0, True, initial_masses(2)[0])
+    assert there.queue.mass == TOTAL - initial_masses(2)[0]
 
 
 def test_consensus_error_estimate_on_gpu_matches_cpu():
@@ -270,7 +274,7 @@ def test_memory_is_pinned_in_background_and_unpinned_on_release(monkeypatch):
     """Waiting would delay a step by a second per gigabyte. Other memory may be mapped at the same address later."""
     may_lock, lock = threading.Event(), Driver.lock
     monkeypatch.setattr(Driver, "lock", lambda *arguments: may_lock.wait() and lock(*arguments))
-    locks, slot = PageLocks(GPU), torch.zeros(D)
+    locks, slot = MemoryPinner(GPU), torch.zeros(D)
     start = slot.data_ptr()
     for part in (slot[4:], slot, slot.view(torch.bfloat16)[:D]):
         locks.request(part)
@@ -278,24 +282,24 @@ def test_memory_is_pinned_in_background_and_unpinned_on_release(monkeypatch):
     may_lock.set()
     until(slot.is_pinned)
     del part, slot
-    until(lambda: not locks._known and not is_locked(start))
+    until(lambda: not locks._pinned_addresses and not is_locked(start))
 
 
 def test_memory_pinned_by_another_library_stays_pinned():
     memory = bytearray(4 * D)
-    locks, slot = PageLocks(GPU), torch.frombuffer(memory, dtype=torch.float32)
+    locks, slot = MemoryPinner(GPU), torch.frombuffer(memory, dtype=torch.float32)
     start = slot.data_ptr()
     assert Driver(GPU).lock(start, len(memory))
     locks.request(slot)
     del slot
-    until(lambda: not locks._known)
+    until(lambda: not locks._pinned_addresses)
     assert is_locked(start)
     Driver(GPU).unlock(start)
 
 
 def test_pinning_failure_is_logged_once(monkeypatch, caplog):
     monkeypatch.setenv("STANDIN_NO_PAGE_LOCKS", "1")
-    locks, slots = PageLocks(GPU), [torch.zeros(D) for _ in range(3)]
+    locks, slots = MemoryPinner(GPU), [torch.zeros(D) for _ in range(3)]
     for slot in slots:
         locks.request(slot)
     until(lambda: not any(thread.name == "gosgd-page-lock" for thread in threading.enumerate()))

@@ -8,7 +8,7 @@ import torch
 from support.remote_objects import in_new_process, reaped
 
 from gosgd.gossip.communication.transports.cuda_driver import Driver, DriverError
-from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc, ipc_of
+from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc, get_cuda_ipc
 from gosgd.gossip.communication.transports.remote.nixl import Agent
 
 pytestmark = pytest.mark.gpu
@@ -58,7 +58,7 @@ def test_ipc_memory_can_be_allocated_mapped_by_peer_and_freed():
 @pytest.mark.gpu(only="stand-in")
 def test_allocation_is_freed_when_ipc_is_unsupported(monkeypatch):
     monkeypatch.setenv("STANDIN_NO_IPC", "1")
-    ipc = ipc_of(torch.zeros(1, device=GPU))
+    ipc = get_cuda_ipc(torch.zeros(1, device=GPU))
     before = free_memory()
     with pytest.raises(DriverError, match="cuIpcGetMemHandle: CUDA_ERROR_NOT_SUPPORTED"):
         ipc.make(1, torch.float32)

@@ -14,9 +14,9 @@ from support.remote_objects import RemoteError, in_new_process, reaped
 
 from gosgd.configs import load
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.runtime.devices.device_assignment import find_accelerators, own_device
+from gosgd.gossip.runtime.devices.device_assignment import assign_device, find_accelerators
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.jobs.memory_check import _optimizer_state
+from gosgd.launch.jobs.memory_check import _optimizer_state_bytes
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.device_and_threads import describe_devices
 
@@ -57,7 +57,7 @@ class Machine:
         return find_accelerators()
 
     def indices(self, workers, per_device="auto", more=0):
-        return [own_device(rank, workers, per_device).index for rank in range(workers + more)]
+        return [assign_device(rank, workers, per_device).index for rank in range(workers + more)]
 
     def devices_and_warnings(self):
         handler = logging.handlers.BufferingHandler(10)
@@ -78,7 +78,7 @@ class Machine:
 
     def adam_bytes_and_use_of_cuda(self):
         run = load("digits", ["optimizer={name: adam}"], RunConfig).config
-        return _optimizer_state(run, [torch.zeros(10, requires_grad=True)]), torch.cuda.is_initialized()
+        return _optimizer_state_bytes(run, [torch.zeros(10, requires_grad=True)]), torch.cuda.is_initialized()
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from gosgd.launch.errors import last_message, print_message
 from gosgd.launch.jobs.load_config import read
 from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
 from gosgd.launch.jobs.yaml_plan import make_plan
-from gosgd.launch.rendezvous.torchrun_handshake import _answer, _plan_as_rank_0
+from gosgd.launch.rendezvous.torchrun_handshake import _plan_as_rank_0, _reply_to_proposal
 from gosgd.launch.supervisor.progress import ProgressBar
 from gosgd.launch.supervisor.restart_policy import RestartPolicy
 
@@ -59,7 +59,7 @@ def test_user_code_failure_on_rank_0_propagates_to_waiting_hosts(job):
         with pytest.raises(FileNotFoundError):
             _plan_as_rank_0(program, Job(0, 2, 0, directory, False, hosts))
         with pytest.raises(ValueError, match="on the node of rank 0: the job has not started"):
-            _answer(program, hosts, 1)
+            _reply_to_proposal(program, hosts, 1)
     finally:
         directory.remove()
 
@@ -114,7 +114,7 @@ def test_steps_repeated_after_restart_do_not_count_as_progress(job):
         with ProgressBar(plan, directory) as progress:
             for _ in range(2):
                 with contextlib.closing(SharedMemory(directory, 0, VectorSpec(8))) as worker:
-                    worker.words[control_block.DONE] = worker.words[control_block.STEP] = 20
+                    worker.words[control_block.PROCESS_STEPS] = worker.words[control_block.STEP] = 20
                     worker.appear()
                 assert progress.step() == 20
     finally:

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gosgd.launch.output import figure_format, number
+from gosgd.launch.output import metric_format, number
 from gosgd.utils.byte_sizes import size
 
 
@@ -28,4 +28,4 @@ def test_formatted_size_has_three_significant_digits_and_no_exponent(count):
 
 
 def test_an_exploded_loss_is_shown_in_scientific_notation():
-    assert [number(loss, figure_format("loss")) for loss in (12.5, 7.35e24)] == ["12.5000", "7.350e+24"]
+    assert [number(loss, metric_format("loss")) for loss in (12.5, 7.35e24)] == ["12.5000", "7.350e+24"]

@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 from gosgd.regularizers import Edm
-from gosgd.regularizers.analysis.binary_activations import BinaryActivation, binarized, positive_means, relus, tune
-from gosgd.regularizers.analysis.collect_activations import collect, rows
+from gosgd.regularizers.analysis.binary_activations import BinaryActivation, binarize, fine_tune, positive_means, relus
+from gosgd.regularizers.analysis.collect_activations import collect, flatten_positions
 from gosgd.regularizers.analysis.information_plane import InformationPlane, plot_plane
-from gosgd.regularizers.analysis.neuron_modes import density, fit_modes, plot_modes, spread_out
+from gosgd.regularizers.analysis.neuron_modes import density, evenly_spaced_neurons, fit_modes, plot_modes
 from gosgd.regularizers.analysis.veca import veca
 from gosgd.regularizers.edm import edm_loss, group_means
 
@@ -77,7 +77,7 @@ def test_edm_treats_positions_as_samples_and_skips_narrow_layers():
     edm = Edm(model.double(), weight=0.5, groups=4)
     assert list(edm.layers) == ["0"]
     x = torch.randn(5, 1, 5, 5, dtype=torch.double)
-    flat = rows(model[0](x).detach()).numpy()
+    flat = flatten_positions(model[0](x).detach()).numpy()
     model(x)
     assert edm(torch.zeros(5, dtype=torch.long)).item() == pytest.approx(0.5 * edm_by_hand(flat, 4), rel=1e-10)
     model.eval()
@@ -117,9 +117,9 @@ def test_density_estimate_integrates_to_one_and_matches_gaussian():
 
 
 def test_spread_out_picks_neurons_evenly_spaced_by_score():
-    assert spread_out(torch.tensor([3.0, 1, 2, 5, 4]), 3) == [3, 0, 1]
-    assert spread_out(torch.tensor([1.0, 2]), 6) == [1, 0]
-    assert spread_out(torch.tensor([1.0]), 1) == [0]
+    assert evenly_spaced_neurons(torch.tensor([3.0, 1, 2, 5, 4]), 3) == [3, 0, 1]
+    assert evenly_spaced_neurons(torch.tensor([1.0, 2]), 6) == [1, 0]
+    assert evenly_spaced_neurons(torch.tensor([1.0]), 1) == [0]
 
 
 def network():
@@ -154,16 +154,16 @@ def test_binarization_threshold_is_mean_of_positive_activations():
 def test_binarized_model_is_accurate_after_fine_tuning_later_layers():
     model, (x, y) = network(), points()
     batches = [(x[at : at + 50], y[at : at + 50]) for at in range(0, 400, 50)]
-    tune(model, list(model.parameters()), batches * 20, lr=1e-2)
+    fine_tune(model, list(model.parameters()), batches * 20, lr=1e-2)
     assert accuracy(model, x, y) > 0.95
     y_of_layer = model[:3](x)
     expected = y_of_layer.relu().sum(0) / (y_of_layer > 0).sum(0).clamp_min(1)
     assert torch.allclose(positive_means(model, "3", batches), expected, atol=1e-6)
     before = {name: value.clone() for name, value in model.state_dict().items()}
-    changed, later = binarized(model, "1", batches)
+    changed, later = binarize(model, "1", batches)
     assert [tuple(p.shape) for p in later] == [(16, 16), (16,), (2, 16), (2,)]
     assert isinstance(changed[1], BinaryActivation)
-    tune(changed, later, batches * 10, lr=1e-2)
+    fine_tune(changed, later, batches * 10, lr=1e-2)
     assert accuracy(changed, x, y) > 0.85
     assert torch.equal(changed[0].weight, model[0].weight) and not torch.equal(changed[2].weight, model[2].weight)
     assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
@@ -189,7 +189,7 @@ class Named(nn.Module):
 def test_tune_supports_model_output_with_named_logits():
     model, batch = network(), points(50)
     before = model[0].weight.detach().clone()
-    tune(Named(model), list(model.parameters()), [batch])
+    fine_tune(Named(model), list(model.parameters()), [batch])
     assert not torch.equal(model[0].weight, before)
 
 
@@ -201,7 +201,7 @@ def test_collect_uses_eval_mode_and_subsamples_positions_evenly():
     found = collect(model, {"0": model[0], "3": model[3]}, batches, most=12)
     model.eval()
     assert torch.allclose(found["0"], model[0](x).flatten(2)[:, :, [0, 3, 6]].mT.flatten(0, 1))
-    assert torch.allclose(found["3"], model(x)) and rows(x).shape == (36, 1)
+    assert torch.allclose(found["3"], model(x)) and flatten_positions(x).shape == (36, 1)
 
 
 @pytest.mark.slow

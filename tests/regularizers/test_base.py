@@ -134,7 +134,7 @@ def test_inplace_activations_do_not_change_the_gradients_with_pooled_critics():
 @pytest.mark.parametrize("kind", [Shade, VarianceConstancy, MeanSquare])
 def test_loss_scaling_prevents_float16_gradient_underflow(kind, monkeypatch):
     """With a million positions each gradient underflows in float16 unless the loss is scaled."""
-    monkeypatch.setattr("gosgd.utils.compile_with_fallback.SMALL", 1 << 30)  # avoids compilation
+    monkeypatch.setattr("gosgd.utils.compile_with_fallback.MIN_COMPILE_NUMEL", 1 << 30)  # avoids compilation
     model = nn.Sequential(nn.Conv2d(1, 1, 1), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(1, 2))
     exact = torch.randn(16, 1, 256, 256, generator=torch.Generator().manual_seed(0)).half().float()
     regularizer = kind(model, weight=1e-2, example_inputs=exact)
@@ -365,7 +365,7 @@ def test_compile_failure_falls_back_to_eager_and_warns_once(caplog, monkeypatch)
     def double(x):
         return 2 * x
 
-    monkeypatch.setattr("gosgd.utils.compile_with_fallback.SMALL", 0)
+    monkeypatch.setattr("gosgd.utils.compile_with_fallback.MIN_COMPILE_NUMEL", 0)
     monkeypatch.setattr(torch, "compile", lambda function, **options: refuse)
     fused = CompiledWithFallback(double)
     assert fused(torch.ones(2)).sum() == fused(torch.ones(2)).sum() == 4
@@ -382,7 +382,7 @@ def test_inductor_cache_owned_by_another_user_is_not_used(tmp_path, caplog, monk
     def double(x):
         return 2 * x
 
-    monkeypatch.setattr("gosgd.utils.compile_with_fallback.SMALL", 0)
+    monkeypatch.setattr("gosgd.utils.compile_with_fallback.MIN_COMPILE_NUMEL", 0)
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setenv("LOGNAME", "maria")
     (tmp_path / "torchinductor_maria").mkdir()

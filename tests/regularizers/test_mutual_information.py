@@ -17,8 +17,8 @@ from gosgd.regularizers.mutual_information_critic import (
     corrected_bound,
     donsker_varadhan,
     estimate,
-    moved_average,
-    paired,
+    split_joint_marginal,
+    update_log_ema,
 )
 
 
@@ -53,10 +53,10 @@ def test_critic_stays_finite_after_inf_input():
 
 def test_moving_average_changes_gradient_but_not_bound_value():
     joint, marginal = scores()
-    first = moved_average(torch.tensor(-math.inf), torch.tensor(marginal), 0.01)
+    first = update_log_ema(torch.tensor(-math.inf), torch.tensor(marginal), 0.01)
     assert first.item() == pytest.approx(np.log(np.exp(marginal).mean()), rel=1e-12)
     later = torch.tensor(2 * marginal, requires_grad=True)
-    average = moved_average(first, later, 0.01)
+    average = update_log_ema(first, later, 0.01)
     expected = 0.99 * np.exp(marginal).mean() + 0.01 * np.exp(2 * marginal).mean()
     assert average.exp().item() == pytest.approx(expected, rel=1e-12) and not average.requires_grad
     given = [torch.tensor(joint, requires_grad=True), later]
@@ -69,7 +69,7 @@ def test_moving_average_changes_gradient_but_not_bound_value():
 
 def test_paired_splits_scores_into_diagonal_and_off_diagonal():
     matrix = torch.arange(16.0).view(4, 4)
-    own, others = paired(matrix)
+    own, others = split_joint_marginal(matrix)
     assert own.tolist() == [0, 5, 10, 15]
     assert others.tolist() == [1, 2, 3, 4, 6, 7, 8, 9, 11, 12, 13, 14]
 
@@ -118,7 +118,7 @@ def test_forward_returns_bound_on_noisy_features_then_updates_critic(toward):
             t = model[:3](x)
         t = t + 0.5 * torch.randn_like(t)
         sign = 1 if toward == "input" else -1
-        expected = sign * 0.5 * donsker_varadhan(*paired(critic(given, t)))
+        expected = sign * 0.5 * donsker_varadhan(*split_joint_marginal(critic(given, t)))
         before = [parameter.clone() for parameter in critic.parameters()]
         torch.manual_seed(2)
         model(x)

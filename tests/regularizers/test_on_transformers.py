@@ -110,7 +110,7 @@ def test_shade_on_padded_lora_llama_agrees_across_execution_modes(change, monkey
         elif way == "compiled model":
             called = torch.compile(model, backend="aot_eager")
         elif way == "compiled kernel":
-            monkeypatch.setattr("gosgd.utils.compile_with_fallback.SMALL", 0)
+            monkeypatch.setattr("gosgd.utils.compile_with_fallback.MIN_COMPILE_NUMEL", 0)
         for _ in range(2):
             (called(**inputs_for("llama"), use_cache=False).logits.sum() + shade(CLASSES)).backward()
         results.append([*shade.buffers(), *(parameter.grad for parameter in model.parameters())])

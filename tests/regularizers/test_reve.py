@@ -12,7 +12,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from gosgd.regularizers import Reve
 from gosgd.regularizers.densities import log_density, mixture_log_density
 from gosgd.regularizers.reve import max_plus_min, reve_loss
-from gosgd.regularizers.row_space import FactoredLinear, orthogonal, row_space
+from gosgd.regularizers.row_space import FactoredLinear, orthogonalize, row_space
 
 K, D, C, S = 7, 6, 3, 4
 
@@ -162,8 +162,8 @@ def test_orthogonal_returns_nearest_orthonormal_matrix():
     left, _, right = torch.linalg.svd(
         moved := start + 0.05 * torch.randn(9, 4, dtype=torch.double), full_matrices=False
     )
-    assert torch.allclose(orthogonal(moved), left @ right, atol=1e-10)
-    assert orthogonal(100 * moved).isfinite().all()
+    assert torch.allclose(orthogonalize(moved), left @ right, atol=1e-10)
+    assert orthogonalize(100 * moved).isfinite().all()
 
 
 def network(head=None):

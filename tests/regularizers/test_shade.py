@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from gosgd.regularizers import Shade
-from gosgd.regularizers.shade import _loss_in_parts, shade_loss
+from gosgd.regularizers.shade import _chunked_loss, shade_loss
 
 FORMS = pytest.mark.parametrize("form", ["exp", "sigmoid"])
 
@@ -56,7 +56,7 @@ def test_fused_loss_and_gradient_match_autograd(shape, form):
     y = activations(*shape)
     low, high = torch.linspace(-2, 0, 4).double(), torch.linspace(0.5, 3, 4).double()
     shade_loss(y, low, high, form, "sum").backward()
-    gradient, sums = _loss_in_parts(y.detach(), low, high, 0.3, form)
+    gradient, sums = _chunked_loss(y.detach(), low, high, 0.3, form)
     total, sums = sums[0].sum(), sums[1:]
     assert float(total) == pytest.approx(float(shade_loss(y.detach(), low, high, form, "sum")), rel=1e-12)
     torch.testing.assert_close(gradient, 0.3 * y.grad, rtol=1e-12, atol=1e-15)

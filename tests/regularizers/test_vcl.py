@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from gosgd.regularizers import VarianceConstancy
-from gosgd.regularizers.vcl import FLOOR, vcl_loss
+from gosgd.regularizers.vcl import MIN_BETA, vcl_loss
 
 
 def loss_of(x: np.ndarray, beta: np.ndarray, n: int) -> tuple[float, np.ndarray, np.ndarray]:
@@ -98,7 +98,7 @@ def test_beta_starts_at_one_is_learned_and_stays_positive():
         optimizer.step()
     model(x)
     vcl(torch.zeros(1))
-    assert all((one >= FLOOR).all() for one in vcl.parameters())
+    assert all((one >= MIN_BETA).all() for one in vcl.parameters())
     assert any((one != 1).any() for one in vcl.parameters())
 
 

@@ -15,7 +15,7 @@ from support.stored_runs import RUNS, WITH_SERVER, copy_of, json_of, newest_chec
 from gosgd.gossip.analysis import replay
 from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.launch.cli.main import main
-from gosgd.trainers.checkpoints.file_format import peek, read
+from gosgd.trainers.checkpoints.file_format import read, read_metadata
 from gosgd.trainers.checkpoints.selection import Checkpoints
 from gosgd.trainers.local_step.balanced_step import BalancedTrainer
 from gosgd.trainers.local_step.train_step import LocalTrainer
@@ -81,7 +81,7 @@ def assert_same_state(stored, rank):
 def test_a_run_continues_with_its_weights_optimizer_step_mass_and_central_variable(name):
     run = copy_of(name)
     files = [newest_checkpoint(run, rank) for rank in (0, 1)]
-    steps, stored = [peek(file).step for file in files], [load_file(file) for file in files]
+    steps, stored = [read_metadata(file).step for file in files], [load_file(file) for file in files]
     center = stored_center(run)[1] if name in WITH_SERVER else stored[0].get("exchange.center")
     stored = [{key: tensor.clone() for key, tensor in one.items()} for one in stored]
     earlier_lines = lines(run / "workers/0/metrics.jsonl")
@@ -122,7 +122,7 @@ def test_a_run_without_a_trace_continues_with_its_weights_optimizers_and_step(na
     assert any(torch.isin(weights, weights_in(one)).all() for weights in first for one in stored)
     summary = json_of(run / "final/summary.json")
     assert (summary["steps"], summary["job"]) == (STEPS, 1)
-    made = sum(peek(newest_checkpoint(run, rank)).step for rank in (0, 1))
+    made = sum(read_metadata(newest_checkpoint(run, rank)).step for rank in (0, 1))
     assert 2 * STEPS <= made <= 2 * STEPS + 3, "only the missing steps are made"
     output = "".join(capsys.readouterr())
     assert "initialized again" not in output, "an update rule keeps its state"
@@ -163,7 +163,7 @@ def test_a_snapshot_in_parts_is_used_if_it_is_newer_than_the_checkpoints(name):
     (run / "final/summary.json").unlink()
     traces = resume(run)
     assert torch.equal(vector_of(traces[0], "center"), center)
-    about = peek(newest_checkpoint(run, 0))
+    about = read_metadata(newest_checkpoint(run, 0))
     moves = sum("at" in event for trace in traces for event in trace.events)
     assert snapshots.newest(run / "checkpoints/server", about.dimension, about.fingerprint).version == version + moves
 
@@ -180,7 +180,7 @@ def test_without_a_snapshot_the_newest_central_variable_of_the_checkpoints_is_us
 
 def test_a_snapshot_with_a_damaged_part_is_skipped_with_a_warning(caplog):
     run = copy_of("8fae1bd/downpour_sharded")
-    about, server = peek(newest_checkpoint(run, 0)), run / "checkpoints/server"
+    about, server = read_metadata(newest_checkpoint(run, 0)), run / "checkpoints/server"
     (part,) = server.glob("part-1-of-2/*")
     part.write_bytes(part.read_bytes()[:-4] + b"1234")
     assert snapshots.newest(server, about.dimension, about.fingerprint) is None
@@ -198,7 +198,7 @@ def test_a_finished_run_is_not_trained_again(name, capsys):
 def test_a_snapshot_of_a_later_job_replaces_the_parts_even_if_it_has_fewer_moves():
     """Commit 3d812c8 ignored the parts when it resumed such a run, and counted the moves from 0 again."""
     run = copy_of("8fae1bd/downpour")
-    about, server = peek(newest_checkpoint(run, 0)), run / "checkpoints/server"
+    about, server = read_metadata(newest_checkpoint(run, 0)), run / "checkpoints/server"
     parts = snapshots.newest(server, about.dimension, about.fingerprint)
     snapshots.write(server, parts._replace(version=2))
     assert snapshots.newest(server, about.dimension, about.fingerprint).version == 2 < parts.version

@@ -11,7 +11,7 @@ from support.commands import Command, environment, main
 from support.interpreters import torchrun
 from support.stored_runs import SCRIPT_RUNS, STORED, copy_of, json_of
 
-from gosgd.launch.report.page import render
+from gosgd.launch.report.page import render_html
 from gosgd.launch.report.run_reader import read_all
 
 # `start` ends by merging the messages that have arrived. A worker that made steps meanwhile would change the weights.
@@ -47,7 +47,7 @@ def test_status_and_report_read_the_run_of_a_script(name, capsys):
     assert main(["status", str(STORED / name), "--json"]) == 0
     status = json.loads(capsys.readouterr().out)
     assert (status["state"], status["steps"]) == ("finished", 24)
-    assert "script train.py" in render(read_all([STORED / name]), [])
+    assert "script train.py" in render_html(read_all([STORED / name]), [])
 
 
 @pytest.mark.slow

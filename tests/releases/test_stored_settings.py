@@ -12,7 +12,7 @@ from gosgd.configs import loader
 from gosgd.configs.loader import dump, flatten
 from gosgd.launch.cli.main import main
 from gosgd.launch.cluster.yaml_job import check_job
-from gosgd.launch.jobs.join_handshake import Proposal
+from gosgd.launch.jobs.join_handshake import TorchrunJobInfo
 from gosgd.launch.jobs.load_config import read
 from gosgd.launch.jobs.yaml_definition import YamlJobDefinition
 from gosgd.launch.jobs.yaml_plan import make_plan
@@ -174,7 +174,9 @@ def test_a_job_on_a_cluster_has_the_stored_settings():
 def test_other_hosts_agree_to_the_stored_settings():
     run = copy_of("8fae1bd/persyn")
     plan = make_plan(read("digits_persyn", ["train.steps=20"], 2), "run")
-    proposal = Proposal(config=dump(plan.run), versions={}, directory=str(run.absolute()), identity="", resume=True)
+    proposal = TorchrunJobInfo(
+        config=dump(plan.run), versions={}, directory=str(run.absolute()), identity="", resume=True
+    )
     plan.directory.prepare(plan.loaded, 2)
     plan.directory.release()
 

@@ -134,9 +134,9 @@ class BalancedWorker(Training):
         if fault in ("lose", "lose alone"):
             raise GroupBrokenError("the last message of the operation was lost")
         membership = self.exchange._membership
-        regroups = membership._agreement.reason_to_give_up
+        regroups = membership._agreement.abort_reason
         if isinstance(fault, int):
-            until(lambda: len(membership.members) == fault or membership.has_applicant() or regroups())
+            until(lambda: len(membership.members) == fault or membership.has_pending_joiner() or regroups())
         elif fault == "hang":
             until(lambda: self.exchange.view.status(self.exchange.view.newest(0)).step > self.exchange.steps)
         elif fault:

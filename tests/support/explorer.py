@@ -20,7 +20,7 @@ from support.model_transport import TAPE, Access, ModelTransport, Pause, Player,
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
-from gosgd.gossip.communication.queue.mass import Ledger
+from gosgd.gossip.communication.queue.mass import MassLedger
 from gosgd.gossip.communication.queue.mass_audit import balance
 from gosgd.gossip.communication.queue.message import MessageId
 
@@ -67,7 +67,7 @@ class Explorer:
     """
 
     def __init__(
-        self, scenario: Scenario, check_end: Callable[[dict[WorkerId, End], Ledger], Any] | None = None
+        self, scenario: Scenario, check_end: Callable[[dict[WorkerId, End], MassLedger], Any] | None = None
     ) -> None:
         self.scenario, self.check_end = scenario, check_end
         self._members = sorted(scenario.programs)
@@ -84,10 +84,10 @@ class Explorer:
         self._checked: set[tuple[int, int]] = set()
         self._balanced: set[tuple[Any, int]] = set()
         outside = {
-            control_block.details(mailbox, turn) + word
+            control_block.details_index(mailbox, turn) + word
             for mailbox in range(scenario.mailboxes.total)
             for turn in (0, 1)
-            for word in (control_block.SLOT, control_block.AT_STEP)
+            for word in (control_block.SLOT, control_block.SENDER_STEP)
         }
         words = range(len(self._members) * self._size)
         self._of_the_ledger = itemgetter(*(index for index in words if index % self._size not in outside))
@@ -188,7 +188,7 @@ class Explorer:
         if earlier:
             first = WorkerId(*divmod(earlier - 1, 1 << 20))
             mailboxes = self.scenario.mailboxes
-            acknowledgement = control_block.acknowledgement(
+            acknowledgement = control_block.acknowledgement_index(
                 mailboxes.total, mailboxes.of(message_id.sender.rank, message_id.block)
             )
             said = self._value(memory, (first, acknowledgement)) & ~control_block.FLAG
@@ -207,7 +207,7 @@ class Explorer:
             ledger = self._ledger(memory, crashed)
             assert ledger.balanced, f"mass out of balance: {ledger}"
 
-    def _ledger(self, memory: int, crashed: int) -> Ledger:
+    def _ledger(self, memory: int, crashed: int) -> MassLedger:
         words, alive, values = {}, set(), self._memories[memory]
         for place, member in enumerate(self._members):
             before = WorkerId(member.rank, member.generation - 1)

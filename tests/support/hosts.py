@@ -28,7 +28,7 @@ from gosgd.gossip.communication.membership.member_table import MemberTable
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, root
 from gosgd.gossip.communication.store.rendezvous import Hosts as JobHosts
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
-from gosgd.gossip.communication.transports.remote.state_updates import MemberAddress
+from gosgd.gossip.communication.transports.remote.state_updates import WorkerAddress
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 KEY = b"of these tests"
@@ -85,10 +85,10 @@ class Abroad(Actor):
             network_namespaces.move_to(namespace)
         return ShmDirectory.open(path), generation
 
-    def address(self) -> MemberAddress:
+    def address(self) -> WorkerAddress:
         return self.transport.address()
 
-    def add_member(self, address: MemberAddress) -> None:
+    def add_member(self, address: WorkerAddress) -> None:
         self.transport.add_member(address)
 
     def readable(self) -> bool:
@@ -192,7 +192,7 @@ class Hosts(Cluster):
                 os.environ["GOSGD_SHM_DIR"] = before
         self.view = Union([JobMembers(directory) for directory in self.directories])
         self.lives = [0] * self.capacity
-        self.addresses: list[MemberAddress] = []
+        self.addresses: list[WorkerAddress] = []
 
     def _run(self, rank: int, *arguments: Any) -> Handle:
         host = self.where[rank]
@@ -210,9 +210,9 @@ class Hosts(Cluster):
                 member.ask("add_member", address)
 
     def found(self, patience: int = 50) -> list[Handle]:
-        from gosgd.gossip.communication.queue.mass import share_out
+        from gosgd.gossip.communication.queue.mass import initial_masses
 
-        for rank, mass in enumerate(share_out(self.founders)):
+        for rank, mass in enumerate(initial_masses(self.founders)):
             self.members[rank] = self._start(rank, mass, False, patience)
         founders = list(self.members.values())
         for founder in founders:

@@ -30,7 +30,7 @@ class Meeting(MemberTable):
 
     def __init__(self, capacity: int, blocks: int = 1) -> None:
         self.capacity, self._blocks = capacity, blocks
-        self._size = control_block.size(capacity * blocks) * control_block.WORD
+        self._size = control_block.size(capacity * blocks) * control_block.WORD_BYTES
         self.sides = [0] * capacity
         self._board = [0] * capacity
         self._taken = [0] * capacity
@@ -113,7 +113,7 @@ class InProcess(Transport):
         for _ in range(slots):
             self.grow()
         self.words[0] = control_block.MAGIC
-        self.words[control_block.DIMENSION] = dimension
+        self.words[control_block.NUMEL] = dimension
         self.words[control_block.STATE] = State.STARTING
 
     @property

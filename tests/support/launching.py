@@ -119,7 +119,7 @@ run: {workers: 2, log_every: 10, eval_every: 200, tensorboard: false}
 
 
 def in_step(steps: int) -> str:
-    """Override with which two workers make their first steps together, once in a folder with `PARTS`.
+    """Override with which two workers make their first steps together, once in a folder with `ANALYSES`.
 
     A small asynchronous job is so short that one worker may otherwise make all its steps.
     """
@@ -162,7 +162,7 @@ def meanwhile(action: Callable[[], None]) -> Iterator[None]:
 
 
 def block_batches(folder: Path, workers: int = 2) -> None:
-    """Block the data set of `PARTS`, and wait until all workers wait for a batch."""
+    """Block the data set of `ANALYSES`, and wait until all workers wait for a batch."""
     (folder / "stuck").touch()
     until(lambda: all((folder / f"stuck-{rank}").exists() for rank in range(workers)))
 
@@ -213,7 +213,7 @@ def steps_made(rank: int, generation: int = 0) -> int:
         for path in root().glob(f"{PREFIX}*"):
             view = JobMembers(ShmDirectory.open(path))
             if view.board[rank] > generation:
-                return int(view.open(control_block.WorkerId(rank, generation))[control_block.DONE])
+                return int(view.open(control_block.WorkerId(rank, generation))[control_block.PROCESS_STEPS])
     return 0
 
 

@@ -21,13 +21,13 @@ from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
-from gosgd.gossip.communication.membership.host_members import JobMembers, make_partition
+from gosgd.gossip.communication.membership.host_members import JobMembers, enable_partition_simulation
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue import first_weights
-from gosgd.gossip.communication.queue.mass import Ledger, share_out
+from gosgd.gossip.communication.queue.mass import MassLedger, initial_masses
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.queue.message import MessageId, Peer
-from gosgd.gossip.communication.transports.remote.host_joining import HostJoining
+from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
@@ -49,11 +49,11 @@ class Actor:
     ) -> None:
         self.transport = self.enter(place, rank, dimension, slots)
         words = self.transport.words
-        words[control_block.INITIAL] = mass
+        words[control_block.INITIAL_MASS] = mass
         words[control_block.STATE] = State.JOINING if joining else State.ACTIVE
         self.queue = MessageQueue(self.transport, mass, self._write, self._merge, patience)
         if isinstance(self.transport, MultiHost):
-            self.queue.joining = HostJoining(self.transport)
+            self.queue.joining = MultiHostJoinPolicy(self.transport)
         self.step = 0
         self.merged: list[tuple[int, int]] = []
         self.torn = 0
@@ -175,7 +175,7 @@ class Actor:
 
     def must_begin(self) -> bool:
         """Whether this joining member has to continue the job with its own weights."""
-        return first_weights.weights_are_lost(self.queue) and first_weights.must_begin(self.queue)
+        return first_weights.weights_are_lost(self.queue) and first_weights.must_restart_training(self.queue)
 
     def mint(self) -> int:
         """Add mass if almost none is left; return the mass."""
@@ -231,7 +231,7 @@ class Cluster:
 
     def found(self, patience: int = 50) -> list[Handle]:
         """Start all founders and let them discover each other."""
-        for rank, mass in enumerate(share_out(self.founders)):
+        for rank, mass in enumerate(initial_masses(self.founders)):
             self.members[rank] = self._start(rank, mass, False, patience)
         founders = [self.members[rank] for rank in range(self.founders)]
         for founder in founders:
@@ -251,7 +251,7 @@ class Cluster:
         """Kill a member: a process at any instruction, a thread between two calls."""
         self.members.pop(rank).kill()
 
-    def ledger(self, attempts: int = 100) -> Ledger:
+    def ledger(self, attempts: int = 100) -> MassLedger:
         """Audit the mass."""
         return audit(self.view, self.founders, attempts)
 
@@ -308,7 +308,7 @@ class Processes(Cluster):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.directory = ShmDirectory.create(self.capacity, self.founders)
-        self.sides = make_partition(self.directory)
+        self.sides = enable_partition_simulation(self.directory)
         self.view = JobMembers(self.directory)
 
     def _run(self, *arguments: Any) -> Handle:

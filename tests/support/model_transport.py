@@ -12,7 +12,7 @@ from typing import Any
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import MailboxLayout, State, WorkerId
-from gosgd.gossip.communication.queue.mass import share_out
+from gosgd.gossip.communication.queue.mass import initial_masses
 from gosgd.gossip.communication.queue.message import Counters, MessageId
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
@@ -77,24 +77,24 @@ class ModelWords:
         return TAPE.final[self.member][index]
 
     def __setitem__(self, index: int, value: int) -> None:
-        if index == control_block.HELD:  # a hint that no decision of the protocol depends on
+        if index == control_block.HELD_MASS:  # a hint that no decision of the protocol depends on
             return
         assert self.own and self._changes(index), f"word {index} is not one that {self.member} was expected to write"
         TAPE("store", (self.member, index), value)
         self.known[index] = value
 
     def _changes(self, index: int) -> bool:
-        if index < control_block.HEADER:
-            return index in (control_block.STATE, control_block.MINTED)
-        mailbox, offset = divmod(index - control_block.HEADER, control_block.ANNOUNCEMENT_SIZE)
+        if index < control_block.HEADER_SIZE:
+            return index in (control_block.STATE, control_block.MINTED_MASS)
+        mailbox, offset = divmod(index - control_block.HEADER_SIZE, control_block.ANNOUNCEMENT_SIZE)
         if mailbox < self.mailboxes.total:
             end = control_block.DETAILS + 2 * control_block.DETAILS_SIZE
             other = mailbox // self.mailboxes.blocks != self.member.rank
             return other and (offset == 0 or control_block.DETAILS <= offset < end)
         mailbox, offset = divmod(
-            index - control_block.acknowledgement(self.mailboxes.total, 0), control_block.ACKNOWLEDGEMENT_SIZE
+            index - control_block.acknowledgement_index(self.mailboxes.total, 0), control_block.ACKNOWLEDGEMENT_SIZE
         )
-        return mailbox // self.mailboxes.blocks != self.member.rank and offset <= control_block.RECEIVED + 1
+        return mailbox // self.mailboxes.blocks != self.member.rank and offset <= control_block.RECEIVED_MASS + 1
 
 
 class ModelTransport(Transport):
@@ -287,9 +287,13 @@ class Scenario:
 
     def genesis(self, member: WorkerId) -> int:
         founder = member.generation == 0 and member.rank < self.founders
-        return share_out(self.founders)[member.rank] if founder else 0
+        return initial_masses(self.founders)[member.rank] if founder else 0
 
     def initial(self, member: WorkerId) -> dict[int, int]:
         state = State.JOINING if member in self.born_later else State.ACTIVE
         steps = 0 if member in self.born_later else self.process_steps
-        return {control_block.INITIAL: self.genesis(member), control_block.STATE: int(state), control_block.DONE: steps}
+        return {
+            control_block.INITIAL_MASS: self.genesis(member),
+            control_block.STATE: int(state),
+            control_block.PROCESS_STEPS: steps,
+        }

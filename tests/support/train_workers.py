@@ -78,7 +78,7 @@ def train(
             for handle in handles:
                 handle.begin("work")
             view = JobMembers(job)
-            meanwhile(handles, lambda rank: int(view.open(WorkerId(rank, 0))[control_block.DONE]))
+            meanwhile(handles, lambda rank: int(view.open(WorkerId(rank, 0))[control_block.PROCESS_STEPS]))
             return answers(handles)
     finally:
         job.remove()

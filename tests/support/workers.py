@@ -19,7 +19,7 @@ from gosgd.gossip.analysis.replay import Replay, read
 from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.parameter_server.server import Server
-from gosgd.gossip.communication.queue.mass import Ledger
+from gosgd.gossip.communication.queue.mass import MassLedger
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods import peer_exchange
 from gosgd.gossip.methods.gosgd import receiving
@@ -187,7 +187,7 @@ class Impatient(Worker):
     """Worker that waits for a second only if no worker has weights and another one should begin."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        peer_exchange._WAIT_TO_BEGIN_S = 1.0
+        peer_exchange._RESTART_TIMEOUT_S = 1.0
         super().__init__(*arguments, **options)
 
 
@@ -269,7 +269,7 @@ class Team:
         """Weights of all workers [M, D]."""
         return np.stack(self.ask("vector"))
 
-    def audit(self) -> Ledger:
+    def audit(self) -> MassLedger:
         """Audit the mass."""
         return audit(JobMembers(self.directory), self.size)
 

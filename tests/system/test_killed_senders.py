@@ -28,7 +28,7 @@ class Counter(Worker):
 
     def __init__(self, *arguments, **options):
         # All packets are kept. A worker that had to take the base instead would lose the steps it makes meanwhile.
-        shared_base._MOST_PACKETS = 10**4
+        shared_base._SMALL_MODEL_LOG_PACKETS = 10**4
         super().__init__(*arguments, **options)
 
     def count(self, steps):

@@ -35,8 +35,10 @@ def processes():
 def received(job: Processes, rank: int) -> int:
     """Number of messages that a founder has read."""
     words = job.view.open(WorkerId(rank, 0))
-    acknowledgements = [words[control_block.acknowledgement(job.capacity, sender)] for sender in range(job.capacity)]
-    return sum(map(control_block.sequence_of, acknowledgements))
+    acknowledgements = [
+        words[control_block.acknowledgement_index(job.capacity, sender)] for sender in range(job.capacity)
+    ]
+    return sum(map(control_block.unpack_sequence, acknowledgements))
 
 
 def frozen_ledger(job: Processes):
@@ -130,7 +132,7 @@ def test_suspended_peer_blocks_no_worker_and_resumes(processes, tmp_path):
     def sent(to: int | None) -> list[int]:
         """Messages of each of the others to a rank, or to each other."""
         return [
-            control_block.sequence_of(words[rank][control_block.announcement(1 - rank if to is None else to)])
+            control_block.unpack_sequence(words[rank][control_block.announcement_index(1 - rank if to is None else to)])
             for rank in (0, 1)
         ]
 
@@ -146,7 +148,7 @@ def test_suspended_peer_blocks_no_worker_and_resumes(processes, tmp_path):
     assert to_the_stopped == sent(2)
     assert not job.view.dead(WorkerId(2, 0)), "standing still is not being dead"
     assert job.ledger(attempts=100_000).balanced
-    read = control_block.acknowledgement(3, 0)
+    read = control_block.acknowledgement_index(3, 0)
     before = words[2][read]
     stopped.signal(signal.SIGCONT)
     until(lambda: words[2][read] != before)

@@ -104,7 +104,7 @@ def test_update_is_not_reapplied_if_server_dies_before_replying(job, caplog, mov
 
 
 def test_workers_log_wait_during_server_outage_and_then_continue(job, caplog, monkeypatch):
-    monkeypatch.setattr("gosgd.gossip.communication.parameter_server.client._REPEAT_S", 0.2)
+    monkeypatch.setattr("gosgd.gossip.communication.parameter_server.client._LOG_INTERVAL_S", 0.2)
     with reaped([in_new_process(ServerInProcess, str(job.path))]) as (server,):
         server.answer()
         worker = Pusher(str(job.path), 0, D)

@@ -53,13 +53,13 @@ import time
 from pathlib import Path
 
 import torch
-from gosgd.trainers.data.images.digits import _table  # the import of scikit-learn takes a second in every worker
+from gosgd.trainers.data.images.digits import _load_digits_array  # importing scikit-learn would take a second
 from torch.utils.data import Dataset
 
 
 class Digits(Dataset):
     def __init__(self, part):
-        rows = torch.tensor(_table()[part])
+        rows = torch.tensor(_load_digits_array()[part])
         self.x, self.targets = rows[:, :-1].float() / 16, rows[:, -1].long()
         self.batches = 0
 
@@ -101,7 +101,9 @@ def steps(views, rank, generation=0):
     """Local steps of a worker since its start; 0 before it."""
     member = WorkerId(rank, generation)
     # Before it has appeared, its control words may not exist, and `open` would remember that.
-    return next((int(view.open(member)[control_block.DONE]) for view in views if view.board[rank] > generation), 0)
+    return next(
+        (int(view.open(member)[control_block.PROCESS_STEPS]) for view in views if view.board[rank] > generation), 0
+    )
 
 
 def weights(views, rank):
@@ -305,7 +307,9 @@ def test_parameter_server_applies_updates_from_three_hosts_exactly_once(job, clu
         views = until(hosts.views)
 
         def own(rank):
-            return int(views[rank].open(WorkerId(rank, 0))[control_block.DONE]) if views[rank].board[rank] else 0
+            return (
+                int(views[rank].open(WorkerId(rank, 0))[control_block.PROCESS_STEPS]) if views[rank].board[rank] else 0
+            )
 
         until(lambda: all((job / f"held-{rank}").exists() for rank in range(3)))
         befalls(hosts, net, own)
@@ -344,7 +348,7 @@ def test_training_continues_and_logs_when_rendezvous_host_fails(job, cluster):
 
 
 HIDDEN = "import sys; sys.modules['nixl'] = None"
-HASTY = "from gosgd.gossip.communication.membership import signed_records; signed_records._INVALID_S = 0.5"
+HASTY = "from gosgd.gossip.communication.store import signed_records; signed_records._INVALID_S = 0.5"
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ from support.remote_objects import answers, ask_all, until
 
 from benchmarks.common.network_namespaces import network
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
-from gosgd.gossip.communication.queue.mass import TOTAL, share_out
+from gosgd.gossip.communication.queue.mass import TOTAL, initial_masses
 
 pytestmark = [
     pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl()),
@@ -125,7 +125,7 @@ def test_failure_reported_by_same_host_peer_returns_unread_messages(hosts):
     assert there.ask("counters")["returned"] == 1
     until(lambda: beside.ask("remove_dead"))
     ledger = job.ledger()
-    assert (ledger.balanced, ledger.in_flight, ledger.lost) == (True, 0, share_out(3)[0])
+    assert (ledger.balanced, ledger.in_flight, ledger.lost) == (True, 0, initial_masses(3)[0])
     again = job.join(0)
     assert again.ask("me") == WorkerId(0, 1)
     assert there.ask("push", 0)
@@ -173,7 +173,7 @@ def test_message_to_host_that_lost_shared_memory_is_never_merged_twice(hosts):
     assert here.ask("counters")["given_up"] == 1
     assert here.ask("mass") == before - before // 2
     ledger = job.ledger()
-    assert (ledger.balanced, ledger.in_flight, ledger.lost) == (True, 0, share_out(2)[1] + before // 2)
+    assert (ledger.balanced, ledger.in_flight, ledger.lost) == (True, 0, initial_masses(2)[1] + before // 2)
     assert here.ask("push", 1)
     until(lambda: job.members[1].ask("poll"))
     assert job.ledger().balanced, "lost mass stays lost after a restart"

@@ -22,9 +22,9 @@ from torch.utils.data import Dataset
 
 from gosgd.configs import load
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.lifecycle.stopping import Stopping
+from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.trainers.checkpoints.file_format import read, to_file
+from gosgd.trainers.checkpoints.file_format import read, to_tensor_file
 from gosgd.trainers.checkpoints.model_state import load_local_state, local_state
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.evaluation.consensus_evaluation import ConsensusEvaluation
@@ -201,7 +201,7 @@ def test_checkpoints_of_the_first_version_can_be_resumed(source):
     about, state = read(path)
     state["local"]["counters"] = state.pop("model")["tensors"]
     del state["local"]["batches"]["incarnation"], state["local"]["batches"]["samples"], state["exchange"]["job_step"]
-    to_file(about, state).write(path)
+    to_tensor_file(about, state).write(path)
     length, content = int.from_bytes(path.read_bytes()[:8], "little"), path.read_bytes()[8:]
     old = content.replace(b'"tree": ', b'"skeleton":     ', 1).replace(content[27:91], b"0" * 64, 1)
     old = (length + 8).to_bytes(8, "little") + old
@@ -377,7 +377,7 @@ def test_a_signal_during_the_last_evaluation_leaves_a_run_that_can_be_continued(
 
 def test_shutdown_before_first_step_leaves_checkpoints_unchanged(source, monkeypatch):
     alone(source, "run", "train.steps=20")
-    monkeypatch.setattr(Stopping, "stops_before", lambda self, step: True)
+    monkeypatch.setattr(StopPolicy, "stops_before", lambda self, step: True)
     alone(source, "run", resume=True)
     assert last_steps(source.parent / "run", [0]) == [20]
 

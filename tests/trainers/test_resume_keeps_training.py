@@ -13,7 +13,7 @@ from support.small_checkpoints import path_of
 from support.small_checkpoints import steps as saved_steps
 from support.train_workers import train
 
-from gosgd.trainers.checkpoints.file_format import peek, read, to_file
+from gosgd.trainers.checkpoints.file_format import read, read_metadata, to_tensor_file
 
 CONFIG = """
 name: small
@@ -53,7 +53,7 @@ def stopped_run(tmp_path, method, *workers):
         changed = {"job_step": job_step, "center": state["vector"].clone(), "version": contained}
         state["exchange"] |= {name: value for name, value in changed.items() if name in state["exchange"]}
         about = dataclasses.replace(about, step=step, job_step=job_step, weights_step=contained)
-        to_file(about, state).write(path_of(checkpoints, rank, step))
+        to_tensor_file(about, state).write(path_of(checkpoints, rank, step))
         path.unlink()
     return source, folder
 
@@ -116,5 +116,5 @@ def test_checkpoint_of_unresponsive_worker_records_weight_staleness(tmp_path):
 
     given = ["exchange={method: gosgd}", "train.steps=100000"]
     train(source, tmp_path / "run", 2, *given, pause_s=0.002, meanwhile=freeze_until_the_stop)
-    frozen, other = (peek(path_of(checkpoints, rank, saved_steps(checkpoints, rank)[-1])) for rank in (0, 1))
+    frozen, other = (read_metadata(path_of(checkpoints, rank, saved_steps(checkpoints, rank)[-1])) for rank in (0, 1))
     assert frozen.weights_step + 40 < min(frozen.job_step, other.weights_step)

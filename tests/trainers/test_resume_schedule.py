@@ -12,7 +12,7 @@ from support.in_process import InProcess, Meeting
 from gosgd.configs import load
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
-from gosgd.gossip.communication.queue.mass import share_out, split
+from gosgd.gossip.communication.queue.mass import initial_masses, split
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers import data as datasets
@@ -44,8 +44,8 @@ class TrainWorker:
         self.local = LocalTrainer(run, model, model, batches, device)
         self.generator = torch.get_rng_state()
         self.transport = InProcess(meeting, rank, self.flat.dimension, torch.float32, 4)
-        mass = share_out(WORKERS)[rank]
-        self.transport.words[control_block.INITIAL] = mass
+        mass = initial_masses(WORKERS)[rank]
+        self.transport.words[control_block.INITIAL_MASS] = mass
         self.transport.words[control_block.STATE] = State.ACTIVE
         self.queue = MessageQueue(self.transport, mass, self.write, self.merge)
         self.checkpoints = Checkpoints(folder, rank)
@@ -101,7 +101,7 @@ def job(run: RunConfig, data, folder, schedule, resume: bool = False) -> list[to
             trainees[b].push(a)
         for one in trainees:
             one.queue.poll()
-    assert [one.queue.mass for one in trainees] == share_out(WORKERS)
+    assert [one.queue.mass for one in trainees] == initial_masses(WORKERS)
     for one in trainees:
         one.save()
     return [one.flat.vector for one in trainees]

@@ -93,7 +93,7 @@ def test_resume_keeps_data_partition(source, run):
         with pytest.raises(UserError, match="the data was partitioned with 2 workers and seed 0"):
             plan(*changed)
     with pytest.raises(UserError, match=r"no worker can join.* among the job's 3 workers"):
-        plan(3, "data.partition.seed=5").check_that_workers_can_join("--join")
+        plan(3, "data.partition.seed=5").check_joinable("--join")
 
 
 def test_preview_shows_class_counts_when_data_module_reads_rank_at_import(tmp_path, monkeypatch, capsys):
@@ -111,7 +111,7 @@ def test_late_worker_gets_same_gather_result_as_earlier_workers():
         assert gather(first, "size", 5, timeout_s=0) == [5, None]
         assert gather(late, "size", 7) == [5, None]
         directory.give_up(1)
-        directory.of_shard(1)  # the folder of a worker's second process
+        directory.shard_directory(1)  # the folder of a worker's second process
         assert gather(first, "shard", 6) == [6, None]
     finally:
         directory.remove()

@@ -20,7 +20,7 @@ from gosgd.gossip.runtime.health.recovery import DivergedError
 from gosgd.gossip.runtime.job import Job
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Batches
-from gosgd.trainers.data.sampling.sample_order import Reader
+from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.local_step.train_step import LocalTrainer, step_count
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.trainer import Worker
@@ -182,7 +182,7 @@ def fixed(inputs, targets, size):
     def start(reader, epoch, position):
         return (((0, at), batches[at % len(batches)]) for at in count(position))
 
-    return Batches(start, Reader(0, 1, 0), len(batches), size)
+    return Batches(start, SamplerSpec(0, 1, 0), len(batches), size)
 
 
 def run_of(tmp_path, *overrides: str) -> RunConfig:

@@ -11,10 +11,10 @@ from pydantic import BaseModel
 from safetensors import SafetensorError, safe_open
 
 from gosgd.trainers.checkpoints.final_model import weights_file
-from gosgd.utils.atomic_files import private_folder
+from gosgd.utils.atomic_files import make_private_dir
 from gosgd.utils.errors import UserError, one_line
 
-_KEY = "gosgd_best"
+_METADATA_KEY = "gosgd_best"
 
 
 class Criterion(BaseModel):
@@ -46,14 +46,14 @@ class BestModel(BaseModel):
 
     def metadata(self) -> Mapping[str, str]:
         """Serialize this result as safetensors metadata."""
-        return {_KEY: json.dumps(self.model_dump())}
+        return {_METADATA_KEY: json.dumps(self.model_dump())}
 
-    def for_summary(self) -> dict[str, Any]:
+    def summary_entry(self) -> dict[str, Any]:
         """Return the `best` entry of the run summary."""
         return {"step": self.step, **self.criterion.model_dump(), "metrics": self.metrics}
 
 
-def stored_best(folder: Path) -> BestModel | None:
+def read_best_model(folder: Path) -> BestModel | None:
     """Read the evaluation result from the weights file in `folder`, or return None if the file does not exist.
 
     Raises:
@@ -62,7 +62,7 @@ def stored_best(folder: Path) -> BestModel | None:
     weights = weights_file(folder)
     try:
         with safe_open(weights, "numpy") as file:
-            return BestModel.model_validate(json.loads((file.metadata() or {})[_KEY]))
+            return BestModel.model_validate(json.loads((file.metadata() or {})[_METADATA_KEY]))
     except FileNotFoundError:
         return None
     except (SafetensorError, KeyError, ValueError) as error:
@@ -76,5 +76,5 @@ def replace_best(temp_folder: Path, folder: Path) -> None:
     weights = weights_file(temp_folder)
     for file in [*(path for path in temp_folder.rglob("*") if path.is_file() and path != weights), weights]:
         target = folder / file.relative_to(temp_folder)
-        private_folder(target.parent)
+        make_private_dir(target.parent)
         file.replace(target)

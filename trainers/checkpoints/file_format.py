@@ -21,7 +21,7 @@ from torch import Tensor
 
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
-from gosgd.trainers.checkpoints.tensor_file import DIGITS, LONGEST_HEADER, START, TensorFile, Writers
+from gosgd.trainers.checkpoints.tensor_file import CHECKSUM_SLICE, HEADER_PREFIX, MAX_HEADER_BYTES, TensorFile, Writers
 from gosgd.utils.errors import UserError
 from gosgd.utils.format_versions import CHECKPOINT, NewerFormatError
 
@@ -60,8 +60,8 @@ class CheckpointMetadata:
     weights_step: int = 0
 
 
-def to_file(
-    about: CheckpointMetadata, state: dict[str, Any], writers: Writers | None = None, copy: bool = False
+def to_tensor_file(
+    checkpoint_info: CheckpointMetadata, state: dict[str, Any], writers: Writers | None = None, copy: bool = False
 ) -> TensorFile:
     """Convert a worker's state to a `TensorFile` that is ready to be written.
 
@@ -74,19 +74,21 @@ def to_file(
         UserError: the state contains a value of an unsupported type.
     """
     tree, tensors = to_tree(state)
-    metadata = {name: value if isinstance(value, str) else json.dumps(value) for name, value in asdict(about).items()}
+    metadata = {
+        name: value if isinstance(value, str) else json.dumps(value) for name, value in asdict(checkpoint_info).items()
+    }
     return TensorFile(tensors, metadata | {"format": CHECKPOINT.label, "tree": json.dumps(tree)}, writers, copy)
 
 
-def peek(path: Path) -> CheckpointMetadata:
+def read_metadata(path: Path) -> CheckpointMetadata:
     """Read a checkpoint's metadata without verifying its checksum.
 
     Raises:
         UserError: the file is not a checkpoint, or its header is damaged.
         NewerFormatError: a later release wrote it.
     """
-    with _errors_with(path):
-        return _about(_header(path)[1])
+    with _wrap_read_errors(path):
+        return _parse_metadata(_read_header(path)[1])
 
 
 def read(path: Path, shard: Shard | None = None, verifies: bool = True) -> tuple[CheckpointMetadata, dict[str, Any]]:
@@ -104,20 +106,20 @@ def read(path: Path, shard: Shard | None = None, verifies: bool = True) -> tuple
         NewerFormatError: a later release wrote it.
     """
     verifies = verifies and (shard is None or shard.index == 0)
-    with _errors_with(path):
-        header, metadata = _header(path)
-        checkpoint_info = _about(metadata)
-        digest = hashlib.sha256(header[: 8 + DIGITS.start] + b"0" * 64 + header[8 + DIGITS.stop :])
+    with _wrap_read_errors(path):
+        header, metadata = _read_header(path)
+        checkpoint_info = _parse_metadata(metadata)
+        digest = hashlib.sha256(header[: 8 + CHECKSUM_SLICE.start] + b"0" * 64 + header[8 + CHECKSUM_SLICE.stop :])
         tensors = {}
         with safe_open(path, "pt") as file:
             for name in file.offset_keys():  # the checksum needs file order; tensors are stored without gaps
                 tensors[name] = file.get_tensor(name)
                 if verifies:
                     digest.update(tensors[name].reshape(-1).view(torch.uint8).numpy().data)
-        if verifies and digest.hexdigest().encode() != header[8:][DIGITS]:
+        if verifies and digest.hexdigest().encode() != header[8:][CHECKSUM_SLICE]:
             raise UserError("its checksum is wrong")
         for name, (dtype, shape) in json.loads(metadata["other_dtypes"]).items():
-            tensors[name] = tensors[name].view(_dtype(dtype)).reshape(shape)
+            tensors[name] = tensors[name].view(_parse_dtype(dtype)).reshape(shape)
         tree = metadata.get("tree") or metadata["skeleton"]  # older files use the key "skeleton"
         state = from_tree(json.loads(tree), tensors)
         vector = state.get("vector") if isinstance(state, dict) else None
@@ -130,7 +132,7 @@ def read(path: Path, shard: Shard | None = None, verifies: bool = True) -> tuple
 
 
 @contextlib.contextmanager
-def _errors_with(path: Path) -> Iterator[None]:
+def _wrap_read_errors(path: Path) -> Iterator[None]:
     """Convert every exception that a damaged or forged file causes to a `UserError` with its path."""
     try:
         yield
@@ -140,7 +142,7 @@ def _errors_with(path: Path) -> Iterator[None]:
         raise UserError(f"{path}: {str(error).partition(chr(10))[0][:300] or type(error).__name__}") from error
 
 
-def _header(path: Path) -> tuple[bytes, dict[str, str]]:
+def _read_header(path: Path) -> tuple[bytes, dict[str, str]]:
     """Return the raw header, including its length prefix, and the parsed metadata."""
     # O_NONBLOCK: opening a named pipe would otherwise wait for a writer.
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
@@ -149,7 +151,7 @@ def _header(path: Path) -> tuple[bytes, dict[str, str]]:
             raise UserError("the path is not a regular file")
         size = file.read(8)
         length = int.from_bytes(size, "little")
-        if not 0 < length <= min(status.st_size - 8, LONGEST_HEADER):
+        if not 0 < length <= min(status.st_size - 8, MAX_HEADER_BYTES):
             raise UserError(
                 f"the file is truncated, or not a checkpoint: it has {status.st_size} bytes and declares a header of"
                 f" {length} bytes"
@@ -158,12 +160,12 @@ def _header(path: Path) -> tuple[bytes, dict[str, str]]:
     metadata: dict[str, str] = json.loads(header).get("__metadata__", {})
     if "format" in metadata:  # check the version first, because a newer format may fail the other checks
         CHECKPOINT.check_label(path, metadata["format"])
-    if "format" not in metadata or not header.startswith(START):
+    if "format" not in metadata or not header.startswith(HEADER_PREFIX):
         raise UserError("the file is not a gosgd checkpoint")
     return size + header, metadata
 
 
-def _about(metadata: dict[str, str]) -> CheckpointMetadata:
+def _parse_metadata(metadata: dict[str, str]) -> CheckpointMetadata:
     integer_fields = ("step", "worker", "workers", "incarnation", "job", "fingerprint", "dimension")
     values = {name: json.loads(metadata[name]) for name in integer_fields}
     values |= {name: json.loads(metadata.get(name, "0")) for name in ("job_step", "weights_step")}
@@ -175,7 +177,7 @@ def _about(metadata: dict[str, str]) -> CheckpointMetadata:
     )
 
 
-def _dtype(name: str) -> torch.dtype:
+def _parse_dtype(name: str) -> torch.dtype:
     dtype = vars(torch).get(name)
     if not isinstance(dtype, torch.dtype):
         raise UserError(f"got dtype {name[:80]!r}, expected the name of a torch.dtype")

@@ -9,13 +9,13 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import nn
 
-from gosgd.trainers.checkpoints.model_folder import ADAPTER, adapter_state, has_adapter, load_adapter
-from gosgd.trainers.checkpoints.model_state import pack, split_state, unpack
+from gosgd.trainers.checkpoints.model_folder import ADAPTER_FILE, adapter_state, has_adapter, load_adapter
+from gosgd.trainers.checkpoints.model_state import load_extra_state, save_extra_state, split_state
 from gosgd.trainers.checkpoints.tensor_file import TensorFile, Writers
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
-TENSORS, OTHERS = "model.safetensors", "extra_state.pt"
+WEIGHTS_FILE, EXTRA_STATE_FILE = "model.safetensors", "extra_state.pt"
 
 
 def save_model(
@@ -39,19 +39,19 @@ def save_model(
     """
     metadata = {"format": "pt", **(metadata or {})}
     if has_adapter(model):
-        TensorFile(adapter_state(model), metadata, writers).write(folder / ADAPTER)
+        TensorFile(adapter_state(model), metadata, writers).write(folder / ADAPTER_FILE)
         if not with_base:
             return
     tensors, extra_state = split_state(model)
-    TensorFile(tensors, metadata, writers).write(folder / TENSORS)
+    TensorFile(tensors, metadata, writers).write(folder / WEIGHTS_FILE)
     if extra_state and (writers is None or writers.shard.index == 0):
-        write_atomically(folder / OTHERS, lambda path: _write_others(extra_state, path))
+        write_atomically(folder / EXTRA_STATE_FILE, lambda path: _write_extra_state(extra_state, path))
 
 
-def _write_others(extra_state: dict[str, Any], path: Path) -> None:
+def _write_extra_state(extra_state: dict[str, Any], path: Path) -> None:
     with path.open("wb") as file:
         try:
-            pack(extra_state, file)
+            save_extra_state(extra_state, file)
         except RuntimeError as error:
             if isinstance(error.__context__, OSError):  # torch.save wraps a disk-full error in a RuntimeError
                 raise error.__context__ from None
@@ -60,8 +60,8 @@ def _write_others(extra_state: dict[str, Any], path: Path) -> None:
 
 def weights_file(folder: Path) -> Path:
     """Return the path of the model or adapter weights in `folder`. The file may not exist."""
-    only_adapter = (folder / ADAPTER).is_file() and not (folder / TENSORS).is_file()
-    return folder / (ADAPTER if only_adapter else TENSORS)
+    only_adapter = (folder / ADAPTER_FILE).is_file() and not (folder / WEIGHTS_FILE).is_file()
+    return folder / (ADAPTER_FILE if only_adapter else WEIGHTS_FILE)
 
 
 def load_model(model: nn.Module, folder: Path) -> None:
@@ -70,16 +70,16 @@ def load_model(model: nn.Module, folder: Path) -> None:
     Raises:
         UserError: the files are damaged or belong to another model.
     """
-    extra_state_path = folder / OTHERS
+    extra_state_path = folder / EXTRA_STATE_FILE
     path = weights_file(folder)
     try:
-        if path.name == ADAPTER and has_adapter(model):
+        if path.name == ADAPTER_FILE and has_adapter(model):
             load_adapter(model, load_file(path))
             return
         state = load_file(path)
         if extra_state_path.is_file():
             with extra_state_path.open("rb") as file:
-                state |= unpack(file, model)
+                state |= load_extra_state(file, model)
         model.load_state_dict(state)
     except (SafetensorError, OSError, RuntimeError) as error:
         reason = " ".join(str(error).split())[:300]

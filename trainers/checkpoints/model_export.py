@@ -9,8 +9,8 @@ from pathlib import Path
 from torch import nn
 
 from gosgd.trainers.checkpoints.final_model import save_model
-from gosgd.trainers.checkpoints.model_folder import save_descriptions, save_image_descriptions
-from gosgd.trainers.checkpoints.model_inputs import inputs_of_run
+from gosgd.trainers.checkpoints.model_folder import save_config_and_image_processor, save_config_and_tokenizer
+from gosgd.trainers.checkpoints.model_inputs import describe_model_inputs
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
@@ -45,11 +45,11 @@ class ModelExport:
 
     def _write(self, folder: Path, metadata: Mapping[str, str]) -> None:
         with_base = not isinstance(self.run.model, PretrainedConfig)
-        inputs = inputs_of_run(self.run, self.data).metadata()
+        inputs = describe_model_inputs(self.run, self.data).metadata()
         save_model(self.model, folder, self.writers, with_base, {**inputs, **metadata})
         if self.writers.shard.index != 0:
             return
         if len(self.data.shape) == 3:
-            save_image_descriptions(self.model, self.data, folder)
+            save_config_and_image_processor(self.model, self.data, folder)
         else:
-            save_descriptions(self.model, self.data.tokenizer, self.data.bytes_per_token == 1, folder)
+            save_config_and_tokenizer(self.model, self.data.tokenizer, self.data.bytes_per_token == 1, folder)

@@ -14,11 +14,11 @@ import numpy as np
 from torch import Tensor, nn
 
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.hub.image_processor import ModelImages, save_image_processor
+from gosgd.trainers.hub.image_processor import ImageInputSpec, save_image_processor
 from gosgd.trainers.hub.tokenizer import Tokenizer, byte_tokenizer, load_tokenizer
 from gosgd.utils.errors import UserError
 
-ADAPTER = "adapter_model.safetensors"
+ADAPTER_FILE = "adapter_model.safetensors"
 
 
 def _is_instance(model: nn.Module, module: str, class_name: str) -> bool:
@@ -30,7 +30,7 @@ def has_adapter(model: nn.Module) -> bool:
     return _is_instance(model, "peft.peft_model", "PeftModel")
 
 
-def _of_transformers(model: Any) -> Any:
+def _unwrap_transformers_model(model: Any) -> Any:
     """Return the underlying transformers model, unwrapping a PEFT model, or None for any other model."""
     base_model = model.get_base_model() if has_adapter(model) else model
     return base_model if _is_instance(base_model, "transformers.modeling_utils", "PreTrainedModel") else None
@@ -38,11 +38,11 @@ def _of_transformers(model: Any) -> Any:
 
 def is_pretrained(model: nn.Module) -> bool:
     """Return whether the model was loaded with transformers' `from_pretrained`."""
-    base_model = _of_transformers(model)
+    base_model = _unwrap_transformers_model(model)
     return base_model is not None and bool(base_model.name_or_path)
 
 
-def is_of_transformers(folder: Path) -> bool:
+def is_transformers_folder(folder: Path) -> bool:
     return (folder / "config.json").is_file() or (folder / "adapter_config.json").is_file()
 
 
@@ -61,14 +61,14 @@ def load_adapter(model: nn.Module, state: dict[str, Tensor]) -> None:
 
 def tokenizer_warning(model: nn.Module, data: Data) -> str | None:
     """Return a warning if the data was not tokenized with the pretrained model's tokenizer."""
-    base_model = _of_transformers(model)
+    base_model = _unwrap_transformers_model(model)
     if not is_pretrained(model) or data.task != "language_model" or not data.classes:
         return None
     name = base_model.name_or_path
     vocab_size = len(base_model.get_input_embeddings().weight)
     fix = f"set data.tokenizer={name}"
     if data.tokenizer is not None:
-        model_tokenizer = None if data.tokenizer.name_or_path == name else _own_tokenizer(base_model)
+        model_tokenizer = None if data.tokenizer.name_or_path == name else _load_model_tokenizer(base_model)
         if model_tokenizer is None or model_tokenizer.get_vocab().items() <= data.tokenizer.get_vocab().items():
             return None
         got = f"the ids of {data.tokenizer.name_or_path or 'another tokenizer'}"
@@ -82,14 +82,14 @@ def tokenizer_warning(model: nn.Module, data: Data) -> str | None:
     return f"the pretrained model {name} gets {got} instead of the ids of its own tokenizer; {fix}"
 
 
-def _own_tokenizer(model: Any) -> Tokenizer | None:
+def _load_model_tokenizer(model: Any) -> Tokenizer | None:
     if model.name_or_path:
         with contextlib.suppress(UserError):
             return load_tokenizer(model.name_or_path)
     return None
 
 
-def save_descriptions(model: Any, tokenizer: Tokenizer | None, is_bytes: bool, folder: Path) -> None:
+def save_config_and_tokenizer(model: Any, tokenizer: Tokenizer | None, is_bytes: bool, folder: Path) -> None:
     """Save the transformers config or the PEFT adapter config, and the tokenizer if it is known.
 
     Args:
@@ -99,19 +99,19 @@ def save_descriptions(model: Any, tokenizer: Tokenizer | None, is_bytes: bool, f
     Raises:
         OSError: a file cannot be written.
     """
-    base_model = _of_transformers(model)
-    _save_options(model, folder)
+    base_model = _unwrap_transformers_model(model)
+    _save_model_or_adapter_config(model, folder)
     if tokenizer is None and base_model is not None:
-        tokenizer = byte_tokenizer() if is_bytes else _own_tokenizer(base_model)
+        tokenizer = byte_tokenizer() if is_bytes else _load_model_tokenizer(base_model)
     if tokenizer is not None:
         tokenizer.save_pretrained(folder)
 
 
-def save_image_descriptions(model: Any, data: Data, folder: Path) -> None:
+def save_config_and_image_processor(model: Any, data: Data, folder: Path) -> None:
     """Save the config of a transformers image model, including the class names, and its image processor."""
-    if _of_transformers(model) is None:
+    if _unwrap_transformers_model(model) is None:
         return
-    _save_options(model, folder, data.class_names)
+    _save_model_or_adapter_config(model, folder, data.class_names)
     preprocessing = data.preprocessing
     if (
         preprocessing.images is not None
@@ -120,19 +120,19 @@ def save_image_descriptions(model: Any, data: Data, folder: Path) -> None:
         and data.shape[0] == 3
     ):
         mean, std = ((np.broadcast_to(values, 3) / 255).tolist() for values in (preprocessing.mean, preprocessing.std))
-        save_image_processor(ModelImages(mean, std, data.shape[-1]), preprocessing.images.size, folder)
+        save_image_processor(ImageInputSpec(mean, std, data.shape[-1]), preprocessing.images.size, folder)
 
 
-def _save_options(model: Any, folder: Path, class_names: Sequence[str] = ()) -> None:
+def _save_model_or_adapter_config(model: Any, folder: Path, class_names: Sequence[str] = ()) -> None:
     if has_adapter(model):
         adapter = copy.copy(model.peft_config[model.active_adapter])
         adapter.inference_mode = True
         adapter.save_pretrained(str(folder))
-    elif _of_transformers(model) is not None:
-        _save_configuration(model, folder, class_names)
+    elif _unwrap_transformers_model(model) is not None:
+        _save_transformers_config(model, folder, class_names)
 
 
-def _save_configuration(model: Any, folder: Path, class_names: Sequence[str]) -> None:
+def _save_transformers_config(model: Any, folder: Path, class_names: Sequence[str]) -> None:
     config = copy.deepcopy(model.config)
     if class_names:
         config.id2label = dict(enumerate(class_names))

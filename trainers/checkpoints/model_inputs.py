@@ -16,7 +16,7 @@ from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.torch_settings.precision import PrecisionName
 from gosgd.utils.errors import UserError
 
-_KEY = "gosgd_inputs"
+_METADATA_KEY = "gosgd_inputs"
 
 
 class ModelInputs(Encoding):
@@ -43,10 +43,10 @@ class ModelInputs(Encoding):
 
     def metadata(self) -> dict[str, str]:
         """Serialize this input format as safetensors metadata."""
-        return {_KEY: self.to_json()}
+        return {_METADATA_KEY: self.to_json()}
 
 
-def inputs_of_run(run: RunConfig, data: Data) -> ModelInputs:
+def describe_model_inputs(run: RunConfig, data: Data) -> ModelInputs:
     """Describe the model's input format without loading a batch, because a custom DataLoader could raise."""
     return ModelInputs(
         model=run.model if isinstance(run.model, GptConfig | PretrainedConfig) else None,
@@ -60,7 +60,7 @@ def inputs_of_run(run: RunConfig, data: Data) -> ModelInputs:
     )
 
 
-def stored_inputs(weights: Path) -> ModelInputs | None:
+def read_model_inputs(weights: Path) -> ModelInputs | None:
     """Read the input format from a safetensors header, or return None if the file or the metadata is missing.
 
     Raises:
@@ -70,7 +70,7 @@ def stored_inputs(weights: Path) -> ModelInputs | None:
         return None
     try:
         with safe_open(weights, "pt") as file:
-            entry = (file.metadata() or {}).get(_KEY)
+            entry = (file.metadata() or {}).get(_METADATA_KEY)
         return None if entry is None else ModelInputs.from_json(entry)
     except (SafetensorError, ValueError) as error:
         reason = " ".join(str(error).split())[:300]

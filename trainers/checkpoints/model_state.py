@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.serialization import get_unsafe_globals_in_checkpoint, safe_globals, skip_data
 
 from gosgd.gossip.weights.flat_parameters import FlatParameters
-from gosgd.gossip.weights.sharded_replicas import like, local_part
+from gosgd.gossip.weights.sharded_replicas import local_part, shard_like
 from gosgd.trainers.checkpoints.tensor_file import DTYPE_CODES
 from gosgd.utils.errors import UserError
 
@@ -37,20 +37,20 @@ def local_state(model: nn.Module, flat: FlatParameters) -> dict[str, Any]:
     tensors = {name: tensor for name, tensor in tensors.items() if name not in constant_names and tensor not in flat}
     extra_state = {name: value for name, value in extra_state.items() if name not in constant_names}
     packed = io.BytesIO()
-    pack(extra_state, packed)
+    save_extra_state(extra_state, packed)
     return {"tensors": tensors, "others": torch.frombuffer(packed.getbuffer(), dtype=torch.uint8)}
 
 
 def load_local_state(model: nn.Module, state: dict[str, Any]) -> None:
     """Restore the result of `local_state`, skipping unexpected keys and tensors with mismatched shapes."""
     try:
-        extra_state = unpack(io.BytesIO(state["others"].numpy().tobytes()), model)
+        extra_state = load_extra_state(io.BytesIO(state["others"].numpy().tobytes()), model)
     except UserError as error:
         _log.warning("the model's extra state in the checkpoint is not restored: %s", error)
         extra_state = {}
     try:
         current_state = model.state_dict()
-        tensors = {name: like(current_state.get(name), tensor) for name, tensor in state["tensors"].items()}
+        tensors = {name: shard_like(current_state.get(name), tensor) for name, tensor in state["tensors"].items()}
         model.load_state_dict(tensors | extra_state, strict=False)
     except RuntimeError as error:  # torch raises this after it has loaded all matching entries
         _log.warning("some buffers in the checkpoint do not match the model and are not restored: %s", error)
@@ -73,7 +73,7 @@ def split_state(model: nn.Module, any_dtype: bool = False) -> tuple[dict[str, Te
     return tensors, extra_state
 
 
-def pack(others: dict[str, Any], file: IO[bytes]) -> None:
+def save_extra_state(others: dict[str, Any], file: IO[bytes]) -> None:
     """Save extra state to an empty file. If any value cannot be pickled, log a warning and save an empty dict."""
     try:
         torch.save(others, file)
@@ -88,7 +88,7 @@ def pack(others: dict[str, Any], file: IO[bytes]) -> None:
         torch.save({}, file)
 
 
-def unpack(packed: IO[bytes], model: nn.Module) -> dict[str, Any]:
+def load_extra_state(packed: IO[bytes], model: nn.Module) -> dict[str, Any]:
     """Load extra state, allowing only plain values, tensors, arrays and the types that `model` already uses."""
     allowed = [
         *_types_in_state(model),
@@ -110,6 +110,6 @@ def _types_in_state(model: nn.Module) -> list[Any]:
     """Return the classes and functions to allowlist for loading the model's extra state with `weights_only=True`."""
     with tempfile.TemporaryFile() as file:
         with skip_data():  # only the types matter, and quantized base weights can be large
-            pack(split_state(model)[1], file)
+            save_extra_state(split_state(model)[1], file)
         file.seek(0)
         return [locate(name) for name in get_unsafe_globals_in_checkpoint(file)]

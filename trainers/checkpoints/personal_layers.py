@@ -48,9 +48,11 @@ class PersonalLayers:
     def save_final(self) -> None:
         """Save the personalized layers. Call this before leaving the job, so that the last worker finds every file."""
         metadata = {"format": "pt", "job": str(self._directory.job_number())}
-        TensorFile(personal_tensors(self._model, self._flat), metadata).write(_path(self._directory, self._rank))
+        TensorFile(personal_tensors(self._model, self._flat), metadata).write(
+            _personal_layers_path(self._directory, self._rank)
+        )
 
-    def take_those_of_worker_0(self) -> None:
+    def load_from_worker_0(self) -> None:
         """Load worker 0's personalized layers, so that the final model is the same whichever worker finishes last."""
         try:
             load_personal_layers(self._model, self._directory, 0)
@@ -66,7 +68,7 @@ def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int)
     Raises:
         UserError: the latest job saved no personalized layers for this worker, or they do not match the model.
     """
-    path = _path(directory, worker)
+    path = _personal_layers_path(directory, worker)
     if not path.is_file():
         ranks = sorted(int(file.stem.removeprefix("worker-")) for file in path.parent.glob("worker-*.safetensors"))
         expected = (
@@ -93,5 +95,5 @@ def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int)
         )
 
 
-def _path(directory: RunDirectory, worker: int) -> Path:
+def _personal_layers_path(directory: RunDirectory, worker: int) -> Path:
     return directory.local_layers / f"worker-{worker}.safetensors"

@@ -14,7 +14,7 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.trainers.checkpoints.personal_layers import personal_tensors
 from gosgd.trainers.checkpoints.warm_start import find_weights, source_config
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.data.summary_line import listed
+from gosgd.trainers.data.summary_line import name_list
 from gosgd.utils.errors import UserError, one_line
 
 
@@ -47,21 +47,21 @@ def personal_layer_warnings(run: RunConfig, model: nn.Module, flat: FlatParamete
     personal_names = personal_tensors(model, flat).keys()
     if shared := sorted(stored - personal_names):
         yield (
-            f"{listed(shared)} were personalized in that run, but all workers start with those of worker 0; add them to"
-            " exchange.local to give each worker its own"
+            f"{name_list(shared)} were personalized in that run, but all workers start with those of worker 0; add"
+            " them to exchange.local to give each worker its own"
         )
     if not stored & personal_names:
         return
     if missing := [str(rank) for rank in range(run.run.workers) if rank not in files]:
-        yield f"that run has no personalized layers of worker {listed(missing)}, so those of worker 0 are used"
-    if config and _sharding(config) != _sharding(run.model_dump(mode="json")):
+        yield f"that run has no personalized layers of worker {name_list(missing)}, so those of worker 0 are used"
+    if config and _partition_settings(config) != _partition_settings(run.model_dump(mode="json")):
         yield (
             "the personalized layers were trained on other data shards; to keep the shards, use that run's"
             " data.partition, seed and number of workers"
         )
 
 
-def _sharding(config: dict[str, Any]) -> Any:
+def _partition_settings(config: dict[str, Any]) -> Any:
     """Return the settings that determine each rank's data shard."""
     partition = config["data"].get("partition")
     if not isinstance(partition, dict) or partition.get("name") == "own":

@@ -17,19 +17,19 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from gosgd.trainers.checkpoints.file_format import CheckpointMetadata, peek, read, to_file
+from gosgd.trainers.checkpoints.file_format import CheckpointMetadata, read, read_metadata, to_tensor_file
 from gosgd.trainers.checkpoints.tensor_file import TensorFile, Writers
 from gosgd.utils.errors import UserError
 from gosgd.utils.format_versions import NewerFormatError
 
 _log = logging.getLogger("gosgd")
-_NAME = re.compile(r"step-(\d{1,18})\.safetensors")
-_FOLDER = re.compile(r"worker-(\d{1,9})")
-KEPT = 2
+_FILE_NAME_PATTERN = re.compile(r"step-(\d{1,18})\.safetensors")
+_FOLDER_NAME_PATTERN = re.compile(r"worker-(\d{1,9})")
+CHECKPOINTS_TO_KEEP = 2
 """Number of checkpoints that a worker keeps. For collective methods, only steps saved by every worker count."""
-_MOST_AHEAD = 32
+_MAX_INCOMPLETE_STEPS = 32
 """Maximum number of checkpoints that a worker keeps beyond the newest step saved by every worker."""
-_DELAY_S = 1.0
+_SLOW_WRITE_WARNING_S = 1.0
 """Log a warning if training waits longer than this for the previous checkpoint to be written."""
 
 
@@ -69,16 +69,16 @@ class Checkpoints:
         interval: int = 0,
         independent: bool = False,
     ) -> None:
-        self._folder, self._rank, self._together, self._interval = folder, rank, together, interval
+        self._folder, self._rank, self._lockstep_workers, self._interval = folder, rank, together, interval
         self._writers, self._independent = writers or Writers(), independent
-        self._own = _worker_folder(folder, rank)
+        self._rank_folder = _worker_folder(folder, rank)
         self._thread: threading.Thread | None = None
         self.saved = -1
         self.failures = 0
-        for temp_file in self._own.glob(".step-*"):  # left by a worker that was killed while writing
+        for temp_file in self._rank_folder.glob(".step-*"):  # left by a worker that was killed while writing
             _remove(temp_file)
 
-    def save(self, about: CheckpointMetadata, state: dict[str, Any], wait: bool = True) -> bool:
+    def save(self, metadata: CheckpointMetadata, state: dict[str, Any], wait: bool = True) -> bool:
         """Write a checkpoint and remove outdated ones.
 
         Args:
@@ -89,23 +89,25 @@ class Checkpoints:
         """
         start_time = time.monotonic()
         self.finish()
-        if (waited := time.monotonic() - start_time) > _DELAY_S:
+        if (waited := time.monotonic() - start_time) > _SLOW_WRITE_WARNING_S:
             _log.warning(
                 "the checkpoint of step %d was delayed by %.1f s until the previous one was written; raise"
                 " run.checkpoint_every, or use a faster disk",
-                about.step,
+                metadata.step,
                 waited,
             )
         try:
-            content = to_file(about, state, self._writers, copy=not wait)
+            content = to_tensor_file(metadata, state, self._writers, copy=not wait)
         except ValueError as error:
-            self._failed(about, error)
+            self._record_failure(metadata, error)
             return False
-        self._thread = threading.Thread(target=self._write, args=(about, content), name="gosgd-checkpoint", daemon=True)
+        self._thread = threading.Thread(
+            target=self._write, args=(metadata, content), name="gosgd-checkpoint", daemon=True
+        )
         self._thread.start()
         if wait:
             self.finish()
-        return not wait or self.saved == about.step
+        return not wait or self.saved == metadata.step
 
     def finish(self) -> None:
         """Wait until the last checkpoint is written."""
@@ -117,27 +119,29 @@ class Checkpoints:
         try:
             content.write(_checkpoint_path(self._folder, self._rank, metadata.step))
         except Exception as error:  # includes out-of-memory errors
-            self._failed(metadata, error)
+            self._record_failure(metadata, error)
             return
         self.saved = metadata.step
         if self._writers.shard.index == 0:
-            kept = self._kept(metadata.step)
-            for step, path in _saved(self._folder, self._rank):
+            kept = self._steps_to_keep(metadata.step)
+            for step, path in _list_checkpoints(self._folder, self._rank):
                 if step not in kept:
                     _remove(path)
 
-    def _failed(self, metadata: CheckpointMetadata, error: Exception) -> None:
+    def _record_failure(self, metadata: CheckpointMetadata, error: Exception) -> None:
         self.failures += 1
         _log.warning("checkpoint of step %d not written, training continues: %s", metadata.step, error)
 
-    def _kept(self, newest: int) -> set[int]:
+    def _steps_to_keep(self, newest: int) -> set[int]:
         """Return the steps whose checkpoints to keep. Steps after `newest` are stale leftovers from a previous job."""
-        saved_steps = [step for step, _ in _saved(self._folder, self._rank) if step <= newest]
-        if not self._together:
-            return set(saved_steps[-KEPT:])
-        complete = sorted(_complete_steps(self._folder, self._together) & set(saved_steps))[-KEPT:]
+        saved_steps = [step for step, _ in _list_checkpoints(self._folder, self._rank) if step <= newest]
+        if not self._lockstep_workers:
+            return set(saved_steps[-CHECKPOINTS_TO_KEEP:])
+        complete = sorted(_complete_steps(self._folder, self._lockstep_workers) & set(saved_steps))[
+            -CHECKPOINTS_TO_KEEP:
+        ]
         incomplete = [step for step in saved_steps if not complete or step > complete[-1]]
-        return {*complete, *incomplete[-_MOST_AHEAD:]}
+        return {*complete, *incomplete[-_MAX_INCOMPLETE_STEPS:]}
 
     def newest(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
         """Load the checkpoint from which this worker resumes independently, skipping damaged files with a warning.
@@ -145,12 +149,13 @@ class Checkpoints:
         Prefer this worker's newest checkpoint from the latest job. Fall back to the newest checkpoint of any worker if
         this rank is new, or if it left that job long before the end.
         """
-        return self._read_first(self._by_preference())
+        return self._read_first(self._resume_candidates())
 
     def newest_own(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
         """Load the newest intact checkpoint that this worker wrote in any job of the run."""
         candidates = sorted(
-            (metadata for metadata in _readable(self._folder) if metadata.worker == self._rank), key=_newest_first
+            (metadata for metadata in _read_all_metadata(self._folder) if metadata.worker == self._rank),
+            key=_newest_first,
         )
         return self._read_first((metadata.step, metadata.worker) for metadata in candidates)
 
@@ -161,7 +166,7 @@ class Checkpoints:
             return *_newest_first(metadata)[:2], metadata.worker != self._rank
 
         return self._read_first(
-            (metadata.step, metadata.worker) for metadata in sorted(_readable(self._folder), key=sort_key)
+            (metadata.step, metadata.worker) for metadata in sorted(_read_all_metadata(self._folder), key=sort_key)
         )
 
     def with_newer_weights(
@@ -176,7 +181,7 @@ class Checkpoints:
             return None
 
         def choices() -> Iterator[tuple[int, int]]:
-            for metadata in sorted(_readable(self._folder), key=_newest_first):
+            for metadata in sorted(_read_all_metadata(self._folder), key=_newest_first):
                 if metadata.job == chosen.job and _weights_step(metadata) > _weights_step(chosen) + tolerance:
                     yield metadata.step, metadata.worker
 
@@ -192,9 +197,9 @@ class Checkpoints:
                 return checkpoint
         return None
 
-    def _by_preference(self) -> Iterator[tuple[int, int]]:
+    def _resume_candidates(self) -> Iterator[tuple[int, int]]:
         """Yield (step, worker) for each checkpoint that this worker could resume from, best candidate first."""
-        candidates = _readable(self._folder)
+        candidates = _read_all_metadata(self._folder)
         if self._independent:  # only a newly added rank may start from another worker's model
             candidates = [
                 metadata for metadata in candidates if metadata.worker == self._rank or metadata.workers <= self._rank
@@ -242,7 +247,7 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
     def cached_metadata(worker: int, step: int) -> CheckpointMetadata | None:
         path = _checkpoint_path(folder, worker, step)
         if path not in metadata_cache:
-            metadata_cache[path] = _peek(path) if path.exists() and (step, worker) not in damaged else None
+            metadata_cache[path] = _try_read_metadata(path) if path.exists() and (step, worker) not in damaged else None
         return metadata_cache[path]
 
     def saved_by_same_job(step: int, sources: Sequence[int]) -> bool:
@@ -251,7 +256,9 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
         return len(jobs) == 1 and jobs.pop() is not None
 
     ranks = tuple(range(workers))
-    saved = [(step, worker) for worker in _ranks(folder) for step, _ in _saved(folder, worker)]
+    saved = [
+        (step, worker) for worker in _ranks_with_checkpoints(folder) for step, _ in _list_checkpoints(folder, worker)
+    ]
     all_metadata = [metadata for step, worker in saved if (metadata := cached_metadata(worker, step))]
     incompatible = [
         metadata
@@ -286,9 +293,9 @@ def _newest_first(metadata: CheckpointMetadata) -> tuple[int, int, int]:
     return -metadata.job, -_weights_step(metadata), metadata.worker
 
 
-def job_step_of(folder: Path, job: int) -> int:
+def estimate_global_step(folder: Path, job: int) -> int:
     """Estimate the global step for old checkpoints that lack it, as the mean of the workers' newest local steps."""
-    all_metadata = [metadata for metadata in _readable(folder) if metadata.job == job]
+    all_metadata = [metadata for metadata in _read_all_metadata(folder) if metadata.job == job]
     newest = {metadata.worker: metadata.step for metadata in sorted(all_metadata, key=lambda metadata: metadata.step)}
     return sum(newest.values()) // max(1, len(newest))
 
@@ -300,14 +307,14 @@ def check_size(folder: Path, dimension: int) -> None:
         UserError: the checkpoints belong to another model, or none can be read.
         NewerFormatError: a later release wrote any checkpoint of the run.
     """
-    last = max(_readable(folder), key=lambda metadata: metadata.job, default=None)
+    last = max(_read_all_metadata(folder), key=lambda metadata: metadata.job, default=None)
     if last is not None and last.dimension != dimension:
         raise UserError(
             f"{folder}: got checkpoints of another model, with {last.dimension:,} weights, expected {dimension:,}; set"
             " another run.dir, or use the same model, exchange.local, train.freeze and train.freeze_batch_norm as in"
             " that run"
         )
-    if last is None and any(_saved(folder, worker) for worker in _ranks(folder)):
+    if last is None and any(_list_checkpoints(folder, worker) for worker in _ranks_with_checkpoints(folder)):
         raise UserError(
             f"{folder}: none of the checkpoints can be read; restore an intact checkpoint, or set another run.dir to"
             " start again"
@@ -316,17 +323,17 @@ def check_size(folder: Path, dimension: int) -> None:
 
 def _complete_steps(folder: Path, workers: int) -> set[int]:
     """Steps for which every worker has a checkpoint."""
-    return set.intersection(*({step for step, _ in _saved(folder, worker)} for worker in range(workers)))
+    return set.intersection(*({step for step, _ in _list_checkpoints(folder, worker)} for worker in range(workers)))
 
 
-def _readable(folder: Path) -> list[CheckpointMetadata]:
-    paths = [path for worker in _ranks(folder) for _, path in _saved(folder, worker)]
-    return [metadata for path in paths if (metadata := _peek(path))]
+def _read_all_metadata(folder: Path) -> list[CheckpointMetadata]:
+    paths = [path for worker in _ranks_with_checkpoints(folder) for _, path in _list_checkpoints(folder, worker)]
+    return [metadata for path in paths if (metadata := _try_read_metadata(path))]
 
 
-def _peek(path: Path) -> CheckpointMetadata | None:
+def _try_read_metadata(path: Path) -> CheckpointMetadata | None:
     try:
-        return peek(path)
+        return read_metadata(path)
     except NewerFormatError:
         raise
     except ValueError as error:
@@ -335,8 +342,10 @@ def _peek(path: Path) -> CheckpointMetadata | None:
         return None
 
 
-def _ranks(folder: Path) -> list[int]:
-    return sorted(int(match[1]) for path in folder.glob("worker-*") if (match := _FOLDER.fullmatch(path.name)))
+def _ranks_with_checkpoints(folder: Path) -> list[int]:
+    return sorted(
+        int(match[1]) for path in folder.glob("worker-*") if (match := _FOLDER_NAME_PATTERN.fullmatch(path.name))
+    )
 
 
 def _worker_folder(folder: Path, worker: int) -> Path:
@@ -347,12 +356,12 @@ def _checkpoint_path(folder: Path, worker: int, step: int) -> Path:
     return _worker_folder(folder, worker) / f"step-{step:09d}.safetensors"
 
 
-def _saved(folder: Path, worker: int) -> list[tuple[int, Path]]:
+def _list_checkpoints(folder: Path, worker: int) -> list[tuple[int, Path]]:
     """Return a worker's checkpoints as (step, path) pairs, sorted by step."""
     worker_folder = _worker_folder(folder, worker)
     if not worker_folder.is_dir():
         return []
-    matches = [(_NAME.fullmatch(path.name), path) for path in worker_folder.iterdir()]
+    matches = [(_FILE_NAME_PATTERN.fullmatch(path.name), path) for path in worker_folder.iterdir()]
     return sorted((int(match[1]), path) for match, path in matches if match)
 
 

@@ -22,9 +22,9 @@ from gosgd.gossip.weights.tensor_pieces import as_integers, pieces
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
-START = b'{"__metadata__":{"sha256":"'
-DIGITS = slice(len(START), len(START) + 64)
-LONGEST_HEADER = 64 << 20
+HEADER_PREFIX = b'{"__metadata__":{"sha256":"'
+CHECKSUM_SLICE = slice(len(HEADER_PREFIX), len(HEADER_PREFIX) + 64)
+MAX_HEADER_BYTES = 64 << 20
 DTYPE_CODES = {  # dtypes that are stored natively; all other dtypes are stored as raw bytes
     torch.float64: "F64",
     torch.float32: "F32",
@@ -38,7 +38,7 @@ DTYPE_CODES = {  # dtypes that are stored natively; all other dtypes are stored 
     torch.bool: "BOOL",
     torch.complex64: "C64",
 }
-_CHUNK = 1 << 20
+_CHUNK_BYTES = 1 << 20
 _POLL_S = 0.005
 
 
@@ -52,19 +52,19 @@ class Writers:
 
     shard: Shard = field(default_factory=Shard)
     store: Store | None = None
-    _files: int = 0
+    _file_count: int = 0
 
-    def next_file(self) -> str:
+    def next_key_prefix(self) -> str:
         """Return a unique store key prefix for the next file."""
-        self._files += 1
-        return str(self._files)
+        self._file_count += 1
+        return str(self._file_count)
 
-    def tell(self, key: str, text: str) -> None:
+    def publish(self, key: str, text: str) -> None:
         """Publish a string to the other processes through the store."""
         if self.store is not None:
             self.store.set(key, text)
 
-    def hear(self, key: str) -> str:
+    def wait_for(self, key: str) -> str:
         """Wait for a store key and return its value. No timeout is needed: if one process dies, all of them exit."""
         assert self.store is not None
         while not self.store.check([key]):  # `wait` would block all other uses of the store
@@ -91,7 +91,7 @@ class TensorFile:
         copy: bool = False,
     ) -> None:
         self._writers = writers or Writers()
-        self._key = self._writers.next_file()
+        self._key = self._writers.next_key_prefix()
         is_first_shard = self._writers.shard.index == 0
         header_entries = {}
         other_dtypes = {}
@@ -114,13 +114,13 @@ class TensorFile:
         if copy:
             self._parts = [(start, part.detach().to("cpu", copy=True)) for start, part in self._parts]
         metadata = {**metadata, "other_dtypes": json.dumps(other_dtypes)}
-        header = START + b"0" * 64 + b'",' + json.dumps(metadata).encode()[1:]
+        header = HEADER_PREFIX + b"0" * 64 + b'",' + json.dumps(metadata).encode()[1:]
         header += b"," + json.dumps(header_entries).encode()[1:] if header_entries else b"}"
         self._header = header + b" " * (-len(header) % 8)
-        if len(self._header) > LONGEST_HEADER:
+        if len(self._header) > MAX_HEADER_BYTES:
             raise UserError(
                 f"cannot save the checkpoint or model: got a safetensors header of {len(self._header):,} bytes,"
-                f" expected at most {LONGEST_HEADER:,}; the state has too many tensors or too much non-tensor data"
+                f" expected at most {MAX_HEADER_BYTES:,}; the state has too many tensors or too much non-tensor data"
             )
 
     def write(self, path: Path) -> None:
@@ -130,38 +130,38 @@ class TensorFile:
             OSError: the file cannot be written, for example on a full disk.
         """
         if self._writers.shard.index:
-            self._write_part()
-            if error := self._writers.hear(f"{self._key}/end"):
+            self._write_as_follower()
+            if error := self._writers.wait_for(f"{self._key}/end"):
                 raise OSError(error)
             return
         error = ""
         try:
-            write_atomically(path, self._write_all)
+            write_atomically(path, self._write_as_leader)
         except BaseException as failure:
-            error = _describe(failure)
-            self._writers.tell(f"{self._key}/draft", "")  # unblock processes waiting for the temporary path
+            error = _describe_error(failure)
+            self._writers.publish(f"{self._key}/draft", "")  # unblock processes waiting for the temporary path
             raise
         finally:
-            self._writers.tell(f"{self._key}/end", error)
+            self._writers.publish(f"{self._key}/end", error)
 
-    def _write_all(self, temp_path: Path) -> None:
+    def _write_as_leader(self, temp_path: Path) -> None:
         """On shard 0, write the header and the local tensors, wait for the other shards, then add the checksum."""
         start = 8 + len(self._header)
         with temp_path.open("r+b", buffering=0) as file:
             _write_at(file.fileno(), 0, memoryview(len(self._header).to_bytes(8, "little") + self._header))
-            self._writers.tell(f"{self._key}/draft", f"{start} {temp_path.absolute()}")
+            self._writers.publish(f"{self._key}/draft", f"{start} {temp_path.absolute()}")
             self._write_parts(file.fileno(), start)
             for shard_index in range(1, self._writers.shard.count):
-                if error := self._writers.hear(f"{self._key}/written/{shard_index}"):
+                if error := self._writers.wait_for(f"{self._key}/written/{shard_index}"):
                     raise OSError(error)
             digest = hashlib.sha256()
             file.seek(0)
-            while chunk := file.read(_CHUNK):
+            while chunk := file.read(_CHUNK_BYTES):
                 digest.update(chunk)
-            os.pwrite(file.fileno(), digest.hexdigest().encode(), 8 + DIGITS.start)
+            os.pwrite(file.fileno(), digest.hexdigest().encode(), 8 + CHECKSUM_SLICE.start)
 
-    def _write_part(self) -> None:
-        start, _, temp_path = self._writers.hear(f"{self._key}/draft").partition(" ")
+    def _write_as_follower(self) -> None:
+        start, _, temp_path = self._writers.wait_for(f"{self._key}/draft").partition(" ")
         if not temp_path:
             return
         error = ""
@@ -169,18 +169,18 @@ class TensorFile:
             with Path(temp_path).open("r+b", buffering=0) as file:
                 self._write_parts(file.fileno(), int(start))
         except Exception as failure:
-            error = _describe(failure)
+            error = _describe_error(failure)
         finally:
-            self._writers.tell(f"{self._key}/written/{self._writers.shard.index}", error)
+            self._writers.publish(f"{self._key}/written/{self._writers.shard.index}", error)
 
     def _write_parts(self, descriptor: int, start: int) -> None:
         for position, part in self._parts:
             for piece in pieces(part):
-                _write_at(descriptor, start + position, _bytes(piece))
+                _write_at(descriptor, start + position, _tensor_bytes(piece))
                 position += piece.nbytes
 
 
-def _describe(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
@@ -190,7 +190,7 @@ def _write_at(descriptor: int, position: int, content: memoryview) -> None:
         position, content = position + written, content[written:]
 
 
-def _bytes(tensor: Tensor) -> memoryview:
+def _tensor_bytes(tensor: Tensor) -> memoryview:
     """Return a tensor's bytes in row-major order, without copying if it is a contiguous CPU tensor."""
     contiguous = as_integers(tensor).cpu().contiguous()
     return contiguous.reshape(-1).view(torch.uint8).numpy().data

@@ -14,13 +14,13 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from gosgd.trainers.checkpoints.final_model import OTHERS, TENSORS, weights_file
-from gosgd.trainers.checkpoints.model_folder import ADAPTER, adapter_state, has_adapter, load_adapter
-from gosgd.trainers.checkpoints.model_inputs import stored_inputs
-from gosgd.trainers.checkpoints.model_state import unpack
+from gosgd.trainers.checkpoints.final_model import EXTRA_STATE_FILE, WEIGHTS_FILE, weights_file
+from gosgd.trainers.checkpoints.model_folder import ADAPTER_FILE, adapter_state, has_adapter, load_adapter
+from gosgd.trainers.checkpoints.model_inputs import read_model_inputs
+from gosgd.trainers.checkpoints.model_state import load_extra_state
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.preprocessing import FITTED_OPTIONS, Encoding
-from gosgd.trainers.hub.weight_conversion import converted_state
+from gosgd.trainers.hub.weight_conversion import convert_state_dict
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError, clip, one_line
@@ -30,8 +30,8 @@ _STATE_KEYS = ("state_dict", "model_state_dict", "model")
 """Keys under which training checkpoints commonly store the model's state dict."""
 _PREFIXES = ("", "module.", "_orig_mod.", "module._orig_mod.", "_orig_mod.module.", "model.")
 """State dict key prefixes added by DDP, torch.compile and a typical LightningModule."""
-_MOST_LISTED = 20
-_INDEX = f"{TENSORS}.index.json"
+_MAX_LISTED_TENSORS = 20
+_SHARD_INDEX_FILE = f"{WEIGHTS_FILE}.index.json"
 """Lists the files into which `save_pretrained` has split a large model."""
 
 
@@ -47,60 +47,72 @@ class WarmStart:
         self.file = find_weights(run.train.init_from)
         self._model = model
         # LoRA runs save only the adapter, so the base model must keep its published weights.
-        is_adapter = self.file.name == ADAPTER or isinstance(run.model, PretrainedConfig)
+        is_adapter = self.file.name == ADAPTER_FILE or isinstance(run.model, PretrainedConfig)
         self._only_adapter = has_adapter(model) and is_adapter
-        self._own: dict[str, Any] = adapter_state(model) if self._only_adapter else model.state_dict(keep_vars=True)
-        self._stored = _without_prefix(_read(self.file, model), self._own)
+        self._model_state: dict[str, Any] = (
+            adapter_state(model) if self._only_adapter else model.state_dict(keep_vars=True)
+        )
+        self._source_state = _without_prefix(_read_state_dict(self.file, model), self._model_state)
         if not has_adapter(model):
-            self._stored = converted_state("train.init_from", self.file, self._stored, model)
-        self._fitting = {
+            self._source_state = convert_state_dict("train.init_from", self.file, self._source_state, model)
+        self._matching_state = {
             name: value
-            for name, value in self._stored.items()
-            if name in self._own and _shape(value) == _shape(self._own[name])
+            for name, value in self._source_state.items()
+            if name in self._model_state and _shape(value) == _shape(self._model_state[name])
         }
-        if not any(self._only_adapter or isinstance(self._own[name], nn.Parameter) for name in self._fitting):
+        if not any(
+            self._only_adapter or isinstance(self._model_state[name], nn.Parameter) for name in self._matching_state
+        ):
             hint = "; with model.lora, give the base model as model.path" if self._only_adapter else ""
             raise UserError(
-                f"train.init_from: got {self.file} with {_examples(self._stored)}, expected the parameter names and"
-                f" shapes of this model, such as {_examples(self._own)}{hint}"
+                f"train.init_from: got {self.file} with {_format_example_keys(self._source_state)}, expected the"
+                f" parameter names and shapes of this model, such as {_format_example_keys(self._model_state)}{hint}"
             )
 
     def load(self) -> None:
         if self._only_adapter:
-            load_adapter(self._model, self._own | self._fitting)
+            load_adapter(self._model, self._model_state | self._matching_state)
         else:
-            self._model.load_state_dict(self._fitting, strict=False)
+            self._model.load_state_dict(self._matching_state, strict=False)
         for difference in self._differences():
             _log.info("train.init_from: %s", difference)
 
     def describe(self, encoding: Encoding) -> list[str]:
         """Return messages that report the loaded and skipped tensors, and changes in the new run's `encoding`."""
         differences = list(self._differences())
-        if len(differences) > _MOST_LISTED:
-            differences[_MOST_LISTED:] = [f"the workers' logs list {len(differences) - _MOST_LISTED:,} more tensors"]
+        if len(differences) > _MAX_LISTED_TENSORS:
+            differences[_MAX_LISTED_TENSORS:] = [
+                f"the workers' logs list {len(differences) - _MAX_LISTED_TENSORS:,} more tensors"
+            ]
         if (source_encoding := _stored_encoding(self.file)) is not None:
             differences += _encoding_changes(source_encoding, encoding)
-        loaded = len(self._own) - len(self._not_loaded())
+        loaded = len(self._model_state) - len(self._unloaded_keys())
         return [
-            f"train.init_from: loading {loaded:,} of {len(self._own):,} tensors from {self.file}",
+            f"train.init_from: loading {loaded:,} of {len(self._model_state):,} tensors from {self.file}",
             *(f"warning: train.init_from: {difference}" for difference in differences),
         ]
 
-    def _not_loaded(self) -> list[str]:
+    def _unloaded_keys(self) -> list[str]:
         # Files often store tied weights under only one of their names.
-        loaded = {id(self._own[name]) for name in self._fitting if isinstance(self._own[name], Tensor)}
-        return [name for name, value in self._own.items() if name not in self._fitting and id(value) not in loaded]
+        loaded = {
+            id(self._model_state[name]) for name in self._matching_state if isinstance(self._model_state[name], Tensor)
+        }
+        return [
+            name
+            for name, value in self._model_state.items()
+            if name not in self._matching_state and id(value) not in loaded
+        ]
 
     def _differences(self) -> Iterator[str]:
-        for name in self._not_loaded():
-            model_value = self._own[name]
+        for name in self._unloaded_keys():
+            model_value = self._model_state[name]
             reason = "it is not in the file"
-            if name in self._stored:
-                reason = f"its shape is {_shape(model_value)}, but {_shape(self._stored[name])} in the file"
+            if name in self._source_state:
+                reason = f"its shape is {_shape(model_value)}, but {_shape(self._source_state[name])} in the file"
             is_frozen = isinstance(model_value, nn.Parameter) and not model_value.requires_grad
             yield f"{name} is {'frozen but ' if is_frozen else ''}not loaded: {reason}"
-        for name in self._stored:
-            if name not in self._own:
+        for name in self._source_state:
+            if name not in self._model_state:
                 yield f"{name} is not loaded: it is not in the model"
 
 
@@ -110,7 +122,7 @@ def source_config(file: Path) -> dict[str, Any]:
     return directory.read_config() if directory.resolved.is_file() else {}
 
 
-def kept_encoding(run: RunConfig) -> Encoding:
+def load_source_encoding(run: RunConfig) -> Encoding:
     """Return the source run's classes and preprocessing, which `train.keep_encoding` reuses.
 
     Raises:
@@ -139,12 +151,12 @@ def kept_encoding(run: RunConfig) -> Encoding:
 
 
 def _stored_encoding(file: Path) -> Encoding | None:
-    return stored_inputs(file) if file.suffix == ".safetensors" else None
+    return read_model_inputs(file) if file.suffix == ".safetensors" else None
 
 
 def _encoding_changes(source_encoding: Encoding, new_encoding: Encoding) -> Iterator[str]:
-    can_keep = source_encoding.task == new_encoding.task and set(new_encoding.names_or_numbers()) <= set(
-        source_encoding.names_or_numbers()
+    can_keep = source_encoding.task == new_encoding.task and set(new_encoding.class_names_or_indices()) <= set(
+        source_encoding.class_names_or_indices()
     )
     fix = "; set train.keep_encoding=true to reuse that run's encoding" if can_keep else ""
     if difference := source_encoding.difference(new_encoding):
@@ -166,8 +178,8 @@ def find_weights(source: str) -> Path:
         directory.check_version()
         path = weights_file(directory.final)
     elif path.is_dir():
-        is_split = (path / _INDEX).is_file() and not weights_file(path).is_file()
-        path = path / _INDEX if is_split else weights_file(path)
+        is_split = (path / _SHARD_INDEX_FILE).is_file() and not weights_file(path).is_file()
+        path = path / _SHARD_INDEX_FILE if is_split else weights_file(path)
     if not path.is_file():
         raise UserError(
             f"train.init_from: got {path}, which does not exist; expected a finished run, its folder best/, or a"
@@ -177,11 +189,11 @@ def find_weights(source: str) -> Path:
     return path
 
 
-def _read(file: Path, model: nn.Module) -> Mapping[str, Any]:
+def _read_state_dict(file: Path, model: nn.Module) -> Mapping[str, Any]:
     try:
         if file.suffix == ".safetensors":
             state: Any = load_file(file)
-        elif file.name == _INDEX:
+        elif file.name == _SHARD_INDEX_FILE:
             parts = sorted(set(json.loads(file.read_text())["weight_map"].values()))
             state = {name: tensor for part in parts for name, tensor in load_file(file.with_name(part)).items()}
         else:
@@ -195,9 +207,9 @@ def _read(file: Path, model: nn.Module) -> Mapping[str, Any]:
         ) from None
     if not isinstance(state, Mapping):
         raise UserError(f"train.init_from: got {file} with a {type(state).__name__}, expected a state dict")
-    if file.name == TENSORS and file.with_name(OTHERS).is_file():
-        with file.with_name(OTHERS).open("rb") as extra_state_file:
-            return {**state, **unpack(extra_state_file, model)}
+    if file.name == WEIGHTS_FILE and file.with_name(EXTRA_STATE_FILE).is_file():
+        with file.with_name(EXTRA_STATE_FILE).open("rb") as extra_state_file:
+            return {**state, **load_extra_state(extra_state_file, model)}
     return next((state[key] for key in _STATE_KEYS if isinstance(state.get(key), Mapping)), state)
 
 
@@ -210,5 +222,5 @@ def _shape(value: Any) -> list[int] | None:
     return list(value.shape) if isinstance(value, Tensor) else None
 
 
-def _examples(state: Mapping[str, Any]) -> str:
+def _format_example_keys(state: Mapping[str, Any]) -> str:
     return ", ".join(f"{name} {_shape(state[name]) or ''}".strip() for name in list(state)[:2]) or "no tensors"

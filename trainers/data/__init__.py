@@ -7,7 +7,7 @@ import os
 import torch
 
 from gosgd.trainers.data.base import DATA, CustomData, Data, DataConfig, ImageConfig, split_options
-from gosgd.trainers.data.custom.custom_dataset import build_custom, build_own_shard
+from gosgd.trainers.data.custom.custom_dataset import build_custom, build_worker_shard
 from gosgd.trainers.data.images import cifar, digits, image_folder, mnist, mnist_m, svhn
 from gosgd.trainers.data.images.image_folder import ImageFolderConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData
@@ -48,7 +48,7 @@ def build(
     if not isinstance(config, CustomData):
         data = _build_registered(config, encoding, regression)
     elif config.partition == {"name": "own"} and "RANK" not in os.environ:
-        data = build_own_shard(config, 0, workers, encoding, regression)
+        data = build_worker_shard(config, 0, workers, encoding, regression)
     else:
         data = build_custom(config, encoding, regression)
     if encoding is not None and (difference := encoding.difference(data.encoding())):
@@ -77,10 +77,10 @@ def _build_registered(config: DataConfig, encoding: Encoding | None, regression:
     if encoding is None:
         loaded = DATA.get(name)(config)
         return loaded if isinstance(loaded, Data) else MapStyleData(loaded, config, None, regression)
-    return _resumed(config, name, encoding)
+    return _build_with_encoding(config, name, encoding)
 
 
-def _resumed(config: DataConfig, name: str, encoding: Encoding) -> Data:
+def _build_with_encoding(config: DataConfig, name: str, encoding: Encoding) -> Data:
     fitted = encoding.preprocessing
     table_and_image_flags = isinstance(config, TableConfig), isinstance(config, ImageConfig)
     if table_and_image_flags != (fitted.table is not None, fitted.images is not None):
@@ -91,7 +91,7 @@ def _resumed(config: DataConfig, name: str, encoding: Encoding) -> Data:
     if isinstance(config, TableConfig) and fitted.table is not None:
         loaded = table_dataset.split_table(config, fitted.table, encoding.class_names, is_resumed=True)
     elif isinstance(config, ImageFolderConfig) and fitted.images is not None:
-        loaded = image_folder.images_to_resume(config, fitted.images, encoding.names_or_numbers())
+        loaded = image_folder.load_images_for_resume(config, fitted.images, encoding.class_names_or_indices())
     else:
         loaded = DATA.get(name)(config)
     data = loaded if isinstance(loaded, Data) else MapStyleData(loaded, config, fitted)

@@ -18,8 +18,8 @@ from gosgd.utils.errors import UserError
 Box = tuple[int, int, int, int]
 """A crop rectangle in pixels: (left, top, right, bottom)."""
 
-_WIDEST = 4 / 3
-_ATTEMPTS = 10
+_MAX_ASPECT_RATIO = 4 / 3
+_MAX_CROP_ATTEMPTS = 10
 
 
 class Augment(Config):
@@ -48,15 +48,18 @@ class Augment(Config):
 def random_box(min_area: float, seed: int, width: int, height: int) -> Box:
     """Sample the box of a random resized crop (Szegedy et al. 2015), like torchvision's `RandomResizedCrop`."""
     generator = np.random.default_rng(seed)
-    for _ in range(_ATTEMPTS):
+    for _ in range(_MAX_CROP_ATTEMPTS):
         area = width * height * generator.uniform(min_area, 1)
-        ratio = _WIDEST ** generator.uniform(-1, 1)
+        ratio = _MAX_ASPECT_RATIO ** generator.uniform(-1, 1)
         crop_width, crop_height = round(math.sqrt(area * ratio)), round(math.sqrt(area / ratio))
         if 0 < crop_width <= width and 0 < crop_height <= height:
             left, top = generator.integers([width - crop_width + 1, height - crop_height + 1]).tolist()
             break
     else:  # fall back to the largest centre crop with an allowed aspect ratio
-        crop_width, crop_height = min(width, round(height * _WIDEST)), min(height, round(width * _WIDEST))
+        crop_width, crop_height = (
+            min(width, round(height * _MAX_ASPECT_RATIO)),
+            min(height, round(width * _MAX_ASPECT_RATIO)),
+        )
         left, top = (width - crop_width) // 2, (height - crop_height) // 2
     return left, top, left + crop_width, top + crop_height
 

@@ -16,17 +16,17 @@ from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.schema_base import Config, Field
 from gosgd.configs.user_components import import_object, signature
 from gosgd.trainers.data.augmentation import Augment
-from gosgd.trainers.data.batch import Batch, map_tensors, part_of, targets_of
-from gosgd.trainers.data.batch_parts import BatchParts
+from gosgd.trainers.data.batch import Batch, batch_chunk, get_targets, map_tensors
+from gosgd.trainers.data.batch_parts import BatchSliceLoader
 from gosgd.trainers.data.loader_memory import LoaderQueue
 from gosgd.trainers.data.normalization import GivenStatistics
 from gosgd.trainers.data.preprocessing import Encoding, Preprocessing, TargetScale
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
-from gosgd.trainers.data.sampling.partitions import AnyPartition, Integers
-from gosgd.trainers.data.sampling.sample_order import Reader, Sampling
+from gosgd.trainers.data.sampling.partitions import AnyPartition, IntArray
+from gosgd.trainers.data.sampling.sample_order import SamplerSpec, Sampling
 from gosgd.utils.errors import UserError
 
-_UNLESS_PARAMETER = (
+_SPLIT_OPTION_DESCRIPTION = (
     "same meaning as for built-in datasets; if your function has a parameter of this name, it must apply the option"
     " itself"
 )
@@ -143,9 +143,9 @@ class CustomData(Custom):
         description="fraction of the samples for testing if there is a single Dataset, not a pair (train, test)",
     )
     # A custom function may give these names its own meaning, so they are validated later, in `split_options`.
-    partition: Any = Field(default=None, description=_UNLESS_PARAMETER)
-    held_out: Any = Field(default=None, description=_UNLESS_PARAMETER)
-    validation_fraction: Any = Field(default=None, description=_UNLESS_PARAMETER)
+    partition: Any = Field(default=None, description=_SPLIT_OPTION_DESCRIPTION)
+    held_out: Any = Field(default=None, description=_SPLIT_OPTION_DESCRIPTION)
+    validation_fraction: Any = Field(default=None, description=_SPLIT_OPTION_DESCRIPTION)
 
 
 def split_options(config: SplitConfig | CustomData) -> SplitConfig:
@@ -198,7 +198,7 @@ class StreamPosition(TypedDict):
     samples: int
 
 
-LocatedBatch = tuple[tuple[int, int], Batch]
+BatchWithPosition = tuple[tuple[int, int], Batch]
 """A batch together with its position in the stream: ((epoch, index in the epoch), batch)."""
 
 
@@ -211,27 +211,28 @@ class Batches:
         parts: number of workers that split a dataset of unknown length among themselves.
 
     Attributes:
-        open_parts: calls `Data.batch_parts` with this stream's seed.
-        start_of_part: like `start`, but loads only the slice `part` of each batch; None if that would save no work.
+        open_slice_loader: calls `Data.batch_parts` with this stream's seed.
+        make_slice_iterator: like `start`, but loads only the slice `part` of each batch; None if that would save no
+            work.
     """
 
     def __init__(
         self,
-        start: Callable[[Reader, int, int], Iterator[LocatedBatch]],
-        reader: Reader,
+        start: Callable[[SamplerSpec, int, int], Iterator[BatchWithPosition]],
+        reader: SamplerSpec,
         steps: int | None,
         batch_size: int,
         parts: int = 1,
     ) -> None:
         self.batch_size = batch_size
-        self.open_parts: Callable[[], BatchParts | None] = lambda: None
-        self.start_of_part: Callable[..., Iterator[LocatedBatch]] | None = None
-        self._start, self._reader, self._steps = start, reader, steps
-        self._first_reader = reader
-        self._samples = batch_size * parts
+        self.open_slice_loader: Callable[[], BatchSliceLoader | None] = lambda: None
+        self.make_slice_iterator: Callable[..., Iterator[BatchWithPosition]] | None = None
+        self._start, self._reader, self._steps_per_epoch = start, reader, steps
+        self._initial_reader = reader
+        self._samples_per_step = batch_size * parts
         self._job_epoch: float | None = None
         self._next = (0, 0)
-        self._iterator: Iterator[LocatedBatch] | None = None
+        self._iterator: Iterator[BatchWithPosition] | None = None
 
     def __iter__(self) -> Batches:
         return self
@@ -243,13 +244,13 @@ class Batches:
         self._next = (epoch, position + 1)
         return batch
 
-    def restrict_to_part(self, index: int, count: int) -> bool:
+    def restrict_to_slice(self, index: int, count: int) -> bool:
         """From now on, load only slice `index` of `count` equal slices of each batch. Return False if unsupported."""
         size, remainder = divmod(self.batch_size, count)
-        if self.start_of_part is None or remainder:
+        if self.make_slice_iterator is None or remainder:
             return False
         self.close()
-        self._start = partial(self.start_of_part, part=range(index * size, (index + 1) * size))
+        self._start = partial(self.make_slice_iterator, part=range(index * size, (index + 1) * size))
         return True
 
     @property
@@ -259,11 +260,11 @@ class Batches:
         Raises:
             UserError: the user's loader has no length.
         """
-        if self._steps is None:
+        if self._steps_per_epoch is None:
             raise UserError(
                 "the data loader has no length, so the epoch length is unknown: set train.steps instead of train.epochs"
             )
-        return self._steps
+        return self._steps_per_epoch
 
     @property
     def job_epoch(self) -> float:
@@ -279,9 +280,9 @@ class Batches:
         return {
             "epoch": epoch,
             "position": position,
-            "steps_per_epoch": self._steps,
+            "steps_per_epoch": self._steps_per_epoch,
             "incarnation": self._reader.incarnation,
-            "samples": self._samples,
+            "samples": self._samples_per_step,
         }
 
     def load_state_dict(self, state: StreamPosition) -> None:
@@ -290,25 +291,27 @@ class Batches:
         The completed fraction of the epoch is preserved, or the sample count if the epoch length is unknown. The state
         is ignored if only one of the saved and the current dataset has a known length.
         """
-        old_length, new_length = state["steps_per_epoch"], self._steps
+        old_length, new_length = state["steps_per_epoch"], self._steps_per_epoch
         if (old_length is None) != (new_length is None):
             return
         self.close()
         if old_length is None or new_length is None:
-            old_length, new_length = self._samples, state.get("samples", self._samples)
+            old_length, new_length = self._samples_per_step, state.get("samples", self._samples_per_step)
         self._next = (state["epoch"], state["position"] * new_length // old_length)
         # Older checkpoints store neither `samples` nor `incarnation`.
         self._reader = self._reader._replace(incarnation=state.get("incarnation", self._reader.incarnation))
 
     def join(self, step: int) -> None:
         """On joining a running job, skip ahead to `step` if the data has no length, as it is usually single-pass."""
-        if self._steps is None and self._next == (0, 0):
+        if self._steps_per_epoch is None and self._next == (0, 0):
             self._next = (0, step)
 
     def position_of(self, index: int) -> StreamPosition:
         """Return the stream state at batch number `index`, counted across epochs."""
         state = self.state_dict()
-        state["epoch"], state["position"] = divmod(index, self._steps) if self._steps else (0, index)
+        state["epoch"], state["position"] = (
+            divmod(index, self._steps_per_epoch) if self._steps_per_epoch else (0, index)
+        )
         return state
 
     def seek(self, index: int) -> None:
@@ -316,7 +319,7 @@ class Batches:
         self.close()
         position = self.position_of(index)
         self._next = (position["epoch"], position["position"])
-        self._reader = self._first_reader
+        self._reader = self._initial_reader
 
     def close(self) -> None:
         """Shut down the DataLoader workers. Requesting another batch restarts them."""
@@ -369,13 +372,13 @@ class Data(ABC):
         incarnation: int = 0,
         sampling: Sampling = "independent",
     ) -> Batches:
-        """Training batches of one worker; see `Reader` for the arguments.
+        """Training batches of one worker; see `SamplerSpec` for the arguments.
 
         Raises:
             UserError: the worker has fewer samples per epoch than one batch.
         """
-        batches = self._batches(Reader(rank, world_size, seed, incarnation, sampling))
-        batches.open_parts = lambda: self.batch_parts(seed)
+        batches = self._batches(SamplerSpec(rank, world_size, seed, incarnation, sampling))
+        batches.open_slice_loader = lambda: self.batch_parts(seed)
         return batches
 
     def encoding(self) -> Encoding:
@@ -416,20 +419,20 @@ class Data(ABC):
         """Return the number of training samples, or None if the dataset has no random access."""
         return None
 
-    def train_labels(self) -> Integers | None:
+    def train_labels(self) -> IntArray | None:
         """Return the training class labels, or None if there are none or finding them would load every sample."""
         return None
 
-    def subset(self, indices: Integers) -> Data:
+    def subset(self, indices: IntArray) -> Data:
         """Return a copy that trains only on the given samples. Datasets with a `train_size` must implement this."""
         raise NotImplementedError
 
-    def batch_parts(self, seed: int) -> BatchParts | None:
+    def batch_parts(self, seed: int) -> BatchSliceLoader | None:
         """Return a loader for slices of each global batch, or None if only whole batches can be loaded."""
         return None
 
     @abstractmethod
-    def _batches(self, reader: Reader) -> Batches: ...
+    def _batches(self, reader: SamplerSpec) -> Batches: ...
 
     def test_batches(self, most: int | None = None, shard: EvaluationShard = UNSHARDED) -> Iterator[Batch]:
         """One pass over the test samples in a fixed order without augmentation; the last batch may be smaller.
@@ -451,9 +454,9 @@ class Data(ABC):
     def first_samples(self, count: int) -> Iterator[Batch]:
         """Yield the first `count` training samples in dataset order, as batches of size 1."""
         samples = (
-            part_of(batch, index, len(targets_of(batch)))
+            batch_chunk(batch, index, len(get_targets(batch)))
             for batch in self.train_eval_batches()
-            for index in range(len(targets_of(batch)))
+            for index in range(len(get_targets(batch)))
         )
         return islice(samples, count)
 

@@ -15,11 +15,11 @@ Batch = Any
 Dimension 0 of every tensor is the batch dimension.
 """
 
-IGNORED = -100
+IGNORE_INDEX = -100
 """Target value that the loss and the metrics ignore, like `ignore_index` in torch's cross-entropy."""
 
 
-def inputs_of(batch: Batch) -> Any:
+def get_inputs(batch: Batch) -> Any:
     """Return the model inputs: a tensor, a tuple of tensors, or a dictionary without the labels."""
     if isinstance(batch, dict):
         label_key = _label_name(batch)
@@ -27,7 +27,7 @@ def inputs_of(batch: Batch) -> Any:
     return batch[0]
 
 
-def targets_of(batch: Batch) -> Tensor:
+def get_targets(batch: Batch) -> Tensor:
     """Return the targets. A dictionary batch holds them under `labels` or `label`, or else in its last entry."""
     targets: Tensor = batch[_label_name(batch)] if isinstance(batch, dict) else batch[1]
     return targets
@@ -43,7 +43,7 @@ def _label_name(batch: dict[str, Tensor]) -> str:
 
 def default_task(batch: Batch) -> str | None:
     """Infer from the targets whether the task is classification or language modelling; None if it is neither."""
-    targets = targets_of(batch)
+    targets = get_targets(batch)
     if targets.is_floating_point() or targets.is_complex():
         return None
     if targets.dim() == 1:
@@ -53,14 +53,14 @@ def default_task(batch: Batch) -> str | None:
     return "language_model" if has_token_inputs else None
 
 
-def reads_token_ids(batch: Batch) -> bool:
+def has_token_ids(batch: Batch) -> bool:
     """Return whether any input tensor is int64, which suggests token ids."""
-    inputs = inputs_of(batch)
+    inputs = get_inputs(batch)
     parts = inputs.values() if isinstance(inputs, dict) else inputs if isinstance(inputs, tuple) else [inputs]
     return any(part.dtype == torch.long for part in parts)
 
 
-def map_numbers(function: Callable[[Tensor], Tensor], batch: Batch) -> Batch:
+def map_input_tensor(function: Callable[[Tensor], Tensor], batch: Batch) -> Batch:
     """Apply `function` to the input tensor. Language-model, multi-input and dictionary batches are left unchanged."""
     if isinstance(batch, dict) or not isinstance(batch[0], Tensor) or default_task(batch) == "language_model":
         return batch
@@ -72,12 +72,12 @@ def input_shape(batch: Batch) -> tuple[int, ...]:
     return () if isinstance(batch, dict) or not isinstance(batch[0], Tensor) else tuple(batch[0].shape[1:])
 
 
-def pinned_for(device: torch.device) -> bool:
+def supports_pinned_memory(device: torch.device) -> bool:
     """Return whether `device` supports asynchronous copies from pinned memory."""
     return device.type in ("cuda", "xpu")
 
 
-def start_method(processes: int) -> str | None:
+def loader_start_method(processes: int) -> str | None:
     """Return `fork` as the start method of DataLoader workers, unless the user has chosen another method.
 
     Forked workers share in-memory samples. With the default since Python 3.14, torch would copy them to /dev/shm.
@@ -105,6 +105,6 @@ def map_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
     return tuple(map_tensors(function, item) for item in value) if isinstance(value, tuple) else function(value)
 
 
-def part_of(batch: Batch, index: int, count: int) -> Batch:
+def batch_chunk(batch: Batch, index: int, count: int) -> Batch:
     """Split a batch into `count` nearly equal chunks and return chunk `index`."""
     return map_tensors(lambda tensor: tensor.tensor_split(count)[index], batch)

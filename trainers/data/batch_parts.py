@@ -7,14 +7,14 @@ from itertools import count
 
 from gosgd.trainers.data.batch import Batch, map_tensors
 
-PartKey = tuple[int, int, int]
+BatchSliceKey = tuple[int, int, int]
 """(step, start, stop), which identifies the samples `start:stop` of that step's global batch."""
 
-_MARGIN = 8
+_PREFETCH_MARGIN_DIVISOR = 8
 """Prefetch an extra 1/8 on each side of the slice, so that small load-balancing shifts cause no prefetch miss."""
 
 
-class BatchParts:
+class BatchSliceLoader:
     """Loads and prefetches the slice of each global batch that this worker processes.
 
     Args:
@@ -29,46 +29,50 @@ class BatchParts:
     def __init__(
         self,
         size: int,
-        read: Callable[[PartKey], Batch],
-        read_ahead: Callable[[Iterator[PartKey]], Iterator[Batch]] | None,
+        read: Callable[[BatchSliceKey], Batch],
+        read_ahead: Callable[[Iterator[BatchSliceKey]], Iterator[Batch]] | None,
     ) -> None:
         self._size = size
         self._read = read
         self._read_ahead = read_ahead
         self._step = -1
-        self._used = range(0)
-        self._expected = range(0)
-        self._requested: dict[int, range] = {}
+        self._used_range = range(0)
+        self._predicted_range = range(0)
+        self._requested_ranges: dict[int, range] = {}
         self._loader: Iterator[Batch] | None = None
-        self._ready = range(0)
+        self._prefetched_range = range(0)
         self._batch: Batch = None
         self.missed = False
 
     def begin(self, step: int) -> None:
         """Start a step and wait for its prefetched slice, whose range is predicted from the previous step."""
-        if step != self._step + 1 or not self._used:
+        if step != self._step + 1 or not self._used_range:
             self.close()
-        if self._used:
-            margin = len(self._used) // _MARGIN
-            self._expected = range(max(0, self._used.start - margin), min(self._size, self._used.stop + margin))
-        if self._loader is None and self._read_ahead is not None and self._used:
-            self._loader = self._read_ahead(self._keys(step))
-        self._step, self._used, self._ready, self.missed = step, range(0), range(0), False
+        if self._used_range:
+            margin = len(self._used_range) // _PREFETCH_MARGIN_DIVISOR
+            self._predicted_range = range(
+                max(0, self._used_range.start - margin), min(self._size, self._used_range.stop + margin)
+            )
+        if self._loader is None and self._read_ahead is not None and self._used_range:
+            self._loader = self._read_ahead(self._prefetch_keys(step))
+        self._step, self._used_range, self._prefetched_range, self.missed = step, range(0), range(0), False
         if self._loader is not None:
             self._batch = next(self._loader)
-            self._ready = self._requested.pop(step)
+            self._prefetched_range = self._requested_ranges.pop(step)
 
-    def _keys(self, first_step: int) -> Iterator[PartKey]:
+    def _prefetch_keys(self, first_step: int) -> Iterator[BatchSliceKey]:
         for step in count(first_step):
-            self._requested[step] = self._expected
-            yield step, self._expected.start, self._expected.stop
+            self._requested_ranges[step] = self._predicted_range
+            yield step, self._predicted_range.start, self._predicted_range.stop
 
     def part(self, start: int, stop: int) -> Batch:
         """Return the samples `start:stop` of the current global batch."""
-        if not self._used or start == self._used.stop:  # a non-adjacent slice was taken over from a failed worker
-            self._used = range(self._used.start if self._used else start, stop)
-        offset = self._ready.start
-        if offset <= start and stop <= self._ready.stop:
+        if (
+            not self._used_range or start == self._used_range.stop
+        ):  # a non-adjacent slice was taken over from a failed worker
+            self._used_range = range(self._used_range.start if self._used_range else start, stop)
+        offset = self._prefetched_range.start
+        if offset <= start and stop <= self._prefetched_range.stop:
             return map_tensors(lambda tensor: tensor[start - offset : stop - offset], self._batch)
         self.missed = self._read_ahead is not None
         return self._read((self._step, start, stop))
@@ -76,4 +80,4 @@ class BatchParts:
     def close(self) -> None:
         """Shut down the DataLoader workers."""
         self._loader = None
-        self._requested.clear()
+        self._requested_ranges.clear()

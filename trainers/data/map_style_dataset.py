@@ -13,20 +13,20 @@ from torch import Tensor
 from torch.utils.data import DataLoader, default_collate, get_worker_info
 
 from gosgd.trainers.data.augmentation import Augment, Crops, RandomCrops
-from gosgd.trainers.data.base import Batches, Data, DataConfig, ImageConfig, LocatedBatch
+from gosgd.trainers.data.base import Batches, BatchWithPosition, Data, DataConfig, ImageConfig
 from gosgd.trainers.data.batch import (
     Batch,
     default_task,
+    get_inputs,
+    get_targets,
     input_shape,
-    inputs_of,
     is_on_cpu,
-    map_numbers,
-    pinned_for,
-    start_method,
-    targets_of,
+    loader_start_method,
+    map_input_tensor,
+    supports_pinned_memory,
     to_device,
 )
-from gosgd.trainers.data.batch_parts import BatchParts, PartKey
+from gosgd.trainers.data.batch_parts import BatchSliceKey, BatchSliceLoader
 from gosgd.trainers.data.images.image_dataset import ImageFiles
 from gosgd.trainers.data.images.resized_crops import resized_crops
 from gosgd.trainers.data.imputation import feature_means, impute
@@ -35,18 +35,25 @@ from gosgd.trainers.data.normalization import (
     SAMPLES_FOR_MOMENTS,
     GivenStatistics,
     fit_target_scale,
+    image_scaling,
+    normalization_statistics,
     normalized_table,
-    scaling_of,
-    statistics,
 )
 from gosgd.trainers.data.preprocessing import ImageFormat, Preprocessing
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
 from gosgd.trainers.data.sampling.loader_process import init_worker
-from gosgd.trainers.data.sampling.partitions import Integers
-from gosgd.trainers.data.sampling.sample_order import Order, Reader
-from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, Source, TensorSource, check_classes, classes_of
-from gosgd.trainers.data.sampling.stratified_split import first_samples, split_off
-from gosgd.trainers.data.summary_line import counted, validation_note
+from gosgd.trainers.data.sampling.partitions import IntArray
+from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec
+from gosgd.trainers.data.sampling.samples import (
+    DatasetSource,
+    RawData,
+    SampleSource,
+    TensorSource,
+    check_classes,
+    class_labels,
+)
+from gosgd.trainers.data.sampling.stratified_split import balanced_subset, split_off
+from gosgd.trainers.data.summary_line import pluralize, validation_note
 from gosgd.trainers.torch_settings.rng_state import seed_cpu
 from gosgd.utils.errors import UserError
 
@@ -67,11 +74,11 @@ class MapStyleData(Data):
     ) -> None:
         if config.held_out == "validation" and not raw.is_validation:
             raw = _with_validation_split(raw, config)
-        train, test = first_samples(raw.train, config.train_samples), raw.test
+        train, test = balanced_subset(raw.train, config.train_samples), raw.test
         for split, name in ((train, "training"), (test, "test")):
             if not len(split):
                 raise UserError(f"the {name} set is empty")
-            if (labels := classes_of(split)) is not None:
+            if (labels := class_labels(split)) is not None:
                 check_classes(labels, raw.classes, f"the {name} set")
         examples = train[:1], test[:1]
         shape, test_shape = map(input_shape, examples)
@@ -94,20 +101,20 @@ class MapStyleData(Data):
         self.loader_workers = raw.loader_workers if config.loader_workers is None else config.loader_workers
         if self.loader_workers and not self._is_on_cpu:
             raise UserError(
-                f"got {counted(self.loader_workers, 'DataLoader worker')} for samples on a GPU, expected none, because"
-                " forked processes cannot use CUDA; set data.loader_workers=0, or keep the samples on the CPU"
+                f"got {pluralize(self.loader_workers, 'DataLoader worker')} for samples on a GPU, expected none,"
+                " because forked processes cannot use CUDA; set data.loader_workers=0, or keep the samples on the CPU"
             )
         self._labels = train.labels.numpy() if config.balanced and train.labels is not None else None
-        self.preprocessing = _preprocessing(raw, train, shape if fixed_shape else (), config, augment, fitted)
+        self.preprocessing = _fit_preprocessing(raw, train, shape if fixed_shape else (), config, augment, fitted)
         if fitted is None and isinstance(config.normalize, GivenStatistics):
             self.warnings = [*self.warnings, *config.normalize.warnings(self.shape[-1])]
-        self._scaling = scaling_of(self.preprocessing)
+        self._scaling = image_scaling(self.preprocessing)
         train, test = (normalized_table(split, self.preprocessing) for split in (train, test))
         self._train, self._test = train.padded(augment.padding), test.padded(augment.padding)
         if fitted is not None and fitted.target_scale is not None:
             self._use_for_regression(fitted.target_scale)
         elif regression:
-            sampled_targets = map(targets_of, self._evaluation(train, SAMPLES_FOR_MOMENTS))
+            sampled_targets = map(get_targets, self._evaluation(train, SAMPLES_FOR_MOMENTS))
             self._use_for_regression(fit_target_scale(sampled_targets if train.labels is None else [train.labels]))
         elif has_float_targets:  # torch's losses need targets in the model's dtype
             self._train, self._test = (TensorSource(src.x, src.labels.float()) for src in (self._train, self._test))
@@ -136,50 +143,52 @@ class MapStyleData(Data):
     def train_size(self) -> int:
         return len(self._train)
 
-    def train_labels(self) -> Integers | None:
-        labels = classes_of(self._train)
+    def train_labels(self) -> IntArray | None:
+        labels = class_labels(self._train)
         return None if labels is None else labels.cpu().numpy()
 
-    def subset(self, indices: Integers) -> MapStyleData:
+    def subset(self, indices: IntArray) -> MapStyleData:
         data = copy.copy(self)
         data._train = self._train.subset(indices)
         data._labels = None if self._labels is None else self._labels[indices]
         return data
 
-    def _batches(self, reader: Reader) -> Batches:
-        batches = Batches(self._training, reader, self._order(reader).steps, self.batch_size)
+    def _batches(self, reader: SamplerSpec) -> Batches:
+        batches = Batches(self._iter_training_batches, reader, self._order(reader).steps, self.batch_size)
         # The random transforms of a custom Dataset would depend on how the batch is split.
         if isinstance(self._train, DatasetSource) and isinstance(self._train.dataset, ImageFiles):
-            batches.start_of_part = self._training
+            batches.make_slice_iterator = self._iter_training_batches
         return batches
 
-    def _order(self, reader: Reader) -> Order:
-        return Order(len(self._train), self.batch_size, reader, self._labels)
+    def _order(self, reader: SamplerSpec) -> SampleOrder:
+        return SampleOrder(len(self._train), self.batch_size, reader, self._labels)
 
-    def _training(self, reader: Reader, epoch: int, position: int, part: range | None = None) -> Iterator[LocatedBatch]:
+    def _iter_training_batches(
+        self, reader: SamplerSpec, epoch: int, position: int, part: range | None = None
+    ) -> Iterator[BatchWithPosition]:
         order = self._order(reader)
         batches = TrainingBatches(self._train, self._crops, order, part)
         loaded = self._load(self._train, batches, order.positions(epoch, position), self.loader_workers)
         for batch_position, raw in zip(order.positions(epoch, position), loaded, strict=True):
-            yield batch_position, map_numbers(self._scaling, raw)
+            yield batch_position, map_input_tensor(self._scaling, raw)
 
-    def batch_parts(self, seed: int) -> BatchParts | None:
+    def batch_parts(self, seed: int) -> BatchSliceLoader | None:
         """Return a loader for batch slices, or None for in-memory samples, where whole batches are cheap to load."""
         if not isinstance(self._train, DatasetSource):
             return None
-        batches = PartsOfBatches(self._train, self._crops, self._order(Reader(0, 1, seed)))
+        batches = TrainingBatchSlices(self._train, self._crops, self._order(SamplerSpec(0, 1, seed)))
 
-        def read_ahead(keys: Iterator[PartKey]) -> Iterator[Batch]:
+        def read_ahead(keys: Iterator[BatchSliceKey]) -> Iterator[Batch]:
             for raw in self._load(self._train, batches, keys, self.loader_workers):
-                yield map_numbers(self._scaling, raw)
+                yield map_input_tensor(self._scaling, raw)
 
-        def read(key: PartKey) -> Batch:
-            return map_numbers(self._scaling, to_device(batches[key], self.device))
+        def read(key: BatchSliceKey) -> Batch:
+            return map_input_tensor(self._scaling, to_device(batches[key], self.device))
 
-        return BatchParts(self.batch_size, read, read_ahead if self.loader_workers else None)
+        return BatchSliceLoader(self.batch_size, read, read_ahead if self.loader_workers else None)
 
     def _evaluation(
-        self, source: Source, most: int | None = None, shard: EvaluationShard = UNSHARDED
+        self, source: SampleSource, most: int | None = None, shard: EvaluationShard = UNSHARDED
     ) -> Iterator[Batch]:
         size, workers = self._eval_batch_size, 0 if isinstance(source, TensorSource) else self.loader_workers
         count = len(source) if most is None else min(most, len(source))
@@ -193,13 +202,13 @@ class MapStyleData(Data):
             sample_indices = torch.arange(count, device=source.device) * len(source) // count
             batch_keys = [sample_indices[batch_range] for batch_range in ranges]
         for raw in self._load(source, source, batch_keys, workers):
-            yield map_numbers(self._central, raw)
+            yield map_input_tensor(self._eval_transform, raw)
 
-    def _central(self, raw: Tensor) -> Tensor:
+    def _eval_transform(self, raw: Tensor) -> Tensor:
         return self._scaling(self._crops.centre(raw)).contiguous()
 
     def example(self) -> Batch:
-        return map_numbers(self._central, to_device(self._test[:2], self.device))
+        return map_input_tensor(self._eval_transform, to_device(self._test[:2], self.device))
 
     def image_files(self) -> list[ImageFiles]:
         """Return the distinct `ImageFiles` datasets behind the training and test splits."""
@@ -208,36 +217,36 @@ class MapStyleData(Data):
 
     def class_counts(self) -> tuple[list[int], list[int]] | None:
         """Return the per-class sample counts of the training and test sets, or None if the labels are not known."""
-        train, test = classes_of(self._train), classes_of(self._test)
+        train, test = class_labels(self._train), class_labels(self._test)
         if train is None or test is None:
             return None
         return train.bincount(minlength=self.classes).tolist(), test.bincount(minlength=self.classes).tolist()
 
-    def _load(self, source: Source, batches: Any, keys: Iterable[Any], workers: int) -> Iterator[Batch]:
+    def _load(self, source: SampleSource, batches: Any, keys: Iterable[Any], workers: int) -> Iterator[Batch]:
         """Yield `batches[key]` for each key, moved to the device."""
-        pin_memory = self._is_on_cpu and source.device.type == "cpu" and pinned_for(self.device)
+        pin_memory = self._is_on_cpu and source.device.type == "cpu" and supports_pinned_memory(self.device)
         init_args = (source.worker_init_fn, source.dataset) if isinstance(source, DatasetSource) else (None, None)
-        for raw in load(batches, keys, workers, pin_memory, partial(init_worker, *init_args)):
+        for raw in load_batches(batches, keys, workers, pin_memory, partial(init_worker, *init_args)):
             yield to_device(raw, self.device)
 
 
 def _with_validation_split(raw: RawData, config: DataConfig) -> RawData:
     """Replace the test set with a validation set split off the training set."""
     train, validation = split_off(raw.train, config.validation_size(len(raw.train)))
-    summary = raw.summary and f"{raw.summary}; {validation_note(counted(len(validation), 'sample'))}"
+    summary = raw.summary and f"{raw.summary}; {validation_note(pluralize(len(validation), 'sample'))}"
     return replace(raw, train=train, test=validation, summary=summary, is_validation=True)
 
 
-def _preprocessing(
+def _fit_preprocessing(
     raw: RawData,
-    train: Source,
+    train: SampleSource,
     shape: tuple[int, ...],
     config: DataConfig,
     augment: Augment,
     fitted: Preprocessing | None,
 ) -> Preprocessing:
     """Fit the preprocessing on `train`, or reuse the statistics in `fitted`. Crops always follow `augment`."""
-    first_input = inputs_of(train[:1])
+    first_input = get_inputs(train[:1])
     full_scale = raw.full_scale if isinstance(first_input, Tensor) and first_input.dtype == torch.uint8 else None
     images = raw.images
     if images is None and isinstance(config, ImageConfig):
@@ -262,14 +271,14 @@ def _preprocessing(
     if raw.table is not None and isinstance(train, TensorSource):
         imputed = feature_means(train.x, raw.feature_names)
         impute(train.x, imputed)
-    mean, std = statistics(train, config.normalize, full_scale)
+    mean, std = normalization_statistics(train, config.normalize, full_scale)
     return result.model_copy(update={"mean": mean, "std": std, "imputed": imputed})
 
 
 class TrainingBatches:
     """Map-style dataset of one worker's augmented training batches, indexed by (epoch, position)."""
 
-    def __init__(self, source: Source, crops: Crops, order: Order, part: range | None = None) -> None:
+    def __init__(self, source: SampleSource, crops: Crops, order: SampleOrder, part: range | None = None) -> None:
         self._source, self._crops, self.order = source, crops, order
         self._part = part or range(order.batch_size)
         self._epoch: int | None = None
@@ -287,7 +296,7 @@ class TrainingBatches:
             device = self._source.device if self._crops.min_area is None else "cpu"
             self._indices = torch.from_numpy(self.order.permutation(epoch)).to(device)
             if self._crops.random:
-                self._moves = self._crops.draw(len(self._indices), self.order.augmentation(epoch)).to(device)
+                self._crop_params = self._crops.draw(len(self._indices), self.order.augmentation(epoch)).to(device)
         if get_worker_info() is not None:
             seed_cpu(self.order.loading_seed(epoch, position) + start)
         size = self.order.batch_size
@@ -295,7 +304,7 @@ class TrainingBatches:
         indices = self._indices[batch_slice]
         if not self._crops.random:
             return self._source[indices]
-        crop_params = self._moves[:, batch_slice]
+        crop_params = self._crop_params[:, batch_slice]
         if self._crops.min_area is not None:
             return resized_crops(self._source, self._crops, indices, crop_params)
         if isinstance(self._source, TensorSource):
@@ -305,18 +314,18 @@ class TrainingBatches:
         return RandomCrops(self._crops, padded)(torch.arange(len(indices)), crop_params), y
 
 
-class PartsOfBatches:
+class TrainingBatchSlices:
     """Map-style dataset of training batch slices, indexed by (step, start, stop)."""
 
-    def __init__(self, source: Source, crops: Crops, order: Order) -> None:
+    def __init__(self, source: SampleSource, crops: Crops, order: SampleOrder) -> None:
         self._batches = TrainingBatches(source, crops, order)
 
-    def __getitem__(self, key: PartKey) -> Batch:
+    def __getitem__(self, key: BatchSliceKey) -> Batch:
         step, start, stop = key
         return self._batches.part(*divmod(step, self._batches.order.steps), start, stop)
 
 
-def load(
+def load_batches(
     batches: Any,
     keys: Iterable[Any],
     workers: int,
@@ -332,8 +341,8 @@ def load(
             batch_size=None,
             sampler=keys,
             num_workers=workers,
-            multiprocessing_context=start_method(workers),
-            collate_fn=partial(collate_and_share, _unchanged),
+            multiprocessing_context=loader_start_method(workers),
+            collate_fn=partial(collate_and_share, _identity),
             pin_memory=pin_memory,
             worker_init_fn=worker_init_fn,
             # By default DataLoader draws from the global generator, which would change the training's random numbers.
@@ -342,5 +351,5 @@ def load(
     )
 
 
-def _unchanged(batch: Any) -> Any:
+def _identity(batch: Any) -> Any:
     return batch

@@ -15,18 +15,18 @@ from torch.nn.functional import pad
 
 from gosgd.trainers.data.augmentation import Augment, Crops
 from gosgd.trainers.data.files.read_errors import require_pyarrow
-from gosgd.trainers.data.images.image_dataset import decode
+from gosgd.trainers.data.images.image_dataset import decode_image
 from gosgd.trainers.data.imputation import impute
-from gosgd.trainers.data.normalization import eight_bit, scaling_of, standardized
+from gosgd.trainers.data.normalization import image_scaling, standardized, uint8_scaling
 from gosgd.trainers.data.preprocessing import Preprocessing, TableLayout
-from gosgd.trainers.data.summary_line import counted
+from gosgd.trainers.data.summary_line import pluralize
 from gosgd.trainers.data.tables.options import TableConfig
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 
 
-def inputs_of_samples(samples: Any, preprocessing: Preprocessing, config: Any) -> Tensor:
+def preprocess_samples(samples: Any, preprocessing: Preprocessing, config: Any) -> Tensor:
     """Convert raw samples to a batch of model inputs, using the run's data `config`; see `Run.preprocess`.
 
     Raises:
@@ -42,7 +42,7 @@ def inputs_of_samples(samples: Any, preprocessing: Preprocessing, config: Any) -
     else:
         raw = _as_batch(samples, preprocessing)
         if preprocessing.table is not None and (num_missing := int(raw.isnan().sum())):
-            _log.warning("imputed %s with the training mean", counted(num_missing, "missing value"))
+            _log.warning("imputed %s with the training mean", pluralize(num_missing, "missing value"))
             raw = raw.clone()
     return model_inputs(raw, preprocessing)
 
@@ -52,12 +52,12 @@ def model_inputs(raw: Tensor, preprocessing: Preprocessing) -> Tensor:
     if preprocessing.table is not None:
         impute(raw, preprocessing.imputed or preprocessing.mean)
     if preprocessing.mean is None:
-        return eight_bit(raw)(raw)
+        return uint8_scaling(raw)(raw)
     if preprocessing.full_scale is None:
         return standardized(raw, preprocessing)
     crops = Crops(tuple(raw.shape[1:]), Augment(crop=preprocessing.crop, padding=preprocessing.padding))
     padded = pad(raw, [preprocessing.padding] * 4)
-    return scaling_of(preprocessing)(crops.centre(padded)).contiguous()
+    return image_scaling(preprocessing)(crops.centre(padded)).contiguous()
 
 
 def _has_columns(sample: Any) -> bool:
@@ -88,7 +88,7 @@ def read_images(images: list[Any], preprocessing: Preprocessing) -> Tensor:
             " format of the samples in the run's data set"
         )
     sources = [Path(image).expanduser() if isinstance(image, str | os.PathLike) else image for image in images]
-    pixels = torch.stack([decode(image, image_format) for image in sources])
+    pixels = torch.stack([decode_image(image, image_format) for image in sources])
     return (pixels * (preprocessing.full_scale / 255)).round()
 
 

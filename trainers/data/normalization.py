@@ -13,17 +13,17 @@ from torch import Tensor
 from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config, Field
-from gosgd.trainers.data.batch import inputs_of
+from gosgd.trainers.data.batch import get_inputs
 from gosgd.trainers.data.imputation import impute
 from gosgd.trainers.data.preprocessing import Preprocessing, TargetScale
-from gosgd.trainers.data.sampling.samples import Source, TensorSource
-from gosgd.trainers.hub.image_processor import images_of_model
+from gosgd.trainers.data.sampling.samples import SampleSource, TensorSource
+from gosgd.trainers.hub.image_processor import infer_image_spec
 from gosgd.utils.errors import UserError
 
 # Samples used to estimate the mean and standard deviation of a lazily loaded dataset; enough for two digits.
 SAMPLES_FOR_MOMENTS = 2000
-_SAMPLES_AT_ONCE = 32
-_CELLS_AT_ONCE = 2**14
+_SAMPLES_PER_CHUNK = 32
+_CELLS_PER_CHUNK = 2**14
 
 
 class GivenStatistics(Config):
@@ -46,13 +46,13 @@ class GivenStatistics(Config):
             raise UserError(f"got mean {self.mean} and std {self.std}, expected one value of each for every channel")
         return self
 
-    def of_channels(self, channels: int) -> tuple[list[float], list[float]]:
+    def mean_and_std(self, channels: int) -> tuple[list[float], list[float]]:
         """Return the per-channel mean and standard deviation.
 
         Raises:
             UserError: the statistics are for a different number of channels.
         """
-        mean, std = (self.mean or [], self.std or []) if self.model is None else images_of_model(self.model)[:2]
+        mean, std = (self.mean or [], self.std or []) if self.model is None else infer_image_spec(self.model)[:2]
         if len(mean) != channels:
             raise UserError(
                 f"got {channels}-channel images, expected {len(mean)} channels for {self.model or 'data.normalize'};"
@@ -62,7 +62,7 @@ class GivenStatistics(Config):
 
     def warnings(self, side: int) -> list[str]:
         """Return a warning if the images are less than half the size that the model was pretrained on."""
-        if self.model is None or 2 * side >= (pretrained_side := images_of_model(self.model).side):
+        if self.model is None or 2 * side >= (pretrained_side := infer_image_spec(self.model).side):
             return []
         return [
             f"{self.model} was trained on images of {pretrained_side} pixels, and gets {side}; see data.size of"
@@ -95,22 +95,22 @@ def moments(x: Tensor) -> tuple[Tensor, Tensor]:
     A channel without variance gets standard deviation 1, so that it is only centred.
     """
     if x.dtype == torch.uint8:
-        return _moments_of_bytes([x])
+        return _uint8_moments([x])
     pairs = [torch.var_mean(channel.flatten().double(), correction=0) for channel in x.unbind(1)]
     variance, mean = (torch.stack(part) for part in zip(*pairs, strict=True))
-    return _with_std(mean, variance)
+    return _mean_and_safe_std(mean, variance)
 
 
-def _moments_of_bytes(batches: Iterable[Tensor]) -> tuple[Tensor, Tensor]:
+def _uint8_moments(batches: Iterable[Tensor]) -> tuple[Tensor, Tensor]:
     histograms = [torch.stack([channel.flatten().bincount(minlength=256) for channel in x.unbind(1)]) for x in batches]
     counts = torch.stack(histograms).sum(0).double()
     probabilities = counts / counts[0].sum().item()
     values = torch.arange(256, dtype=torch.float64)
     mean = probabilities @ values
-    return _with_std(mean, (probabilities * (values - mean[:, None]) ** 2).sum(1))
+    return _mean_and_safe_std(mean, (probabilities * (values - mean[:, None]) ** 2).sum(1))
 
 
-def _with_std(mean: Tensor, variance: Tensor) -> tuple[Tensor, Tensor]:
+def _mean_and_safe_std(mean: Tensor, variance: Tensor) -> tuple[Tensor, Tensor]:
     std = variance.sqrt()
     return mean, torch.where(std > 1e-12 * mean.abs(), std, 1.0)
 
@@ -137,17 +137,17 @@ def target_matrix(batches: Iterable[Tensor]) -> Tensor:
 
 def target_scale(mean: Tensor, variance: Tensor) -> TargetScale:
     """Build a `TargetScale` from per-target means and variances [K]. A constant target is only centred."""
-    mean, std = _with_std(mean, variance)
+    mean, std = _mean_and_safe_std(mean, variance)
     return TargetScale(mean=mean.tolist(), std=std.tolist())
 
 
-def eight_bit(x: Tensor) -> Scaling:
+def uint8_scaling(x: Tensor) -> Scaling:
     """Return a `Scaling` that maps uint8 inputs to [0, 1] and does not rescale other dtypes."""
     return Scaling(torch.tensor(1 / 255, device=x.device)) if x.dtype == torch.uint8 else Scaling()
 
 
-def statistics(
-    train: Source, normalize: bool | Literal["symmetric"] | GivenStatistics, full_scale: float | None
+def normalization_statistics(
+    train: SampleSource, normalize: bool | Literal["symmetric"] | GivenStatistics, full_scale: float | None
 ) -> tuple[list[float], list[float]] | tuple[None, None]:
     """Return the normalization mean and standard deviation that the `normalize` option selects.
 
@@ -163,26 +163,26 @@ def statistics(
         mean, std = _moments_of_source(train)
         return mean.tolist(), std.tolist()
     if full_scale is None:
-        dtype = inputs_of(train[:1]).dtype
+        dtype = get_inputs(train[:1]).dtype
         raise UserError(
             f"data.normalize: got {normalize}, which applies only to 8-bit images, but the samples are {dtype}; set"
             " data.normalize=true"
         )
     if isinstance(normalize, GivenStatistics):
-        means, deviations = normalize.of_channels(inputs_of(train[:1]).shape[1])
+        means, deviations = normalize.mean_and_std(get_inputs(train[:1]).shape[1])
         return [full_scale * value for value in means], [full_scale * value for value in deviations]
     return [full_scale / 2], [full_scale / 2]
 
 
-def _moments_of_source(source: Source) -> tuple[Tensor, Tensor]:
+def _moments_of_source(source: SampleSource) -> tuple[Tensor, Tensor]:
     if isinstance(source, TensorSource):
         return moments(source.x)
     count = min(len(source), SAMPLES_FOR_MOMENTS)
-    parts = torch.split(torch.arange(count) * len(source) // count, _SAMPLES_AT_ONCE)
-    return _moments_of_bytes(inputs_of(source[part]) for part in parts)
+    parts = torch.split(torch.arange(count) * len(source) // count, _SAMPLES_PER_CHUNK)
+    return _uint8_moments(get_inputs(source[part]) for part in parts)
 
 
-def scaling_of(preprocessing: Preprocessing) -> Scaling:
+def image_scaling(preprocessing: Preprocessing) -> Scaling:
     """Return the per-batch normalization of 8-bit images. Tables are normalized up front by `normalized_table`."""
     if preprocessing.full_scale is None:
         return Scaling()
@@ -191,7 +191,7 @@ def scaling_of(preprocessing: Preprocessing) -> Scaling:
     return Scaling((1 / std).float().view(shape), (-mean / std).float().view(shape))
 
 
-def normalized_table(source: Source, preprocessing: Preprocessing) -> Source:
+def normalized_table(source: SampleSource, preprocessing: Preprocessing) -> SampleSource:
     """Impute and standardize tabular features in float64. Other sources are returned unchanged."""
     if preprocessing.table is not None and isinstance(source, TensorSource):
         impute(source.x, preprocessing.imputed or preprocessing.mean)
@@ -212,7 +212,7 @@ def standardized(x: Tensor, preprocessing: Preprocessing) -> Tensor:
     except MemoryError as error:
         raise UserError(f"the table does not fit into memory ({error}); use fewer rows or columns") from error
     mean, std = torch.tensor([preprocessing.mean, preprocessing.std], dtype=torch.float64)
-    rows = max(1, _CELLS_AT_ONCE // x.shape[1])
+    rows = max(1, _CELLS_PER_CHUNK // x.shape[1])
     for start in range(0, len(x), rows):
         block = slice(start, start + rows)
         result[block] = (x[block].double() - mean) / std

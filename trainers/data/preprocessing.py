@@ -9,7 +9,7 @@ from pydantic import ConfigDict, Field
 from typing_extensions import Self
 
 from gosgd.configs.schema_base import Config
-from gosgd.trainers.data.summary_line import listed
+from gosgd.trainers.data.summary_line import name_list
 
 FITTED_OPTIONS = ("normalize", "categorical")
 """Data options that only affect fitting the preprocessing, and are ignored when a saved `Encoding` is reused."""
@@ -134,7 +134,7 @@ class Encoding(StoredEntry):
         """Read the result of `to_json`, or raise a `ValueError`."""
         return cls.model_validate(json.loads(text), strict=False)
 
-    def names_or_numbers(self) -> list[str]:
+    def class_names_or_indices(self) -> list[str]:
         """Return the class names, or the class indices as strings if the classes are unnamed."""
         return list(self.class_names) or [str(number) for number in range(self.classes)]
 
@@ -150,5 +150,7 @@ class Encoding(StoredEntry):
                     (index for index, (name, expected_name) in pairs if name != expected_name),
                     min(len(got), len(expected)) - 1,
                 )
-                return f"got the {noun} {listed(got[first_mismatch:])}, expected {listed(expected[first_mismatch:])}"
+                return (
+                    f"got the {noun} {name_list(got[first_mismatch:])}, expected {name_list(expected[first_mismatch:])}"
+                )
         return None

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from gosgd.trainers.data.base import Batches, Data
-from gosgd.trainers.data.sampling.partitions import AnyPartition, Integers, OwnConfig, divide
-from gosgd.trainers.data.sampling.sample_order import Reader
+from gosgd.trainers.data.sampling.partitions import AnyPartition, IntArray, OwnConfig, partition_indices
+from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.utils.errors import UserError
 
 
@@ -20,7 +20,7 @@ class ShardContents:
     classes: list[int] | None
 
 
-def contents_of(data: Data, indices: Integers | None = None) -> ShardContents:
+def count_shard_samples(data: Data, indices: IntArray | None = None) -> ShardContents:
     """Count the training samples at `indices` (all by default), in total and per class."""
     labels = data.train_labels()
     if labels is not None and indices is not None:
@@ -29,7 +29,7 @@ def contents_of(data: Data, indices: Integers | None = None) -> ShardContents:
     return ShardContents(data.train_size() if indices is None else len(indices), classes)
 
 
-def shard_indices(data: Data, partition: AnyPartition, workers: int, seed: int) -> list[Integers]:
+def shard_indices(data: Data, partition: AnyPartition, workers: int, seed: int) -> list[IntArray]:
     """Return each worker's training sample indices, or raise a `UserError` if the data cannot be partitioned."""
     size = data.train_size()
     if size is None:
@@ -37,10 +37,10 @@ def shard_indices(data: Data, partition: AnyPartition, workers: int, seed: int) 
             "data.partition needs a data set with random access, but this one controls its own sampling; return a"
             " map-style Dataset, or return each worker's shard and set data.partition.name=own"
         )
-    return divide(partition, size, data.train_labels(), workers, seed)
+    return partition_indices(partition, size, data.train_labels(), workers, seed)
 
 
-def shard_batches(data: Data, partition: AnyPartition, reader: Reader) -> Batches:
+def shard_batches(data: Data, partition: AnyPartition, reader: SamplerSpec) -> Batches:
     """Return the batches of one worker's data shard, reshuffled on every pass.
 
     A global epoch has as many samples as all shards together. With `data.partition=own`, the shards are assumed to be

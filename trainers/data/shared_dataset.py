@@ -15,7 +15,7 @@ import torch
 from gosgd.trainers.data.base import CustomData, Data, DataConfig
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 
-_PATH = "GOSGD_SHARED_DATA"
+_PATH_ENV_VAR = "GOSGD_SHARED_DATA"
 
 
 class SharedDataset:
@@ -39,7 +39,7 @@ class SharedDataset:
                     torch.save(self._data, file)
                     path = file
             self.release()
-            yield {_PATH: path}
+            yield {_PATH_ENV_VAR: path}
 
     def release(self) -> None:
         self._data = None
@@ -47,7 +47,7 @@ class SharedDataset:
 
 def map_shared_dataset() -> Data | None:
     """Memory-map the dataset shared by the launcher, or return None if no dataset is shared."""
-    path = os.environ.get(_PATH, "")
+    path = os.environ.get(_PATH_ENV_VAR, "")
     if not os.access(path, os.R_OK):
         return None
     data: Data = torch.load(path, mmap=True, weights_only=False)

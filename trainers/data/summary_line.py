@@ -6,25 +6,25 @@ from collections.abc import Sequence
 
 from gosgd.utils.errors import clip
 
-_NAMES_SHOWN = 6
+_MAX_NAMES_SHOWN = 6
 
 
-def counted(count: int, noun: str, plural: str | None = None) -> str:
+def pluralize(count: int, noun: str, plural: str | None = None) -> str:
     """Return a number with its noun, such as `1 file` or `1,200 files`."""
     if count == 1:
         return f"1 {noun}"
     return f"{count:,} {plural or noun + 's'}"
 
 
-def listed(names: Sequence[str]) -> str:
+def name_list(names: Sequence[str]) -> str:
     """Join the first few names with commas, and abbreviate the rest as `...`."""
-    shown = [clip(name, 40) for name in names[:_NAMES_SHOWN]]
-    if len(names) > _NAMES_SHOWN:
+    shown = [clip(name, 40) for name in names[:_MAX_NAMES_SHOWN]]
+    if len(names) > _MAX_NAMES_SHOWN:
         shown.append("...")
     return ", ".join(shown)
 
 
-def joined(names: Sequence[str]) -> str:
+def join_with_and(names: Sequence[str]) -> str:
     """Return all names as in a sentence: `a, b and c`."""
     *first, last = names
     return f"{', '.join(first)} and {last}" if first else last

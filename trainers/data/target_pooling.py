@@ -8,7 +8,7 @@ from typing import TypedDict
 import torch
 
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.data.batch import targets_of
+from gosgd.trainers.data.batch import get_targets
 from gosgd.trainers.data.normalization import SAMPLES_FOR_MOMENTS, target_matrix, target_scale
 from gosgd.trainers.data.preprocessing import TargetScale
 
@@ -23,7 +23,7 @@ class TargetMoments(TypedDict):
 
 def target_moments(data: Data) -> TargetMoments:
     """Estimate the local shard's target statistics. If its size is unknown, report the number of samples read."""
-    targets = target_matrix(map(targets_of, data.train_eval_batches(SAMPLES_FOR_MOMENTS)))
+    targets = target_matrix(map(get_targets, data.train_eval_batches(SAMPLES_FOR_MOMENTS)))
     variance, mean = torch.var_mean(targets, 0, correction=0)
     return {"samples": data.train_size() or len(targets), "mean": mean.tolist(), "variance": variance.tolist()}
 

@@ -14,7 +14,7 @@ from gosgd.configs import Custom, load
 from gosgd.configs.user_components import import_object
 from gosgd.trainers import models, tasks
 from gosgd.trainers.checkpoints.file_format import read
-from gosgd.trainers.checkpoints.final_model import TENSORS, load_model, weights_file
+from gosgd.trainers.checkpoints.final_model import WEIGHTS_FILE, load_model, weights_file
 from gosgd.trainers.checkpoints.model_inputs import ModelInputs
 from gosgd.trainers.checkpoints.model_state import load_local_state
 from gosgd.trainers.config import RunConfig
@@ -22,7 +22,7 @@ from gosgd.trainers.data.base import Data
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.train_step import initial_model
 from gosgd.trainers.models.pretrained import PretrainedConfig, saved_image_model
-from gosgd.trainers.run_data import data_of_run, stored_encoding
+from gosgd.trainers.run_data import load_run_data, stored_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.tasks import Task
 from gosgd.trainers.torch_settings.rng_state import seed_cpu
@@ -50,26 +50,26 @@ def load_config(directory: RunDirectory) -> RunConfig:
     directory.check_version()
     if not directory.resolved.is_file():
         raise UserError(f"got {directory.path} without {directory.resolved.name}, expected a run directory")
-    return regularizer_setup.with_earlier_values(load(directory.resolved, [], RunConfig).config)
+    return regularizer_setup.with_legacy_defaults(load(directory.resolved, [], RunConfig).config)
 
 
-def final_weights(directory: RunDirectory) -> Path:
+def final_weights_path(directory: RunDirectory) -> Path:
     if not (file := weights_file(directory.final)).is_file():
-        raise UserError(f"got {directory.path}, which contains no final/{TENSORS}; expected a finished run")
+        raise UserError(f"got {directory.path}, which contains no final/{WEIGHTS_FILE}; expected a finished run")
     return file
 
 
-def best_weights(directory: RunDirectory) -> Path:
+def best_weights_path(directory: RunDirectory) -> Path:
     """Return the path of the weights selected by `train.monitor`, or raise `UserError` if there are none."""
     if not (file := weights_file(directory.best)).is_file():
         raise UserError(
-            f"got {directory.path}, which contains no best/{TENSORS}; expected a run with train.monitor, which saves"
-            " the best model during training"
+            f"got {directory.path}, which contains no best/{WEIGHTS_FILE}; expected a run with train.monitor, which"
+            " saves the best model during training"
         )
     return file
 
 
-def rebuilt_model(config: Any, inputs: ModelInputs, folder: Path, seed: int) -> nn.Module:
+def rebuild_model(config: Any, inputs: ModelInputs, folder: Path, seed: int) -> nn.Module:
     """Build a model on the CPU without loading the dataset, and load its weights from `folder`.
 
     Args:
@@ -79,7 +79,7 @@ def rebuilt_model(config: Any, inputs: ModelInputs, folder: Path, seed: int) -> 
         seed_cpu(0)
         import_object(config.path)
     seed_cpu(seed)
-    if isinstance(config, PretrainedConfig) and len(inputs.shape) == 3 and weights_file(folder).name == TENSORS:
+    if isinstance(config, PretrainedConfig) and len(inputs.shape) == 3 and weights_file(folder).name == WEIGHTS_FILE:
         model = saved_image_model(config, folder)
     else:
         model = models.build(config, inputs.shape, inputs.classes)
@@ -95,15 +95,15 @@ def load_completed_run(directory: RunDirectory, device: torch.device | None = No
     """
     run = load_config(directory)
     steps = directory.stored_summary().get("steps", 0)
-    final_weights(directory)
-    data = data_of_run(run, stored_encoding(directory))
+    final_weights_path(directory)
+    data = load_run_data(run, stored_encoding(directory))
     cold_start = run.train.model_copy(update={"init_from": None})  # the warm-start file may no longer exist
     model = initial_model(run.model_copy(update={"train": cold_start}), data, device or torch.device("cpu"))
     load_model(model, directory.final)
     return CompletedRun(run, data, tasks.build(run.task, data), model, steps)
 
 
-def earlier_weights(completed: CompletedRun, directory: RunDirectory) -> list[tuple[int, dict[str, Tensor]]]:
+def load_weight_history(completed: CompletedRun, directory: RunDirectory) -> list[tuple[int, dict[str, Tensor]]]:
     """Return the initial weights and one worker's checkpoints as (global step, state dict) pairs, sorted by step.
 
     Checkpoints that are damaged or belong to another model are skipped.

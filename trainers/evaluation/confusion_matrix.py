@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gosgd.trainers.evaluation.held_out_metrics import MetricSums
-from gosgd.trainers.run_files.run_directory import read_object
+from gosgd.trainers.run_files.run_directory import read_json_object
 from gosgd.utils.atomic_files import write_atomically
 
-_FILE = "confusion.json"
+_CONFUSION_FILE = "confusion.json"
 
 
 @dataclass(frozen=True)
@@ -39,17 +39,17 @@ def confusion_matrix(
     return ConfusionMatrix(classes, counts) if is_argmax else None
 
 
-def store_confusion(folder: Path, matrix: ConfusionMatrix | None) -> None:
+def write_confusion_matrix(folder: Path, matrix: ConfusionMatrix | None) -> None:
     """Write the matrix to a model folder. If `matrix` is None, delete any stale file from an earlier job."""
     if matrix is None:
-        (folder / _FILE).unlink(missing_ok=True)
+        (folder / _CONFUSION_FILE).unlink(missing_ok=True)
         return
     counts = [[*pair, samples] for pair, samples in sorted(matrix.counts.items())]
     text = json.dumps({"classes": matrix.classes, "counts": counts})
-    write_atomically(folder / _FILE, lambda temp_path: temp_path.write_text(text + "\n"))
+    write_atomically(folder / _CONFUSION_FILE, lambda temp_path: temp_path.write_text(text + "\n"))
 
 
-def stored_confusion(folder: Path) -> ConfusionMatrix | None:
-    stored = read_object(folder / _FILE)
+def read_confusion_matrix(folder: Path) -> ConfusionMatrix | None:
+    stored = read_json_object(folder / _CONFUSION_FILE)
     counts = Counter({(true, predicted): samples for true, predicted, samples in stored.get("counts", [])})
     return ConfusionMatrix(stored["classes"], counts) if counts else None

@@ -14,33 +14,33 @@ from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods import Exchange
-from gosgd.gossip.runtime.lifecycle.stopping import Stopping
+from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.trainers.checkpoints.model_export import ModelExport
 from gosgd.trainers.checkpoints.model_folder import is_pretrained
 from gosgd.trainers.checkpoints.tensor_file import Writers
 from gosgd.trainers.config import RunConfig, evaluates_local_models
 from gosgd.trainers.data.base import Data, split_options
-from gosgd.trainers.data.batch import Batch, part_of, targets_of
-from gosgd.trainers.evaluation.confusion_matrix import confusion_matrix, store_confusion
+from gosgd.trainers.data.batch import Batch, batch_chunk, get_targets
+from gosgd.trainers.evaluation.confusion_matrix import confusion_matrix, write_confusion_matrix
 from gosgd.trainers.evaluation.held_out_metrics import MetricSums, mean_metrics, metric_sums
 from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
 from gosgd.trainers.evaluation.local_results import LocalResults
 from gosgd.trainers.evaluation.monitor import Monitor
 from gosgd.trainers.evaluation.sharded_evaluation import ShardedEvaluation
-from gosgd.trainers.evaluation.step_counts import steps_of_ranks
+from gosgd.trainers.evaluation.step_counts import steps_per_rank
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.run_files import loggers
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 from gosgd.trainers.run_files.run_summary import summarize, write_summary
 from gosgd.trainers.simulation import SimulationRecords
 from gosgd.trainers.torch_settings.precision import Precision
-from gosgd.trainers.torch_settings.rng_state import remember, restore_all, state_of_all
+from gosgd.trainers.torch_settings.rng_state import get_rng_states, set_rng_states, snapshot_rng
 
 _log = logging.getLogger("gosgd")
-_LEDGER_S = 0.1
+_MASS_AUDIT_TIMEOUT_S = 0.1
 """Timeout for a consistent snapshot of the push-sum mass. With hundreds of workers, the snapshot always times out."""
-_GRACE_SHARE = 1 / 6
+_EVAL_GRACE_FRACTION = 1 / 6
 """Fraction of `run.grace_s` that an evaluation may use after a stop signal. The rest is left for checkpointing."""
 
 
@@ -65,20 +65,20 @@ class ConsensusEvaluation:
         local: LocalTrainer,
         data: Data,
         sets: HeldOutSets,
-        stopping: Stopping,
+        stopping: StopPolicy,
         writers: Writers,
     ) -> None:
         self._run = run
         self._directory = directory
         self._exchange = exchange
-        self._local = local
+        self._trainer = local
         self._data = data
-        self._sets = sets
+        self._held_out_sets = sets
         self._stopping = stopping
         self._precision = Precision(run.train.precision, exchange.flat.vector.device)
         self._shard = writers.shard
         self._export = ModelExport(run, local.bare, data, writers)
-        self._sharded = ShardedEvaluation(exchange, local.bare, data, sets, self._shard)
+        self._sharded_evaluation = ShardedEvaluation(exchange, local.bare, data, sets, self._shard)
         monitor_options = run.train.monitor
         self.monitor = (
             None if monitor_options is None else Monitor(monitor_options, directory, exchange, self._export, sets)
@@ -91,8 +91,8 @@ class ConsensusEvaluation:
         self._metrics = loggers.open_metrics(directory.metrics, run, directory, "consensus", writes_metrics)
         self._simulation = SimulationRecords(exchange, directory)
         self._has_partition = split_options(run.data).partition is not None
-        self._due: int | None = None
-        self._begins_run = False
+        self._pending_eval_step: int | None = None
+        self._evaluates_at_start = False
         self._initial_weights: Tensor | None = None
         self._error_before_exchange: float | None = None
         self._deadline = math.inf
@@ -106,18 +106,18 @@ class ConsensusEvaluation:
         """
         eval_at_start = self._run.run.eval_at_start
         if eval_at_start is None:
-            eval_at_start = is_pretrained(self._local.bare) or self._run.train.init_from is not None
+            eval_at_start = is_pretrained(self._trainer.bare) or self._run.train.init_from is not None
         worker_id = self._exchange.me
         evaluates_at_start, is_evaluator = self._shard.agree(
             eval_at_start and steps == 0 and worker_id.generation == 0, worker_id.rank == 0
         )
-        self._begins_run = bool(evaluates_at_start)
+        self._evaluates_at_start = bool(evaluates_at_start)
         if evaluates_at_start and is_evaluator:
             self._initial_weights = self._exchange.flat.vector.clone()
 
     def evaluate_initial_weights(self) -> None:
         """Evaluate at step 0 if enabled. The exchange method decides whether the other workers wait."""
-        if not self._begins_run:
+        if not self._evaluates_at_start:
             return
         is_evaluator = self._initial_weights is not None
         if not self._evaluate_sharded(0, self._initial_consensus):
@@ -136,9 +136,9 @@ class ConsensusEvaluation:
             return
         self._exchange.coordination.evaluation_begins()
         device = consensus.vector.device
-        rng_state = state_of_all(device)  # a custom DataLoader could advance the RNG and alter training
+        rng_state = get_rng_states(device)  # a custom DataLoader could advance the RNG and alter training
         self._evaluate(0, consensus)
-        restore_all(rng_state, device)
+        set_rng_states(rng_state, device)
 
     def before_exchange(self) -> None:
         """Measure the consensus error before a synchronous exchange, if an evaluation follows this step.
@@ -149,16 +149,16 @@ class ConsensusEvaluation:
         self._error_before_exchange = None
         step = exchange.steps + 1
         eval_every = self._run.run.eval_every
-        is_evaluated = step >= self._local.steps or (eval_every > 0 and step % eval_every == 0)
+        is_evaluated = step >= self._trainer.steps or (eval_every > 0 and step % eval_every == 0)
         if is_evaluated and (error := exchange.error_before_exchange()) is not None:
             (self._error_before_exchange,) = self._shard.sum(error)
 
-    def _errors(self, consensus: Consensus) -> dict[str, float]:
+    def _consensus_error_metrics(self, consensus: Consensus) -> dict[str, float]:
         if self._error_before_exchange is None:
             return {"consensus_error": consensus.error}
         return {"consensus_error": self._error_before_exchange, "consensus_error_after_exchange": consensus.error}
 
-    def of_local_model(self, step: int, is_final: bool) -> dict[str, Any]:
+    def evaluate_local_model(self, step: int, is_final: bool) -> dict[str, Any]:
         """Evaluate this worker's local model if `run.eval_local` is on, and return the metrics to log.
 
         Incoming messages are not merged during the evaluation, because they would change the weights.
@@ -172,13 +172,13 @@ class ConsensusEvaluation:
         if self._shard.any(self._exchange.status.state == State.JOINING):  # a joining worker has no trained weights yet
             return {}
         flat = self._exchange.flat
-        restore_rng = remember(flat.vector.device)
-        sums = self._sums(self._sets.own_batches(None if is_final else self._run.run.eval_samples))
+        restore_rng = snapshot_rng(flat.vector.device)
+        sums = self._sums(self._held_out_sets.local_batches(None if is_final else self._run.run.eval_samples))
         restore_rng()
         flat.reshard()
         if sums is None:
             return {}
-        record = {f"test_{name}": value for name, value in mean_metrics(self._local.task, [sums]).items()}
+        record = {f"test_{name}": value for name, value in mean_metrics(self._trainer.task, [sums]).items()}
         record |= {"eval_step": step, "eval_count": sums.terms}
         if is_final:
             record |= {"eval_final": True, "job": self._directory.job_number()}
@@ -197,7 +197,7 @@ class ConsensusEvaluation:
         (is_evaluator,) = self._shard.agree(exchange.evaluates())
         if self._evaluate_sharded(step, self._consensus if is_evaluator else lambda: None):
             return
-        self._due = step if is_evaluator else None
+        self._pending_eval_step = step if is_evaluator else None
         exchange.coordination.evaluation_is_due(bool(is_evaluator), self._evaluate_pending, self._stopping)
 
     def is_aborted_in_lockstep(self) -> bool:
@@ -215,7 +215,7 @@ class ConsensusEvaluation:
         """Return whether the previous job stopped at `step` before running the evaluation scheduled for that step."""
         exchange = self._exchange
         eval_every = self._run.run.eval_every
-        if not (eval_every and 0 < step < self._local.steps and step % eval_every == 0):
+        if not (eval_every and 0 < step < self._trainer.steps and step % eval_every == 0):
             return False
         if not exchange.kind.steps_together and exchange.job.workers > 1:  # workers resume from different steps
             return False
@@ -223,7 +223,7 @@ class ConsensusEvaluation:
         # Ask every worker, because the hosts may not share a file system.
         return not self._shard.any(any(exchange.gather_at_step(is_recorded) or [is_recorded]))
 
-    def check_patience_alone(self, step: int) -> None:
+    def check_early_stopping_locally(self, step: int) -> None:
         """Check for early stopping with a local evaluation, when resuming at a step whose evaluation is missing.
 
         `balanced_sync` workers have identical weights, but cannot receive the stop decision before their first step.
@@ -231,19 +231,19 @@ class ConsensusEvaluation:
         exchange = self._exchange
         if self.monitor is None or not exchange.kind.divides_batches or exchange.evaluates():
             return
-        if (score := self._score(self._sets.batches(self._run.run.eval_samples))) is not None:
+        if (score := self._score(self._held_out_sets.batches(self._run.run.eval_samples))) is not None:
             self.monitor.check_patience(step, score)
 
     def poll(self) -> None:
         """Run a pending evaluation once all workers have published their weights. Call this after every step."""
-        if self._due is None:
+        if self._pending_eval_step is None:
             return
-        if not self._shard.any(not self._exchange.all_published(self._due)):
+        if not self._shard.any(not self._exchange.all_published(self._pending_eval_step)):
             self._evaluate_pending()
 
     def _evaluate_pending(self) -> None:
-        step = self._due
-        self._due = None
+        step = self._pending_eval_step
+        self._pending_eval_step = None
         if step is None:
             return
         self._exchange.coordination.evaluation_begins()
@@ -262,25 +262,25 @@ class ConsensusEvaluation:
         Args:
             find_consensus: returns the consensus model on the worker that logs the result, and None elsewhere.
         """
-        shard = self._sharded.assign()
+        shard = self._sharded_evaluation.assign()
         if shard is None:
             return False
         consensus = find_consensus()
-        source = self._sharded.find_source(consensus is not None)
+        source = self._sharded_evaluation.find_source(consensus is not None)
         if source is None:
             return False
-        with self._sharded.consensus_weights(source, None if consensus is None else consensus.vector):
-            sums = self._sharded.sums(shard, self._run.run.eval_samples, self._sums)
+        with self._sharded_evaluation.consensus_weights(source, None if consensus is None else consensus.vector):
+            sums = self._sharded_evaluation.sums(shard, self._run.run.eval_samples, self._sums)
             if sums is not None and consensus is not None:
-                self._record(step, mean_metrics(self._local.task, sums), consensus)
+                self._record(step, mean_metrics(self._trainer.task, sums), consensus)
         # With a collective method, results are missing only after a stop signal, which leaves no time to retry.
         return sums is not None or self._exchange.collective
 
     def _record(self, step: int, score: dict[str, float], consensus: Consensus) -> None:
         """Record an evaluation during training, while the model still has the evaluated weights."""
         if self.monitor is not None:
-            self.monitor.offer(step, score)  # save before logging, so that best/ is never stale after a crash
-        self._write(step, score, consensus, self._ledger())
+            self.monitor.save_if_best(step, score)  # save before logging, so that best/ is never stale after a crash
+        self._write(step, score, consensus, self._audit_mass())
         if self.monitor is not None:
             self.monitor.check_patience(step)
 
@@ -293,27 +293,29 @@ class ConsensusEvaluation:
     def _write(self, step: int, score: dict[str, float], consensus: Consensus, ledger: dict[str, Any]) -> None:
         metrics: dict[str, Any] = {
             **{f"test_{name}": value for name, value in score.items()},
-            **self._errors(consensus),
+            **self._consensus_error_metrics(consensus),
             "workers": len(consensus.steps),
             "oldest_step": min(consensus.steps),
             "newest_step": max(consensus.steps),
-            **self._simulation.of_consensus(),
+            **self._simulation.consensus_time_metrics(),
         }
         if ledger:
             metrics["ledger"] = ledger
-        if self._has_partition and step > 0 and any(steps := steps_of_ranks(self._exchange)):
+        if self._has_partition and step > 0 and any(steps := steps_per_rank(self._exchange)):
             metrics["step_shares"] = [count / sum(steps) for count in steps]
         self._metrics.write(step, metrics)
 
     def _score(self, batches: Iterator[Batch]) -> dict[str, float] | None:
         """Return the model's mean metrics on `batches`, or None if a shutdown interrupts the evaluation."""
         sums = self._sums(batches)
-        return None if sums is None else mean_metrics(self._local.task, [sums])
+        return None if sums is None else mean_metrics(self._trainer.task, [sums])
 
     def _sums(self, batches: Iterator[Batch]) -> MetricSums | None:
-        restore_rng = remember(self._data.device)
+        restore_rng = snapshot_rng(self._data.device)
         try:
-            return metric_sums(self._local.task, self._local.bare, self._until_stopped(batches), self._precision)
+            return metric_sums(
+                self._trainer.task, self._trainer.bare, self._interruptible_batches(batches), self._precision
+            )
         except InterruptedError:
             restore_rng()  # the resumed job repeats this evaluation from the same RNG state
             self._is_aborted = True
@@ -322,25 +324,25 @@ class ConsensusEvaluation:
     def _is_out_of_time(self) -> bool:
         if not self._stopping.requested():
             return False
-        self._deadline = min(self._deadline, time.monotonic() + _GRACE_SHARE * self._run.run.grace_s)
+        self._deadline = min(self._deadline, time.monotonic() + _EVAL_GRACE_FRACTION * self._run.run.grace_s)
         return self._shard.any(time.monotonic() > self._deadline)
 
-    def _until_stopped(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+    def _interruptible_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         for batch in batches:
             if self._is_out_of_time():
                 raise InterruptedError
             # In a multi-process worker, a full batch may not fit in one process's memory, so use micro-batches.
-            parts = min(self._run.train.processes, len(targets_of(batch)))
+            parts = min(self._run.train.processes, len(get_targets(batch)))
             for part in range(parts):
-                yield part_of(batch, part, parts) if parts > 1 else batch
+                yield batch_chunk(batch, part, parts) if parts > 1 else batch
 
     def _batches_during_training(self, local_weights: Tensor) -> Iterator[Batch]:
         """Yield test batches, responding to peers between batches while the local weights are swapped out."""
-        for batch in self._sets.batches(self._run.run.eval_samples):
+        for batch in self._held_out_sets.batches(self._run.run.eval_samples):
             yield batch
             self._exchange.coordination.between_test_batches(local_weights)
 
-    def _ledger(self) -> dict[str, Any]:
+    def _audit_mass(self) -> dict[str, Any]:
         """Return the fractions of push-sum mass that are held, in flight and lost, or {} if they are unavailable."""
         has_final_model = self._exchange.holds_consensus  # true even if the push-sum mass is on another host
         if not (self._exchange.mass or (has_final_model and self._exchange.kind.has_mass)):
@@ -348,7 +350,9 @@ class ConsensusEvaluation:
         if not self._exchange.transport.auditable():  # remote workers report their mass only when they leave
             return {"held_here": self._exchange.mass / TOTAL}
         try:
-            ledger = audit(self._exchange.transport, self._exchange.job.directory.founders, timeout_s=_LEDGER_S)
+            ledger = audit(
+                self._exchange.transport, self._exchange.job.directory.founders, timeout_s=_MASS_AUDIT_TIMEOUT_S
+            )
         except TimeoutError:
             return {}
         return {
@@ -365,16 +369,16 @@ class ConsensusEvaluation:
 
     def evaluate_final_sharded(self, holds_consensus: bool) -> None:
         """Compute the metrics for `finish` together with all other workers of a synchronous method."""
-        shard = self._sharded.assign()
-        source = None if shard is None else self._sharded.find_source(holds_consensus)
+        shard = self._sharded_evaluation.assign()
+        source = None if shard is None else self._sharded_evaluation.find_source(holds_consensus)
         if shard is None or source is None:
             return
-        with self._sharded.consensus_weights(source, None):
-            self._final_sums = self._sharded.sums(shard, None, self._sums_unless_failed)
+        with self._sharded_evaluation.consensus_weights(source, None):
+            self._final_sums = self._sharded_evaluation.sums(shard, None, self._try_metric_sums)
             if self.monitor is not None and (max_samples := self._run.run.eval_samples):
-                self._final_subset_sums = self._sharded.sums(shard, max_samples, self._sums_unless_failed)
+                self._final_subset_sums = self._sharded_evaluation.sums(shard, max_samples, self._try_metric_sums)
 
-    def _sums_unless_failed(self, batches: Iterator[Batch]) -> MetricSums | None:
+    def _try_metric_sums(self, batches: Iterator[Batch]) -> MetricSums | None:
         try:
             return self._sums(batches)
         except Exception:  # `finish` repeats the evaluation, and raises the error after it has saved the model
@@ -383,52 +387,52 @@ class ConsensusEvaluation:
             )
             return None
 
-    def finish(self, began: float, interrupted: bool) -> None:
+    def finish(self, start_time: float, interrupted: bool) -> None:
         """Write the final model and the run summary. Called by the last worker, which holds the consensus model.
 
         Args:
-            began: start time of the job as a Unix timestamp.
+            start_time: start time of the job as a Unix timestamp.
             interrupted: whether the job was stopped before its last step; the model is then not evaluated.
 
         Raises:
             OSError: the files cannot be written, for example on a full disk.
         """
         exchange = self._exchange
-        samples = self._local.samples_per_step
-        summary = summarize(self._run.name, self._run.exchange.method, exchange, self._directory, samples, began)
+        samples = self._trainer.samples_per_step
+        summary = summarize(self._run.name, self._run.exchange.method, exchange, self._directory, samples, start_time)
         local_metrics: dict[str, float] = {}
         if self._local_results is not None and not interrupted:  # collect before the other hosts exit
             local_metrics, summary["eval_local"] = self._local_results.collect()
         self._export.write(self._directory.final, {})
         consensus = self._consensus()
-        ledger = self._ledger()
-        sums = [] if interrupted else self._sums_of_final_model()
-        score = mean_metrics(self._local.task, sums) if sums else None
+        ledger = self._audit_mass()
+        sums = [] if interrupted else self._final_model_metric_sums()
+        score = mean_metrics(self._trainer.task, sums) if sums else None
         if self.monitor is not None:
             if score and (subset_score := self._score_for_monitor(score)):
-                self.monitor.offer(exchange.job_step, subset_score)
-            self.monitor.add_to(summary, self._local.steps)
+                self.monitor.save_if_best(exchange.job_step, subset_score)
+            self.monitor.add_to(summary, self._trainer.steps)
         if score and consensus:
             self._write(exchange.job_step, score, consensus, ledger)
-        if self._local.epoch_steps:
-            summary["epochs"] = summary["steps"] / self._local.epoch_steps
+        if self._trainer.epoch_steps:
+            summary["epochs"] = summary["steps"] / self._trainer.epoch_steps
         self._simulation.add_to_summary(summary)
         summary["mass_total"] = ledger.get("total")
         summary["mass_lost"] = ledger.get("lost")
-        summary["consensus_error"] = self._errors(consensus)["consensus_error"] if consensus else None
+        summary["consensus_error"] = self._consensus_error_metrics(consensus)["consensus_error"] if consensus else None
         summary["interrupted"] = score is None
         summary["held_out"] = "validation" if self._run.data.held_out == "validation" else "test"
-        if self._sets.are_separate:
-            summary["pooled_sets"] = self._sets.coverage()
+        if self._held_out_sets.are_separate:
+            summary["pooled_sets"] = self._held_out_sets.coverage()
         if self._shard.index == 0:
-            if self._sharded.data_differs:
+            if self._sharded_evaluation.data_differs:
                 self._directory.add_notice(
                     f"warning: the workers have different held-out data, and only that of worker {exchange.me.rank} was"
                     " used for the consensus model; set data.partition.name=own to pool their sets"
                 )
-            classes = self._data.encoding().names_or_numbers()
-            store_confusion(self._directory.final, confusion_matrix(sums, classes, score or {}))
-            metrics = score or dict.fromkeys(("loss", *self._local.reported))
+            classes = self._data.encoding().class_names_or_indices()
+            write_confusion_matrix(self._directory.final, confusion_matrix(sums, classes, score or {}))
+            metrics = score or dict.fromkeys(("loss", *self._trainer.reported))
             # On a name collision, such as a custom metric called local_loss, the task's metric wins.
             local_metrics = {name: value for name, value in local_metrics.items() if name not in metrics}
             write_summary(self._directory, summary, {**metrics, **local_metrics})
@@ -436,15 +440,15 @@ class ConsensusEvaluation:
     def _score_for_monitor(self, score: dict[str, float]) -> dict[str, float] | None:
         """Return the final model's metrics on the `run.eval_samples` subset, to compare with earlier evaluations."""
         if self._final_subset_sums is not None:
-            return mean_metrics(self._local.task, self._final_subset_sums)
+            return mean_metrics(self._trainer.task, self._final_subset_sums)
         max_samples = self._run.run.eval_samples
-        return self._score(self._sets.batches(max_samples)) if max_samples else score
+        return self._score(self._held_out_sets.batches(max_samples)) if max_samples else score
 
-    def _sums_of_final_model(self) -> list[MetricSums]:
+    def _final_model_metric_sums(self) -> list[MetricSums]:
         """Return the final model's metric sums, one per evaluating worker, or [] if a shutdown interrupts them."""
         if self._final_sums is not None:
             return self._final_sums
-        sums = self._sums(self._sets.batches())
+        sums = self._sums(self._held_out_sets.batches())
         return [] if sums is None else [sums]
 
     def close(self, timeout_s: float) -> None:

@@ -8,17 +8,17 @@ from gosgd.trainers import data as datasets
 from gosgd.trainers.checkpoints.model_inputs import ModelInputs
 from gosgd.trainers.data.augmentation import Augment
 from gosgd.trainers.data.base import DATA, CustomData, Data, DataConfig, ImageConfig
-from gosgd.trainers.data.images.image_folder import ImageFolderConfig, images_for_model
+from gosgd.trainers.data.images.image_folder import ImageFolderConfig, load_held_out_images
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.sampling.samples import RawData
-from gosgd.trainers.data.summary_line import listed
-from gosgd.trainers.data.tables.table_dataset import TableConfig, split_table, whole_table
+from gosgd.trainers.data.summary_line import name_list
+from gosgd.trainers.data.tables.table_dataset import TableConfig, load_test_table, split_table
 from gosgd.trainers.data.text.text_dataset import TextConfig
 from gosgd.trainers.data.text.token_dataset import TokensConfig
 from gosgd.trainers.evaluation.trained_model import TrainedModel
 from gosgd.utils.errors import UserError
 
-_KINDS = {ImageConfig: "images", TableConfig: "a table", TextConfig: "text", TokensConfig: "token ids"}
+_MODALITY_NAMES = {ImageConfig: "images", TableConfig: "a table", TextConfig: "text", TokensConfig: "token ids"}
 
 
 def evaluation_data(config: Any, trained: TrainedModel) -> Data:
@@ -29,10 +29,10 @@ def evaluation_data(config: Any, trained: TrainedModel) -> Data:
     Raises:
         UserError: the data cannot be read, or does not fit the model.
     """
-    if _kind(config) != (expected := _kind(trained.run.data)):
+    if _modality(config) != (expected := _modality(trained.run.data)):
         raise UserError(f"data.name: got {config.name}, expected {expected} as in training")
     if isinstance(config, TextConfig | TokensConfig):
-        return _tokens(config, trained)
+        return _load_token_data(config, trained)
     inputs = trained.inputs
     preprocessing = inputs.preprocessing
     if isinstance(config, CustomData):
@@ -42,26 +42,28 @@ def evaluation_data(config: Any, trained: TrainedModel) -> Data:
         changes: dict[str, Any] = {"train_samples": None}
         if isinstance(config, ImageConfig):
             changes["augment"] = Augment(crop=preprocessing.crop, padding=preprocessing.padding)
-        data = MapStyleData(_raw(config, inputs), config.model_copy(update=changes), preprocessing)
+        data = MapStyleData(_load_raw_data(config, inputs), config.model_copy(update=changes), preprocessing)
     _check_classes(data, inputs, may_have_fewer=isinstance(config, CustomData))
     data.classes = inputs.classes
     return data
 
 
-def _kind(config: Any) -> str:
-    return next((name for config_class, name in _KINDS.items() if isinstance(config, config_class)), "custom data")
+def _modality(config: Any) -> str:
+    return next(
+        (name for config_class, name in _MODALITY_NAMES.items() if isinstance(config, config_class)), "custom data"
+    )
 
 
-def _raw(config: DataConfig, inputs: ModelInputs) -> RawData:
+def _load_raw_data(config: DataConfig, inputs: ModelInputs) -> RawData:
     preprocessing = inputs.preprocessing
     if isinstance(config, TableConfig):
         assert preprocessing.table is not None
         if config.test_path is not None and config.held_out == "test":
-            return whole_table(config, config.test_path, preprocessing.table, inputs.class_names)
+            return load_test_table(config, config.test_path, preprocessing.table, inputs.class_names)
         return split_table(config, preprocessing.table, inputs.class_names)
     if isinstance(config, ImageFolderConfig):
         assert preprocessing.images is not None
-        raw = images_for_model(config, preprocessing.images, inputs.names_or_numbers())
+        raw = load_held_out_images(config, preprocessing.images, inputs.class_names_or_indices())
     else:
         raw = DATA.get(config.name)(config)  # type: ignore[attr-defined]
     shape = raw.test[:1][0].shape[1:]
@@ -77,13 +79,13 @@ def _check_classes(data: Data, inputs: ModelInputs, may_have_fewer: bool) -> Non
     """Reject classes that differ from training. Custom data may have fewer, if some labels never occur in it."""
     if data.class_names and inputs.class_names and tuple(data.class_names) != inputs.class_names:
         raise UserError(
-            f"got the classes {listed(data.class_names)}, expected {listed(inputs.class_names)} as in training"
+            f"got the classes {name_list(data.class_names)}, expected {name_list(inputs.class_names)} as in training"
         )
     if data.classes > inputs.classes or (data.classes < inputs.classes and not may_have_fewer):
         raise UserError(f"got data with {data.classes:,} classes, expected the {inputs.classes:,} of the model")
 
 
-def _tokens(config: TextConfig | TokensConfig, trained: TrainedModel) -> Data:
+def _load_token_data(config: TextConfig | TokensConfig, trained: TrainedModel) -> Data:
     inputs = trained.inputs
     has_explicit_context = config.context is not None and "context" in config.model_fields_set
     changes: dict[str, Any] = {"context": config.context if has_explicit_context else inputs.context}

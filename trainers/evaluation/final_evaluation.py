@@ -14,7 +14,7 @@ from gosgd.configs import load
 from gosgd.trainers import tasks
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import CustomData, Data, split_options
-from gosgd.trainers.data.batch import Batch, targets_of, to_device
+from gosgd.trainers.data.batch import Batch, get_targets, to_device
 from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.evaluation.confusion_matrix import ConfusionMatrix, confusion_matrix
 from gosgd.trainers.evaluation.evaluation_data import evaluation_data
@@ -22,10 +22,10 @@ from gosgd.trainers.evaluation.held_out_metrics import mean_metrics, metric_sums
 from gosgd.trainers.evaluation.held_out_sets import fingerprint, load_held_out_set
 from gosgd.trainers.evaluation.trained_model import TrainedModel, move_to_gpu
 from gosgd.trainers.torch_settings.precision import Precision
-from gosgd.trainers.torch_settings.rng_state import generators_kept
+from gosgd.trainers.torch_settings.rng_state import preserve_rng_state
 from gosgd.utils.errors import UserError, one_line
 
-_PREPROCESSING = (
+_PREPROCESSING_OPTIONS = (
     "normalize",
     "augment",
     "size",
@@ -38,9 +38,9 @@ _PREPROCESSING = (
     "categorical",
 )
 """Data options that cannot be overridden, because the resulting preprocessing is stored with the model."""
-_LOCATIONS = ("path", "root")
-_TEST_LOCATIONS = ("test_path", "test_root")
-_SPLIT = ("test_fraction", "validation_fraction", "split_seed")
+_TRAIN_PATH_OPTIONS = ("path", "root")
+_TEST_PATH_OPTIONS = ("test_path", "test_root")
+_SPLIT_OPTIONS = ("test_fraction", "validation_fraction", "split_seed")
 
 
 @dataclass
@@ -54,7 +54,7 @@ class Evaluation:
     confusion: ConfusionMatrix | None
 
 
-@generators_kept()
+@preserve_rng_state()
 def evaluate_final_model(trained: TrainedModel, overrides: Sequence[str]) -> Evaluation:
     """Apply `KEY=VALUE` overrides to the run config, and evaluate the model on the resulting held-out data.
 
@@ -71,13 +71,13 @@ def evaluate_final_model(trained: TrainedModel, overrides: Sequence[str]) -> Eva
 
     def batches() -> Iterator[Batch]:
         for batch in chain.from_iterable(dataset.test_batches() for dataset in sets):
-            sizes.append(len(targets_of(batch)))
+            sizes.append(len(get_targets(batch)))
             yield to_device(batch, device)
 
     sums = [metric_sums(task, model, batches(), Precision(run.train.precision, device))]
     metrics = mean_metrics(task, sums)
-    confusion = confusion_matrix(sums, trained.inputs.names_or_numbers(), metrics)
-    warnings = [*trained.warnings(), *data.warnings, *omissions, *_doubts(run.data, trained.run.data)]
+    confusion = confusion_matrix(sums, trained.inputs.class_names_or_indices(), metrics)
+    warnings = [*trained.warnings(), *data.warnings, *omissions, *_data_override_warnings(run.data, trained.run.data)]
     stored_loss = trained.stored_metrics().get("loss")
     if (
         not overrides
@@ -124,35 +124,35 @@ def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> RunConfi
             )
     if isinstance(run.data, CustomData):
         return run
-    if option := _changed(run.data, trained.run.data, _PREPROCESSING):
+    if option := _first_changed_option(run.data, trained.run.data, _PREPROCESSING_OPTIONS):
         raise UserError(
             f"data.{option} cannot change, because the model needs the same input format as in training; remove the"
             " override that changes it"
         )
     # A new test path resets the run's held-out split and label file, unless the user overrides them too.
-    implied = ["data.held_out=test"] if any(f"data.{name}" in keys for name in _TEST_LOCATIONS) else []
+    implied = ["data.held_out=test"] if any(f"data.{name}" in keys for name in _TEST_PATH_OPTIONS) else []
     if "data.test_root" in keys:
         implied.append("data.test_labels=null")
     implied = [override for override in implied if override.partition("=")[0] not in keys]
     return load(trained.directory.resolved, [*overrides, *implied], RunConfig).config
 
 
-def _changed(data: Any, training_config: Any, options: Sequence[str]) -> str | None:
+def _first_changed_option(data: Any, training_config: Any, options: Sequence[str]) -> str | None:
     """Return the first of `options` that is explicitly set to a different value than in training."""
     explicit_options = [name for name in options if name in data.model_fields_set and hasattr(training_config, name)]
     return next((name for name in explicit_options if getattr(data, name) != getattr(training_config, name)), None)
 
 
-def _doubts(data: Any, training_config: Any) -> Iterator[str]:
+def _data_override_warnings(data: Any, training_config: Any) -> Iterator[str]:
     if data.held_out == "validation" and training_config.held_out != "validation":
         yield "the run has held out no validation samples, so the model may have been trained on these"
-    elif option := _changed(data, training_config, _SPLIT):
+    elif option := _first_changed_option(data, training_config, _SPLIT_OPTIONS):
         yield f"data.{option} differs from that of the run, so the model may have been trained on these samples"
-    for location, test_location in zip(_LOCATIONS, _TEST_LOCATIONS, strict=True):
+    for location, test_location in zip(_TRAIN_PATH_OPTIONS, _TEST_PATH_OPTIONS, strict=True):
         if (
             hasattr(data, test_location)
-            and _changed(data, training_config, [location])
-            and not _changed(data, training_config, [test_location])
+            and _first_changed_option(data, training_config, [location])
+            and not _first_changed_option(data, training_config, [test_location])
         ):
             yield (
                 f"data.{location} names the training data, and only the held-out samples were evaluated; for all of"

@@ -14,9 +14,9 @@ from gosgd.gossip.weights.tensor_pieces import as_integers, pieces
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch, map_tensors
-from gosgd.trainers.torch_settings.rng_state import seeded
+from gosgd.trainers.torch_settings.rng_state import temporary_seed
 
-_MOST_VALUES = 2**26
+_MAX_HASHED_ELEMENTS = 2**26
 """Maximum number of input elements to hash. Decoding all images of a large test set would take minutes."""
 
 
@@ -29,16 +29,16 @@ def held_out_digest(run: RunConfig, data: Data) -> str:
 
 def sample_checksums(data: Data, samples: int | None = None) -> dict[int, int]:
     """Return one running checksum per batch field, such as inputs and targets, independent of the batch size."""
-    max_samples = max(1, _MOST_VALUES // math.prod(data.shape))
+    max_samples = max(1, _MAX_HASHED_ELEMENTS // math.prod(data.shape))
     checksums: dict[int, int] = {}
-    with seeded(0, data.device):
+    with temporary_seed(0, data.device):
         for batch in data.test_batches(min(max_samples, samples or max_samples)):
-            for index, tensor in enumerate(tensors_of(batch)):
+            for index, tensor in enumerate(batch_tensors(batch)):
                 checksums[index] = crc(tensor, checksums.get(index, 0))
     return checksums
 
 
-def tensors_of(batch: Batch) -> list[Tensor]:
+def batch_tensors(batch: Batch) -> list[Tensor]:
     tensors = []
 
     def add(tensor: Tensor) -> Tensor:

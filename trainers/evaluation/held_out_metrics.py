@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from gosgd.regularizers.layer_selection import in_evaluation
-from gosgd.trainers.data.batch import Batch, targets_of
+from gosgd.regularizers.layer_selection import eval_mode
+from gosgd.trainers.data.batch import Batch, get_targets
 from gosgd.trainers.tasks import Task
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.utils.errors import UserError
@@ -48,7 +48,7 @@ def metric_sums(task: Task, model: nn.Module, batches: Iterable[Batch], precisio
     totals: defaultdict[str, float] = defaultdict(float)
     count = 0.0
     pairs: Counter[tuple[int, int]] = Counter()
-    with in_evaluation(model):
+    with eval_mode(model):
         for batch in batches:
             with contextlib.nullcontext() if precision is None else precision.forward():
                 outputs = task.forward(model, batch)
@@ -57,7 +57,7 @@ def metric_sums(task: Task, model: nn.Module, batches: Iterable[Batch], precisio
                 totals[name] += float(value)
             count += float(task.count(batch))
             if task.has_classes:
-                pairs.update(_true_and_predicted(outputs, targets_of(batch)))
+                pairs.update(_true_and_predicted(outputs, get_targets(batch)))
     return MetricSums(dict(totals), count, [[*pair, samples] for pair, samples in pairs.items()])
 
 

@@ -14,10 +14,10 @@ from typing import NamedTuple
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch
-from gosgd.trainers.data.custom.custom_dataset import reload_own_shard
+from gosgd.trainers.data.custom.custom_dataset import reload_worker_shard
 from gosgd.trainers.evaluation.held_out_digest import sample_checksums
 from gosgd.trainers.run_files.run_summary import Coverage
-from gosgd.trainers.torch_settings.rng_state import seeded
+from gosgd.trainers.torch_settings.rng_state import temporary_seed
 from gosgd.utils.errors import one_line
 
 
@@ -34,8 +34,8 @@ def fingerprint(data: Data) -> Fingerprint:
 
 def load_held_out_set(run: RunConfig, own: Data, rank: int, workers: int) -> Data:
     """Load another rank's held-out set, using the same encoding and device as the local data."""
-    with seeded(0, own.device):  # preserve the training RNG state, because loading reseeds it
-        data = reload_own_shard(run.data, rank, workers, own.encoding())
+    with temporary_seed(0, own.device):  # preserve the training RNG state, because loading reseeds it
+        data = reload_worker_shard(run.data, rank, workers, own.encoding())
     return data.without_training_set().to(own.device)
 
 
@@ -62,7 +62,7 @@ class HeldOutSets:
         self._rank = rank
         self._fingerprints = fingerprints
         self._warn = warn
-        self._loaded: dict[int, Data | None] = {rank: data}
+        self._data_by_rank: dict[int, Data | None] = {rank: data}
         known = [entry for entry in fingerprints if entry is not None]
         self.are_separate = any(entry != known[0] for entry in known)
 
@@ -70,24 +70,24 @@ class HeldOutSets:
         """Return a combined hash of all workers' held-out sets."""
         return hashlib.sha256(repr(self._fingerprints).encode()).hexdigest()[:16]
 
-    def own_batches(self, most: int | None = None) -> Iterator[Batch]:
+    def local_batches(self, most: int | None = None) -> Iterator[Batch]:
         """Return the batches of this worker's held-out set, which is the full set if all workers share it."""
-        return self._data.test_batches(self._share(most, self._rank))
+        return self._data.test_batches(self._rank_sample_limit(most, self._rank))
 
     def batches(self, most: int | None = None) -> Iterator[Batch]:
         """Yield batches from all workers' held-out sets, optionally limited to about `most` samples in total."""
         for rank in range(len(self._fingerprints)) if self.are_separate else [self._rank]:
-            if rank not in self._loaded:
-                self._loaded[rank] = self._load(rank)
-            if (data := self._loaded[rank]) is not None:
-                yield from data.test_batches(self._share(most, rank))
+            if rank not in self._data_by_rank:
+                self._data_by_rank[rank] = self._load(rank)
+            if (data := self._data_by_rank[rank]) is not None:
+                yield from data.test_batches(self._rank_sample_limit(most, rank))
 
     def coverage(self) -> Coverage:
         """Return how many workers' sets were evaluated, and the ranks whose sets could not be loaded."""
-        missing = sorted(rank for rank, data in self._loaded.items() if data is None)
+        missing = sorted(rank for rank, data in self._data_by_rank.items() if data is None)
         return {"workers": len(self._fingerprints) - len(missing), "missing": missing}
 
-    def _share(self, max_samples: int | None, rank: int) -> int | None:
+    def _rank_sample_limit(self, max_samples: int | None, rank: int) -> int | None:
         """Return a rank's part of the sample limit: proportional to its set size, or equal if any size is unknown."""
         if max_samples is None or not self.are_separate:
             return max_samples

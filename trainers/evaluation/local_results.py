@@ -12,19 +12,19 @@ from typing import Any
 from torch.distributed import DistError
 
 from gosgd.gossip.communication.store.rendezvous import Hosts
-from gosgd.gossip.communication.store.time_limit import call_within
+from gosgd.gossip.communication.store.time_limit import call_with_timeout
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_last_line
 from gosgd.trainers.run_files.run_summary import Coverage
 from gosgd.utils.atomic_files import to_json
 
-_RELAY_S = 3.0
+_RELAY_TIMEOUT_S = 3.0
 """Time allowed for the supervisors to relay a worker's evaluation record to the other hosts."""
 _STORE_TIMEOUT_S = 10.0
 _POLL_S = 0.05
 
 
-def local_means(records: Sequence[dict[str, Any]]) -> dict[str, float]:
+def average_local_metrics(records: Sequence[dict[str, Any]]) -> dict[str, float]:
     """Average each `test_NAME` of the workers' records into `local_NAME`, weighted by the evaluated samples."""
     total = sum(record["eval_count"] for record in records)
     means = {}
@@ -55,7 +55,7 @@ class LocalResults:
 
     def collect(self) -> tuple[dict[str, float], Coverage]:
         """Return the mean metrics and which workers contributed. Call this after the final weight averaging."""
-        deadline = time.monotonic() + _RELAY_S
+        deadline = time.monotonic() + _RELAY_TIMEOUT_S
         records: dict[int, dict[str, Any]] = {}
         while True:
             records |= {rank: record for rank in self._ranks - records.keys() if (record := self._read(rank))}
@@ -63,24 +63,27 @@ class LocalResults:
             if not missing or time.monotonic() > deadline:
                 break
             time.sleep(_POLL_S)
-        return local_means([records[rank] for rank in sorted(records)]), {"workers": len(records), "missing": missing}
+        return average_local_metrics([records[rank] for rank in sorted(records)]), {
+            "workers": len(records),
+            "missing": missing,
+        }
 
     def close(self) -> None:
         """Give other hosts time to read the record, because the supervisor removes it once its workers exit."""
         if self._has_published and self._hosts is not None and self._exchange.job.supervised:
-            time.sleep(_RELAY_S)
+            time.sleep(_RELAY_TIMEOUT_S)
 
     def _read(self, rank: int) -> dict[str, Any] | None:
         line = read_last_line(self._directory.path / "workers" / str(rank) / "metrics.jsonl")
         if line.get("eval_final") and line.get("job") == self._directory.job_number():
             return line
         key = f"local-model-{rank}"
-        return self._use_store(lambda hosts: hosts.get(key, _RELAY_S) if hosts.has(key) else None)
+        return self._use_store(lambda hosts: hosts.get(key, _RELAY_TIMEOUT_S) if hosts.has(key) else None)
 
     def _use_store(self, call: Callable[[Hosts], dict[str, Any] | None]) -> dict[str, Any] | None:
         """Run `call` on the rendezvous store, or return None if it is unavailable, as after its host has left."""
         if (hosts := self._hosts) is not None:
             with contextlib.suppress(DistError, TimeoutError):
-                return call_within(_STORE_TIMEOUT_S, lambda: call(hosts), TimeoutError())
+                return call_with_timeout(_STORE_TIMEOUT_S, lambda: call(hosts), TimeoutError())
             self._hosts = None
         return None

@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 
 from gosgd.trainers.checkpoints.final_model import save_model
-from gosgd.trainers.checkpoints.model_folder import save_descriptions
+from gosgd.trainers.checkpoints.model_folder import save_config_and_tokenizer
 from gosgd.trainers.evaluation.text_model import ModelFolder
 from gosgd.trainers.hub import hub_loading as hub
 from gosgd.trainers.models.pretrained import PretrainedConfig
@@ -24,7 +24,7 @@ def save_merged(adapter: ModelFolder, output: Path, dtype: Any) -> None:
         UserError: there is no adapter, its base cannot be loaded, or `output` is not empty.
         OSError: the files cannot be written, for example on a full disk.
     """
-    if hub.base_of_adapter(str(adapter.path)) is None:
+    if hub.adapter_base_model(str(adapter.path)) is None:
         raise UserError(
             f"got {adapter.path} without adapter_config.json, expected an adapter; a model that was trained without"
             " model.lora does not need to be merged"
@@ -40,7 +40,7 @@ def save_merged(adapter: ModelFolder, output: Path, dtype: Any) -> None:
     temp_folder = output.with_name(f".{output.name}.{os.getpid()}")
     try:
         save_model(model, temp_folder, metadata=None if loaded.is_guessed else inputs.metadata())
-        save_descriptions(model, loaded.tokenizer, inputs.is_bytes, temp_folder)
+        save_config_and_tokenizer(model, loaded.tokenizer, inputs.is_bytes, temp_folder)
         temp_folder.replace(output)
     finally:
         shutil.rmtree(temp_folder, ignore_errors=True)

@@ -13,19 +13,19 @@ from collections.abc import Iterator
 
 from gosgd.gossip.communication.membership.member import JobPhase
 from gosgd.gossip.methods import Exchange
-from gosgd.trainers.checkpoints.best_model import BestModel, Criterion, replace_best, stored_best
+from gosgd.trainers.checkpoints.best_model import BestModel, Criterion, read_best_model, replace_best
 from gosgd.trainers.checkpoints.model_export import ModelExport
-from gosgd.trainers.config import RunConfig, method_options_of_run
+from gosgd.trainers.config import RunConfig, get_method_options
 from gosgd.trainers.data.base import Data, split_options
 from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
-from gosgd.trainers.monitor_options import MonitorOptions, usual_mode
+from gosgd.trainers.monitor_options import MonitorOptions, default_metric_mode
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 from gosgd.trainers.run_files.run_summary import RunSummary
 
 _log = logging.getLogger("gosgd")
 
 
-def criterion_of(run: RunConfig, data: Data, digest: str | None) -> Criterion:
+def selection_criterion(run: RunConfig, data: Data, digest: str | None) -> Criterion:
     """Return how a job with `train.monitor` compares models, given its `held_out_digest`."""
     assert run.train.monitor is not None
     return Criterion(
@@ -63,58 +63,60 @@ class Monitor:
         self._directory = directory
         self._exchange = exchange
         self._export = export
-        self._processes = export.writers.shard
-        self._criterion = criterion_of(export.run, export.data, recorded_held_out_digest(directory))
+        self._shard = export.writers.shard
+        self._criterion = selection_criterion(export.run, export.data, recorded_held_out_digest(directory))
         if sets.are_separate:  # the launcher's hash covers only worker 0's held-out set
             digest = f"{self._criterion.held_out_digest or ''}+{sets.digest()}"
             self._criterion = self._criterion.model_copy(update={"held_out_digest": digest})
-        self._draft = directory.path / f".best-of-worker-{exchange.me.rank}"
+        self._temp_folder = directory.path / f".best-of-worker-{exchange.me.rank}"
         self._is_out_of_patience = False
         self.stops = False
         self.stops_together = False
 
     def start(self, step: int) -> None:
         """Recheck early stopping at start-up, because the previous job may have been killed while stopping."""
-        self._remove_draft()
+        self._remove_temp_folder()
         self.check_patience(step)
         self.update(all_workers=True)
 
     # ---- best-model selection
 
-    def offer(self, step: int, metrics: dict[str, float]) -> None:
+    def save_if_best(self, step: int, metrics: dict[str, float]) -> None:
         """Save the model if it is the best so far. It must still have the weights that were evaluated."""
         self._options.check_metric(metrics)
         value = metrics[self._options.metric]
-        (improves,) = self._processes.agree(self._improves(value))
+        (improves,) = self._shard.agree(self._improves(value))
         if not improves:
             return
         self._exchange.flat.reshard()
         try:
-            self._export.write(self._draft, BestModel(step=step, metrics=metrics, criterion=self._criterion).metadata())
+            self._export.write(
+                self._temp_folder, BestModel(step=step, metrics=metrics, criterion=self._criterion).metadata()
+            )
             # Check again, because two workers may evaluate concurrently during a restart.
-            if self._processes.index == 0 and self._improves(value):
+            if self._shard.index == 0 and self._improves(value):
                 self._set_aside_incomparable_model()
-                replace_best(self._draft, self._directory.best)
+                replace_best(self._temp_folder, self._directory.best)
         except OSError as error:
             _log.warning("the model of step %d is the best so far, but cannot be saved in best/: %s", step, error)
         finally:
-            self._remove_draft()
+            self._remove_temp_folder()
 
-    def _remove_draft(self) -> None:
-        if self._processes.index == 0:
-            shutil.rmtree(self._draft, ignore_errors=True)
+    def _remove_temp_folder(self) -> None:
+        if self._shard.index == 0:
+            shutil.rmtree(self._temp_folder, ignore_errors=True)
 
-    def _best(self) -> BestModel | None:
-        best = stored_best(self._directory.best)
+    def _read_comparable_best(self) -> BestModel | None:
+        best = read_best_model(self._directory.best)
         return best if best is not None and best.criterion == self._criterion else None
 
     def _improves(self, value: float) -> bool:
-        best = self._best()
+        best = self._read_comparable_best()
         return math.isfinite(value) and (best is None or best.is_beaten_by(value))
 
     def _set_aside_incomparable_model(self) -> None:
         folder = self._directory.best
-        stored = stored_best(folder)
+        stored = read_best_model(folder)
         if stored is None or stored.criterion == self._criterion:
             return
         backup_folder = folder.rename(folder.with_name(f"best-before-job-{self._directory.job_number()}"))
@@ -138,7 +140,7 @@ class Monitor:
         if patience is None:
             return
         lines = read_lines(self._directory.metrics)
-        best = self._best()
+        best = self._read_comparable_best()
         should_stop = False
         if best is not None:
             # Deduplicate by step, because a resumed job repeats the evaluations since its checkpoint.
@@ -148,7 +150,7 @@ class Monitor:
             recent = [values[eval_step] for eval_step in sorted(values) if best.step < eval_step <= step][-patience:]
             # Compare the values too, because a full disk may have prevented saving a better model to best/.
             should_stop = len(recent) == patience and not any(map(best.is_beaten_by, recent))
-        self._is_out_of_patience |= bool(self._processes.agree(should_stop)[0])
+        self._is_out_of_patience |= bool(self._shard.agree(should_stop)[0])
 
     def update(self, all_workers: bool) -> None:
         """Share the early-stopping decision among the workers. Call this after every step.
@@ -163,12 +165,12 @@ class Monitor:
         self.stops_together = any(votes or ())
         if self.stops_together or self._is_out_of_patience:
             exchange.status.set_job_phase(JobPhase.STOPPING)
-        self.stops = bool(self._processes.agree(exchange.view.phase() >= JobPhase.STOPPING)[0])
+        self.stops = bool(self._shard.agree(exchange.view.phase() >= JobPhase.STOPPING)[0])
 
     def add_to(self, summary: RunSummary, planned_steps: int) -> None:
         """Add the best model's metrics and the early-stopping status to the run summary."""
-        best = self._best()
-        summary["best"] = None if best is None else best.for_summary()
+        best = self._read_comparable_best()
+        summary["best"] = None if best is None else best.summary_entry()
         summary["patience"] = self._options.patience
         summary["stopped_early"] = self.stops and summary["steps"] < planned_steps
 
@@ -187,7 +189,7 @@ def has_stopped_early(run: RunConfig, directory: RunDirectory, criterion: Criter
 
 def monitor_conflict(run: RunConfig) -> str | None:
     """Return an error message if `train.monitor` is combined with personalized layers, or None otherwise."""
-    if run.train.monitor is None or not method_options_of_run(run).local_patterns():
+    if run.train.monitor is None or not get_method_options(run).local_patterns():
         return None
     return (
         "train.monitor: got exchange.local, expected one model for all workers, because only worker 0's personalized"
@@ -208,7 +210,7 @@ def monitor_warnings(run: RunConfig, steps: int) -> Iterator[str]:
             "train.monitor selects the model on the test set, so its test metrics will be too optimistic; set"
             " data.held_out=validation"
         )
-    if (expected := usual_mode(options.metric)) not in (None, options.direction):
+    if (expected := default_metric_mode(options.metric)) not in (None, options.direction):
         yield f"train.monitor.mode={options.mode} keeps the model with the worst {options.metric}; expected {expected}"
     if run.run.eval_every >= steps:
         yield f"train.monitor has no evaluations to compare in {steps:,} steps; lower run.eval_every"

@@ -13,9 +13,9 @@ from gosgd.configs import Custom, load
 from gosgd.configs.user_components import signature
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.files.folder_listing import list_folder, skipped_files
-from gosgd.trainers.data.images.image_files import SUFFIXES, UnreadableImageError
+from gosgd.trainers.data.images.image_files import IMAGE_SUFFIXES, UnreadableImageError
 from gosgd.trainers.data.new_samples import model_inputs, read_images
-from gosgd.trainers.data.summary_line import counted, joined
+from gosgd.trainers.data.summary_line import join_with_and, pluralize
 from gosgd.trainers.data.tables.columns import unused_columns
 from gosgd.trainers.data.tables.reading import open_features
 from gosgd.trainers.evaluation.evaluation_data import evaluation_data
@@ -25,7 +25,7 @@ from gosgd.trainers.tasks.base import logits_of
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.utils.errors import UserError
 
-_OPTIONS = (
+_OVERRIDABLE_OPTIONS = (
     *(f"data.{name}" for name in ("delimiter", "decimal", "encoding", "header", "skip_rows", "eval_batch_size")),
     "train.precision",
     "run.device",
@@ -62,13 +62,13 @@ class Prediction:
         model = trained.load_for_prediction()
         self._device = move_to_gpu(model) if self._run.run.device != "cpu" else torch.device("cpu")
         self._precision = Precision(self._run.train.precision, self._device)
-        self._forward = _forward_of_task(trained, model)
+        self._forward = _make_forward_fn(trained, model)
         self.samples = 0
         self.warnings = trained.warnings()
 
         num_outputs = self._outputs(torch.zeros(2, *inputs.shape)).shape[1]
         has_logits = inputs.task == "classification" and num_outputs == inputs.classes
-        self._classes = inputs.names_or_numbers() if has_logits else []
+        self._classes = inputs.class_names_or_indices() if has_logits else []
         self._all_probabilities = all_probabilities
         if all_probabilities and not has_logits:
             raise UserError(
@@ -86,9 +86,9 @@ class Prediction:
 
     def rows(self, paths: Sequence[Path]) -> Iterator[list[Any]]:
         """Yield the header, and then one row per sample in input order."""
-        return self._of_images(paths) if self._preprocessing.table is None else self._of_table(paths)
+        return self._predict_images(paths) if self._preprocessing.table is None else self._predict_table(paths)
 
-    def _of_table(self, paths: Sequence[Path]) -> Iterator[list[Any]]:
+    def _predict_table(self, paths: Sequence[Path]) -> Iterator[list[Any]]:
         layout = self._preprocessing.table
         assert layout is not None
         if len(paths) > 1 or paths[0].is_dir():
@@ -110,7 +110,7 @@ class Prediction:
                 yield [number, *cells, *result]
         self.warnings += reader.file.warnings
 
-    def _of_images(self, paths: Sequence[Path]) -> Iterator[list[Any]]:
+    def _predict_images(self, paths: Sequence[Path]) -> Iterator[list[Any]]:
         files = [file for path in paths for file in self._image_files(path)]
         yield ["file", *self._columns]
         problems = []
@@ -129,15 +129,18 @@ class Prediction:
         if not self.samples:
             raise UserError(f"{problems[0]}; expected images, as in training")
         if problems:
-            self.warnings.append(f"no prediction for {counted(len(problems), 'damaged image')}, such as {problems[0]}")
+            self.warnings.append(
+                f"no prediction for {pluralize(len(problems), 'damaged image')}, such as {problems[0]}"
+            )
 
     def _image_files(self, path: Path) -> list[Path]:
         if not path.is_dir():
             return [path]
-        listing = list_folder(path, SUFFIXES)
+        listing = list_folder(path, IMAGE_SUFFIXES)
         if not listing.files:
             raise UserError(
-                f"got the folder {path}, which contains no images; expected files that end in {', '.join(SUFFIXES)}"
+                f"got the folder {path}, which contains no images; expected files that end in"
+                f" {', '.join(IMAGE_SUFFIXES)}"
             )
         self.warnings += [f"{path}: skipped {files}" for files in skipped_files(listing.others, [])]
         return listing.files
@@ -148,7 +151,7 @@ class Prediction:
         return outputs.reshape(len(inputs), -1).cpu().double()
 
     def _predict(self, raw: Tensor) -> list[list[Any]]:
-        """Return one row of prediction values per raw sample, in the order of `_columns`."""
+        """Return one row of prediction values per raw sample, in the order of `_terminal_width`."""
         outputs = self._outputs(model_inputs(raw, self._preprocessing))
         values = outputs.softmax(1) if self._classes else outputs
         if len(invalid := (~values.isfinite()).nonzero()):
@@ -171,8 +174,10 @@ class Prediction:
 def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> RunConfig:
     keys = [override.partition("=")[0].strip() for override in overrides]
     for key in keys:
-        if key not in _OPTIONS:
-            raise UserError(f"cannot override {key} for prediction, expected one of {joined(_OPTIONS)}")
+        if key not in _OVERRIDABLE_OPTIONS:
+            raise UserError(
+                f"cannot override {key} for prediction, expected one of {join_with_and(_OVERRIDABLE_OPTIONS)}"
+            )
     # Reset `skip_rows`, which is specific to the training file and could drop data rows from another file.
     resets_skip_rows = getattr(trained.run.data, "skip_rows", None) and "data.skip_rows" not in keys
     return load(
@@ -180,7 +185,7 @@ def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> RunConfi
     ).config
 
 
-def _forward_of_task(trained: TrainedModel, model: torch.nn.Module) -> Callable[[Tensor], Any]:
+def _make_forward_fn(trained: TrainedModel, model: torch.nn.Module) -> Callable[[Tensor], Any]:
     """Return the function from inputs to outputs. A custom task may transform both in its `forward`."""
     config = trained.run.task
     if not isinstance(config, Custom) or getattr(TASKS.get(config.path), "forward", None) is Task.forward:

@@ -16,13 +16,13 @@ from gosgd.trainers.checkpoints.model_state import local_state
 from gosgd.trainers.data.base import Data
 from gosgd.trainers.data.batch import Batch
 from gosgd.trainers.data.sampling.evaluation_shard import EvaluationShard
-from gosgd.trainers.evaluation.held_out_digest import crc, tensors_of
+from gosgd.trainers.evaluation.held_out_digest import batch_tensors, crc
 from gosgd.trainers.evaluation.held_out_metrics import MetricSums
 from gosgd.trainers.evaluation.held_out_sets import HeldOutSets
-from gosgd.trainers.torch_settings.rng_state import remember, seeded
+from gosgd.trainers.torch_settings.rng_state import snapshot_rng, temporary_seed
 
 _log = logging.getLogger("gosgd")
-_REPORT_EVERY_S = 5.0
+_HEARTBEAT_INTERVAL_S = 5.0
 """Heartbeat interval during evaluation, so that workers that finish early do not hit the process group timeout."""
 _BUSY = "busy"
 
@@ -42,23 +42,23 @@ class ShardedEvaluation:
         self._model = model
         self._data = data
         self._processes = processes
-        self._sets = sets
+        self._held_out_sets = sets
         self.data_differs = False
-        self._has_logged_obstacle = False
+        self._has_logged_fallback = False
 
     def assign(self) -> EvaluationShard | None:
         """Wait for all workers and return this worker's data shard, or None if the evaluation cannot be sharded."""
         ranks = self._exchange.gather_at_step(self._exchange.me.rank)
         if ranks is None or len(ranks) == 1:
             return None
-        if not self._sets.are_separate and not self._can_split_data():
+        if not self._held_out_sets.are_separate and not self._can_split_data():
             reason = "the held-out data has no random access or differs among the workers"
-        elif not self._all_have(self._local_state_signature()):
+        elif not self._matches_on_all_workers(self._local_state_signature()):
             reason = "the models differ in state that is not exchanged"
         else:
             return EvaluationShard(ranks.index(self._exchange.me.rank), len(ranks))
-        if not self._has_logged_obstacle:
-            self._has_logged_obstacle = True
+        if not self._has_logged_fallback:
+            self._has_logged_fallback = True
             _log.info("the evaluation is not sharded, because %s, or a worker has failed", reason)
         return None
 
@@ -67,7 +67,7 @@ class ShardedEvaluation:
         self.data_differs = any(other != self._data_signature for other in signatures or ())
         return not self._processes.any(signatures is None or self.data_differs) and self._data_signature is not None
 
-    def _all_have(self, signature: list[int] | None) -> bool:
+    def _matches_on_all_workers(self, signature: list[int] | None) -> bool:
         signatures = self._exchange.gather_at_step(signature)
         return not self._processes.any(signatures is None or any(other != signature for other in signatures))
 
@@ -77,8 +77,8 @@ class ShardedEvaluation:
         size = self._data.test_size()
         if size is None:
             return None
-        with seeded(0, self._data.device):
-            return [size, *map(crc, tensors_of(self._data.example()))]
+        with temporary_seed(0, self._data.device):
+            return [size, *map(crc, batch_tensors(self._data.example()))]
 
     def _local_state_signature(self) -> list[int]:
         state = local_state(self._model, self._exchange.flat)
@@ -113,19 +113,23 @@ class ShardedEvaluation:
             most: total sample limit across all shards; None for the whole held-out set.
             measure: returns the metric sums over batches, or None if the evaluation is aborted.
         """
-        restore_rng = remember(self._data.device)
-        batches = self._sets.own_batches(most) if self._sets.are_separate else self._data.test_batches(most, shard)
-        local_sums = measure(self._reporting(batches))
+        restore_rng = snapshot_rng(self._data.device)
+        batches = (
+            self._held_out_sets.local_batches(most)
+            if self._held_out_sets.are_separate
+            else self._data.test_batches(most, shard)
+        )
+        local_sums = measure(self._with_heartbeats(batches))
         restore_rng()
         reports = self._exchange.gather_at_step(local_sums)
         while reports is not None and _BUSY in reports:
             reports = self._exchange.gather_at_step(local_sums)
         return None if reports is None or None in reports else [MetricSums(*report) for report in reports]
 
-    def _reporting(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+    def _with_heartbeats(self, batches: Iterator[Batch]) -> Iterator[Batch]:
         reported_at = time.monotonic()
         for batch in batches:
-            if self._processes.any(time.monotonic() - reported_at > _REPORT_EVERY_S):
+            if self._processes.any(time.monotonic() - reported_at > _HEARTBEAT_INTERVAL_S):
                 reports = self._exchange.gather_at_step(_BUSY)
                 if reports is None or None in reports:
                     return  # another worker aborted; `sums` detects this too and discards the partial result

@@ -6,7 +6,7 @@ from gosgd.gossip.communication.membership.job_history import JobHistory
 from gosgd.gossip.methods import Exchange
 
 
-def steps_of_ranks(exchange: Exchange) -> list[int]:
+def steps_per_rank(exchange: Exchange) -> list[int]:
     """Return each initial worker's local step count. If the method lets workers rejoin, count only the current job."""
     job, view = exchange.job, exchange.view
     ranks = range(job.workers)

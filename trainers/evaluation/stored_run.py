@@ -44,8 +44,8 @@ class Run:
         self.path = Path(path).expanduser().absolute()
         self._directory = RunDirectory(self.path)
         self.config = self._directory.read_config()
-        self._opened: TrainedModel | None = None
-        self._job: int | None = None
+        self._cached_model: TrainedModel | None = None
+        self._cached_job_number: int | None = None
 
     def __repr__(self) -> str:
         return f"Run({str(self.path)!r})"
@@ -68,18 +68,18 @@ class Run:
     @property
     def class_names(self) -> list[str]:
         """Class names in logit order, or indices as strings if they are unnamed. Empty for tasks without classes."""
-        inputs = self._trained.inputs
-        return [] if inputs.task in ("language_model", "regression") else inputs.names_or_numbers()
+        inputs = self._available_model.inputs
+        return [] if inputs.task in ("language_model", "regression") else inputs.class_names_or_indices()
 
     @property
     def preprocessing(self) -> Preprocessing:
         """The values that `preprocess` applies, such as `mean` and `std`."""
-        return self._trained.inputs.preprocessing
+        return self._available_model.inputs.preprocessing
 
     @property
     def tokenizer(self) -> Tokenizer | None:
         """The Hugging Face tokenizer of a language model; None for byte-level models and other data."""
-        return self._trained.tokenizer
+        return self._available_model.tokenizer
 
     def load_model(
         self, device: torch.device | str = "cpu", *, best: bool = False, worker: int | None = None
@@ -95,7 +95,7 @@ class Run:
         Raises:
             ValueError: the run has no such model, or the model cannot be built.
         """
-        trained = self._selected(best, worker)
+        trained = self._select_model(best, worker)
         for warning in trained.warnings():
             _log.warning("%s", warning)
         return trained.load_for_prediction().to(device)
@@ -111,7 +111,7 @@ class Run:
         Raises:
             ValueError: the samples do not match the format of the training data.
         """
-        return self._trained.preprocess(samples)
+        return self._available_model.preprocess(samples)
 
     def evaluate(
         self, overrides: Sequence[str] = (), *, best: bool = False, worker: int | None = None
@@ -126,26 +126,26 @@ class Run:
         Raises:
             ValueError: the data cannot be read, or does not fit the model.
         """
-        trained = self._selected(best, worker)
+        trained = self._select_model(best, worker)
         result = evaluate_final_model(trained, [overrides] if isinstance(overrides, str) else overrides)
         for warning in result.warnings:
             _log.warning("%s", warning)
         return result.metrics
 
-    def _selected(self, best: bool, worker: int | None) -> TrainedModel:
-        return TrainedModel(self._directory, best, worker) if best or worker is not None else self._final
+    def _select_model(self, best: bool, worker: int | None) -> TrainedModel:
+        return TrainedModel(self._directory, best, worker) if best or worker is not None else self._final_model
 
     @property
-    def _trained(self) -> TrainedModel:
+    def _available_model(self) -> TrainedModel:
         """The model that supplies the classes and preprocessing: final/, or best/ if the run has no final model."""
         if not weights_file(self._directory.final).is_file() and weights_file(self._directory.best).is_file():
             return TrainedModel(self._directory, best=True)
-        return self._final
+        return self._final_model
 
     @property
-    def _final(self) -> TrainedModel:
+    def _final_model(self) -> TrainedModel:
         # Invalidate the cached model after a resume, because the new job may have trained on different data.
         job = self._directory.stored_summary().get("job")
-        if self._opened is None or job != self._job:
-            self._opened, self._job = TrainedModel(self._directory), job
-        return self._opened
+        if self._cached_model is None or job != self._cached_job_number:
+            self._cached_model, self._cached_job_number = TrainedModel(self._directory), job
+        return self._cached_model

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 import torch
 from torch import nn
 
-from gosgd.regularizers.layer_selection import in_evaluation
+from gosgd.regularizers.layer_selection import eval_mode
 from gosgd.trainers.tasks.base import logits_of
 from gosgd.utils.errors import UserError
 
@@ -39,7 +39,7 @@ def generate(
     """
     generator = torch.Generator().manual_seed(seed)
     sequence, device = list(tokens), next(model.parameters()).device
-    with in_evaluation(model):
+    with eval_mode(model):
         for _ in range(length):
             output = model(torch.tensor([sequence[-context:]], device=device))
             logits = logits_of(output, "[1, T, vocabulary]")[0, -1, :vocabulary].float().cpu()

@@ -9,13 +9,13 @@ from typing import Any
 from torch import nn
 
 from gosgd.trainers import models
-from gosgd.trainers.checkpoints.final_model import TENSORS, weights_file
-from gosgd.trainers.checkpoints.model_folder import has_adapter, is_of_transformers
-from gosgd.trainers.checkpoints.model_inputs import ModelInputs, inputs_of_run, stored_inputs
+from gosgd.trainers.checkpoints.final_model import WEIGHTS_FILE, weights_file
+from gosgd.trainers.checkpoints.model_folder import has_adapter, is_transformers_folder
+from gosgd.trainers.checkpoints.model_inputs import ModelInputs, describe_model_inputs, read_model_inputs
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.data.batch import targets_of
-from gosgd.trainers.evaluation.completed_run import load_completed_run, load_config, rebuilt_model
-from gosgd.trainers.hub.tokenizer import Tokenizer, load_tokenizer, longest_sequence
+from gosgd.trainers.data.batch import get_targets
+from gosgd.trainers.evaluation.completed_run import load_completed_run, load_config, rebuild_model
+from gosgd.trainers.hub.tokenizer import Tokenizer, load_tokenizer, max_context_length
 from gosgd.trainers.models.gpt import GptConfig
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -66,11 +66,12 @@ class ModelFolder:
             sections = (self.run.model, self.run.data)
             trust_remote_code |= any(getattr(section, "trust_remote_code", False) for section in sections)
         self._trust_remote_code = trust_remote_code
-        if not weights_file(self.path).is_file() and not is_of_transformers(self.path):
+        if not weights_file(self.path).is_file() and not is_transformers_folder(self.path):
             raise UserError(
-                f"got {path} without {TENSORS} or final/{TENSORS}, expected a finished run or the folder of a model"
+                f"got {path} without {WEIGHTS_FILE} or final/{WEIGHTS_FILE}, expected a finished run or the folder of"
+                " a model"
             )
-        stored = stored_inputs(weights_file(self.path))
+        stored = read_model_inputs(weights_file(self.path))
         if stored is not None:
             self._check_task(stored)
         self._inputs = stored if stored is not None and stored.context else None
@@ -87,35 +88,35 @@ class ModelFolder:
         """
         inputs = self._inputs
         if inputs is not None and isinstance(inputs.model, GptConfig):
-            return self._built(inputs.model, inputs)
+            return self._rebuild(inputs.model, inputs)
         if self.run is not None and (inputs is None or inputs.model is None) and not options:
             try:
-                return self._with_data() if inputs is None else self._built(self.run.model, inputs)
+                return self._load_with_training_data() if inputs is None else self._rebuild(self.run.model, inputs)
             except UserError:  # the training data or custom code may be missing, so fall back to transformers
-                if not is_of_transformers(self.path):
+                if not is_transformers_folder(self.path):
                     raise
-        if not is_of_transformers(self.path):
+        if not is_transformers_folder(self.path):
             raise UserError(
                 f"the model in {self.path} cannot be built without the run's configuration; pass the run directory"
                 " instead"
             )
-        return self._of_transformers(options)
+        return self._load_with_transformers(options)
 
-    def _built(self, config: Any, inputs: ModelInputs) -> TextModel:
-        model = rebuilt_model(config, inputs, self.path, 0 if self.run is None else self.run.seed)
+    def _rebuild(self, config: Any, inputs: ModelInputs) -> TextModel:
+        model = rebuild_model(config, inputs, self.path, 0 if self.run is None else self.run.seed)
         return TextModel(model, inputs, self._tokenizer() if inputs.has_tokenizer else None)
 
-    def _with_data(self) -> TextModel:
+    def _load_with_training_data(self) -> TextModel:
         """Load a model without input metadata, as saved by gosgd 0.2, by reading the training data."""
         completed = load_completed_run(self._directory)
-        inputs = inputs_of_run(completed.run, completed.data)
+        inputs = describe_model_inputs(completed.run, completed.data)
         self._check_task(inputs)
         if not inputs.context:
-            inputs = inputs.model_copy(update={"context": targets_of(completed.data.example()).shape[1]})
+            inputs = inputs.model_copy(update={"context": get_targets(completed.data.example()).shape[1]})
         return TextModel(completed.model, inputs, completed.data.tokenizer)
 
-    def _of_transformers(self, options: dict[str, Any]) -> TextModel:
-        inputs = self._inputs or self._guessed_inputs()
+    def _load_with_transformers(self, options: dict[str, Any]) -> TextModel:
+        inputs = self._inputs or self._infer_inputs()
         if isinstance(inputs.model, PretrainedConfig):
             options = {"dtype": inputs.model.dtype} | options
         config = PretrainedConfig(path=str(self.path), trust_remote_code=self._trust_remote_code, **options)
@@ -129,9 +130,9 @@ class ModelFolder:
             )
         return TextModel(model, inputs, self._tokenizer() if inputs.has_tokenizer else None, self._inputs is None)
 
-    def _guessed_inputs(self) -> ModelInputs:
+    def _infer_inputs(self) -> ModelInputs:
         tokenizer = self._tokenizer()
-        context = longest_sequence(str(self.path), tokenizer)
+        context = max_context_length(str(self.path), tokenizer)
         return ModelInputs(
             model=PretrainedConfig(path=str(self.path)),
             shape=(context,),

@@ -9,20 +9,20 @@ import torch
 from torch import Tensor, nn
 
 from gosgd.configs import stored_objects
-from gosgd.gossip.runtime.devices.device_assignment import own_device
+from gosgd.gossip.runtime.devices.device_assignment import assign_device
 from gosgd.trainers import data as datasets
-from gosgd.trainers.checkpoints.best_model import stored_best
-from gosgd.trainers.checkpoints.model_inputs import ModelInputs, inputs_of_run, stored_inputs
+from gosgd.trainers.checkpoints.best_model import read_best_model
+from gosgd.trainers.checkpoints.model_inputs import ModelInputs, describe_model_inputs, read_model_inputs
 from gosgd.trainers.checkpoints.personal_layers import load_personal_layers
-from gosgd.trainers.data.new_samples import inputs_of_samples
-from gosgd.trainers.data.text.token_coding import choose_coding
-from gosgd.trainers.evaluation.completed_run import best_weights, final_weights, load_config, rebuilt_model
+from gosgd.trainers.data.new_samples import preprocess_samples
+from gosgd.trainers.data.text.token_coding import choose_codec
+from gosgd.trainers.evaluation.completed_run import best_weights_path, final_weights_path, load_config, rebuild_model
 from gosgd.trainers.evaluation.text_model import ModelFolder
 from gosgd.trainers.hub.tokenizer import Tokenizer, load_tokenizer, prompt_ids
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.tasks.regression import predict_in_target_units
-from gosgd.trainers.torch_settings.rng_state import generators_kept
+from gosgd.trainers.torch_settings.rng_state import preserve_rng_state
 from gosgd.utils.errors import UserError
 
 
@@ -51,17 +51,17 @@ class TrainedModel:
         self.run = load_config(directory)
         self.is_best = best
         self.worker = worker
-        self._weights = best_weights(directory) if best else final_weights(directory)
-        self._folder = self._weights.parent
+        self._weights_path = best_weights_path(directory) if best else final_weights_path(directory)
+        self._folder = self._weights_path.parent
 
     @cached_property
     def inputs(self) -> ModelInputs:
         """The model's input format. Runs from gosgd 0.5 or earlier may lack it, so their training data is read."""
-        if (stored := stored_inputs(self._weights)) is not None:
+        if (stored := read_model_inputs(self._weights_path)) is not None:
             return stored
         try:
-            with generators_kept():
-                return inputs_of_run(self.run, datasets.build(self.run.data))
+            with preserve_rng_state():
+                return describe_model_inputs(self.run, datasets.build(self.run.data))
         except UserError as error:
             raise UserError(
                 f"cannot load the training data named in {self.directory.resolved}, which is needed to recompute the"
@@ -81,7 +81,7 @@ class TrainedModel:
             return {}
         if not self.is_best:
             return self.directory.summary_of_last_job()
-        best = stored_best(self._folder)
+        best = read_best_model(self._folder)
         return {} if best is None or best.criterion.eval_samples else dict(best.metrics)
 
     def warnings(self) -> list[str]:
@@ -99,12 +99,12 @@ class TrainedModel:
     def load(self) -> nn.Module:
         """Return the model on the CPU, in evaluation mode."""
         stored_objects.load.cache_clear()  # a cached `lambda: model` factory would return the same module each time
-        with generators_kept():
+        with preserve_rng_state():
             if isinstance(self.run.model, PretrainedConfig) and self.inputs.task == "language_model":
                 trusted = self.run.model.trust_remote_code or getattr(self.run.data, "trust_remote_code", False)
                 model = ModelFolder(self._folder, trusted).load().model
             else:
-                model = rebuilt_model(self.run.model, self.inputs, self._folder, self.run.seed)
+                model = rebuild_model(self.run.model, self.inputs, self._folder, self.run.seed)
         if self.worker is not None:
             load_personal_layers(model, self.directory, self.worker)
         return model.eval()
@@ -119,7 +119,7 @@ class TrainedModel:
     def preprocess(self, samples: Any) -> Tensor:
         inputs = self.inputs
         if inputs.task != "language_model":
-            return inputs_of_samples(samples, inputs.preprocessing, self.run.data)
+            return preprocess_samples(samples, inputs.preprocessing, self.run.data)
         if self.tokenizer is None and not inputs.is_bytes:
             raise UserError(
                 "the run was trained on token ids and has no tokenizer; tokenize the text yourself and pass the ids to"
@@ -128,14 +128,14 @@ class TrainedModel:
         if not isinstance(samples, str) or not samples:
             raise UserError(f"samples: got {samples!r:.60}, expected one non-empty string for a language model")
         if self.tokenizer is None:
-            return torch.tensor([choose_coding(None, None, is_bytes=True).encode(samples)])
+            return torch.tensor([choose_codec(None, None, is_bytes=True).encode(samples)])
         return torch.tensor([prompt_ids(self.tokenizer, samples, inputs.is_chat)])
 
 
 def move_to_gpu(model: nn.Module) -> torch.device:
     """Move a model to a GPU if there is one that has room for it, and return its device."""
     try:
-        device = own_device(0, workers=1)
+        device = assign_device(0, workers=1)
         model.to(device)
     except RuntimeError:  # out of GPU memory: another job is using it, or the model is too large
         device = torch.device("cpu")

@@ -18,14 +18,14 @@ from gosgd.trainers import tasks
 from gosgd.trainers.checkpoints.personal_warm_start import load_initial_personal_layers
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data, split_options
-from gosgd.trainers.data.custom.custom_dataset import reload_own_shard
+from gosgd.trainers.data.custom.custom_dataset import reload_worker_shard
 from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.evaluation.completed_run import load_config
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model, worker_batches
-from gosgd.trainers.run_data import data_of_run, stored_encoding
+from gosgd.trainers.run_data import load_run_data, stored_encoding
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.torch_settings.rng_state import restore_all, state_of_all
+from gosgd.trainers.torch_settings.rng_state import get_rng_states, set_rng_states
 from gosgd.utils.errors import UserError
 
 
@@ -54,10 +54,10 @@ def replay(directory: RunDirectory) -> Replay:
         )
     if steps := directory.read_environment().get("steps"):  # the step count may depend on all workers' data sizes
         run = run.model_copy(update={"train": run.train.model_copy(update={"steps": steps, "epochs": None})})
-    return _rerun(run, traces, directory.path)
+    return _replay_by_retraining(run, traces, directory.path)
 
 
-def _rerun(run: RunConfig, traces: list[Trace], run_path: Path) -> Replay:
+def _replay_by_retraining(run: RunConfig, traces: list[Trace], run_path: Path) -> Replay:
     if any(trace.events and trace.events[0]["step"] > 0 for trace in traces):
         raise UserError(f"{run_path}: got a run resumed from a checkpoint, expected one that started at step 0")
     averages_gradients = METHODS.get(run.exchange.method).Options.averages_gradients
@@ -68,41 +68,43 @@ def _rerun(run: RunConfig, traces: list[Trace], run_path: Path) -> Replay:
             " SGD; train with exchange.trace: updates"
         )
     torch.set_num_threads(run.train.threads)
-    data = data_of_run(run, stored_encoding(RunDirectory(run_path)))
-    workers = {trace.name: _Worker(run, data, trace) for trace in traces}
+    data = load_run_data(run, stored_encoding(RunDirectory(run_path)))
+    workers = {trace.name: _ReplayedWorker(run, data, trace) for trace in traces}
     state: State = {name: worker.flat.vector.numpy() for name, worker in workers.items()}
-    result = _Rerun(traces, state, lambda name, global_step, lr_factor: workers[name].step(global_step, lr_factor))
+    result = _BitwiseReplay(
+        traces, state, lambda name, global_step, lr_factor: workers[name].step(global_step, lr_factor)
+    )
     result.run()
     return result
 
 
-class _Worker:
+class _ReplayedWorker:
     """Model, data and random generators of one worker."""
 
     def __init__(self, run: RunConfig, data: Data, trace: Trace) -> None:
         worker_id = WorkerId(*trace.about["member"])
         if isinstance(split_options(run.data).partition, OwnConfig):
-            data = reload_own_shard(run.data, worker_id.rank, trace.about["workers"], data.encoding())
+            data = reload_worker_shard(run.data, worker_id.rank, trace.about["workers"], data.encoding())
         device = torch.device("cpu")
         model = initial_model(run, data, device)
         regularizers = regularizer_setup.build(run, model, data)
         self.flat = regularizer_setup.exchanged_vector(run, model, regularizers)
         load_initial_personal_layers(run, model, self.flat, worker_id.rank)
         batches = worker_batches(run, data, worker_id, trace.about["workers"])
-        self._local = LocalTrainer(run, model, model, batches, device, regularizers, task=tasks.build(run.task, data))
+        self._trainer = LocalTrainer(run, model, model, batches, device, regularizers, task=tasks.build(run.task, data))
         self._lr_factor = 1.0
-        LearningRateScaling(lambda: self._lr_factor).attach(self._local.optimizer)
+        LearningRateScaling(lambda: self._lr_factor).attach(self._trainer.optimizer)
         self._device = device
-        self._generators = state_of_all(device)
+        self._rng_state = get_rng_states(device)
 
     def step(self, job_step: int, lr_factor: float) -> None:
         self._lr_factor = lr_factor
-        restore_all(self._generators, self._device)
-        self._local.step(job_step)
-        self._generators = state_of_all(self._device)
+        set_rng_states(self._rng_state, self._device)
+        self._trainer.step(job_step)
+        self._rng_state = get_rng_states(self._device)
 
 
-class _Rerun(Replay):
+class _BitwiseReplay(Replay):
     """Replay that merges weights with the same kernel as live workers, so that the result is bitwise identical."""
 
     def merge(self, weights: Array, received: Array, weight: float) -> None:

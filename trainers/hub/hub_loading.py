@@ -15,8 +15,8 @@ from gosgd.utils.installed_packages import install_command
 
 Loaded = TypeVar("Loaded")
 
-_NAME = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*(@[\w./-]+)?")
-_ANSWER_S = 10.0
+_REPO_ID_PATTERN = re.compile(r"(\w[\w.-]*/)?\w[\w.-]*(@[\w./-]+)?")
+_REQUEST_TIMEOUT_S = 10.0
 
 
 def require(package: str, purpose: str) -> Any:
@@ -27,7 +27,7 @@ def require(package: str, purpose: str) -> Any:
         raise UserError(f"{purpose}: {error.name or package} is not installed; {install_command('hub')}") from None
 
 
-def require_library_of(key: str, name: str) -> None:
+def require_timm_if_needed(key: str, name: str) -> None:
     """Check that timm is installed if the model needs it, because transformers' error would suggest damaged files.
 
     Raises:
@@ -39,9 +39,9 @@ def require_library_of(key: str, name: str) -> None:
         raise UserError(f"{key}: got {name}, a timm model, but timm is not installed; {install_command('timm')}")
 
 
-def is_name(text: str) -> bool:
+def is_repo_id(text: str) -> bool:
     """Return whether `text` looks like a Hub repository id: `owner/name`, optionally with `@revision`."""
-    return _NAME.fullmatch(text) is not None
+    return _REPO_ID_PATTERN.fullmatch(text) is not None
 
 
 def split_revision(name: str) -> tuple[str, str | None]:
@@ -50,7 +50,7 @@ def split_revision(name: str) -> tuple[str, str | None]:
     return repository, revision or None
 
 
-def base_of_adapter(path: str) -> str | None:
+def adapter_base_model(path: str) -> str | None:
     """Return the path or Hub id of an adapter's base model, or None if `path` is not an adapter folder.
 
     Raises:
@@ -59,7 +59,7 @@ def base_of_adapter(path: str) -> str | None:
     file = Path(path).expanduser() / "adapter_config.json"
     if not file.is_file():
         return None
-    with explained("model.path", path):
+    with wrap_load_errors("model.path", path):
         config = json.loads(file.read_text())
         base = str(config["base_model_name_or_path"])
     return f"{base}@{config['revision']}" if config.get("revision") and not Path(base).exists() else base
@@ -79,17 +79,17 @@ def load(key: str, name: str, loader: Callable[..., Loaded], trust_remote_code: 
     """
     path = Path(name).expanduser()
     if path.exists():
-        with explained(key, name), _quiet(progress_bars=False):
+        with wrap_load_errors(key, name), _silence_transformers(progress_bars=False):
             return loader(str(path.absolute()), trust_remote_code=trust_remote_code)
-    if not is_name(name):
+    if not is_repo_id(name):
         raise UserError(f"{key}: found no folder {name} (in {Path.cwd()}), expected a folder or a name on the Hub")
     repository, revision = split_revision(name)
     options = {"revision": revision, "trust_remote_code": trust_remote_code}
     # The loaders raise many types of errors for files that have not been downloaded.
-    with contextlib.suppress(Exception), _quiet(progress_bars=False):
+    with contextlib.suppress(Exception), _silence_transformers(progress_bars=False):
         return loader(repository, local_files_only=True, **options)
     check_access(key, name, "model")
-    with explained(key, name), _quiet(progress_bars=True):
+    with wrap_load_errors(key, name), _silence_transformers(progress_bars=True):
         return loader(repository, **options)
 
 
@@ -106,7 +106,7 @@ def check_access(key: str, name: str, kind: Literal["model", "dataset"]) -> None
     prefix = f"{key}: got {name}, which is not a file or folder in {Path.cwd()}"
     try:
         url = client.hf_hub_url(repository, file, repo_type=kind, revision=revision)
-        client.get_hf_file_metadata(url, timeout=_ANSWER_S)
+        client.get_hf_file_metadata(url, timeout=_REQUEST_TIMEOUT_S)
     except errors.EntryNotFoundError:
         return  # the repository exists
     except errors.GatedRepoError:
@@ -135,7 +135,7 @@ def check_access(key: str, name: str, kind: Literal["model", "dataset"]) -> None
 
 
 @contextlib.contextmanager
-def explained(key: str, name: str) -> Iterator[None]:
+def wrap_load_errors(key: str, name: str) -> Iterator[None]:
     """Convert any loading exception to a `UserError`, because damaged files can raise exceptions of any type."""
     try:
         yield
@@ -159,7 +159,7 @@ def _first_line(error: Exception) -> str:
 
 
 @contextlib.contextmanager
-def _quiet(progress_bars: bool) -> Iterator[None]:
+def _silence_transformers(progress_bars: bool) -> Iterator[None]:
     """Silence transformers' logging, which would bury our errors. Callers check for loading problems themselves."""
     logging: Any = importlib.import_module("transformers.utils.logging")
     verbosity = logging.get_verbosity()

@@ -12,11 +12,11 @@ from gosgd.trainers.hub import hub_loading as hub
 from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import install_command
 
-_FIX = "set data.normalize='{mean: [...], std: [...]}' to the values used in pretraining"
+_NORMALIZE_HINT = "set data.normalize='{mean: [...], std: [...]}' to the values used in pretraining"
 _BILINEAR = 2
 
 
-class ModelImages(NamedTuple):
+class ImageInputSpec(NamedTuple):
     """A model's image format: per-channel mean and std for pixels in [0, 1], and the side length in pixels."""
 
     mean: list[float]
@@ -24,7 +24,7 @@ class ModelImages(NamedTuple):
     side: int
 
 
-def images_of_model(name: str) -> ModelImages:
+def infer_image_spec(name: str) -> ImageInputSpec:
     """Infer the image format by running the processor on solid colours, because its options vary between classes.
 
     Raises:
@@ -35,14 +35,16 @@ def images_of_model(name: str) -> ModelImages:
         from PIL import Image
     except ImportError as error:
         raise UserError(f"a pretrained image model needs Pillow: {install_command('data')}") from error
-    hub.require_library_of("the model", hub.base_of_adapter(name) or name)
+    hub.require_timm_if_needed("the model", hub.adapter_base_model(name) or name)
     try:
         processor = hub.load("the model", name, transformers.AutoImageProcessor.from_pretrained, False)
-        with hub.explained("the model", name):
+        with hub.wrap_load_errors("the model", name):
             colours = [Image.new("RGB", (256, 256), colour) for colour in ("black", "white", "red")]
             pixels = processor(colours, return_tensors="pt")["pixel_values"]
     except UserError as error:
-        raise UserError(f"{name} has no image processor that can be used; if it is an image model, {_FIX}") from error
+        raise UserError(
+            f"{name} has no image processor that can be used; if it is an image model, {_NORMALIZE_HINT}"
+        ) from error
     black, white, red = pixels[..., pixels.shape[-2] // 2, pixels.shape[-1] // 2].double().numpy()
     std = 1 / (white - black)
     if not np.allclose((red - black) * std, [1, 0, 0], atol=1e-3):
@@ -51,10 +53,10 @@ def images_of_model(name: str) -> ModelImages:
             " a custom dataset that preprocesses the images for this model"
         )
     # Round off float32 error, so that all hosts get identical values.
-    return ModelImages((-black * std).round(5).tolist(), std.round(5).tolist(), pixels.shape[-1])
+    return ImageInputSpec((-black * std).round(5).tolist(), std.round(5).tolist(), pixels.shape[-1])
 
 
-def save_image_processor(images: ModelImages, size: int, folder: Path) -> None:
+def save_image_processor(images: ImageInputSpec, size: int, folder: Path) -> None:
     """Write a BiT image processor config that resizes the shorter side to `size`, center-crops and normalizes."""
     options = {
         "image_processor_type": "BitImageProcessor",

@@ -21,7 +21,7 @@ Tokenizer = Any
 BYTES = "bytes"
 """The `data.tokenizer` value that selects byte-level tokenization."""
 
-_ENDS_OF_TEXT = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>")
+_BASE_EOS_TOKENS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>")
 """EOS tokens of base models. Chat models keep them in the vocabulary, but use `eos_token` for the end of a turn."""
 _INSTRUCTION_TEMPLATE = (
     "{% for message in messages %}"
@@ -41,7 +41,7 @@ def load_tokenizer(name: str, trust_remote_code: bool = False) -> Tokenizer:
     """
     hub.require("transformers", f"the tokenizer of {name}")
     if not (Path(name).expanduser() / "tokenizer_config.json").is_file():
-        name = hub.base_of_adapter(name) or name
+        name = hub.adapter_base_model(name) or name
     try:
         return hub.load("data.tokenizer", name, _from_pretrained, trust_remote_code)
     except UserError as error:
@@ -64,11 +64,11 @@ def _from_pretrained(source: str, **options: Any) -> Tokenizer:
     return tokenizer
 
 
-def longest_sequence(name: str, tokenizer: Tokenizer) -> int:
+def max_context_length(name: str, tokenizer: Tokenizer) -> int:
     """Return the maximum context length of the tokenizer's model, or a huge number if it is unknown."""
     max_length = int(tokenizer.model_max_length)
     transformers = hub.require("transformers", "data.tokenizer")
-    name = hub.base_of_adapter(name) or name
+    name = hub.adapter_base_model(name) or name
     folder = Path(name).expanduser()
     source, revision = (str(folder), None) if folder.exists() else hub.split_revision(name)
     with contextlib.suppress(OSError, ValueError, AttributeError):  # a tokenizer need not come with a model
@@ -125,16 +125,16 @@ def prompt_ids(tokenizer: Tokenizer, prompt: str, is_chat: bool) -> list[int]:
         text = tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
         return list(tokenizer.encode(text, add_special_tokens=False))
     ids = list(tokenizer.encode(prompt, add_special_tokens=False))
-    start = start_ids(tokenizer)
+    start = bos_token_ids(tokenizer)
     return ids if ids[:1] == start else start + ids
 
 
-def start_ids(tokenizer: Tokenizer) -> list[int]:
+def bos_token_ids(tokenizer: Tokenizer) -> list[int]:
     """Return `[bos_token_id]` if the tokenizer prepends a BOS token, and [] otherwise."""
     return [tokenizer.bos_token_id] if tokenizer.encode("a")[:1] == [tokenizer.bos_token_id] else []
 
 
-def end_ids(tokenizer: Tokenizer, model: Any) -> list[int]:
+def eos_token_ids(tokenizer: Tokenizer, model: Any) -> list[int]:
     """Return the EOS token ids of the tokenizer and of the model's generation config."""
     model_eos_ids = getattr(getattr(model, "generation_config", None), "eos_token_id", None)
     ids = [tokenizer.eos_token_id, *(model_eos_ids if isinstance(model_eos_ids, list) else [])]
@@ -146,9 +146,11 @@ def added_tokens(tokenizer: Tokenizer) -> tuple[str, ...]:
     return tuple(token.content for token in tokenizer.added_tokens_decoder.values() if token.content.strip())
 
 
-def end_texts(tokenizer: Tokenizer) -> tuple[str, ...]:
+def eos_token_strings(tokenizer: Tokenizer) -> tuple[str, ...]:
     """Return the token strings that already terminate a document, so that no EOS token needs to be appended."""
-    return tuple(token for token in added_tokens(tokenizer) if token == tokenizer.eos_token or token in _ENDS_OF_TEXT)
+    return tuple(
+        token for token in added_tokens(tokenizer) if token == tokenizer.eos_token or token in _BASE_EOS_TOKENS
+    )
 
 
 def chat_template(tokenizer: Tokenizer, has_tools: bool) -> str:
@@ -185,7 +187,7 @@ def training_template(tokenizer: Tokenizer, template: str) -> str | None:
 
 def instruction_template(tokenizer: Tokenizer) -> str:
     """Return an Alpaca-style chat template, which needs no special tokens besides BOS and EOS."""
-    return ("{{ bos_token }}" if start_ids(tokenizer) else "") + _INSTRUCTION_TEMPLATE
+    return ("{{ bos_token }}" if bos_token_ids(tokenizer) else "") + _INSTRUCTION_TEMPLATE
 
 
 def byte_tokenizer() -> Tokenizer:

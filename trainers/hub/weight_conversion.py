@@ -11,10 +11,10 @@ from typing import Any
 from torch import nn
 
 from gosgd.trainers.hub import hub_loading as hub
-from gosgd.trainers.torch_settings.rng_state import generators_kept
+from gosgd.trainers.torch_settings.rng_state import preserve_rng_state
 
 
-def converted_state(key: str, file: Path, stored: Mapping[str, Any], model: nn.Module) -> dict[str, Any]:
+def convert_state_dict(key: str, file: Path, stored: Mapping[str, Any], model: nn.Module) -> dict[str, Any]:
     """Convert a stored state dict to the keys and layouts that the transformers submodules of `model` expect.
 
     Args:
@@ -29,7 +29,7 @@ def converted_state(key: str, file: Path, stored: Mapping[str, Any], model: nn.M
         module_state = {name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)}
         if not (module_keys - module_state.keys() and module_state.keys() - module_keys):
             continue
-        with generators_kept():  # `from_pretrained` randomly initializes missing tensors
+        with preserve_rng_state():  # `from_pretrained` randomly initializes missing tensors
             converted = hub.load(
                 key, str(file), partial(_convert, architecture, module, module_state), trust_remote_code=False
             )

@@ -14,23 +14,23 @@ from gosgd.gossip.methods.balanced_sync.membership import StoppedError
 from gosgd.regularizers import Regularizer
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Batches
-from gosgd.trainers.data.batch import Batch, map_tensors, targets_of
-from gosgd.trainers.local_step.regularizer_setup import keeping_exchanged_tensors
+from gosgd.trainers.data.batch import Batch, get_targets, map_tensors
+from gosgd.trainers.local_step.regularizer_setup import preserve_exchanged_tensors
 from gosgd.trainers.local_step.train_step import LocalTrainer
 from gosgd.trainers.tasks import Task
 from gosgd.trainers.torch_settings.profiling import Profile
 
-_FEWEST_WITH_BATCH_NORM, _ENOUGH_WITH_BATCH_NORM = 2, 4
+_MIN_BATCH_NORM_SAMPLES, _PREFERRED_BATCH_NORM_SAMPLES = 2, 4
 """Micro-batch sizes for batch norm: one sample has no variance, and two or three give poor statistics."""
 
 
-def _smallest_pass(model: nn.Module, regularizers: Sequence[Regularizer], even_split_size: int) -> int:
+def _min_micro_batch_size(model: nn.Module, regularizers: Sequence[Regularizer], even_split_size: int) -> int:
     """Return the minimum micro-batch size. `even_split_size` is the per-worker batch size under an even split."""
     smallest = max([1, *(regularizer.smallest_batch for regularizer in regularizers)])
     if not any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in model.modules()):
         return smallest
-    preferred = min(_ENOUGH_WITH_BATCH_NORM, even_split_size)  # a minimum above the even split would idle workers
-    return max(smallest, preferred, _FEWEST_WITH_BATCH_NORM)
+    preferred = min(_PREFERRED_BATCH_NORM_SAMPLES, even_split_size)  # a minimum above the even split would idle workers
+    return max(smallest, preferred, _MIN_BATCH_NORM_SAMPLES)
 
 
 class BalancedTrainer(LocalTrainer):
@@ -54,15 +54,17 @@ class BalancedTrainer(LocalTrainer):
     ) -> None:
         super().__init__(run, model, model, batches, exchange.flat.vector.device, regularizers, profile, task)
         self._exchange = exchange
-        self._largest_pass = largest_pass
-        self._smallest_pass = _smallest_pass(model, regularizers, round(self.samples_per_step))
+        self._max_micro_batch_size = largest_pass
+        self._min_micro_batch_size = _min_micro_batch_size(model, regularizers, round(self.samples_per_step))
         # Loading only this worker's slice requires equal sample weights. Counting tokens needs the full batch.
         has_padding = any(regularizer.has_seen_mask for regularizer in regularizers)
-        self._parts = batches.open_parts() if task.weighs_samples_equally() and not has_padding else None
-        self._statistics = [total for regularizer in regularizers for total in regularizer.collect_over_passes()]
+        self._slice_loader = batches.open_slice_loader() if task.weighs_samples_equally() and not has_padding else None
+        self._regularizer_statistics = [
+            total for regularizer in regularizers for total in regularizer.collect_over_passes()
+        ]
         self._batch_step: int | None = None
         self._batch: Batch = None
-        self._weight: int | Tensor = batches.batch_size
+        self._global_batch_weight: int | Tensor = batches.batch_size
         self._restored_step: int | None = None
         self._restored_regularizers: list[dict[str, Any]] = []
         self._precision.prepare()  # a worker that is assigned no samples skips the backward pass
@@ -76,7 +78,7 @@ class BalancedTrainer(LocalTrainer):
     def begin(self) -> None:
         """Restore local regularizer state, such as a critic, which a peer's state overwrote when this worker joined."""
         if self._restored_step == self._exchange.steps:
-            with keeping_exchanged_tensors(self.run, self.bare, self.regularizers):
+            with preserve_exchanged_tensors(self.run, self.bare, self.regularizers):
                 self._restore_regularizers(self._restored_regularizers)
         self._restored_regularizers = []
 
@@ -86,9 +88,9 @@ class BalancedTrainer(LocalTrainer):
         self._exchange.compute_gradient(
             self._backward,
             self._load,
-            largest_pass=self._largest_pass,
-            smallest_pass=self._smallest_pass,
-            totals=self._statistics,
+            largest_pass=self._max_micro_batch_size,
+            smallest_pass=self._min_micro_batch_size,
+            totals=self._regularizer_statistics,
         )
         for regularizer in self.regularizers:
             regularizer.end_passes()
@@ -99,8 +101,8 @@ class BalancedTrainer(LocalTrainer):
 
     def end(self) -> None:
         """Shut down the DataLoader workers."""
-        if self._parts is not None:
-            self._parts.close()
+        if self._slice_loader is not None:
+            self._slice_loader.close()
 
     def _load(self, step: int) -> int:
         """Prepare the batch of a step, and return its number of samples."""
@@ -108,12 +110,12 @@ class BalancedTrainer(LocalTrainer):
             raise StoppedError("the other workers have taken the last step")
         if step != self._batch_step:
             with self.profile.range("data"), self._data_wait.measure():
-                if self._parts is None:
+                if self._slice_loader is None:
                     self._load_whole_batch(step)
                 else:
-                    self._parts.begin(step)
+                    self._slice_loader.begin(step)
             self._batch_step = step
-        return self.batches.batch_size if self._parts else len(targets_of(self._batch))
+        return self.batches.batch_size if self._slice_loader else len(get_targets(self._batch))
 
     def _load_whole_batch(self, step: int) -> None:
         if step - 1 != self._batch_step:
@@ -121,18 +123,18 @@ class BalancedTrainer(LocalTrainer):
         self._batch = next(self.batches)
         self._measure_lengths([self._batch])
         weight = self.task.weight(self._batch)
-        self._weight = torch.where(weight > 0, weight, 1) if isinstance(weight, Tensor) else weight
+        self._global_batch_weight = torch.where(weight > 0, weight, 1) if isinstance(weight, Tensor) else weight
 
     def _backward(self, part: Part) -> None:
-        if self._parts is None:
+        if self._slice_loader is None:
             batch = map_tensors(lambda tensor: tensor[part.samples], self._batch)
         else:
             with self._data_wait.measure():
-                batch = self._parts.part(part.samples.start, part.samples.stop)
-            if self._parts.missed:  # a prefetch miss after rebalancing would make this worker look slow
+                batch = self._slice_loader.part(part.samples.start, part.samples.stop)
+            if self._slice_loader.missed:  # a prefetch miss after rebalancing would make this worker look slow
                 self._exchange.skip_measurement()
         penalty_weights = [regularizer.share_of(part.samples.start, part.fraction) for regularizer in self.regularizers]
-        self._accumulate_gradient(batch, self._weight, penalty_weights)
+        self._accumulate_gradient(batch, self._global_batch_weight, penalty_weights)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state after the last optimizer step, with the data position excluding any prefetched batch."""

@@ -14,7 +14,7 @@ import torch
 from gosgd.gossip.methods.balanced_sync.work_timer import timing_events
 
 _log = logging.getLogger("gosgd")
-_LARGE_FRACTION = 0.25
+_WARNING_WAIT_FRACTION = 0.25
 _MIN_STEPS, _WINDOW_STEPS = 10, 1000
 _MIN_TOTAL_S = 1.0
 _MIN_STEP_S_ON_CPU, _MIN_STEP_S_ON_GPU = 0.01, 0.002
@@ -33,7 +33,7 @@ class WaitWindow:
     def is_starved(self, now: float, on_gpu: bool) -> bool:
         """Return whether loading is a bottleneck. The longest wait is ignored, as the process may have been paused."""
         fixed_cost = self.steps * (_MIN_STEP_S_ON_GPU if on_gpu else _MIN_STEP_S_ON_CPU)
-        threshold_s = _LARGE_FRACTION * (now - self.start - self.longest_s)
+        threshold_s = _WARNING_WAIT_FRACTION * (now - self.start - self.longest_s)
         return self.steps >= _MIN_STEPS and self.total_s - self.longest_s >= max(_MIN_TOTAL_S, fixed_cost, threshold_s)
 
 
@@ -48,10 +48,10 @@ class DataWait:
     """
 
     def __init__(self, device: torch.device, advice: str | None) -> None:
-        self._record = timing_events(device)
+        self._record_event = timing_events(device)
         self._advice = advice
         self._pending: deque[tuple[torch.Event, torch.Event]] = deque()
-        self._since: float | None = None
+        self._interval_start: float | None = None
         self._waited_s = 0.0
         self._window: WaitWindow | None = None
 
@@ -59,15 +59,15 @@ class DataWait:
     def measure(self) -> Iterator[None]:
         """Time the enclosed block as data loading."""
         start = time.perf_counter()
-        if self._since is None:
-            self._since = start
-        if self._record is None:
+        if self._interval_start is None:
+            self._interval_start = start
+        if self._record_event is None:
             yield
-            self._add(time.perf_counter() - start)
+            self._add_wait(time.perf_counter() - start)
         else:
-            before = self._record()
+            before = self._record_event()
             yield
-            self._pending.append((before, self._record()))
+            self._pending.append((before, self._record_event()))
 
     def end_step(self) -> None:
         """Count a step, and warn once if data loading was the bottleneck in recent steps."""
@@ -78,31 +78,31 @@ class DataWait:
             self._window = WaitWindow(now)
             return
         self._window.steps += 1
-        if self._advice and self._window.is_starved(now, on_gpu=self._record is not None):
+        if self._advice and self._window.is_starved(now, on_gpu=self._record_event is not None):
             # Log the threshold and not the measured value, so that the launcher can deduplicate the workers' warnings.
             _log.warning(
                 "training spends over %d%% of its time waiting for data (see the metric data_wait_fraction); %s",
-                100 * _LARGE_FRACTION,
+                100 * _WARNING_WAIT_FRACTION,
                 self._advice,
             )
             self._advice = None
 
     def take_fraction(self) -> float:
         """Return the fraction of the time since the last call that was spent waiting."""
-        if self._since is None:
+        if self._interval_start is None:
             return 0.0
         self._read_events()
         now = time.perf_counter()
-        fraction = min(1.0, self._waited_s / (now - self._since))
-        self._since, self._waited_s = now, 0.0
+        fraction = min(1.0, self._waited_s / (now - self._interval_start))
+        self._interval_start, self._waited_s = now, 0.0
         return fraction
 
     def _read_events(self) -> None:
         while self._pending and self._pending[0][1].query():
             before, after = self._pending.popleft()
-            self._add(before.elapsed_time(after) / 1000)
+            self._add_wait(before.elapsed_time(after) / 1000)
 
-    def _add(self, seconds: float) -> None:
+    def _add_wait(self, seconds: float) -> None:
         self._waited_s += seconds
         if self._window is not None:
             self._window.total_s += seconds

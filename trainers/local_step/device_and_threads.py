@@ -6,7 +6,7 @@ import os
 
 import torch
 
-from gosgd.gossip.runtime.devices.device_assignment import Accelerators, find_accelerators, own_device, require_gpu
+from gosgd.gossip.runtime.devices.device_assignment import Accelerators, assign_device, find_accelerators, require_gpu
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.config import RunConfig
@@ -25,7 +25,7 @@ def choose_device(run: RunConfig, job: Job) -> torch.device:
     if run.run.device == "cuda":
         require_gpu()
     if run.run.device != "cpu":
-        device = own_device(job.local_rank * shard.count + shard.index, processes, run.run.workers_per_device)
+        device = assign_device(job.local_rank * shard.count + shard.index, processes, run.run.workers_per_device)
     else:
         os.environ["CUDA_VISIBLE_DEVICES"] = ""  # otherwise Adam's first step creates a CUDA context
     if device.type == "cpu":

@@ -13,11 +13,11 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.traits.base import MethodTraits
-from gosgd.gossip.weights.sharded_replicas import Shard, group_of_replica
+from gosgd.gossip.weights.sharded_replicas import Shard, create_replica_group
 from gosgd.trainers import tasks
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.local_step.train_step import check_fit, initial_model, needs_check
+from gosgd.trainers.local_step.train_step import check_forward_pass, initial_model, needs_forward_check
 from gosgd.trainers.torch_settings.precision import AUTOCAST_DTYPES, Precision
 
 
@@ -28,7 +28,7 @@ def sharded_model(
     shard = job.shard or Shard()
     method_traits.join_group_of_shards(job, device)
     # In torch 2.10, init_device_mesh would replace a default gloo group with NCCL, which rejects shared GPUs.
-    mesh = DeviceMesh.from_group(group_of_replica(shard.count), device.type, mesh_dim_names=("shard",))
+    mesh = DeviceMesh.from_group(create_replica_group(shard.count), device.type, mesh_dim_names=("shard",))
     shard = dataclasses.replace(shard, group=mesh.get_group())
     model = nn.Module()
     # Autocast would keep a 16-bit copy of all weights on every GPU from the forward to the backward pass.
@@ -39,24 +39,24 @@ def sharded_model(
     for turn in range(shard.count):  # build sequentially, because each process briefly holds the full model in RAM
         if turn == shard.index:
             model = initial_model(run, data, torch.device("cpu"))
-            for unit in (*_layers(model), model):
+            for unit in (*_fsdp_units(model), model):
                 # Batch norm weights must match the dtype of the running statistics, which FSDP2 leaves in float32.
                 has_batch_norm = any(isinstance(module, _BatchNorm) for module in unit.modules())
                 module_policy = root_policy if unit is model else policy
                 fully_shard(unit, mesh=mesh, mp_policy=MixedPrecisionPolicy() if has_batch_norm else module_policy)
         shard.agree(turn)
-    if needs_check(run) and data.device.type != "cpu":
+    if needs_forward_check(run) and data.device.type != "cpu":
         with Precision(run.train.precision, device).forward():
-            check_fit(run, tasks.build(run.task, data), model, data.example(), data)
+            check_forward_pass(run, tasks.build(run.task, data), model, data.example(), data)
     return model, dataclasses.replace(job, shard=shard)
 
 
-def _layers(model: nn.Module) -> list[nn.Module]:
+def _fsdp_units(model: nn.Module) -> list[nn.Module]:
     """Return the modules to wrap with FSDP2: the children of the outermost `Sequential`s and `ModuleList`s.
 
     FSDP2 all-gathers one such module at a time. Modules whose weights are tied to another module are excluded.
     """
-    uses = _uses(model)
+    uses = _count_parameter_uses(model)
     layers: list[nn.Module] = []
     stack = [model]
     while stack:
@@ -67,10 +67,10 @@ def _layers(model: nn.Module) -> list[nn.Module]:
     return [
         layer
         for layer in layers
-        if (layer_uses := _uses(layer)) and layer_uses == {key: uses[key] for key in layer_uses}
+        if (layer_uses := _count_parameter_uses(layer)) and layer_uses == {key: uses[key] for key in layer_uses}
     ]
 
 
-def _uses(model: nn.Module) -> Counter[int]:
+def _count_parameter_uses(model: nn.Module) -> Counter[int]:
     """Count the references to each parameter in a module, keyed by `id`. Tied weights have several."""
     return Counter(id(parameter) for _, parameter in model.named_parameters(remove_duplicate=False))

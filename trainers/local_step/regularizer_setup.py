@@ -12,11 +12,11 @@ from torch import nn
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.regularizers import REGULARIZERS, Regularizer, Reve
 from gosgd.regularizers.base import CustomRegularizer, default_arguments
-from gosgd.regularizers.reve import ONE_CLASS
+from gosgd.regularizers.reve import PER_TOKEN_TARGETS_MESSAGE
 from gosgd.trainers import tasks
-from gosgd.trainers.config import RunConfig, method_options_of_run, options
+from gosgd.trainers.config import RunConfig, get_method_options, options
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.data.batch import inputs_of
+from gosgd.trainers.data.batch import get_inputs
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.utils.errors import UserError
 
@@ -34,7 +34,7 @@ def build(run: RunConfig, model: nn.Module, data: Data) -> list[Regularizer]:
     if not run.regularizers:
         return []
     batches = data.batches(rank=0, world_size=1, seed=run.seed)
-    inputs = inputs_of(next(batches))
+    inputs = get_inputs(next(batches))
     batches.close()
     with Precision(run.train.precision, data.device).forward():  # some kernels support only fp16 and bf16
         regularizers = [_build(model, config, inputs) for config in run.regularizers]
@@ -42,7 +42,7 @@ def build(run: RunConfig, model: nn.Module, data: Data) -> list[Regularizer]:
     if not task.has_classes:
         for config, regularizer in zip(run.regularizers, regularizers, strict=True):
             if isinstance(regularizer, Reve) and isinstance(task, tasks.LanguageModel):
-                raise UserError(f"got regularizer {config.name!r} for a language model: {ONE_CLASS}")
+                raise UserError(f"got regularizer {config.name!r} for a language model: {PER_TOKEN_TARGETS_MESSAGE}")
             if regularizer.needs_classes:
                 raise UserError(
                     f"regularizer {config.name!r} needs a class for each sample, but the task {type(task).__name__}"
@@ -63,7 +63,7 @@ def _build(model: nn.Module, config: Any, inputs: Any) -> Regularizer:
     return regularizer_class(model, example_inputs=inputs, **options(config))
 
 
-def with_earlier_values(stored: RunConfig) -> RunConfig:
+def with_legacy_defaults(stored: RunConfig) -> RunConfig:
     """Fill in regularizer options that an older run's config lacks, with values that preserve the old behavior."""
     configs = []
     for config in stored.regularizers:
@@ -86,7 +86,7 @@ class ExchangedTensors(nn.Module):
 
 
 @contextlib.contextmanager
-def keeping_exchanged_tensors(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> Iterator[None]:
+def preserve_exchanged_tensors(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> Iterator[None]:
     """Restore the regularizers' exchanged tensors on exit, so that loading a checkpoint keeps newer peer values."""
     exchanged = nn.ModuleList(exchanged_modules(run, model, regularizers)[1:])
     current = copy.deepcopy(exchanged.state_dict())
@@ -96,7 +96,7 @@ def keeping_exchanged_tensors(run: RunConfig, model: nn.Module, regularizers: Se
 
 def exchanged_vector(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> FlatParameters:
     """Flatten the model and regularizer weights into the same layout that the exchange uses."""
-    return FlatParameters(exchanged_modules(run, model, regularizers), method_options_of_run(run).local_patterns())
+    return FlatParameters(exchanged_modules(run, model, regularizers), get_method_options(run).local_patterns())
 
 
 def exchanged_modules(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> list[nn.Module]:

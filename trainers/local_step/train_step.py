@@ -23,14 +23,14 @@ from gosgd.gossip.methods.balanced_sync.exchange import BalancedSyncConfig
 from gosgd.gossip.runtime.devices.plain_broadcast import broadcast_plain
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.regularizers import Regularizer
-from gosgd.regularizers.layer_selection import in_evaluation
+from gosgd.regularizers.layer_selection import eval_mode
 from gosgd.regularizers.row_space import FactoredLinear
 from gosgd.trainers import models, tasks
 from gosgd.trainers.checkpoints.warm_start import WarmStart
-from gosgd.trainers.config import RunConfig, method_options_of_run
+from gosgd.trainers.config import RunConfig, get_method_options
 from gosgd.trainers.data.base import Batches, Data, split_options
-from gosgd.trainers.data.batch import Batch, map_tensors, part_of, targets_of
-from gosgd.trainers.data.sampling.sample_order import Reader
+from gosgd.trainers.data.batch import Batch, batch_chunk, get_targets, map_tensors
+from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.data.shards import shard_batches
 from gosgd.trainers.local_step.data_wait import DataWait
 from gosgd.trainers.models.pretrained import PretrainedConfig
@@ -41,12 +41,12 @@ from gosgd.trainers.tasks import Classification, LanguageModel, Task
 from gosgd.trainers.tasks.base import check_model
 from gosgd.trainers.torch_settings.precision import Precision
 from gosgd.trainers.torch_settings.profiling import Profile
-from gosgd.trainers.torch_settings.rng_state import restore_all, seed_all, state_of_all
-from gosgd.utils.compile_with_fallback import announce_compilation, check_compiler_cache
+from gosgd.trainers.torch_settings.rng_state import get_rng_states, seed_all, set_rng_states
+from gosgd.utils.compile_with_fallback import check_compiler_cache, log_compilation_start
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
-_MOST_SKIPPED = 1000
+_MAX_SKIPPED_BATCHES = 1000
 """Training fails after this many consecutive batches that cannot be split evenly among a worker's processes."""
 
 
@@ -92,36 +92,36 @@ class LocalTrainer:
         self.optimizer = optimizers.build(
             run.optimizer, groups if regularizer_parameters else groups[0]["params"], bare
         )
-        self._initial_options = optimizers.options_of(self.optimizer)
+        self._initial_options = optimizers.param_group_options(self.optimizer)
         self._wrapped = model
-        self.model = compiled(model, run.train.compile)
+        self.model = maybe_compile(model, run.train.compile)
         # Compile the language model loss too, because eager mode stores several copies of the large logits.
-        self._loss = compiled(self.task.loss, run.train.compile is True and isinstance(self.task, LanguageModel))
+        self._loss = maybe_compile(self.task.loss, run.train.compile is True and isinstance(self.task, LanguageModel))
         self._precision = Precision(run.train.precision, device)
         by_layer = [list(module.parameters(recurse=False)) for module in bare.modules()]
         self._layers = [parameters for parameters in by_layer if parameters]
         self._device = device
         self._data_wait = DataWait(device, None if self._shard.index or run.simulate else _loading_advice(run))
         # If possible, load only this process's slice, so that the worker's processes do not all decode the full batch.
-        self._reads_own_part = (
+        self._loads_local_slice = (
             self._shard.count > 1
             and self.task.weighs_samples_equally()
-            and batches.restrict_to_part(self._shard.index, self._shard.count)
+            and batches.restrict_to_slice(self._shard.index, self._shard.count)
         )
-        self._accumulate = batches_per_step(run)
+        self._grad_accum_steps = batches_per_step(run)
         self._mean_length: Tensor | None = None
         self._will_compile = bool(run.train.compile)
-        self._clear_figures()
+        self._reset_metrics()
         self.reported: dict[str, float] = {}
         self.steps = step_count(run, batches)
-        self.epoch_steps = None if run.train.epochs is None else batches.job_epoch / self._accumulate
+        self.epoch_steps = None if run.train.epochs is None else batches.job_epoch / self._grad_accum_steps
         schedule = learning_rate_schedule.build(run.optimizer.schedule)
         self.learning_rate = LearningRate(self.optimizer, schedule, self.steps)
 
     @property
     def samples_per_step(self) -> float:
         """Samples per worker and optimizer step, including gradient accumulation."""
-        return self.batches.batch_size * self._accumulate
+        return self.batches.batch_size * self._grad_accum_steps
 
     def begin(self) -> None:
         """Hook called before the first step, after any checkpoint has been restored."""
@@ -135,14 +135,14 @@ class LocalTrainer:
         self.learning_rate.set(step)
         self.optimizer.zero_grad(set_to_none=True)
         with self.profile.range("data"), self._data_wait.measure():
-            batches = [self._next_batch() for _ in range(self._accumulate)]
-            parts = self._accumulate * self._shard.count
+            batches = [self._next_batch() for _ in range(self._grad_accum_steps)]
+            parts = self._grad_accum_steps * self._shard.count
             total_weight = sum(map(self.task.weight, batches)) if parts > 1 else None
-            if total_weight is not None and self._reads_own_part:
+            if total_weight is not None and self._loads_local_slice:
                 total_weight *= self._shard.count
             self._measure_lengths(batches)
-        for remaining, batch in zip(reversed(range(self._accumulate)), batches, strict=True):
-            with self._without_averaging() if remaining else contextlib.nullcontext():
+        for remaining, batch in zip(reversed(range(self._grad_accum_steps)), batches, strict=True):
+            with self._no_sync() if remaining else contextlib.nullcontext():
                 self._accumulate_gradient(batch, total_weight)
         with self.profile.range("optimizer"):
             self._update()
@@ -162,12 +162,12 @@ class LocalTrainer:
 
     def _next_batch(self) -> Batch:
         count = self._shard.count
-        for _ in range(_MOST_SKIPPED):
+        for _ in range(_MAX_SKIPPED_BATCHES):
             batch = next(self.batches)
-            if self._reads_own_part or len(targets_of(batch)) % count == 0:  # an epoch's last batch may be uneven
+            if self._loads_local_slice or len(get_targets(batch)) % count == 0:  # an epoch's last batch may be uneven
                 return batch
         raise UserError(
-            f"got batches of {len(targets_of(batch))} samples, expected multiples of"
+            f"got batches of {len(get_targets(batch))} samples, expected multiples of"
             f" train.{self.run.train.processes_key} = {count}, because each batch is split evenly among the processes;"
             " change the batch size"
         )
@@ -182,7 +182,7 @@ class LocalTrainer:
             nn.utils.clip_grad_norm_(self.parameters, self.run.train.clip)
         self._precision.step(self.optimizer)
 
-    def _without_averaging(self) -> contextlib.AbstractContextManager[None]:
+    def _no_sync(self) -> contextlib.AbstractContextManager[None]:
         if isinstance(self._wrapped, DistributedDataParallel):
             return self._wrapped.no_sync()
         return contextlib.nullcontext()
@@ -197,13 +197,13 @@ class LocalTrainer:
                 loss, so that the gradient does not depend on the split into micro-batches.
             penalty_weights: scale factor for each regularizer's penalty. By default, all micro-batches count equally.
         """
-        if self._shard.count > 1 and not self._reads_own_part:
-            batch = part_of(batch, self._shard.index, self._shard.count)
+        if self._shard.count > 1 and not self._loads_local_slice:
+            batch = batch_chunk(batch, self._shard.index, self._shard.count)
         if self.run.train.channels_last:
             batch = map_tensors(channels_last, batch)
         if self._will_compile:
             self._will_compile = False
-            announce_compilation("the model")
+            log_compilation_start("the model")
         self._mark_padding(batch)
         with self.profile.range("forward"):
             with self._precision.forward():
@@ -212,34 +212,38 @@ class LocalTrainer:
             batch_weight = self.task.weight(batch)
             if isinstance(batch_weight, Tensor):
                 loss = torch.where(batch_weight > 0, loss, 0.0)  # the mean loss is NaN if all targets are ignored
-            penalties = [regularizer(targets_of(batch)) for regularizer in self.regularizers]
+            penalties = [regularizer(get_targets(batch)) for regularizer in self.regularizers]
             total = loss if total_weight is None else loss * (self._shard.count * batch_weight / total_weight)
             for index, penalty in enumerate(penalties):
-                total = total + (penalty * penalty_weights[index] if penalty_weights else penalty / self._accumulate)
+                total = total + (
+                    penalty * penalty_weights[index] if penalty_weights else penalty / self._grad_accum_steps
+                )
         with self.profile.range("backward"):
             self._precision.backward(total)
         with torch.no_grad():
             count = self.task.count(batch)
             for name, value in {**self.task.metrics(outputs, batch), "loss": loss * count}.items():
-                self._totals[name] += value
+                self._metric_sums[name] += value
             for index, penalty in enumerate(penalties):
                 self._penalties[index] += penalty.detach() * count
             self._count += count
-        self._samples += len(targets_of(batch))
+        self._samples += len(get_targets(batch))
 
-    def _clear_figures(self) -> None:
+    def _reset_metrics(self) -> None:
         """Reset the running metric sums, which are kept on the device to avoid a GPU sync in every step."""
         self._samples = 0
         self._count: int | Tensor = 0
-        self._totals: defaultdict[str, int | Tensor] = defaultdict(int)
+        self._metric_sums: defaultdict[str, int | Tensor] = defaultdict(int)
         self._penalties = torch.zeros(len(self.regularizers), device=self._device)
 
     def figures(self) -> dict[str, Any]:
         """Return the mean loss, metrics and regularizer penalties, and the sample count, since the last call."""
-        samples, terms, *totals = self._shard.sum(self._samples, int(self._count), *map(float, self._totals.values()))
+        samples, terms, *totals = self._shard.sum(
+            self._samples, int(self._count), *map(float, self._metric_sums.values())
+        )
         count = max(1, terms)
-        if self._totals:
-            means = {name: total / count for name, total in zip(self._totals, totals, strict=True)}
+        if self._metric_sums:
+            means = {name: total / count for name, total in zip(self._metric_sums, totals, strict=True)}
             self.reported = self.task.figures(means)
         metrics: dict[str, Any] = {"samples": int(samples)}
         if samples:
@@ -251,7 +255,7 @@ class LocalTrainer:
             names = [name if names.count(name) == 1 else f"{name}{index}" for index, name in enumerate(names)]
             values = [total / count for total in self._shard.sum(*self._penalties.tolist())]
             metrics["regularizers"] = dict(zip(names, values, strict=True))
-        self._clear_figures()
+        self._reset_metrics()
         return metrics
 
     def state_dict(self) -> dict[str, Any]:
@@ -267,7 +271,7 @@ class LocalTrainer:
     def _process_state(self) -> dict[str, Any]:
         """Return the state that differs between the processes of a worker."""
         regularizers = [regularizer.state_dict() for regularizer in self.regularizers]
-        return {"regularizers": regularizers} | state_of_all(self._device)
+        return {"regularizers": regularizers} | get_rng_states(self._device)
 
     def gather_process_states(self) -> list[dict[str, Any]]:
         """Gather the regularizer and RNG states from shards 1 and above. This is a collective call."""
@@ -299,7 +303,7 @@ class LocalTrainer:
         self._restore_regularizers(process_state["regularizers"])
         self.batches.load_state_dict(state["batches"])
         if has_own_state:
-            restore_all(process_state, self._device)
+            set_rng_states(process_state, self._device)
         self._precision.load_state_dict(state.get("scaler", {}))
 
     def _restore_regularizers(self, saved: list[dict[str, Any]]) -> None:
@@ -337,10 +341,10 @@ def initial_model(run: RunConfig, data: Data, device: torch.device) -> nn.Module
             "the trained weights are %s, so small updates are lost to rounding; load them as float32", dtype_names
         )
     # Skip the check for FSDP2 models built on the CPU, where it could take minutes. `sharded_model` runs it on GPUs.
-    if needs_check(run) and (device.type == data.device.type or any(map(is_lazy, model.parameters()))):
+    if needs_forward_check(run) and (device.type == data.device.type or any(map(is_lazy, model.parameters()))):
         example = map_tensors(lambda tensor: tensor.to(device), data.example())
         with Precision(run.train.precision, device).forward():  # some kernels support only fp16 and bf16
-            check_fit(run, tasks.build(run.task, data), model, example, data)
+            check_forward_pass(run, tasks.build(run.task, data), model, example, data)
     if run.train.init_from is not None:  # load after the forward check, which materializes lazy layers
         WarmStart(run, model).load()
     return to_channels_last(model) if run.train.channels_last else model
@@ -381,7 +385,7 @@ def build_model(run: RunConfig, data: Data) -> nn.Module:
     return model
 
 
-def needs_check(run: RunConfig) -> bool:
+def needs_forward_check(run: RunConfig) -> bool:
     """Return whether a trial forward pass is needed to verify that the model, task and data are compatible."""
     monitors_task_metric = run.train.monitor is not None and run.train.monitor.metric != "loss"
     return (
@@ -389,13 +393,13 @@ def needs_check(run: RunConfig) -> bool:
     )
 
 
-def check_fit(run: RunConfig, task: Task, model: nn.Module, example: Batch, data: Data) -> None:
+def check_forward_pass(run: RunConfig, task: Task, model: nn.Module, example: Batch, data: Data) -> None:
     """Raise `UserError` unless the task can train the model on `example` and reports the `train.monitor` metric."""
     check_model(task, model, example, data)
     if run.train.monitor is None:
         return
     try:
-        with in_evaluation(model):
+        with eval_mode(model):
             outputs = task.forward(model, example)
             sums = {**task.metrics(outputs, example), "loss": task.test_loss(outputs, example)}
         reported = task.figures({name: float(total / task.count(example)) for name, total in sums.items()})
@@ -415,7 +419,7 @@ def channels_last(tensor: Tensor) -> Tensor:
     return tensor.contiguous(memory_format=torch.channels_last) if tensor.ndim == 4 else tensor
 
 
-def compiled(model: Callable[..., Any], how: bool | Literal["reduce-overhead"]) -> Any:
+def maybe_compile(model: Callable[..., Any], how: bool | Literal["reduce-overhead"]) -> Any:
     if not how:
         return model
     check_compiler_cache()
@@ -435,7 +439,7 @@ def worker_batches(run: RunConfig, data: Data, worker_id: WorkerId, workers: int
 
 def training_batches(run: RunConfig, data: Data, worker_id: WorkerId, workers: int) -> Batches:
     """Return a worker's training batches. With `balanced_sync`, all workers get the same global batches."""
-    method = method_options_of_run(run)
+    method = get_method_options(run)
     partition = split_options(run.data).partition
     if isinstance(method, BalancedSyncConfig):
         if partition is not None:
@@ -447,7 +451,7 @@ def training_batches(run: RunConfig, data: Data, worker_id: WorkerId, workers: i
         return data.with_batch_size(samples).batches(rank=0, world_size=1, seed=run.seed, sampling=run.train.sampling)
     rank, generation = worker_id
     if partition is not None:
-        return shard_batches(data, partition, Reader(rank, workers, run.seed, generation))
+        return shard_batches(data, partition, SamplerSpec(rank, workers, run.seed, generation))
     return data.batches(
         rank=rank, world_size=workers, seed=run.seed, incarnation=generation, sampling=run.train.sampling
     )
@@ -455,7 +459,7 @@ def training_batches(run: RunConfig, data: Data, worker_id: WorkerId, workers: i
 
 def batches_per_step(run: RunConfig) -> int:
     """Return the number of batches loaded per optimizer step."""
-    return 1 if isinstance(method_options_of_run(run), BalancedSyncConfig) else run.train.grad_accum_steps
+    return 1 if isinstance(get_method_options(run), BalancedSyncConfig) else run.train.grad_accum_steps
 
 
 def step_count(run: RunConfig, batches: Batches) -> int:

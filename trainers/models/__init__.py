@@ -12,7 +12,7 @@ from gosgd.configs.user_components import import_object
 from gosgd.trainers.models import alexnet, cnn, elu11, inception, lenet, mlp, vgg16, wide_resnet
 from gosgd.trainers.models.base import MODELS, ModelConfig, Shape, check_data
 from gosgd.trainers.models.gpt import GptConfig
-from gosgd.trainers.models.heads import registered_model
+from gosgd.trainers.models.heads import build_registered_model
 from gosgd.trainers.models.pretrained import PretrainedConfig
 from gosgd.utils.errors import UserError, suggestion
 
@@ -44,8 +44,8 @@ def build(config: ModelConfig | GptConfig | PretrainedConfig | Custom, shape: Sh
     if isinstance(config, ModelConfig):
         check_data(shape, classes)
         if config.activation == "maxmin" and config.match_parameters:
-            config = _matched(config, shape, classes)
-        return registered_model(config, shape, classes)
+            config = _match_relu_parameter_count(config, shape, classes)
+        return build_registered_model(config, shape, classes)
     factory = import_object(config.path)
     if isinstance(factory, nn.Module):
         raise UserError(
@@ -81,7 +81,7 @@ def parameter_count(model: nn.Module) -> int:
     return sum(parameter.numel() for parameter in model.parameters())
 
 
-def _matched(config: ModelConfig, shape: Shape, classes: int) -> ModelConfig:
+def _match_relu_parameter_count(config: ModelConfig, shape: Shape, classes: int) -> ModelConfig:
     """Bisect the width of a MaxMin model to match the parameter count of its ReLU version (Blot's thesis, 3.3.4).
 
     At the published widths the two counts differ by less than 2 %. Models with few channels can differ by more, because
@@ -90,7 +90,7 @@ def _matched(config: ModelConfig, shape: Shape, classes: int) -> ModelConfig:
 
     def count(candidate: ModelConfig) -> int:
         with torch.device("meta"):
-            return parameter_count(registered_model(candidate, shape, classes))
+            return parameter_count(build_registered_model(candidate, shape, classes))
 
     def with_width(width: float) -> ModelConfig:
         return config.model_copy(update={"width": width})

@@ -73,16 +73,16 @@ def check_data(shape: Shape, classes: int) -> None:
         raise UserError(f"got {classes} classes, expected at least 2; check that the labels are integer class indices")
 
 
-def image_shape(shape: Shape, model: str, least_side: int) -> tuple[int, int, int]:
-    """Return `shape` as (C, H, W). Raise `UserError` unless it is an image with sides of at least `least_side`."""
+def image_shape(shape: Shape, model: str, min_side: int) -> tuple[int, int, int]:
+    """Return `shape` as (C, H, W). Raise `UserError` unless it is an image with sides of at least `min_side`."""
     if len(shape) != 3:
         raise UserError(
             f"model {model!r} got samples of shape {tuple(shape)}, expected images (C, H, W); use model 'mlp' for them"
         )
     channels, height, width = shape
-    if min(height, width) < least_side:
+    if min(height, width) < min_side:
         raise UserError(
-            f"model {model!r} got images of shape {tuple(shape)}, expected sides of at least {least_side};"
+            f"model {model!r} got images of shape {tuple(shape)}, expected sides of at least {min_side};"
             " enlarge the images or use model 'mlp'"
         )
     return channels, height, width

@@ -31,5 +31,5 @@ def cnn(config: CnnConfig, shape: Shape, classes: int) -> nn.Module:
     The thesis specifies the filters and a total of 200K parameters for 28×28×3 images and ten classes. The units of the
     two fully connected layers are chosen to match this total.
     """
-    image = image_shape(shape, config.name, least_side=5)
+    image = image_shape(shape, config.name, min_side=5)
     return convolution_stacks(config, image, [[(filters, 5)] for filters in config.filters], 3, config.hidden, classes)

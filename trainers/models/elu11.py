@@ -32,5 +32,5 @@ class Elu11Config(ModelConfig):
 @MODELS.register(Elu11Config)
 def elu11(config: Elu11Config, shape: Shape, classes: int) -> nn.Module:
     """Ten convolutions in six stacks, with 2×2 max pooling between the stacks, followed by a classifier."""
-    image = image_shape(shape, config.name, least_side=5)
+    image = image_shape(shape, config.name, min_side=5)
     return convolution_stacks(config, image, STACKS, 2, [], classes, last_pooling=False)

@@ -12,7 +12,7 @@ from gosgd.configs.schema_base import Config, Field
 from gosgd.trainers.models.base import MODELS, Shape
 from gosgd.utils.errors import UserError
 
-_STD = 0.02
+_INIT_STD = 0.02
 
 
 class GptConfig(Config):
@@ -63,7 +63,7 @@ class Gpt(nn.Module):
             if parameter.ndim == 2:
                 # As in GPT-2, scale the 2 * layers residual projections so that the variance does not grow with depth.
                 residual = name.endswith("output.weight")
-                nn.init.normal_(parameter, std=_STD / math.sqrt(2 * config.layers) if residual else _STD)
+                nn.init.normal_(parameter, std=_INIT_STD / math.sqrt(2 * config.layers) if residual else _INIT_STD)
             elif name.endswith("bias"):
                 nn.init.zeros_(parameter)
 

@@ -7,7 +7,7 @@ from collections import OrderedDict
 import torch
 from torch import Tensor, nn
 
-from gosgd.regularizers.layer_selection import in_evaluation
+from gosgd.regularizers.layer_selection import eval_mode
 from gosgd.regularizers.reve import max_plus_min
 from gosgd.regularizers.row_space import FactoredLinear
 from gosgd.trainers.models.base import MODELS, ModelConfig, Shape
@@ -25,7 +25,7 @@ class MaxPlusMin(nn.Module):
         return max_plus_min(scores.flatten(2).mT)
 
 
-def registered_model(config: ModelConfig, shape: Shape, classes: int) -> nn.Module:
+def build_registered_model(config: ModelConfig, shape: Shape, classes: int) -> nn.Module:
     """Build a registered model with the classification head selected by `config.classifier`."""
     model = MODELS.get(config.name)(config, shape, classes)
     if config.classifier == "factored":
@@ -34,11 +34,11 @@ def registered_model(config: ModelConfig, shape: Shape, classes: int) -> nn.Modu
         assert isinstance(linear, nn.Linear), linear
         head.add_module("classifier", FactoredLinear(linear))
     elif config.classifier == "weldon":
-        return _weldon(config, model, shape, classes)
+        return _with_weldon_head(config, model, shape, classes)
     return model
 
 
-def _weldon(config: ModelConfig, model: nn.Module, shape: Shape, classes: int) -> nn.Module:
+def _with_weldon_head(config: ModelConfig, model: nn.Module, shape: Shape, classes: int) -> nn.Module:
     """Replace average pooling and fully connected layers by a 1×1 convolution and max+min pooling.
 
     Raises:
@@ -55,7 +55,7 @@ def _weldon(config: ModelConfig, model: nn.Module, shape: Shape, classes: int) -
         )
     backbone = nn.Sequential(*spatial_stages)
     device = next(backbone.parameters()).device
-    with in_evaluation(backbone):
+    with eval_mode(backbone):
         channels = backbone(torch.zeros(1, *shape, device=device)).shape[1]
     convolution = nn.Conv2d(channels, classes, 1)
     initialize(convolution, SHALLOW_GAIN)

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from gosgd.trainers.models.base import MODELS, ModelConfig, Normalization, Shape, image_shape
-from gosgd.trainers.models.layers import assembled, convolution, head, pooling, unit
+from gosgd.trainers.models.layers import assemble_model, convolution, head, pooling, with_norm_and_activation
 
 # Each entry is (1×1 filters, 3×3 filters) for a stride-1 block, or (3×3 filters,) for a downsampling block.
 BLOCKS = (
@@ -41,10 +41,12 @@ class Parallel(nn.Module):
 @MODELS.register(InceptionConfig)
 def inception(config: InceptionConfig, shape: Shape, classes: int) -> nn.Module:
     """A 3×3 convolution, ten Inception blocks, global average pooling and a classifier."""
-    in_channels, _, _ = image_shape(shape, config.name, least_side=3)
+    in_channels, _, _ = image_shape(shape, config.name, min_side=3)
 
     def branch(base_channels: int, kernel: int, stride: int = 1) -> nn.Module:
-        return unit(config, convolution(config, channels, config.units(base_channels), kernel, stride))
+        return with_norm_and_activation(
+            config, convolution(config, channels, config.units(base_channels), kernel, stride)
+        )
 
     channels = in_channels
     stages: list[nn.Module] = [branch(96, kernel=3)]
@@ -57,4 +59,4 @@ def inception(config: InceptionConfig, shape: Shape, classes: int) -> nn.Module:
             filters_1x1, filters_3x3 = block
             stages.append(Parallel(branch(filters_1x1, kernel=1), branch(filters_3x3, kernel=3)))
             channels = config.activated(config.units(filters_1x1)) + config.activated(config.units(filters_3x3))
-    return assembled([*stages, nn.AdaptiveAvgPool2d(1)], head(config, channels, [], classes))
+    return assemble_model([*stages, nn.AdaptiveAvgPool2d(1)], head(config, channels, [], classes))

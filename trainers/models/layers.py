@@ -45,7 +45,7 @@ def activation(config: ModelConfig) -> nn.Module:
     return nn.LeakyReLU(config.slope) if config.activation == "leaky_relu" else ACTIVATIONS[config.activation][0]()
 
 
-def groups(channels: int) -> int:
+def group_norm_groups(channels: int) -> int:
     """Return the largest GroupNorm group count up to 32 that divides `channels` into groups of at least 4."""
     return max((n for n in range(1, min(32, channels // 4) + 1) if channels % n == 0), default=1)
 
@@ -60,7 +60,7 @@ def normalization(config: ModelConfig, channels: int, spatial: bool) -> nn.Modul
         case "layer":
             return nn.GroupNorm(1, channels)
         case "group":
-            return nn.GroupNorm(groups(channels), channels)
+            return nn.GroupNorm(group_norm_groups(channels), channels)
 
 
 def hidden_gain(config: ModelConfig) -> float:
@@ -102,7 +102,7 @@ def linear(config: ModelConfig, inputs: int, outputs: int) -> nn.Linear:
     return layer
 
 
-def unit(config: ModelConfig, layer: nn.Conv2d | nn.Linear) -> nn.Sequential:
+def with_norm_and_activation(config: ModelConfig, layer: nn.Conv2d | nn.Linear) -> nn.Sequential:
     """Hidden layer followed by its normalization and activation."""
     stages: OrderedDict[str, nn.Module] = OrderedDict(layer=layer)
     spatial = isinstance(layer, nn.Conv2d)
@@ -125,7 +125,7 @@ def pooling(window: int) -> nn.MaxPool2d:
     return nn.MaxPool2d(window, stride=2, ceil_mode=True)
 
 
-def halved(side: int, times: int) -> int:
+def downsampled_size(side: int, times: int) -> int:
     """Height or width after `times` poolings or convolutions of stride 2."""
     return -(-side >> times)
 
@@ -142,14 +142,16 @@ def head(config: ModelConfig, features: int, hidden: Sequence[int], classes: int
         if config.dropout and number >= len(hidden) and not (raw and number == 1):
             stages[f"dropout{number}"] = dropout(config)
         if number <= len(hidden):
-            stages[f"hidden{number}"] = unit(config, linear(config, inputs, config.units(base_channels)))
+            stages[f"hidden{number}"] = with_norm_and_activation(
+                config, linear(config, inputs, config.units(base_channels))
+            )
             inputs = config.activated(config.units(base_channels))
     stages["classifier"] = classifier = nn.Linear(inputs, classes)
     initialize(classifier, SHALLOW_GAIN)
     return nn.Sequential(stages)
 
 
-def assembled(stages: Sequence[nn.Module], classifier: nn.Module) -> nn.Sequential:
+def assemble_model(stages: Sequence[nn.Module], classifier: nn.Module) -> nn.Sequential:
     """Model with the submodules `features` (the stages, then flattening) and `head`."""
     parts: OrderedDict[str, nn.Module] = OrderedDict(features=nn.Sequential(*stages, nn.Flatten()), head=classifier)
     return nn.Sequential(parts)
@@ -180,9 +182,11 @@ def convolution_stacks(
         for base_channels, kernel in stack:
             if kernel % 2 == 0:
                 stages.append(even_padding(kernel))
-            stages.append(unit(config, convolution(config, channels, config.units(base_channels), kernel)))
+            stages.append(
+                with_norm_and_activation(config, convolution(config, channels, config.units(base_channels), kernel))
+            )
             channels = config.activated(config.units(base_channels))
         if number < poolings:
             stages.append(pooling(window))
-    features = channels * halved(height, poolings) * halved(width, poolings)
-    return assembled(stages, head(config, features, hidden, classes))
+    features = channels * downsampled_size(height, poolings) * downsampled_size(width, poolings)
+    return assemble_model(stages, head(config, features, hidden, classes))

@@ -47,6 +47,6 @@ def lenet(config: LeNetConfig, shape: Shape, classes: int) -> nn.Module:
 
     Unlike the model in Blot's thesis, this has no local contrast normalization; use the `normalization` option instead.
     """
-    image = image_shape(shape, config.name, least_side=max(config.kernels))
+    image = image_shape(shape, config.name, min_side=max(config.kernels))
     stacks = [[convolution] for convolution in zip(config.filters, config.kernels, strict=True)]
     return convolution_stacks(config, image, stacks, config.pool, [], classes)

@@ -9,7 +9,7 @@ from torch import nn
 
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.models.base import MODELS, Count, ModelConfig, Shape
-from gosgd.trainers.models.layers import assembled, head
+from gosgd.trainers.models.layers import assemble_model, head
 
 
 class MlpConfig(ModelConfig):
@@ -26,4 +26,4 @@ class MlpConfig(ModelConfig):
 @MODELS.register(MlpConfig)
 def mlp(config: MlpConfig, shape: Shape, classes: int) -> nn.Module:
     """Fully connected layers on the flattened sample: [N, *shape] -> logits [N, classes]."""
-    return assembled([], head(config, math.prod(shape), config.hidden, classes, raw=True))
+    return assemble_model([], head(config, math.prod(shape), config.hidden, classes, raw=True))

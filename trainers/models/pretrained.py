@@ -81,7 +81,7 @@ def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Modul
     """
     hub.require("transformers", "model 'pretrained'")
     device = torch.get_default_device()  # `meta` when the caller needs only parameter shapes
-    base = hub.base_of_adapter(config.path)
+    base = hub.adapter_base_model(config.path)
     key, name = ("model.path", config.path) if base is None else (f"the base model of {config.path}", base)
     reads_images = len(shape) == 3
     with torch.device("cpu"):  # transformers rejects `meta` as the default device
@@ -89,7 +89,7 @@ def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Modul
             check_data(shape, classes)
             model = load_classifier(key, name, shape[0], classes, config.dtype, config.trust_remote_code)
         else:
-            model = _load(config, key, name, device if base is None else torch.device("cpu"))
+            model = _load_causal_lm(config, key, name, device if base is None else torch.device("cpu"))
             _check_data(model, config, shape, classes)
         if config.classifier == "weldon":
             use_weldon(model)
@@ -97,7 +97,7 @@ def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Modul
             _enable_checkpointing(model)
         if base is not None:
             peft = hub.require("peft", f"the adapter {config.path}")
-            with hub.explained("model.path", config.path):
+            with hub.wrap_load_errors("model.path", config.path):
                 model = peft.PeftModel.from_pretrained(model, str(Path(config.path).expanduser()), is_trainable=True)
         elif config.lora is not None:
             model = _with_lora(model, config.lora, config.path, reads_images)
@@ -108,7 +108,7 @@ def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Modul
 def saved_image_model(config: PretrainedConfig, folder: Path) -> nn.Module:
     """Build a randomly initialized image model from the config in `folder`, without loading pretrained weights."""
     transformers = hub.require("transformers", "model 'pretrained'")
-    hub.require_library_of("the final model", str(folder))
+    hub.require_timm_if_needed("the final model", str(folder))
     saved = hub.load("the final model", str(folder), transformers.AutoConfig.from_pretrained, config.trust_remote_code)
     model: nn.Module = transformers.AutoModelForImageClassification.from_config(
         saved, dtype=getattr(torch, config.dtype), trust_remote_code=config.trust_remote_code
@@ -118,7 +118,7 @@ def saved_image_model(config: PretrainedConfig, folder: Path) -> nn.Module:
     return model
 
 
-def _load(config: PretrainedConfig, key: str, name: str, device: torch.device) -> Any:
+def _load_causal_lm(config: PretrainedConfig, key: str, name: str, device: torch.device) -> Any:
     transformers = hub.require("transformers", "model 'pretrained'")
 
     def from_pretrained(source: str, **options: Any) -> Any:
@@ -129,7 +129,9 @@ def _load(config: PretrainedConfig, key: str, name: str, device: torch.device) -
             source, dtype=getattr(torch, config.dtype), use_kernels=False, output_loading_info=True, **options
         )
 
-    _check_kind(hub.load(key, name, transformers.AutoConfig.from_pretrained, config.trust_remote_code), key, name)
+    _check_is_causal_lm(
+        hub.load(key, name, transformers.AutoConfig.from_pretrained, config.trust_remote_code), key, name
+    )
     model, loading_info = hub.load(key, name, from_pretrained, config.trust_remote_code)
     if missing := sorted(loading_info["missing_keys"]):
         raise UserError(
@@ -139,7 +141,7 @@ def _load(config: PretrainedConfig, key: str, name: str, device: torch.device) -
     return model
 
 
-def _check_kind(config: Any, key: str, name: str) -> None:
+def _check_is_causal_lm(config: Any, key: str, name: str) -> None:
     """Reject any architecture other than a causal language model, before its weights are downloaded."""
     transformers = hub.require("transformers", "model 'pretrained'")
     architectures = config.architectures or []

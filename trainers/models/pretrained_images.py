@@ -22,7 +22,7 @@ def load_classifier(key: str, name: str, channels: int, classes: int, dtype: str
         UserError: the model does not support these images, or backbone weights are missing.
     """
     transformers = hub.require("transformers", "model 'pretrained'")
-    hub.require_library_of(key, name)
+    hub.require_timm_if_needed(key, name)
     config = hub.load(key, name, transformers.AutoConfig.from_pretrained, trust_remote_code)
     has_remote_code = "AutoModelForImageClassification" in (getattr(config, "auto_map", None) or {})
     if not has_remote_code and type(config) not in transformers.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING:

@@ -8,10 +8,10 @@ from pydantic import field_validator
 from torch import Tensor, nn
 
 from gosgd.trainers.models.base import MODELS, Count, ModelConfig, Normalization, Shape, image_shape
-from gosgd.trainers.models.layers import activation, assembled, convolution, dropout, head, normalization
+from gosgd.trainers.models.layers import activation, assemble_model, convolution, dropout, head, normalization
 from gosgd.utils.errors import UserError
 
-NOMINAL = (16, 32, 64)
+BASE_CHANNELS = (16, 32, 64)
 
 
 class WideResNetConfig(ModelConfig):
@@ -31,14 +31,14 @@ class WideResNetConfig(ModelConfig):
 
     @field_validator("depth")
     @classmethod
-    def _three_groups_of_blocks(cls, depth: int) -> int:
+    def _check_depth(cls, depth: int) -> int:
         if depth < 10 or (depth - 4) % 6:
             below = max(10, depth - (depth - 4) % 6)
             raise UserError(f"got {depth}, expected 6n + 4 with n >= 1, such as {below} or {below + 6}")
         return depth
 
 
-def activated(config: ModelConfig, channels: int) -> nn.Sequential:
+def pre_activation(config: ModelConfig, channels: int) -> nn.Sequential:
     """Normalization and activation before a convolution: [N, channels, ...] -> [N, config.activated(channels), ...]."""
     stages = [normalization(config, channels, spatial=True), activation(config)]
     return nn.Sequential(*[stage for stage in stages if stage is not None])
@@ -53,13 +53,13 @@ class Block(nn.Module):
 
     def __init__(self, config: ModelConfig, inputs: int, outputs: int, stride: int) -> None:
         super().__init__()
-        self.before = activated(config, inputs)
+        self.before = pre_activation(config, inputs)
         first = convolution(config, config.activated(inputs), outputs, 3, stride)
         last = convolution(config, config.activated(outputs), outputs, 3)
         if config.normalization == "none":
             nn.init.zeros_(last.weight)
         dropout_layers = [dropout(config)] if config.dropout else []
-        self.residual = nn.Sequential(first, activated(config, outputs), *dropout_layers, last)
+        self.residual = nn.Sequential(first, pre_activation(config, outputs), *dropout_layers, last)
         self.shortcut: nn.Module | None = None
         if inputs != outputs or stride != 1:
             self.shortcut = convolution(config, config.activated(inputs), outputs, 1, stride)
@@ -73,15 +73,15 @@ class Block(nn.Module):
 @MODELS.register(WideResNetConfig)
 def wide_resnet(config: WideResNetConfig, shape: Shape, classes: int) -> nn.Module:
     """A 3×3 convolution, three groups of residual blocks, global average pooling and a classifier."""
-    inputs, _, _ = image_shape(shape, config.name, least_side=3)
-    channels = config.units(NOMINAL[0])
+    inputs, _, _ = image_shape(shape, config.name, min_side=3)
+    channels = config.units(BASE_CHANNELS[0])
     stages: list[nn.Module] = [convolution(config, inputs, channels, kernel=3)]
-    for group, base_channels in enumerate(NOMINAL):
+    for group, base_channels in enumerate(BASE_CHANNELS):
         for block in range((config.depth - 4) // 6):
             stride = 2 if group > 0 and block == 0 else 1
             outputs = config.units(base_channels * config.k)
             stages.append(Block(config, channels, outputs, stride))
             channels = outputs
-    stages += [activated(config, channels), nn.AdaptiveAvgPool2d(1)]
+    stages += [pre_activation(config, channels), nn.AdaptiveAvgPool2d(1)]
     classifier = head(config.model_copy(update={"dropout": 0.0}), config.activated(channels), [], classes)
-    return assembled(stages, classifier)
+    return assemble_model(stages, classifier)

@@ -26,7 +26,7 @@ Schedule = Callable[[int, int], float]
 SCHEDULES: Registry[Callable[[Any, int, int], float]] = Registry("schedule")
 
 
-def _check_moment(value: int | float) -> int | float:
+def _check_step_or_fraction(value: int | float) -> int | float:
     if (value >= 1) if isinstance(value, int) else (0 < value < 1):
         return value
     raise UserError(
@@ -34,10 +34,10 @@ def _check_moment(value: int | float) -> int | float:
     )
 
 
-Moment = Annotated[int | float, AfterValidator(_check_moment)]
+StepOrFraction = Annotated[int | float, AfterValidator(_check_step_or_fraction)]
 
 
-def moment_step(step_or_fraction: int | float, total_steps: int) -> int:
+def resolve_step(step_or_fraction: int | float, total_steps: int) -> int:
     """Convert to a step number: an int is already a step, and a float is a fraction of `total_steps`."""
     return step_or_fraction if isinstance(step_or_fraction, int) else max(1, round(step_or_fraction * total_steps))
 
@@ -68,7 +68,7 @@ class MultistepConfig(ScheduleConfig):
     """
 
     name: Literal["multistep"] = "multistep"
-    milestones: list[Moment] = Field([0.5, 0.75], min_length=1)
+    milestones: list[StepOrFraction] = Field([0.5, 0.75], min_length=1)
     gamma: float = Field(0.1, gt=0, le=1)
 
 
@@ -82,7 +82,7 @@ class ExponentialConfig(ScheduleConfig):
 
     name: Literal["exponential"] = "exponential"
     gamma: float = Field(0.97, gt=0, le=1)
-    every: Moment = 0.01
+    every: StepOrFraction = 0.01
 
 
 class CosineConfig(ScheduleConfig):
@@ -103,13 +103,13 @@ def constant(config: ConstantConfig, step: int, total_steps: int) -> float:
 
 @SCHEDULES.register(MultistepConfig)
 def multistep(config: MultistepConfig, step: int, total_steps: int) -> float:
-    passed = sum(step >= moment_step(milestone, total_steps) for milestone in config.milestones)
+    passed = sum(step >= resolve_step(milestone, total_steps) for milestone in config.milestones)
     return config.gamma**passed
 
 
 @SCHEDULES.register(ExponentialConfig)
 def exponential(config: ExponentialConfig, step: int, total_steps: int) -> float:
-    decay: float = config.gamma ** (step // moment_step(config.every, total_steps))
+    decay: float = config.gamma ** (step // resolve_step(config.every, total_steps))
     return decay
 
 
@@ -137,7 +137,7 @@ def build(config: ScheduleConfig | Custom) -> Schedule:
         UserError: the custom function cannot be imported or called.
     """
     if not isinstance(config, ScheduleConfig):
-        return _custom(config)
+        return _build_custom_schedule(config)
     decay = SCHEDULES.get(config.name)
 
     def factor(step: int, total_steps: int) -> float:
@@ -158,7 +158,7 @@ def check_warmup(config: ScheduleConfig | Custom, total_steps: int) -> None:
         )
 
 
-def _custom(config: Custom) -> Schedule:
+def _build_custom_schedule(config: Custom) -> Schedule:
     path, options = config.path, config.options()
     function = import_callable(SCHEDULES.kind, path, "a function of step, total_steps")
     check_call(SCHEDULES.kind, path, function, 0, 1, **options)

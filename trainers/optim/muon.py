@@ -14,9 +14,9 @@ from torch.optim.adamw import adamw
 
 from gosgd.configs.schema_base import Field
 from gosgd.gossip.weights.hidden_matrices import hidden_matrices
-from gosgd.gossip.weights.orthogonalization import batches_of, iteration_dtype, orthogonalize
-from gosgd.gossip.weights.sharded_replicas import is_sharded, like, local_part
-from gosgd.trainers.optim.optimizers import OPTIMIZERS, AdamWConfig, Group, fusable, parameter_groups
+from gosgd.gossip.weights.orthogonalization import batch_by_shape, iteration_dtype, orthogonalize
+from gosgd.gossip.weights.sharded_replicas import is_sharded, local_part, shard_like
+from gosgd.trainers.optim.optimizers import OPTIMIZERS, AdamWConfig, Group, parameter_groups, supports_fused_kernels
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -71,8 +71,8 @@ class MuonAdamW(Optimizer):
         _check_below(1, {"betas[0]": betas[0], "betas[1]": betas[1], "momentum": momentum})
         if decay not in ("all", "weights"):
             raise UserError(f"got decay={decay!r}, expected 'all' or 'weights'")
-        groups = parameter_groups(_given_groups(model, exclude), weight_decay, decay)
-        fused = fusable(groups, sharded=True)
+        groups = parameter_groups(_resolve_param_groups(model, exclude), weight_decay, decay)
+        fused = supports_fused_kernels(groups, sharded=True)
         super().__init__(
             groups, {**hyperparameters, "betas": betas, "momentum": momentum, "muon": False, "fused": fused}
         )
@@ -110,10 +110,10 @@ class MuonAdamW(Optimizer):
     def _update_with_muon(
         self, group: Group, matrices: list[Tensor], scale: Tensor | None, overflow: Tensor | None
     ) -> None:
-        for batch in batches_of(matrices):
+        for batch in batch_by_shape(matrices):
             dtype = iteration_dtype(batch[0].device)
             directions = [self._direction(matrix, group["momentum"], scale, overflow).to(dtype) for matrix in batch]
-            updates = orthogonalize(torch.stack([_whole(direction) for direction in directions]))
+            updates = orthogonalize(torch.stack([_full_tensor(direction) for direction in directions]))
             shrinkage = group["lr"] * group["weight_decay"]
             if overflow is not None:
                 is_finite = overflow.to(updates.device) == 0
@@ -121,7 +121,7 @@ class MuonAdamW(Optimizer):
                 shrinkage = shrinkage * is_finite
             step_size = group["lr"] * _ADAMW_RMS * math.sqrt(max(batch[0].shape))
             for matrix, update in zip(batch, updates, strict=True):
-                local_part(matrix).mul_(1 - shrinkage).sub_(local_part(like(matrix, update)), alpha=step_size)
+                local_part(matrix).mul_(1 - shrinkage).sub_(local_part(shard_like(matrix, update)), alpha=step_size)
 
     def _direction(self, matrix: Tensor, momentum: float, scale: Tensor | None, overflow: Tensor | None) -> Tensor:
         """Update the momentum buffer and return the Nesterov update direction."""
@@ -174,7 +174,7 @@ class MuonAdamW(Optimizer):
         )
 
 
-def _whole(tensor: Any) -> Tensor:
+def _full_tensor(tensor: Any) -> Tensor:
     """Return the unsharded tensor. For a DTensor, this is a collective call."""
     whole: Tensor = tensor.full_tensor() if is_sharded(tensor) else tensor
     return whole
@@ -186,11 +186,11 @@ def _check_below(limit: float, options: dict[str, float]) -> None:
             raise UserError(f"got {name}={value}, expected 0 <= {name} < {limit}")
 
 
-def _given_groups(model: nn.Module | Sequence[Group], exclude: Sequence[str]) -> list[Group]:
+def _resolve_param_groups(model: nn.Module | Sequence[Group], exclude: Sequence[str]) -> list[Group]:
     """Build parameter groups from a model, or validate groups that the user passed."""
     if isinstance(model, nn.Module):
         patterns = [exclude] if isinstance(exclude, str) else exclude
-        return _split([{"params": list(model.parameters())}], model, patterns)
+        return _split_muon_group([{"params": list(model.parameters())}], model, patterns)
     groups = list(model)
     if not all(isinstance(group, dict) for group in groups):
         raise UserError(
@@ -204,7 +204,7 @@ def _given_groups(model: nn.Module | Sequence[Group], exclude: Sequence[str]) ->
     return groups
 
 
-def _split(groups: list[Group], model: nn.Module, exclude: Sequence[str]) -> list[Group]:
+def _split_muon_group(groups: list[Group], model: nn.Module, exclude: Sequence[str]) -> list[Group]:
     """Move the model's hidden weight matrices into a new first parameter group for Muon, and log the split."""
     hidden = hidden_matrices(model, exclude)
     matrices = set(hidden.values())
@@ -238,7 +238,7 @@ class MuonConfig(AdamWConfig):
     exclude: list[str] = Field([])
 
     def split(self, groups: list[Group], model: nn.Module) -> list[Group]:
-        return _split(groups, model, self.exclude)
+        return _split_muon_group(groups, model, self.exclude)
 
 
 @OPTIMIZERS.register(MuonConfig)

@@ -20,7 +20,7 @@ from typing_extensions import Self
 from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.schema_base import Config, Field
 from gosgd.configs.user_components import import_callable, signature
-from gosgd.gossip.weights.sharded_replicas import is_sharded, like
+from gosgd.gossip.weights.sharded_replicas import is_sharded, shard_like
 from gosgd.trainers.optim.fine_tuning_rate import LearningRateOption, fine_tuning_rate
 from gosgd.trainers.optim.learning_rate_schedule import AnySchedule, ConstantConfig
 from gosgd.trainers.optim.parameter_patterns import GroupOptions, assign_groups
@@ -28,7 +28,7 @@ from gosgd.utils.errors import InvalidKeyError, UserError, suggestion
 from gosgd.utils.patches import patch
 
 Group = dict[str, Any]
-_NOT_PER_GROUP = ("name", "schedule", "groups", "exclude")
+_GLOBAL_ONLY_OPTIONS = ("name", "schedule", "groups", "exclude")
 
 
 class CustomOptimizer(Custom):
@@ -91,7 +91,7 @@ class OptimizerConfig(Config):
 
     def options_of_group(self, group: GroupOptions) -> Group:
         """Validate an `optimizer.groups` entry and convert it to torch parameter group options."""
-        shared = {name: value for name, value in self if name not in _NOT_PER_GROUP}
+        shared = {name: value for name, value in self if name not in _GLOBAL_ONLY_OPTIONS}
         _check_option_names(group, shared)
         if group.options().get("lr") == "auto":
             raise UserError(
@@ -162,7 +162,7 @@ class AdamWConfig(AdamConfig):
     weight_decay: float = Field(0.01, ge=0)
 
 
-def fusable(groups: list[Group], sharded: bool = False) -> bool:
+def supports_fused_kernels(groups: list[Group], sharded: bool = False) -> bool:
     """Whether torch has fused kernels for all parameters; torch itself checks this only in the first step.
 
     Args:
@@ -177,25 +177,25 @@ def fusable(groups: list[Group], sharded: bool = False) -> bool:
 @OPTIMIZERS.register(SgdConfig)
 def sgd(config: SgdConfig, groups: list[Group]) -> Optimizer:
     """Stochastic gradient descent with optional (Nesterov) momentum."""
-    fused = fusable(groups) or None
+    fused = supports_fused_kernels(groups) or None
     optimizer = SGD(groups, fused=fused, lr=float(config.lr), momentum=config.momentum, nesterov=config.nesterov)
     return _with_momentum_buffers(optimizer)
 
 
-def _moments(config: AdamConfig) -> dict[str, Any]:
+def _adam_kwargs(config: AdamConfig) -> dict[str, Any]:
     return {"lr": config.lr, "betas": (config.beta1, config.beta2), "eps": config.eps}
 
 
 @OPTIMIZERS.register(AdamConfig)
 def adam(config: AdamConfig, groups: list[Group]) -> Optimizer:
     """Adam (Kingma and Ba 2015)."""
-    return Adam(groups, fused=fusable(groups, sharded=True) or None, **_moments(config))
+    return Adam(groups, fused=supports_fused_kernels(groups, sharded=True) or None, **_adam_kwargs(config))
 
 
 @OPTIMIZERS.register(AdamWConfig)
 def adamw(config: AdamWConfig, groups: list[Group]) -> Optimizer:
     """AdamW (Loshchilov and Hutter 2019)."""
-    return AdamW(groups, fused=fusable(groups, sharded=True) or None, **_moments(config))
+    return AdamW(groups, fused=supports_fused_kernels(groups, sharded=True) or None, **_adam_kwargs(config))
 
 
 def parameter_groups(
@@ -263,7 +263,7 @@ def build(
     pattern_groups = config.matched_groups() if isinstance(config, CustomOptimizer) else []
     if pattern_groups and model is not None:
         parameters = _split_by_patterns(_as_groups(parameters), model, pattern_groups, GroupOptions.options)
-    optimizer = _custom(config, parameters)
+    optimizer = _build_custom_optimizer(config, parameters)
     for index, group in enumerate(pattern_groups):  # torch ignores unknown options of a group
         _check_option_names(group, optimizer.defaults, f"optimizer.groups.{index}.")
     return _with_momentum_buffers(optimizer)
@@ -308,7 +308,7 @@ def _with_momentum_buffers(optimizer: Optimizer) -> Optimizer:
     return optimizer
 
 
-def _custom(config: Custom, parameters: Iterable[Tensor] | Iterable[Group]) -> Optimizer:
+def _build_custom_optimizer(config: Custom, parameters: Iterable[Tensor] | Iterable[Group]) -> Optimizer:
     optimizer = OPTIMIZERS.create(config, parameters)
     if not isinstance(optimizer, Optimizer):
         raise UserError(
@@ -327,12 +327,12 @@ def _custom(config: Custom, parameters: Iterable[Tensor] | Iterable[Group]) -> O
     return optimizer
 
 
-def options_of(optimizer: Optimizer) -> list[dict[str, Any]]:
+def param_group_options(optimizer: Optimizer) -> list[dict[str, Any]]:
     """Return each parameter group's hyperparameters."""
     return [{name: value for name, value in group.items() if name != "params"} for group in optimizer.param_groups]
 
 
-def _groups_of(state: dict[str, Any]) -> list[Any]:
+def _param_group_layout(state: dict[str, Any]) -> list[Any]:
     """Return each group's parameter indices and names, or [] if a custom optimizer's state has no `param_groups`.
 
     Indices reveal only a group's size, so groups selected by name are also compared by their parameter names.
@@ -350,7 +350,7 @@ def _copy_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
         for value in saved.get("state", {}).get(index, {}).values():
             if isinstance(value, torch.Tensor) and value.shape == parameter.shape:
                 deepcopy_memo[id(value)] = (
-                    like(parameter, value) if is_sharded(parameter) else value.to(parameter.device)
+                    shard_like(parameter, value) if is_sharded(parameter) else value.to(parameter.device)
                 )
     return copy.deepcopy(saved, deepcopy_memo)
 
@@ -373,7 +373,7 @@ def restore(
     Returns:
         False, without restoring anything, if the saved parameter groups do not match.
     """
-    if _groups_of(saved) != _groups_of(optimizer.state_dict()):
+    if _param_group_layout(saved) != _param_group_layout(optimizer.state_dict()):
         return False
     optimizer.load_state_dict(_copy_state(optimizer, saved))
     for group, old, new in zip(optimizer.param_groups, saved_options, current_options, strict=True):

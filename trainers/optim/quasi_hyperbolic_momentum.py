@@ -13,7 +13,7 @@ from torch.optim.sgd import sgd
 
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.optim.fine_tuning_rate import LearningRateOption
-from gosgd.trainers.optim.optimizers import OPTIMIZERS, Group, OptimizerConfig, fusable
+from gosgd.trainers.optim.optimizers import OPTIMIZERS, Group, OptimizerConfig, supports_fused_kernels
 
 
 class QHM(Optimizer):
@@ -57,7 +57,7 @@ class QHM(Optimizer):
                 " 0 < momentum < 1, 0 <= nu < 1, weight_decay >= 0"
             )
         super().__init__(params, {"lr": lr, "momentum": momentum, "nu": nu, "weight_decay": weight_decay})
-        self.defaults["fused"] = self._step_supports_amp_scaling = fusable(self.param_groups)
+        self.defaults["fused"] = self._step_supports_amp_scaling = supports_fused_kernels(self.param_groups)
         for group in self.param_groups:
             group.setdefault("fused", self.defaults["fused"])
 
@@ -75,7 +75,7 @@ class QHM(Optimizer):
             sgd(
                 parameters,
                 [parameter.grad for parameter in parameters],
-                [self._buffer(parameter) for parameter in parameters],
+                [self._momentum_buffer(parameter) for parameter in parameters],
                 has_sparse_grad=any(parameter.grad.is_sparse for parameter in parameters),
                 fused=group["fused"] or None,  # None lets torch choose its foreach kernels on GPUs
                 grad_scale=getattr(self, "grad_scale", None),  # set by GradScaler, as is found_inf
@@ -94,10 +94,10 @@ class QHM(Optimizer):
         old_scale = group.get("scale", scale)
         if old_scale not in (0, scale):
             for parameter in group["params"]:
-                self._buffer(parameter).mul_(scale / old_scale)
+                self._momentum_buffer(parameter).mul_(scale / old_scale)
         group["scale"] = scale
 
-    def _buffer(self, parameter: Tensor) -> Tensor:
+    def _momentum_buffer(self, parameter: Tensor) -> Tensor:
         state = self.state[parameter]
         if "momentum_buffer" not in state:
             state["momentum_buffer"] = torch.zeros_like(parameter)

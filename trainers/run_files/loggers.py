@@ -27,7 +27,7 @@ from gosgd.utils.atomic_files import append, open_to_append, to_json
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
-_MOST_WAITING = 10_000
+_MAX_QUEUED_RECORDS = 10_000
 """Maximum number of records queued for a slow logger. Additional records are dropped."""
 
 
@@ -82,7 +82,7 @@ class Metrics:
         if not self._threads:
             self._threads = [_LoggerThread(name, logger) for name, logger in self._loggers.items()]
         for thread in self._threads:
-            thread.send(MetricsRecord(step, line["time"], numbers(metrics)))
+            thread.send(MetricsRecord(step, line["time"], flatten_scalars(metrics)))
 
     def close(self, timeout_s: float = 60.0) -> None:
         """Close the file, and wait until the loggers have processed all lines, for `timeout_s` at most."""
@@ -100,31 +100,31 @@ class _LoggerThread(threading.Thread):
 
     def __init__(self, name: str, logger: Logger) -> None:
         super().__init__(name=f"logger {name}", daemon=True)
-        self._receiver, self._logger, self._step = name, logger, 0
-        self._lines: queue.SimpleQueue[MetricsRecord | None] = queue.SimpleQueue()
+        self._logger_name, self._logger, self._step = name, logger, 0
+        self._queue: queue.SimpleQueue[MetricsRecord | None] = queue.SimpleQueue()
         self.start()
 
     def send(self, line: MetricsRecord | None) -> None:
         """Queue a record for the logger. None signals the end of the stream."""
-        if line is None or (self.is_alive() and self._lines.qsize() < _MOST_WAITING):
-            self._lines.put(line)
+        if line is None or (self.is_alive() and self._queue.qsize() < _MAX_QUEUED_RECORDS):
+            self._queue.put(line)
 
     def run(self) -> None:
         try:
-            self._logger(self._received())
+            self._logger(self._iter_records())
         except Exception as error:  # a package or the user's function may raise anything
             _log.warning(
                 "logger %s has failed after step %d, training continues: %s: %s",
-                *(self._receiver, self._step, type(error).__name__, error),
+                *(self._logger_name, self._step, type(error).__name__, error),
             )
 
-    def _received(self) -> Iterator[MetricsRecord]:
-        while (line := self._lines.get()) is not None:
+    def _iter_records(self) -> Iterator[MetricsRecord]:
+        while (line := self._queue.get()) is not None:
             self._step = line.step
             yield line
 
 
-def numbers(figures: dict[str, Any]) -> dict[str, float]:
+def flatten_scalars(figures: dict[str, Any]) -> dict[str, float]:
     """Flatten nested metrics, joining keys with `/` and dropping non-numeric values."""
     return {
         name: float(value)
@@ -154,7 +154,7 @@ def build(run: RunConfig, directory: RunDirectory, series: str) -> dict[str, Log
     built_in = _LOGGERS
     if series == "consensus":  # log hyperparameters only once, so that TensorBoard shows one row per run
         built_in = built_in | {"tensorboard": partial(tensorboard, config=run.model_dump(mode="json"))}
-    return {name: partial(built_in.get(name) or partial(_call, name), directory, series) for name in names}
+    return {name: partial(built_in.get(name) or partial(_run_custom_logger, name), directory, series) for name in names}
 
 
 def open_metrics(path: Path, run: RunConfig, directory: RunDirectory, series: str, written: bool) -> Metrics:
@@ -244,7 +244,7 @@ def mlflow_name(name: str) -> str:
     return re.sub(r"[^\w/. -]", "_", name)
 
 
-def _call(path: str, directory: RunDirectory, series: str, records: Iterator[MetricsRecord]) -> None:
+def _run_custom_logger(path: str, directory: RunDirectory, series: str, records: Iterator[MetricsRecord]) -> None:
     function = import_callable("logger", path, "a function")
     for step, _, metrics in records:
         function(series, step, metrics)

@@ -51,23 +51,23 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, in
 from gosgd.gossip.communication.parameter_server import snapshots
 from gosgd.gossip.runtime import trace
 from gosgd.utils import format_versions
-from gosgd.utils.atomic_files import private_folder, write_atomically
+from gosgd.utils.atomic_files import make_private_dir, write_atomically
 from gosgd.utils.byte_sizes import size
 from gosgd.utils.errors import DISK_FULL, UserError
 from gosgd.utils.format_versions import RUN_DIRECTORY, SUMMARY
 from gosgd.utils.installed_packages import installed_version
 
 _log = logging.getLogger("gosgd")
-_KEPT_NOTICES = 100
+_MAX_NOTICES = 100
 
-_NO_SPACE = (*DISK_FULL, errno.ENOENT, errno.EEXIST)
+_UNWRITABLE_ERRNOS = (*DISK_FULL, errno.ENOENT, errno.EEXIST)
 """errno values for a full disk, or for a path where no directory can be created."""
 _SAVE_TIMEOUT_S = 8.0
 """How long to wait for the orphaned workers of a killed launcher to checkpoint and exit."""
 _TAIL_BYTES = 1 << 16
 
 
-class Running(NamedTuple):
+class RunningJobPaths(NamedTuple):
     """A running job: its shared-memory directory and the working directory of its launcher."""
 
     job: ShmDirectory
@@ -84,8 +84,8 @@ class RunDirectory:
     def __init__(self, path: Path | str) -> None:
         self.path = Path(path)
         self.resolved = self.path / RESOLVED
-        self._given = self.path / "config.yaml"
-        self._environment = self.path / "env.json"
+        self._original_config_file = self.path / "config.yaml"
+        self._environment_file = self.path / "env.json"
         self.metrics = self.path / "metrics.jsonl"
         self.tensorboard = self.path / "tb"
         self.checkpoints = self.path / "checkpoints"
@@ -99,9 +99,9 @@ class RunDirectory:
         self.local_layers = self.final / "local"
         self.unwritten_summary: dict[str, Any] | None = None
         self.secret = self.path / "secret"
-        self._job = self.path / "job.json"
+        self._job_file = self.path / "job.json"
         self._lock: int | None = None
-        self._expected_new = self._made = False
+        self._must_be_new_run = self._created_directory = False
 
     def check(self, resume: bool) -> None:
         """Check that a run can use this directory without overwriting another run.
@@ -115,7 +115,14 @@ class RunDirectory:
             raise UserError(f"run.dir: got {nearest}, which is a file; expected a directory")
         if not os.access(nearest, os.W_OK | os.X_OK):
             raise UserError(f"run.dir: got {self.path}, where {nearest} is not writable; expected a writable directory")
-        reserved_paths = [self._given, self._environment, self._job, self.traces, self.final, self.best]
+        reserved_paths = [
+            self._original_config_file,
+            self._environment_file,
+            self._job_file,
+            self.traces,
+            self.final,
+            self.best,
+        ]
         if resume and not self.resolved.exists() and (clashes := [path for path in reserved_paths if path.exists()]):
             raise UserError(
                 f"run.dir: got {self.path}, which is not the directory of a run, but has {clashes[0].name}; expected an"
@@ -130,7 +137,7 @@ class RunDirectory:
             self.stored_summary()
             snapshots.check_versions(self.snapshots)
             trace.check_versions(self.traces)
-        self._expected_new = not resume
+        self._must_be_new_run = not resume
 
     def _nearest_existing(self) -> Path:
         return next(path for path in [self.path, *self.path.absolute().parents] if os.access(path, os.F_OK))
@@ -150,9 +157,9 @@ class RunDirectory:
         Raises:
             NewerFormatError: a later release wrote it.
         """
-        entries = read_object(self._environment)
+        entries = read_json_object(self._environment_file)
         inferred_version = 1 if "packages" in entries and "id" not in entries else 2
-        return RUN_DIRECTORY.check_object(self._environment, entries) or inferred_version
+        return RUN_DIRECTORY.check_object(self._environment_file, entries) or inferred_version
 
     def prepare(self, loaded: LoadedConfig[Any], workers: int) -> None:
         """Lock the directory and write the configuration and the environment.
@@ -160,13 +167,13 @@ class RunDirectory:
         Raises:
             UserError: another job uses the directory, or the disk is full. A new directory is removed again.
         """
-        self._made = False  # reset, so that a failed restart of the job never deletes its checkpoints
+        self._created_directory = False  # reset, so that a failed restart of the job never deletes its checkpoints
         try:
             with self._disk_errors():
                 self.path.parent.mkdir(parents=True, exist_ok=True)
                 with contextlib.suppress(FileExistsError):
                     self.path.mkdir(mode=0o700)
-                    self._made = True
+                    self._created_directory = True
                 self._write_files(loaded, workers)
         except BaseException:
             self.discard()
@@ -174,7 +181,9 @@ class RunDirectory:
 
     def discard(self) -> None:
         """Undo `prepare`: delete the directory if it was newly created, so that a retry can use it, and unlock it."""
-        if self._made and self._lock is not None:  # without the lock, the directory may belong to another job
+        if (
+            self._created_directory and self._lock is not None
+        ):  # without the lock, the directory may belong to another job
             shutil.rmtree(self.path, ignore_errors=True)
         self.release()
 
@@ -190,7 +199,7 @@ class RunDirectory:
         try:
             yield
         except OSError as error:
-            if error.errno not in _NO_SPACE:
+            if error.errno not in _UNWRITABLE_ERRNOS:
                 raise
             raise UserError(
                 f"run.dir: got {self.path}, where nothing can be written ({error.strerror}); expected a writable"
@@ -201,12 +210,12 @@ class RunDirectory:
         self.check_owner()
         self.lock_for_this_job()
         self._wait_for_earlier_job()
-        if self._expected_new and self.resolved.exists():
+        if self._must_be_new_run and self.resolved.exists():
             raise UserError(
                 f"run.dir: got {self.path}, which another job has used while this job was starting; expected a new"
                 " directory"
             )
-        self._expected_new = False  # restarts of this job may reuse the directory
+        self._must_be_new_run = False  # restarts of this job may reuse the directory
         for stale_pid_file in (*self.path.glob("workers/*/pid"), *self.path.glob("server/pid")):
             stale_pid_file.unlink(missing_ok=True)  # stale pid files, left by a host crash
         shutil.rmtree(self.traces, ignore_errors=True)  # traces cover a single job and do not carry over a resume
@@ -214,13 +223,13 @@ class RunDirectory:
         environment_info = {format_versions.KEY: RUN_DIRECTORY.version} | environment() | job
         for name, text in (
             (self.resolved.name, dump(loaded.config)),  # written first, because it identifies a run directory
-            (self._given.name, loaded.text),
-            (self._environment.name, json.dumps(environment_info, indent=2) + "\n"),
+            (self._original_config_file.name, loaded.text),
+            (self._environment_file.name, json.dumps(environment_info, indent=2) + "\n"),
         ):
             write_atomically(self.path / name, lambda temp_path, text=text: temp_path.write_text(text))  # type: ignore[misc]
         stored_objects.copy_into(self.path, dump(loaded.config))
         for folder in (self.checkpoints, self.logs, self.tensorboard, self.traces, self.final, self.path / "workers"):
-            private_folder(folder)  # also protects the files that other libraries write there
+            make_private_dir(folder)  # also protects the files that other libraries write there
 
     def check_owner(self) -> None:
         """Reject a directory owned by another user, who could edit the config to make workers run arbitrary code."""
@@ -254,10 +263,10 @@ class RunDirectory:
         metrics = {int(file.parent.name): read_lines(file) for file in self.path.glob("workers/[0-9]*/metrics.jsonl")}
         return {rank: metrics[rank] for rank in sorted(metrics) if metrics[rank]}
 
-    def given_config(self) -> str:
+    def read_original_config(self) -> str:
         """Text of the file or recipe with which the last job was started; empty if it cannot be read."""
         try:
-            return self._given.read_text()
+            return self._original_config_file.read_text()
         except (OSError, ValueError):
             return ""
 
@@ -265,12 +274,12 @@ class RunDirectory:
         """Add entries to `env.json`, unless the disk is full."""
         text = json.dumps(self.read_environment() | entries, indent=2) + "\n"
         with contextlib.suppress(OSError):
-            write_atomically(self._environment, lambda temp_path: temp_path.write_text(text))
+            write_atomically(self._environment_file, lambda temp_path: temp_path.write_text(text))
 
     def add_notice(self, text: str) -> None:
         """Record a message for the launcher to print. `env.json` keeps only the most recent messages."""
         notices = [*self.notices(), (time.time(), text)]
-        self.add_to_environment(notices=notices[-_KEPT_NOTICES:])
+        self.add_to_environment(notices=notices[-_MAX_NOTICES:])
 
     def notices(self) -> list[tuple[float, str]]:
         """Return the latest job's `add_notice` messages as (timestamp, text) pairs, oldest first."""
@@ -282,8 +291,8 @@ class RunDirectory:
         Raises:
             NewerFormatError: a later release wrote it.
         """
-        entries = read_object(self._environment)
-        RUN_DIRECTORY.check_object(self._environment, entries)
+        entries = read_json_object(self._environment_file)
+        RUN_DIRECTORY.check_object(self._environment_file, entries)
         return entries
 
     @property
@@ -350,21 +359,21 @@ class RunDirectory:
         """
         job_json = json.dumps({"job": str(job.path), "folder": str(Path.cwd())})
         with self._disk_errors():
-            write_atomically(self._job, lambda temp_path: temp_path.write_text(job_json + "\n"))
+            write_atomically(self._job_file, lambda temp_path: temp_path.write_text(job_json + "\n"))
 
     def remove_job_file(self, job: ShmDirectory) -> None:
         """Remove `job.json` if the job's shared-memory directory has been removed."""
-        if read_object(self._job).get("job") == str(job.path) and not job.path.exists():
-            self._job.unlink(missing_ok=True)
+        if read_json_object(self._job_file).get("job") == str(job.path) and not job.path.exists():
+            self._job_file.unlink(missing_ok=True)
 
-    def running(self) -> Running | None:
+    def running(self) -> RunningJobPaths | None:
         """Return the current user's job that is running in this directory on this host, if any."""
-        entries = read_object(self._job)
+        entries = read_json_object(self._job_file)
         try:
             path = Path(entries["job"])
-            if {self._job.stat().st_uid, path.stat().st_uid} != {os.getuid()} or not in_use(path):
+            if {self._job_file.stat().st_uid, path.stat().st_uid} != {os.getuid()} or not in_use(path):
                 return None
-            return Running(ShmDirectory.open(path), Path(entries["folder"]))
+            return RunningJobPaths(ShmDirectory.open(path), Path(entries["folder"]))
         except (OSError, ValueError, KeyError, TypeError):
             return None
 
@@ -374,7 +383,7 @@ class RunDirectory:
         Raises:
             NewerFormatError: a later release wrote it.
         """
-        summary = read_object(self.summary)
+        summary = read_json_object(self.summary)
         version = SUMMARY.check_object(self.summary, summary)
         if version is None and "job" not in summary and {"steps_total", "workers"} <= summary.keys():
             # Version 1 summaries store the last worker's step count instead of the global step. If the directory has a
@@ -403,14 +412,14 @@ class RunDirectory:
 
     def server_folder(self) -> Path:
         """Folder of the server's metrics, created if missing."""
-        return private_folder(self.path / "server")
+        return make_private_dir(self.path / "server")
 
     def worker_folder(self, rank: int) -> Path:
         """Folder of a worker's metrics, created if missing."""
-        return private_folder(self.path / "workers" / str(rank))
+        return make_private_dir(self.path / "workers" / str(rank))
 
 
-def read_object(path: Path) -> dict[str, Any]:
+def read_json_object(path: Path) -> dict[str, Any]:
     """Read a JSON object from a file, or return {} if the file is missing or invalid."""
     try:
         parsed = json.loads(path.read_text())
@@ -419,7 +428,7 @@ def read_object(path: Path) -> dict[str, Any]:
     return parsed if isinstance(parsed, dict) else {}
 
 
-def timed_objects(text: str) -> Iterator[dict[str, Any]]:
+def parse_timestamped_records(text: str) -> Iterator[dict[str, Any]]:
     """Parse JSON lines and yield the records that have a `time` field, skipping damaged or incomplete lines."""
     for line in text.splitlines():
         try:
@@ -433,7 +442,7 @@ def timed_objects(text: str) -> Iterator[dict[str, Any]]:
 def read_lines(path: Path) -> list[dict[str, Any]]:
     """Read the timestamped records of a JSON-lines file, sorted by time. Damaged lines are skipped."""
     text = path.read_text(errors="replace") if path.is_file() else ""
-    return sorted(timed_objects(text), key=lambda record: record["time"])
+    return sorted(parse_timestamped_records(text), key=lambda record: record["time"])
 
 
 def read_last_line(path: Path) -> dict[str, Any]:
@@ -441,7 +450,7 @@ def read_last_line(path: Path) -> dict[str, Any]:
     try:
         with path.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
-            lines = list(timed_objects(file.read().decode(errors="replace")))
+            lines = list(parse_timestamped_records(file.read().decode(errors="replace")))
     except OSError:
         return {}
     return lines[-1] if lines else {}
@@ -456,12 +465,12 @@ def environment() -> dict[str, Any]:
         "machine": platform.machine(),
         "system": platform.platform(),
         "cpus": os.cpu_count(),
-        "packages": packages(),
+        "packages": package_versions(),
     }
 
 
 @functools.cache
-def packages() -> dict[str, str]:
+def package_versions() -> dict[str, str]:
     """Return the versions of the main libraries. The torch version includes its build, as in 2.13.0+cpu."""
     versions = {"torch": str(torch.__version__)}
     package_names = ("gosgd", "numpy", "pydantic", "safetensors")

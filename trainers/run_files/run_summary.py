@@ -57,21 +57,21 @@ class RunSummary(TypedDict):
     pooled_sets: NotRequired[Coverage]
 
 
-def task_figures(summary: Mapping[str, Any]) -> dict[str, Any]:
+def task_metrics(summary: Mapping[str, Any]) -> dict[str, Any]:
     """Extract the task metrics from a summary, such as `loss` and `accuracy`, followed by any `local_` means."""
     return {name: value for name, value in summary.items() if name not in RunSummary.__annotations__}
 
 
 def summarize(
-    name: str, method: str, exchange: Exchange, directory: RunDirectory, samples_per_step: float, began: float
+    name: str, method: str, exchange: Exchange, directory: RunDirectory, samples_per_step: float, start_time: float
 ) -> RunSummary:
     """Build a summary with the job's step counts and throughput. Call this before its shared memory is released.
 
     Args:
-        began: start time of the job as a Unix timestamp.
+        start_time: start time of the job as a Unix timestamp.
     """
     summary = empty_summary(name, method, exchange.job.workers, directory)
-    summary["seconds"] = time.time() - began
+    summary["seconds"] = time.time() - start_time
     summary["steps"] = exchange.job_step
     summary["steps_total"] = exchange.total_steps(earlier=True)
     summary["samples_per_second"] = exchange.total_steps() * samples_per_step / max(summary["seconds"], 1e-9)
@@ -101,7 +101,7 @@ def empty_summary(name: str, method: str, workers: int, directory: RunDirectory)
 def summary_text(summary: RunSummary, metrics: Mapping[str, float | None]) -> str:
     """Serialize the summary and the task metrics as JSON. Metrics are None if the model was not evaluated."""
     diverged = not math.isfinite(metrics.get("loss") or 0.0)
-    return to_json({**summary, "diverged": diverged, **task_figures(metrics)}, indent=2) + "\n"
+    return to_json({**summary, "diverged": diverged, **task_metrics(metrics)}, indent=2) + "\n"
 
 
 def write_summary(directory: RunDirectory, summary: RunSummary, metrics: Mapping[str, float | None]) -> None:

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from gosgd.trainers.data.shards import ShardContents
-from gosgd.trainers.run_files.run_directory import RunDirectory, read_last_line, read_lines, read_object
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_json_object, read_last_line, read_lines
 from gosgd.utils.atomic_files import to_json, write_atomically
 
-_FILE = "shards.json"
+_SHARDS_FILE = "shards.json"
 
 
 class ShardResult(NamedTuple):
@@ -28,7 +28,7 @@ class ShardResult(NamedTuple):
 
 def write_shards(directory: RunDirectory, shards: Sequence[ShardContents], class_names: Sequence[str]) -> None:
     """Write shards.json, ignoring disk errors. If there are no shards, delete any stale file from an earlier job."""
-    path = directory.path / _FILE
+    path = directory.path / _SHARDS_FILE
     with contextlib.suppress(OSError):
         if shards:
             text = to_json(
@@ -47,7 +47,7 @@ def read_results(directory: RunDirectory) -> list[ShardResult]:
         # Asynchronous workers stop somewhere between the evaluation that triggered early stopping and the final step.
         steps = min((line["step"] for line in read_lines(directory.metrics)[-2:]), default=steps)
     results = []
-    for rank, shard in enumerate(read_object(directory.path / _FILE).get("shards", [])):
+    for rank, shard in enumerate(read_json_object(directory.path / _SHARDS_FILE).get("shards", [])):
         line = read_last_line(directory.path / "workers" / str(rank) / "metrics.jsonl")
         has_finished = max(line.get("step", 0), line.get("job_step", 0)) >= steps
         metrics = {name.removeprefix("test_"): value for name, value in line.items() if name.startswith("test_")}

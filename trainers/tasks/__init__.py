@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from gosgd.configs.component_registry import Custom
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.data.batch import targets_of
+from gosgd.trainers.data.batch import get_targets
 from gosgd.trainers.tasks.base import TASKS, Task, TaskConfig
 from gosgd.trainers.tasks.classification import Classification
 from gosgd.trainers.tasks.language_model import LanguageModel
@@ -36,7 +36,7 @@ def build(config: TaskConfig | Custom | None, data: Data) -> Task:
         return task
     name = config.name if config else data.task
     if name is None:
-        targets = targets_of(data.example())
+        targets = get_targets(data.example())
         raise UserError(
             f"got targets of type {str(targets.dtype).removeprefix('torch.')} and shape {list(targets.shape[1:])} for"
             " a sample, expected one integer class per sample; for continuous targets set task.name=regression, and"

@@ -16,11 +16,11 @@ from torch import Tensor, nn
 from gosgd.configs.component_registry import Registry
 from gosgd.configs.schema_base import Config
 from gosgd.configs.user_code_location import message
-from gosgd.regularizers.layer_selection import call, in_evaluation
-from gosgd.regularizers.padding import MASK
+from gosgd.regularizers.layer_selection import call, eval_mode
+from gosgd.regularizers.padding import MASK_ARGUMENT
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.data.batch import IGNORED as IGNORED
-from gosgd.trainers.data.batch import Batch, inputs_of, targets_of
+from gosgd.trainers.data.batch import IGNORE_INDEX as IGNORE_INDEX
+from gosgd.trainers.data.batch import Batch, get_inputs, get_targets
 from gosgd.utils.errors import UserError
 
 
@@ -38,7 +38,7 @@ class Task(ABC):
 
     def forward(self, model: nn.Module, batch: Batch) -> Any:
         """Call the model on a batch's inputs, which may be a tensor, a sequence of tensors or a dict of tensors."""
-        return call(model, inputs_of(batch))
+        return call(model, get_inputs(batch))
 
     @abstractmethod
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
@@ -54,7 +54,7 @@ class Task(ABC):
 
     def count(self, batch: Batch) -> int | Tensor:
         """Return the number of items, such as tokens, that the loss averages over. Defaults to the batch size."""
-        return len(targets_of(batch))
+        return len(get_targets(batch))
 
     def weight(self, batch: Batch) -> int | Tensor:
         """Return the denominator of the mean loss, such as the sum of class weights. Defaults to `count`."""
@@ -62,7 +62,7 @@ class Task(ABC):
 
     def token_mask(self, batch: Batch) -> Tensor | None:
         """Return a mask [N, T] that is False at padding, which regularizers ignore, or None if there is no padding."""
-        mask = batch.get(MASK) if isinstance(batch, dict) else None
+        mask = batch.get(MASK_ARGUMENT) if isinstance(batch, dict) else None
         return mask != 0 if mask is not None and mask.dim() == 2 else None
 
     def weighs_samples_equally(self) -> bool:
@@ -80,20 +80,20 @@ def check_model(task: Task, model: nn.Module, batch: Batch, data: Data | None = 
     Raises:
         UserError: the model does not accept the batch, or its outputs do not fit the task.
     """
-    with in_evaluation(model):
+    with eval_mode(model):
         try:
             outputs = task.forward(model, batch)
         except UserError:
             raise
         except Exception as error:  # the user's code may raise anything
             raise UserError(
-                f"got a model ({type(model).__name__}) that does not accept {_describe(batch)}: {type(error).__name__}:"
-                f" {message(error, whole=False)}"
+                f"got a model ({type(model).__name__}) that does not accept {_describe_inputs(batch)}:"
+                f" {type(error).__name__}: {message(error, whole=False)}"
             ) from error
         if data is not None and data.renumbering and not task.has_classes:
             # A single output is valid for binary classification. With more classes, it would regress on class indices.
             values = getattr(outputs, "logits", outputs)
-            if data.classes > 2 and isinstance(values, Tensor) and values.numel() == len(targets_of(batch)):
+            if data.classes > 2 and isinstance(values, Tensor) and values.numel() == len(get_targets(batch)):
                 raise UserError(f"the model predicts one number, but {data.renumbering}")
         loss: Any = task.loss(outputs, batch)
         if not isinstance(loss, Tensor) or loss.dim():
@@ -111,8 +111,8 @@ def check_model(task: Task, model: nn.Module, batch: Batch, data: Data | None = 
             )
 
 
-def _describe(batch: Batch) -> str:
-    inputs = inputs_of(batch)
+def _describe_inputs(batch: Batch) -> str:
+    inputs = get_inputs(batch)
     if isinstance(inputs, dict):
         return f"the inputs {', '.join(inputs)}"
     descriptions = []

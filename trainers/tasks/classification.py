@@ -10,11 +10,11 @@ from torch.nn import functional
 
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.data.batch import Batch, targets_of
+from gosgd.trainers.data.batch import Batch, get_targets
 from gosgd.trainers.tasks.base import TASKS, Task, TaskConfig, logits_of
 from gosgd.utils.errors import UserError
 
-_CLASSES_FOR_TOP_5 = 100
+_MIN_CLASSES_FOR_TOP_5 = 100
 
 
 class ClassificationConfig(TaskConfig):
@@ -62,7 +62,7 @@ class Classification(Task):
             raise UserError(
                 f"task.class_weights: got {len(weights)} weights, expected one for each of {self._classes} classes"
             )
-        self._top_k = config.top_k or (5 if (self._classes or 0) >= _CLASSES_FOR_TOP_5 else 1)
+        self._top_k = config.top_k or (5 if (self._classes or 0) >= _MIN_CLASSES_FOR_TOP_5 else 1)
         self._smoothing = config.label_smoothing
         self._weights = None if weights is None else torch.tensor(weights)
 
@@ -76,7 +76,7 @@ class Classification(Task):
         return logits
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
-        targets = targets_of(batch)
+        targets = get_targets(batch)
         logits = self._logits(outputs, targets)
         weights = self._weights_on(logits.device)
         if weights is None:
@@ -91,7 +91,7 @@ class Classification(Task):
 
     def weight(self, batch: Batch) -> int | Tensor:
         """Return the sum of the samples' class weights, or the batch size without class weights."""
-        targets = targets_of(batch)
+        targets = get_targets(batch)
         weights = self._weights_on(targets.device)
         return self.count(batch) if weights is None else weights[targets].sum()
 
@@ -99,11 +99,11 @@ class Classification(Task):
         return self._weights is None and type(self).weight is Classification.weight and type(self).count is Task.count
 
     def test_loss(self, outputs: Any, batch: Batch) -> Tensor:
-        targets = targets_of(batch)
+        targets = get_targets(batch)
         return functional.cross_entropy(self._logits(outputs, targets), targets, reduction="sum")
 
     def metrics(self, outputs: Any, batch: Batch) -> dict[str, Tensor]:
-        targets = targets_of(batch)
+        targets = get_targets(batch)
         logits = self._logits(outputs, targets)
         sums = {"accuracy": (logits.argmax(1) == targets).sum()}
         if self._top_k > 1:

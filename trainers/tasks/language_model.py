@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.data.batch import Batch, targets_of
+from gosgd.trainers.data.batch import Batch, get_targets
 from gosgd.trainers.data.text.token_sequences import NextTokenData
-from gosgd.trainers.tasks.base import IGNORED, TASKS, Task, TaskConfig, logits_of
+from gosgd.trainers.tasks.base import IGNORE_INDEX, TASKS, Task, TaskConfig, logits_of
 from gosgd.trainers.tasks.router_loss import RoutedOutputs, forward_with_router_loss, router_weight
 from gosgd.utils.errors import UserError
 
@@ -43,7 +43,7 @@ class LanguageModel(Task):
         return super().forward(model, batch)
 
     def _cross_entropy(self, outputs: Any, batch: Batch, reduction: str) -> Tensor:
-        targets = targets_of(batch)
+        targets = get_targets(batch)
         expected = f"[{', '.join(map(str, targets.shape))}, {self._vocabulary or 'vocabulary'}]"
         logits = logits_of(outputs, expected)
         if logits.shape[:-1] != targets.shape or logits.shape[-1] < self._vocabulary:
@@ -53,7 +53,7 @@ class LanguageModel(Task):
         # Upcast explicitly: 16-bit weights run without autocast, and a 16-bit sum has only three significant digits.
         logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
         return functional.cross_entropy(
-            logits.flatten(0, -2), targets.flatten(), ignore_index=IGNORED, reduction=reduction
+            logits.flatten(0, -2), targets.flatten(), ignore_index=IGNORE_INDEX, reduction=reduction
         )
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
@@ -80,15 +80,15 @@ class LanguageModel(Task):
 
     def count(self, batch: Batch) -> Tensor:
         """Number of predicted tokens."""
-        targets = targets_of(batch)
+        targets = get_targets(batch)
         # transformers models shift the labels internally, so the first label is never predicted.
-        return ((targets[:, 1:] if isinstance(batch, dict) else targets) != IGNORED).sum()
+        return ((targets[:, 1:] if isinstance(batch, dict) else targets) != IGNORE_INDEX).sum()
 
     def token_mask(self, batch: Batch) -> Tensor | None:
         """For (inputs, targets) batches, mask out the padding after the last target, but keep the prompt tokens."""
         if isinstance(batch, dict) or not self._may_pad:
             return super().token_mask(batch)
-        return (targets_of(batch) != IGNORED).flip(1).cumsum(1).flip(1) > 0
+        return (get_targets(batch) != IGNORE_INDEX).flip(1).cumsum(1).flip(1) > 0
 
     def figures(self, means: Mapping[str, float]) -> dict[str, float]:
         """Add perplexity, and bits per byte or per token, to the metrics."""

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from gosgd.trainers.data.base import Data
-from gosgd.trainers.data.batch import Batch, targets_of
+from gosgd.trainers.data.batch import Batch, get_targets
 from gosgd.trainers.data.preprocessing import TargetScale
 from gosgd.trainers.tasks.base import TASKS, Task, TaskConfig, logits_of
 from gosgd.utils.errors import UserError
@@ -45,7 +45,7 @@ class Regression(Task):
 
     def _residuals(self, outputs: Any, batch: Batch) -> Tensor:
         """Return the residuals [N, K] in standardized target units."""
-        targets = targets_of(batch)
+        targets = get_targets(batch)
         shape = (len(targets), self._scale.shape[1])
         predicted = logits_of(outputs, str(list(shape)))
         if predicted.shape[:1] != shape[:1] or predicted.numel() != targets.numel():

@@ -8,7 +8,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from gosgd.trainers.data.batch import IGNORED
+from gosgd.trainers.data.batch import IGNORE_INDEX
 
 
 @dataclass
@@ -34,7 +34,7 @@ def router_weight(model: Any) -> float:
 
 def forward_with_router_loss(model: nn.Module, inputs: Tensor, targets: Tensor, weight: float) -> Any:
     """Call the model on token ids [N, T], masking trailing padding so that it does not count toward expert load."""
-    token_mask = (targets != IGNORED).flip(1).cumsum(1).flip(1) > 0
+    token_mask = (targets != IGNORE_INDEX).flip(1).cumsum(1).flip(1) > 0
     outputs = model(inputs, attention_mask=token_mask.long())
     loss = getattr(outputs, "aux_loss", None)  # some routers are balanced without a loss
     return RoutedOutputs(outputs.logits, weight * loss) if isinstance(loss, Tensor) else outputs

@@ -16,7 +16,7 @@ from torch.profiler import ProfilerActivity, profile, record_function
 from gosgd.configs.schema_base import Config
 
 _log = logging.getLogger("gosgd")
-_NOTHING: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
+_NULL_CONTEXT: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
 
 
 class ProfileOptions(Config):
@@ -37,7 +37,7 @@ class Profile:
     def __init__(self, options: ProfileOptions | None = None, path: Path | None = None) -> None:
         self._options, self._path = options, path
         self._steps = 0
-        self._running: profile | None = None
+        self._profiler: profile | None = None
 
     def begin(self) -> None:
         """Start or stop the profiler when the step count reaches either end of the range. Call before each step."""
@@ -49,19 +49,19 @@ class Profile:
             if torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
                 activities.append(ProfilerActivity.CUDA)
             # acc_events avoids torch 2.10's warning that events are cleared when another trace starts.
-            self._running = profile(activities=activities, acc_events=True)
-            self._running.start()
+            self._profiler = profile(activities=activities, acc_events=True)
+            self._profiler.start()
         elif self._steps == options.start + options.steps:
             self.end()
         self._steps += 1
 
     def end(self) -> None:
         """Stop the profiler, if it is running, and write the trace."""
-        if self._running is None:
+        if self._profiler is None:
             return
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
             torch.cuda.synchronize()
-        profiler, self._running, self._options = self._running, None, None
+        profiler, self._profiler, self._options = self._profiler, None, None
         profiler.stop()
         assert self._path is not None
         try:
@@ -74,4 +74,4 @@ class Profile:
 
     def range(self, name: str) -> contextlib.AbstractContextManager[object]:
         """Context that labels a part of a step in the trace."""
-        return _NOTHING if self._running is None else record_function(name)
+        return _NULL_CONTEXT if self._profiler is None else record_function(name)

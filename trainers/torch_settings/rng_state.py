@@ -24,7 +24,7 @@ def seed_cpu(seed: int) -> None:
     torch.default_generator.manual_seed(seed)
 
 
-def remember(device: torch.device) -> Callable[[], None]:
+def snapshot_rng(device: torch.device) -> Callable[[], None]:
     """Capture the CPU and `device` RNG states, and return a function that restores them."""
     python_state, numpy_state, torch_state = random.getstate(), np.random.get_state(), torch.get_rng_state()
     device_state = None if device.type == "cpu" else torch.get_device_module(device).get_rng_state(device)
@@ -40,9 +40,9 @@ def remember(device: torch.device) -> Callable[[], None]:
 
 
 @contextlib.contextmanager
-def generators_kept() -> Iterator[None]:
+def preserve_rng_state() -> Iterator[None]:
     """Restore the Python, NumPy and torch CPU RNG states on exit."""
-    restore = remember(torch.device("cpu"))
+    restore = snapshot_rng(torch.device("cpu"))
     try:
         yield
     finally:
@@ -50,9 +50,9 @@ def generators_kept() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def seeded(seed: int, device: torch.device) -> Iterator[None]:
+def temporary_seed(seed: int, device: torch.device) -> Iterator[None]:
     """Seed the CPU and `device` RNGs for the enclosed block, and restore their previous states on exit."""
-    restore = remember(device)
+    restore = snapshot_rng(device)
     try:
         seed_cpu(seed)
         if device.type != "cpu":
@@ -63,7 +63,7 @@ def seeded(seed: int, device: torch.device) -> Iterator[None]:
         restore()
 
 
-def comparable_states(device: torch.device) -> tuple[Any, Any]:
+def comparable_rng_states(device: torch.device) -> tuple[Any, Any]:
     """Return (Python and NumPy, torch) RNG states in a form that supports `==`, to detect random draws."""
     numpy_state: Any = np.random.get_state()
     torch_state = [torch.get_rng_state()]
@@ -74,7 +74,7 @@ def comparable_states(device: torch.device) -> tuple[Any, Any]:
     ]
 
 
-def state_of_all(device: torch.device) -> dict[str, Any]:
+def get_rng_states(device: torch.device) -> dict[str, Any]:
     """Return the CPU and `device` RNG states, using only types that a checkpoint can store."""
     version, internal_state, gauss = random.getstate()
     numpy_state: Any = np.random.get_state()
@@ -88,8 +88,8 @@ def state_of_all(device: torch.device) -> dict[str, Any]:
     }
 
 
-def restore_all(state: dict[str, Any], device: torch.device) -> None:
-    """Restore the result of `state_of_all`. RNGs that are missing from `state` are left unchanged."""
+def set_rng_states(state: dict[str, Any], device: torch.device) -> None:
+    """Restore the result of `get_rng_states`. RNGs that are missing from `state` are left unchanged."""
     torch.set_rng_state(state["generator"])
     if device.type == state.get("device", "cuda") and state.get("device_generator") is not None:
         torch.get_device_module(device).set_rng_state(state["device_generator"], device)

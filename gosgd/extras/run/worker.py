@@ -33,7 +33,7 @@ from gosgd.extras.run.synchronous.strategy import Synchronous
 from gosgd.extras.run.terminal import NOTE
 from gosgd.gossip.communication.store.relayed_store import supervised_hosts
 from gosgd.gossip.runtime.job import Job, provide_job
-from gosgd.gossip.runtime.lifecycle.listener import follow_exchanges
+from gosgd.gossip.runtime.lifecycle.listener import register_listener_factory
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
@@ -52,7 +52,7 @@ class ScriptWorker(ScriptProcess):
     def __init__(self, run: ScriptRun, directory: RunDirectory, job: Job) -> None:
         shard = job.shard or Shard()
         self._store = job.store(f"script-{shard.start}", own_replica=True) if shard.count > 1 else HashStore()
-        whole = job.directory.of_all_shards()
+        whole = job.directory.top_level_directory()
         job = dataclasses.replace(job, directory=whole, hosts=supervised_hosts(whole, job.rank, 0), shard=None)
         self.marks = JobMarks(job.directory, directory)
         super().__init__(job, Ranks(job, WorkerGroup(shard.index, shard.count), self.marks.spill))
@@ -88,7 +88,7 @@ class ScriptWorker(ScriptProcess):
         unfinished_files.remove_unfinished(ranks)
         keep_working_directories(ranks)
         provide_job(trainings.job_of_next)
-        follow_exchanges(trainings.adopt)
+        register_listener_factory(trainings.adopt)
         ranks.on_announcement = self._update_protection
         self._update_protection()
 

@@ -2,7 +2,7 @@
 
 Only the owning worker writes its control block, and all peers read it. Every state change is one aligned store:
 
-    header            [HEADER]                           life cycle, step counters, initial mass, published weights
+    header            [HEADER_SIZE]                      life cycle, step counters, initial mass, published weights
     announcements     [mailboxes, ANNOUNCEMENT_SIZE]     per receiver: the announcement and two sets of message details
     acknowledgements  [mailboxes, ACKNOWLEDGEMENT_SIZE]  per sender: the acknowledgement and two running mass totals
 
@@ -22,7 +22,7 @@ from gosgd.gossip.communication.membership.member import MAX_BLOCKS as MAX_BLOCK
 from gosgd.gossip.communication.membership.member import State as State
 from gosgd.gossip.communication.membership.member import WorkerId as WorkerId
 
-WORD = 8
+WORD_BYTES = 8
 MASK = (1 << 64) - 1
 MAGIC = 0x676F736764_0001
 
@@ -35,14 +35,14 @@ class ControlBlock(Protocol):
     def __setitem__(self, index: int, value: int, /) -> None: ...
 
 
-HEADER = 48
+HEADER_SIZE = 48
 VALID = 0  # set to MAGIC once the model's size and fingerprint are written
 STATE = 1
 STEP = 2  # position in the learning-rate schedule
-DONE = 3  # local steps taken by this process
-INITIAL = 4  # initial push-sum weight, in mass units
-MINTED = 5  # mass units that the worker created because it had almost run out
-DIMENSION = 6  # number of elements in the flat weight vector
+PROCESS_STEPS = 3  # local steps taken by this process
+INITIAL_MASS = 4  # initial push-sum weight, in mass units
+MINTED_MASS = 5  # mass units that the worker created because it had almost run out
+NUMEL = 6  # number of elements in the flat weight vector
 FINGERPRINT = 7  # hash that identifies the model
 PUBLISHING = 8  # number of weight blocks that the worker has started to publish
 PUBLISHED = 9  # number of weight blocks that the worker has finished publishing
@@ -50,22 +50,22 @@ FINAL_MODEL = 10  # a `FinalModel` value
 STEP_NS = 11  # for `rho: auto`: duration of a local step
 MESSAGE_NS = 12  # for `rho: auto`: time to send one message and merge one message
 LINK_INTERVAL_NS = 13  # for `rho: auto`: shortest message interval per worker pair that the network sustains
-FINISHED = 14  # a `StopReason` value
-HELD = 15  # current mass of the first weight block, as a hint for peers
+STOP_REASON = 14  # a `StopReason` value
+HELD_MASS = 15  # current mass of the first weight block, as a hint for peers
 DRIFT = 16  # estimated distance from the mean weights (see adaptive_peers.py), in units of 1 / DRIFT_SCALE
-EARLIER = 17  # total steps of all workers before the job was resumed, as known to this worker
-JOB = 18  # a `JobPhase` value
+STEPS_BEFORE_RESUME = 17  # total steps of all workers before the job was resumed, as known to this worker
+JOB_PHASE = 18  # a `JobPhase` value
 READS_GPU = 19  # 1 if the worker can read its peers' GPU memory; fixed once the worker is visible
-LOST = 20  # steps lost because all workers failed; set by the worker that restarted training
+LOST_STEPS = 20  # steps lost because all workers failed; set by the worker that restarted training
 PUBLISHED_AT = 21  # global step at which the weights were last published
-SPONSOR = 22  # 1 + rank of the remote peer that should send this joining worker its weights, or 0
+BOOTSTRAP_PEER = 22  # 1 + rank of the remote peer that should send this joining worker its weights, or 0
 UPDATE_WEIGHT = 23  # relative mass summed over all local steps (see compensation.py), in units of 1 / WEIGHT_SCALE
-CLAIM = 24  # mass held + sent - received, modulo 2^64 (see compensation.py)
-CLAIM_CHECK = 25  # the previous word plus a checksum of the peers that it covers, modulo 2^64
-NOTE = 26  # number of membership messages posted (see balanced_sync/quorum.py)
-BEAT = 27  # heartbeat counter (see failure_detector.py)
-PART = 28  # 1 + local batch size of the last step if the workers split a global batch, otherwise 0
-PUBLICATION = HEADER - 2 * (MAX_BLOCKS + 1)  # (step, mass) of every published block
+MASS_CLAIM = 24  # mass held + sent - received, modulo 2^64 (see compensation.py)
+MASS_CLAIM_CHECKSUM = 25  # the previous word plus a checksum of the peers that it covers, modulo 2^64
+NOTE_COUNT = 26  # number of membership messages posted (see balanced_sync/quorum.py)
+HEARTBEAT = 27  # heartbeat counter (see failure_detector.py)
+LOCAL_BATCH_SIZE = 28  # 1 + local batch size of the last step if the workers split a global batch, otherwise 0
+PUBLICATION = HEADER_SIZE - 2 * (MAX_BLOCKS + 1)  # (step, mass) of every published block
 
 DRIFT_SCALE = 1 << 20
 WEIGHT_SCALE = 1 << 16
@@ -74,7 +74,7 @@ ANNOUNCEMENT_SIZE = 16
 GIVEN_UP_MASS = 1  # total mass of the messages to this rank that were written off as lost
 DETAILS = 2
 DETAILS_SIZE = 4
-SLOT, MASS, AT_STEP, SENT = range(DETAILS_SIZE)
+SLOT, MASS, SENDER_STEP, SENT_MASS = range(DETAILS_SIZE)
 TRANSFER_NS = DETAILS + 2 * DETAILS_SIZE  # network transfer time; set only in the receiving host's copy
 
 SLOT_INDEX = (1 << 32) - 1
@@ -83,11 +83,11 @@ ON_GPU = 1 << 40
 """Flag in a SLOT word: the message is stored in the sender's GPU memory."""
 
 ACKNOWLEDGEMENT_SIZE = 4
-RECEIVED = 1  # offset of the double-buffered running total of received mass
+RECEIVED_MASS = 1  # offset of the double-buffered running total of received mass
 
 _SEQUENCE_BITS = 40
-_SEQUENCE = (1 << _SEQUENCE_BITS) - 1
-_GENERATION = (1 << 22) - 1
+_SEQUENCE_MASK = (1 << _SEQUENCE_BITS) - 1
+_GENERATION_MASK = (1 << 22) - 1
 FLAG = 1 << 62
 """In an announcement, marks a message reclaimed by its sender. In an acknowledgement, selects the active total."""
 GIVEN_UP = 1 << 63
@@ -111,39 +111,39 @@ class MailboxLayout(NamedTuple):
 
 def size(mailboxes: int) -> int:
     """Return the size of a control block in 64-bit words."""
-    return HEADER + mailboxes * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE)
+    return HEADER_SIZE + mailboxes * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE)
 
 
 def blocks(words: int, capacity: int) -> int:
     """Infer the number of weight blocks from a control block's size. Returns 0 if the size is too small."""
-    return max(0, words - HEADER) // (capacity * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE))
+    return max(0, words - HEADER_SIZE) // (capacity * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE))
 
 
-def announcement(mailbox: int) -> int:
+def announcement_index(mailbox: int) -> int:
     """Return the word index of a mailbox's announcement, which is followed by the message details."""
-    return HEADER + mailbox * ANNOUNCEMENT_SIZE
+    return HEADER_SIZE + mailbox * ANNOUNCEMENT_SIZE
 
 
-def details(mailbox: int, sequence: int) -> int:
+def details_index(mailbox: int, sequence: int) -> int:
     """Return the word index of the details of message number `sequence`."""
-    return announcement(mailbox) + DETAILS + DETAILS_SIZE * (sequence & 1)
+    return announcement_index(mailbox) + DETAILS + DETAILS_SIZE * (sequence & 1)
 
 
-def acknowledgement(mailboxes: int, mailbox: int) -> int:
+def acknowledgement_index(mailboxes: int, mailbox: int) -> int:
     """Return the word index of a mailbox's acknowledgement, which is followed by the running mass totals."""
-    return HEADER + mailboxes * ANNOUNCEMENT_SIZE + mailbox * ACKNOWLEDGEMENT_SIZE
+    return HEADER_SIZE + mailboxes * ANNOUNCEMENT_SIZE + mailbox * ACKNOWLEDGEMENT_SIZE
 
 
 def pack(sequence: int, generation: int) -> int:
     """Pack a message sequence number and the peer's generation into one word."""
-    assert 0 <= sequence <= _SEQUENCE and 0 <= generation <= _GENERATION
+    assert 0 <= sequence <= _SEQUENCE_MASK and 0 <= generation <= _GENERATION_MASK
     return generation << _SEQUENCE_BITS | sequence
 
 
-def sequence_of(word: int) -> int:
-    return word & _SEQUENCE
+def unpack_sequence(word: int) -> int:
+    return word & _SEQUENCE_MASK
 
 
-def generation_of(word: int) -> int:
+def unpack_generation(word: int) -> int:
     """Extract the peer's generation from an announcement or acknowledgement word."""
-    return word >> _SEQUENCE_BITS & _GENERATION
+    return word >> _SEQUENCE_BITS & _GENERATION_MASK

@@ -22,9 +22,9 @@ from typing import Generic, Protocol, TypeVar
 Process = TypeVar("Process", bound=Hashable, contravariant=True)
 Address = tuple[str, int]
 
-_SUSPICIOUS_S = 0.6
+_PROBE_AFTER_S = 0.6
 """A remote process is probed after this long without a heartbeat. Heartbeats normally arrive four times a second."""
-_BETWEEN_TESTS_S = 0.1
+_PROBE_INTERVAL_S = 0.1
 
 _listeners: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
@@ -49,13 +49,13 @@ class Liveness(Enum):
     ENDED = auto()
 
 
-class SignsOfLife(Protocol[Process]):
+class HeartbeatSource(Protocol[Process]):
     """Source of heartbeats and exit notifications for the failure detector. All methods are non-blocking."""
 
     def add_beat(self) -> None:
         """Advance this process's heartbeat."""
 
-    def beat_of(self, process: Process, /) -> object:
+    def read_heartbeat(self, process: Process, /) -> object:
         """Return a process's heartbeat value, which keeps changing while it runs, or None if unavailable."""
 
     def has_ended(self, process: Process, /) -> bool:
@@ -66,13 +66,13 @@ class SignsOfLife(Protocol[Process]):
 
 
 @dataclass
-class _Watched:
+class _HeartbeatState:
     """Heartbeat state of a monitored process, with the result of the latest TCP probe since its last heartbeat."""
 
     beat: object
-    looked_at: float
+    checked_at: float
     silent_s: float = 0.0
-    tested: Liveness | None = None
+    probe_result: Liveness | None = None
     testing: bool = False
 
 
@@ -81,18 +81,20 @@ class FailureDetector(Generic[Process]):
 
     Args:
         silence_s: heartbeat timeout after which a process counts as frozen or unreachable.
-        longest_look_s: the gap between two checks contributes at most this much to the timeout.
+        max_check_gap_s: the gap between two checks contributes at most this much to the timeout.
 
     Attributes:
         address: host and port at which remote peers probe this process, if it is listening.
     """
 
-    def __init__(self, heartbeats: SignsOfLife[Process], silence_s: float, longest_look_s: float = math.inf) -> None:
-        self._signs = heartbeats
+    def __init__(
+        self, heartbeats: HeartbeatSource[Process], silence_s: float, max_check_gap_s: float = math.inf
+    ) -> None:
+        self._heartbeats = heartbeats
         self.silence_s = silence_s
-        self._longest_look_s = longest_look_s
-        self._watched: dict[Process, _Watched] = {}
-        self._ended = threading.Event()
+        self._max_check_gap_s = max_check_gap_s
+        self._heartbeat_states: dict[Process, _HeartbeatState] = {}
+        self._stop_event = threading.Event()
         self._thread: threading.Thread | None = None
         self._listener: socket.socket | None = None
         self.address: Address | None = None
@@ -105,56 +107,58 @@ class FailureDetector(Generic[Process]):
             self._listener.settimeout(interval_s)
             _listeners.add(self._listener)
             self.address = host, self._listener.getsockname()[1]
-        self._thread = threading.Thread(target=self._beat, args=(interval_s,), name="gosgd-heartbeat", daemon=True)
+        self._thread = threading.Thread(
+            target=self._heartbeat_loop, args=(interval_s,), name="gosgd-heartbeat", daemon=True
+        )
         self._thread.start()
 
-    def _beat(self, interval_s: float) -> None:
-        while not self._ended.is_set():
-            self._signs.add_beat()
+    def _heartbeat_loop(self, interval_s: float) -> None:
+        while not self._stop_event.is_set():
+            self._heartbeats.add_beat()
             if self._listener is None:
-                self._ended.wait(interval_s)
+                self._stop_event.wait(interval_s)
                 continue
             with contextlib.suppress(OSError), self._listener.accept()[0] as connection:
                 connection.send(b"\n")
 
     def liveness(self, process: Process, address: Address | None = None) -> Liveness:
         """Classify a process without blocking. A silent remote process is probed at `address`, if given."""
-        if self._signs.has_ended(process):
-            self._watched.pop(process, None)
+        if self._heartbeats.has_ended(process):
+            self._heartbeat_states.pop(process, None)
             return Liveness.ENDED
-        state = self._look_at(process)
-        if state.tested is Liveness.ENDED:
+        state = self._check_heartbeat(process)
+        if state.probe_result is Liveness.ENDED:
             return Liveness.ENDED
         is_silent = state.silent_s > self.silence_s
-        if self._signs.is_local(process):
+        if self._heartbeats.is_local(process):
             return Liveness.FROZEN if is_silent else Liveness.RESPONDS
-        if state.silent_s > _SUSPICIOUS_S:
+        if state.silent_s > _PROBE_AFTER_S:
             self.test(process, address)
-        return (state.tested or Liveness.UNREACHABLE) if is_silent else Liveness.RESPONDS
+        return (state.probe_result or Liveness.UNREACHABLE) if is_silent else Liveness.RESPONDS
 
-    def has_tested(self, process: Process) -> bool:
+    def has_probed(self, process: Process) -> bool:
         """Return whether a TCP probe has completed since the process's last heartbeat."""
-        return process in self._watched and self._watched[process].tested is not None
+        return process in self._heartbeat_states and self._heartbeat_states[process].probe_result is not None
 
-    def _look_at(self, process: Process) -> _Watched:
-        now, beat = time.monotonic(), self._signs.beat_of(process)
-        state = self._watched.setdefault(process, _Watched(beat, now))
-        state.silent_s += min(now - state.looked_at, self._longest_look_s)
-        state.looked_at = now
+    def _check_heartbeat(self, process: Process) -> _HeartbeatState:
+        now, beat = time.monotonic(), self._heartbeats.read_heartbeat(process)
+        state = self._heartbeat_states.setdefault(process, _HeartbeatState(beat, now))
+        state.silent_s += min(now - state.checked_at, self._max_check_gap_s)
+        state.checked_at = now
         if beat not in (None, state.beat):
-            state.beat, state.silent_s, state.tested = beat, 0.0, None
+            state.beat, state.silent_s, state.probe_result = beat, 0.0, None
         return state
 
     def test(self, process: Process, address: Address | None) -> None:
         """Probe a remote process in a background thread, unless a probe is already running."""
-        if address is None or self._signs.is_local(process):
+        if address is None or self._heartbeats.is_local(process):
             return
-        state = self._look_at(process)
+        state = self._check_heartbeat(process)
         if not state.testing:
             state.testing = True
             threading.Thread(target=self._connect, args=(address, state), daemon=True).start()
 
-    def _connect(self, address: Address, state: _Watched) -> None:
+    def _connect(self, address: Address, state: _HeartbeatState) -> None:
         result = Liveness.UNREACHABLE  # also if the probe is answered: the process runs, but its heartbeats are lost
         try:
             with socket.create_connection(address, self.silence_s / 2) as connection:
@@ -168,13 +172,13 @@ class FailureDetector(Generic[Process]):
             result = Liveness.ENDED
         except OSError:
             pass
-        state.tested = result
-        time.sleep(_BETWEEN_TESTS_S)
+        state.probe_result = result
+        time.sleep(_PROBE_INTERVAL_S)
         state.testing = False
 
     def close(self) -> None:
         """Stop the heartbeat and close the probe port. Remote peers then consider this process to have exited."""
-        self._ended.set()
+        self._stop_event.set()
         if self._thread is not None:
             self._thread.join()
         if self._listener is not None:

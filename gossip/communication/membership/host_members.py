@@ -19,25 +19,25 @@ from gosgd.gossip.communication.membership.memory_fence import load as load_fenc
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, map_file
 
 _log = logging.getLogger("gosgd")
-_SIDES = "sides"
+_PARTITION_FILE = "sides"
 
 
-def map_words(path: Path, count: int, create: bool = False) -> memoryview:
+def map_uint64_array(path: Path, count: int, create: bool = False) -> memoryview:
     """Map a file as an array of 64-bit words."""
-    return memoryview(map_file(path, control_block.WORD * count, create)).cast("Q")
+    return memoryview(map_file(path, control_block.WORD_BYTES * count, create)).cast("Q")
 
 
-def words_bytes(capacity: int, blocks: int) -> int:
+def control_block_bytes(capacity: int, blocks: int) -> int:
     """Return the size of a control block in bytes."""
-    return control_block.size(capacity * blocks) * control_block.WORD
+    return control_block.size(capacity * blocks) * control_block.WORD_BYTES
 
 
-def make_partition(directory: ShmDirectory) -> memoryview:
+def enable_partition_simulation(directory: ShmDirectory) -> memoryview:
     """Enable simulated network partitions. Call this before the workers start.
 
     Returns a writable array with each rank's partition id. Workers with different ids cannot reach each other.
     """
-    return map_words(directory.path / _SIDES, directory.capacity, create=True)
+    return map_uint64_array(directory.path / _PARTITION_FILE, directory.capacity, create=True)
 
 
 class JobMembers(MemberTable):
@@ -55,13 +55,13 @@ class JobMembers(MemberTable):
         self.directory = directory
         self.capacity = directory.capacity
         self._blocks = blocks
-        self.board = map_words(directory.path / "board", self.capacity)
-        sides = directory.path / _SIDES
-        self._sides = map_words(sides, self.capacity) if sides.exists() else None
+        self.board = map_uint64_array(directory.path / "board", self.capacity)
+        sides = directory.path / _PARTITION_FILE
+        self._sides = map_uint64_array(sides, self.capacity) if sides.exists() else None
         self._fence = load_fence()
-        self._seen = bytes(control_block.WORD * self.capacity)
-        self._counts = [0] * self.capacity
-        self._of_rank: dict[int, list[WorkerId]] = {}
+        self._cached_board = bytes(control_block.WORD_BYTES * self.capacity)
+        self._generation_counts = [0] * self.capacity
+        self._workers_by_rank: dict[int, list[WorkerId]] = {}
         self._words: dict[WorkerId, memoryview] = {}
         self._probes: dict[WorkerId, LockProbe | None] = {}
 
@@ -70,7 +70,7 @@ class JobMembers(MemberTable):
         """Number of blocks that the weights are split into, or 1 until a worker has joined."""
         if not self._blocks:
             files = [file.stat().st_size for file in self.directory.path.glob("*.words")]
-            self._blocks = control_block.blocks(max(files, default=0) // control_block.WORD, self.capacity)
+            self._blocks = control_block.blocks(max(files, default=0) // control_block.WORD_BYTES, self.capacity)
         return self._blocks or 1
 
     @property
@@ -78,13 +78,13 @@ class JobMembers(MemberTable):
         return control_block.size(self.capacity * self.blocks)
 
     def generations(self) -> Sequence[int]:
-        if self.board.tobytes() != self._seen:
+        if self.board.tobytes() != self._cached_board:
             self._fence()
-            self._seen = self.board.tobytes()
-            for rank, count in enumerate(memoryview(self._seen).cast("Q")):
-                if count > self._counts[rank]:
+            self._cached_board = self.board.tobytes()
+            for rank, count in enumerate(memoryview(self._cached_board).cast("Q")):
+                if count > self._generation_counts[rank]:
                     self._add(rank, count)
-        return self._counts
+        return self._generation_counts
 
     def _add(self, rank: int, count: int) -> None:
         """Register a rank's new processes. A process always creates its lock file before it becomes visible."""
@@ -101,23 +101,23 @@ class JobMembers(MemberTable):
         if newest.generation == 0:
             older = []  # skip the directory scan, which is slow when hundreds of workers start together
         else:
-            older = [worker_id for worker_id in self.members_with_file(rank, "lock") if worker_id < newest]
-        for worker_id in {*self._of_rank.get(rank, ())} - {*older}:
+            older = [worker_id for worker_id in self.workers_with_file(rank, "lock") if worker_id < newest]
+        for worker_id in {*self._workers_by_rank.get(rank, ())} - {*older}:
             self._forget(worker_id)
-        self._counts[rank] = count
-        self._of_rank[rank] = [*older, newest]
+        self._generation_counts[rank] = count
+        self._workers_by_rank[rank] = [*older, newest]
         for worker_id in older:
             self._archive(worker_id)
-        for worker_id in self._of_rank[rank]:
+        for worker_id in self._workers_by_rank[rank]:
             self.open(worker_id)
 
-    def members_with_file(self, rank: int, kind: str) -> list[WorkerId]:
+    def workers_with_file(self, rank: int, kind: str) -> list[WorkerId]:
         """Return the processes of a rank that have a file with the given suffix on this host, oldest first."""
         numbers = [path.stem.partition("-")[2] for path in self.directory.glob(f"{rank}-*.{kind}")]
         return sorted(WorkerId(rank, int(number)) for number in numbers if number.isdecimal())
 
     def members_of(self, rank: int, count: int) -> list[WorkerId]:
-        return [worker_id for worker_id in self._of_rank.get(rank, ()) if worker_id.generation < count]
+        return [worker_id for worker_id in self._workers_by_rank.get(rank, ()) if worker_id.generation < count]
 
     def _forget(self, worker_id: WorkerId) -> None:
         """Stop tracking an exited worker whose files have been removed."""
@@ -143,12 +143,12 @@ class JobMembers(MemberTable):
 
     def _map(self, worker_id: WorkerId) -> memoryview:
         size, file = self._size, self.file(worker_id, "words")
-        empty = memoryview(bytes(control_block.WORD * size)).cast("Q")
+        empty = memoryview(bytes(control_block.WORD_BYTES * size)).cast("Q")
         try:
-            available_words = min(size, file.stat().st_size // control_block.WORD)
-            if available_words < control_block.HEADER:
+            available_words = min(size, file.stat().st_size // control_block.WORD_BYTES)
+            if available_words < control_block.HEADER_SIZE:
                 return empty  # the worker died while creating the file
-            mapped = map_words(file, available_words)
+            mapped = map_uint64_array(file, available_words)
         except (OSError, ValueError) as error:
             if open_file_limit.limit_reached(error):
                 raise
@@ -162,7 +162,9 @@ class JobMembers(MemberTable):
             )
             return empty
         if available_words < size:  # the worker has a smaller model, and the header is enough to reject it
-            return memoryview(bytes(mapped[: control_block.HEADER]).ljust(control_block.WORD * size, b"\0")).cast("Q")
+            return memoryview(
+                bytes(mapped[: control_block.HEADER_SIZE]).ljust(control_block.WORD_BYTES * size, b"\0")
+            ).cast("Q")
         return mapped
 
     def dead(self, member: WorkerId) -> bool:

@@ -16,10 +16,10 @@ from typing import Any
 from gosgd.gossip.communication.membership.member import JobPhase, WorkerId
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.membership.status import WorkerStatus
-from gosgd.utils.atomic_files import write_text_in_job
+from gosgd.utils.atomic_files import write_shm_text
 
 _FILE = "history.json"
-_COUNTED_APART = 4
+_MAX_TRACKED_GENERATIONS = 4
 """Number of recent generations per rank whose steps are counted separately, because late updates may still arrive."""
 
 
@@ -29,36 +29,36 @@ class _RankHistory:
 
     Attributes:
         first: oldest generation whose steps may be counted separately.
-        before_first: total steps of all older generations.
+        compacted_steps: total steps of all older generations.
         ended: all generations below this number have exited.
         steps: step count of each recent generation.
     """
 
     first: int = 0
-    before_first: int = 0
+    compacted_steps: int = 0
     ended: int = 0
     steps: dict[int, int] = field(default_factory=dict)
 
     @property
     def total(self) -> int:
-        return self.before_first + sum(self.steps.values())
+        return self.compacted_steps + sum(self.steps.values())
 
     def merge(self, other: _RankHistory) -> None:
         """Merge by taking the maximum of each value. This also modifies `other`."""
         first = max(self.first, other.first)
-        self._sum_up_before(first)
-        other._sum_up_before(first)
-        self.before_first = max(self.before_first, other.before_first)
+        self._compact_before(first)
+        other._compact_before(first)
+        self.compacted_steps = max(self.compacted_steps, other.compacted_steps)
         for generation, steps in other.steps.items():
             self.steps[generation] = max(steps, self.steps.get(generation, 0))
         self.ended = max(self.ended, other.ended, *self.steps)
-        if len(self.steps) > _COUNTED_APART:
-            self._sum_up_before(sorted(self.steps)[-_COUNTED_APART])
+        if len(self.steps) > _MAX_TRACKED_GENERATIONS:
+            self._compact_before(sorted(self.steps)[-_MAX_TRACKED_GENERATIONS])
 
-    def _sum_up_before(self, first: int) -> None:
+    def _compact_before(self, first: int) -> None:
         self.first = first
         for generation in [generation for generation in self.steps if generation < first]:
-            self.before_first += self.steps.pop(generation)
+            self.compacted_steps += self.steps.pop(generation)
 
 
 class JobHistory:
@@ -110,7 +110,7 @@ class JobHistory:
         with self._lock:
             return {number: max(rank.steps) + 1 for number, rank in self._ranks.items() if rank.steps}
 
-    def ranks_with_others_than(self, worker_ids: set[WorkerId]) -> set[int]:
+    def ranks_with_other_workers(self, worker_ids: set[WorkerId]) -> set[int]:
         """Return the ranks that have ever been held by a worker outside the given set."""
         with self._lock:
             return {
@@ -136,7 +136,7 @@ class JobHistory:
         """Return the history as a JSON-serializable dict."""
         with self._lock:
             ranks = [
-                [number, rank.first, rank.before_first, rank.ended, sorted(rank.steps.items())]
+                [number, rank.first, rank.compacted_steps, rank.ended, sorted(rank.steps.items())]
                 for number, rank in sorted(self._ranks.items())
             ]
             return {"earlier": self.earlier_steps, "lost": self.lost_steps, "phase": self.phase, "ranks": ranks}
@@ -145,8 +145,8 @@ class JobHistory:
         """Merge in another history that was serialized with `to_record`."""
         with self._lock:
             self._merge_job(record["earlier"], record["lost"], record["phase"])
-            for number, first, before_first, ended, steps in record["ranks"]:
-                self._merge_rank(number, _RankHistory(first, before_first, ended, dict(steps)))
+            for number, first, compacted_steps, ended, steps in record["ranks"]:
+                self._merge_rank(number, _RankHistory(first, compacted_steps, ended, dict(steps)))
 
     def load(self, directory: ShmDirectory) -> None:
         """Merge in the history file that the workers on this host share."""
@@ -162,7 +162,7 @@ class JobHistory:
         Concurrent saves may overwrite each other. This is harmless, because the next save restores the lost values.
         """
         self.load(directory)
-        write_text_in_job(directory.path / _FILE, json.dumps(self.to_record()))
+        write_shm_text(directory.path / _FILE, json.dumps(self.to_record()))
 
     def _merge_job(self, earlier_steps: int, lost_steps: int, phase: int) -> None:
         self.earlier_steps = max(self.earlier_steps, earlier_steps)

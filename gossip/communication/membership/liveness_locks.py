@@ -13,7 +13,7 @@ from gosgd.gossip.communication.membership import open_file_limit
 
 _FLOCK = "hhqqi"  # struct flock of Linux: type, whence, start, length, pid
 
-_held: dict[Path, int] = {}
+_locked_descriptors: dict[Path, int] = {}
 """Descriptors of locked files. Closing another descriptor of the same file would release its lock."""
 
 
@@ -28,7 +28,7 @@ def lock(path: Path) -> None:
         FileExistsError: the file exists.
     """
     temp_path = path.with_name(f".{secrets.token_hex(8)}")
-    with open_file_limit.explained():
+    with open_file_limit.explain_limit_errors():
         descriptor = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -38,18 +38,18 @@ def lock(path: Path) -> None:
         raise
     finally:
         temp_path.unlink(missing_ok=True)
-    _held[path] = descriptor
+    _locked_descriptors[path] = descriptor
 
 
 def unlock(path: Path) -> None:
-    descriptor = _held.pop(path, None)
+    descriptor = _locked_descriptors.pop(path, None)
     if descriptor is not None:
         os.close(descriptor)
 
 
 def try_lock(path: Path) -> bool:
     """Lock a file, creating it if necessary. Returns False if any process, including this one, holds the lock."""
-    if path in _held:
+    if path in _locked_descriptors:
         return False
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -57,29 +57,29 @@ def try_lock(path: Path) -> bool:
     except OSError:
         os.close(descriptor)
         return False
-    _held[path] = descriptor
+    _locked_descriptors[path] = descriptor
     return True
 
 
-def keep(folder: Path) -> None:
+def protect_from_cleanup(folder: Path) -> None:
     """Protect a directory from systemd-tmpfiles until `unlock` is called or this process exits.
 
     systemd-tmpfiles deletes old files from /tmp, but skips directories that have a BSD lock.
     """
-    if folder not in _held:
+    if folder not in _locked_descriptors:
         with contextlib.suppress(OSError):  # the file system may not support flock
-            _held[folder] = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-            fcntl.flock(_held[folder], fcntl.LOCK_SH)
+            _locked_descriptors[folder] = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            fcntl.flock(_locked_descriptors[folder], fcntl.LOCK_SH)
 
 
-def renamed(path: Path, new_path: Path) -> None:
+def track_renamed_lock(path: Path, new_path: Path) -> None:
     """Record the new path of a file that this process has locked."""
-    _held[new_path] = _held.pop(path)
+    _locked_descriptors[new_path] = _locked_descriptors.pop(path)
 
 
 def unlock_all(folder: Path) -> None:
     """Release this process's locks on all files in a directory."""
-    for path in [path for path in _held if path.parent == folder]:
+    for path in [path for path in _locked_descriptors if path.parent == folder]:
         unlock(path)
 
 
@@ -87,20 +87,20 @@ class LockProbe:
     """Checks whether any process holds the lock on a file, keeping the file open between checks."""
 
     def __init__(self, path: Path) -> None:
-        self._own = path in _held
-        with open_file_limit.explained():
-            self._descriptor = -1 if self._own else os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        self._held_by_self = path in _locked_descriptors
+        with open_file_limit.explain_limit_errors():
+            self._descriptor = -1 if self._held_by_self else os.open(path, os.O_RDWR | os.O_CLOEXEC)
 
     def held(self) -> bool:
         """Whether the process that locked the file is alive."""
-        if self._own:
+        if self._held_by_self:
             return True
         request = struct.pack(_FLOCK, fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
         response = fcntl.fcntl(self._descriptor, fcntl.F_GETLK, request)
         return bool(struct.unpack(_FLOCK, response)[0] != fcntl.F_UNLCK)
 
     def close(self) -> None:
-        if not self._own:
+        if not self._held_by_self:
             os.close(self._descriptor)
 
 

@@ -31,8 +31,8 @@ class Announcement(NamedTuple):
 
     @classmethod
     def decode(cls, word: int) -> Announcement:
-        sequence = control_block.sequence_of(word)
-        generation = control_block.generation_of(word)
+        sequence = control_block.unpack_sequence(word)
+        generation = control_block.unpack_generation(word)
         return cls(sequence, generation, taken_back=bool(word & FLAG), given_up=bool(word & GIVEN_UP))
 
     @property
@@ -41,7 +41,7 @@ class Announcement(NamedTuple):
         return self.sequence > 0 and not self.taken_back and not self.given_up
 
 
-class Details(NamedTuple):
+class MessageDetails(NamedTuple):
     """Metadata that the receiver needs to merge a message.
 
     Attributes:
@@ -58,65 +58,74 @@ class Details(NamedTuple):
 class MailboxReader:
     """Reads the mailboxes in one worker's control block. In every method, `rank` is the peer's rank."""
 
-    __slots__ = ("_mailboxes", "_words")
+    __slots__ = ("_control_block", "_mailboxes")
 
     def __init__(self, words: ControlBlock, mailboxes: MailboxLayout) -> None:
-        self._words = words
+        self._control_block = words
         self._mailboxes = mailboxes
 
     def announced(self) -> list[tuple[int, int]]:
         """Return (rank, block) for each mailbox through which the worker has ever sent a message."""
-        return self._nonzero(control_block.announcement(0), control_block.ANNOUNCEMENT_SIZE)
+        return self._nonzero(control_block.announcement_index(0), control_block.ANNOUNCEMENT_SIZE)
 
     def acknowledged(self) -> list[tuple[int, int]]:
         """Return (rank, block) for each mailbox through which the worker has ever received a message."""
         return self._nonzero(
-            control_block.acknowledgement(self._mailboxes.total, 0), control_block.ACKNOWLEDGEMENT_SIZE
+            control_block.acknowledgement_index(self._mailboxes.total, 0), control_block.ACKNOWLEDGEMENT_SIZE
         )
 
     def _nonzero(self, offset: int, stride: int) -> list[tuple[int, int]]:
-        control_words, indices = self._words, range(offset, offset + stride * self._mailboxes.total, stride)
+        control_words, indices = self._control_block, range(offset, offset + stride * self._mailboxes.total, stride)
         return [divmod(indices.index(index), self._mailboxes.blocks) for index in indices if control_words[index]]
 
     def announcement(self, rank: int, block: int) -> Announcement:
-        return Announcement.decode(self._words[control_block.announcement(self._mailboxes.of(rank, block))])
+        return Announcement.decode(
+            self._control_block[control_block.announcement_index(self._mailboxes.of(rank, block))]
+        )
 
-    def details(self, rank: int, block: int, sequence: int) -> Details:
+    def details(self, rank: int, block: int, sequence: int) -> MessageDetails:
         """Return the details of an announced message. They stay valid until the message is acknowledged."""
-        offset = control_block.details(self._mailboxes.of(rank, block), sequence)
-        mass_units = self._words[offset + control_block.MASS]
-        step = self._words[offset + control_block.AT_STEP]
-        location = self._words[offset + control_block.SLOT]
-        return Details(mass_units, step, location)
+        offset = control_block.details_index(self._mailboxes.of(rank, block), sequence)
+        mass_units = self._control_block[offset + control_block.MASS]
+        step = self._control_block[offset + control_block.SENDER_STEP]
+        location = self._control_block[offset + control_block.SLOT]
+        return MessageDetails(mass_units, step, location)
 
     def transfer_s(self, rank: int, block: int) -> float:
         """Return the network transfer time of the latest message, or 0 if the sender is on this host."""
         return (
-            self._words[control_block.announcement(self._mailboxes.of(rank, block)) + control_block.TRANSFER_NS] / 1e9
+            self._control_block[
+                control_block.announcement_index(self._mailboxes.of(rank, block)) + control_block.TRANSFER_NS
+            ]
+            / 1e9
         )
 
     def has_acknowledged(self, sender: WorkerId, block: int, sequence: int) -> bool:
         """Return whether the worker has acknowledged this message or a later message in the same mailbox."""
         mailbox = self._mailboxes.of(sender.rank, block)
-        word = self._words[control_block.acknowledgement(self._mailboxes.total, mailbox)]
+        word = self._control_block[control_block.acknowledgement_index(self._mailboxes.total, mailbox)]
         return word & ~FLAG >= control_block.pack(sequence, sender.generation)
 
-    def sent_shares(self, rank: int, block: int, sequence: int) -> int:
+    def sent_mass(self, rank: int, block: int, sequence: int) -> int:
         """Return the total mass sent to a rank, up to and including message number `sequence`."""
-        return self._words[control_block.details(self._mailboxes.of(rank, block), sequence) + control_block.SENT]
+        return self._control_block[
+            control_block.details_index(self._mailboxes.of(rank, block), sequence) + control_block.SENT_MASS
+        ]
 
-    def received_shares(self, rank: int, block: int) -> int:
+    def received_mass(self, rank: int, block: int) -> int:
         """Return the total mass of all acknowledged messages from a rank."""
-        index = control_block.acknowledgement(self._mailboxes.total, self._mailboxes.of(rank, block))
-        word = self._words[index]
+        index = control_block.acknowledgement_index(self._mailboxes.total, self._mailboxes.of(rank, block))
+        word = self._control_block[index]
         if not word:
             return 0
         buffer_index = 1 if word & FLAG else 0
-        return self._words[index + control_block.RECEIVED + buffer_index]
+        return self._control_block[index + control_block.RECEIVED_MASS + buffer_index]
 
-    def given_up_shares(self, rank: int, block: int) -> int:
+    def abandoned_mass(self, rank: int, block: int) -> int:
         """Return the total mass of the messages to a rank that were written off as lost."""
-        return self._words[control_block.announcement(self._mailboxes.of(rank, block)) + control_block.GIVEN_UP_MASS]
+        return self._control_block[
+            control_block.announcement_index(self._mailboxes.of(rank, block)) + control_block.GIVEN_UP_MASS
+        ]
 
 
 class MailboxWriter:
@@ -126,47 +135,49 @@ class MailboxWriter:
     """
 
     def __init__(self, words: ControlBlock, mailboxes: MailboxLayout) -> None:
-        self._words = words
+        self._control_block = words
         self._mailboxes = mailboxes
         self._fence = load_fence()
 
-    def announce(self, receiver: WorkerId, block: int, sequence: int, details: Details, sent_shares: int) -> None:
-        """Notify the receiver of a message. `sent_shares` is the mailbox's total sent mass, including this message."""
+    def announce(self, receiver: WorkerId, block: int, sequence: int, details: MessageDetails, sent_mass: int) -> None:
+        """Notify the receiver of a message. `sent_mass` is the mailbox's total sent mass, including this message."""
         mailbox = self._mailboxes.of(receiver.rank, block)
-        offset = control_block.details(mailbox, sequence)
-        self._words[offset + control_block.SLOT] = details.location
-        self._words[offset + control_block.MASS] = details.shares
-        self._words[offset + control_block.AT_STEP] = details.step
-        self._words[offset + control_block.SENT] = sent_shares & MASK
+        offset = control_block.details_index(mailbox, sequence)
+        self._control_block[offset + control_block.SLOT] = details.location
+        self._control_block[offset + control_block.MASS] = details.shares
+        self._control_block[offset + control_block.SENDER_STEP] = details.step
+        self._control_block[offset + control_block.SENT_MASS] = sent_mass & MASK
         self._fence()
-        self._words[control_block.announcement(mailbox)] = control_block.pack(sequence, receiver.generation)
+        self._control_block[control_block.announcement_index(mailbox)] = control_block.pack(
+            sequence, receiver.generation
+        )
 
-    def acknowledge(self, sender: WorkerId, block: int, sequence: int, received_shares: int, ack_count: int) -> None:
+    def acknowledge(self, sender: WorkerId, block: int, sequence: int, received_mass: int, ack_count: int) -> None:
         """Acknowledge a message.
 
         Args:
-            received_shares: the mailbox's total received mass, including this message.
+            received_mass: the mailbox's total received mass, including this message.
             ack_count: the mailbox's acknowledgement count, including this one. Its parity selects which copy of the
                 double-buffered total to write, because readers still use the other copy.
         """
-        index = control_block.acknowledgement(self._mailboxes.total, self._mailboxes.of(sender.rank, block))
+        index = control_block.acknowledgement_index(self._mailboxes.total, self._mailboxes.of(sender.rank, block))
         buffer_index = ack_count % 2
-        self._words[index + control_block.RECEIVED + buffer_index] = received_shares & MASK
+        self._control_block[index + control_block.RECEIVED_MASS + buffer_index] = received_mass & MASK
         self._fence()
-        self._words[index] = control_block.pack(sequence, sender.generation) | (FLAG if buffer_index else 0)
+        self._control_block[index] = control_block.pack(sequence, sender.generation) | (FLAG if buffer_index else 0)
 
     def take_back(self, receiver: WorkerId, block: int, sequence: int) -> None:
         """Mark an unread message as reclaimed, meaning that the sender has merged it back into its own weights."""
-        index = control_block.announcement(self._mailboxes.of(receiver.rank, block))
-        self._words[index] = control_block.pack(sequence, receiver.generation) | FLAG
+        index = control_block.announcement_index(self._mailboxes.of(receiver.rank, block))
+        self._control_block[index] = control_block.pack(sequence, receiver.generation) | FLAG
 
     def give_up(self, receiver: WorkerId, block: int, sequence: int, mass_units: int) -> None:
         """Mark an announced message as lost."""
-        index = control_block.announcement(self._mailboxes.of(receiver.rank, block))
+        index = control_block.announcement_index(self._mailboxes.of(receiver.rank, block))
         total = index + control_block.GIVEN_UP_MASS
-        self._words[total] = (self._words[total] + mass_units) & MASK
+        self._control_block[total] = (self._control_block[total] + mass_units) & MASK
         self._fence()
-        self._words[index] = control_block.pack(sequence, receiver.generation) | GIVEN_UP
+        self._control_block[index] = control_block.pack(sequence, receiver.generation) | GIVEN_UP
 
 
 def sent_messages(words: ControlBlock, capacity: int, blocks: int) -> int:

@@ -18,7 +18,7 @@ _SEQUENTIALLY_CONSISTENT = 5  # C11 memory_order_seq_cst
 _STRONGLY_ORDERED = {"x86_64", "amd64", "i686", "i386"}
 
 
-def _nothing() -> None:
+def _no_op_fence() -> None:
     """No-op fence for strongly ordered CPUs. Interpreted code needs no compiler barrier either."""
 
 
@@ -35,7 +35,7 @@ def load(machine: str | None = None, library: str | None = None) -> Callable[[],
     """
     machine = machine or platform.machine()
     if machine.lower() in _STRONGLY_ORDERED:
-        return _nothing
+        return _no_op_fence
     name = library or ctypes.util.find_library("atomic") or "libatomic.so.1"
     try:
         function = ctypes.CDLL(name).atomic_thread_fence

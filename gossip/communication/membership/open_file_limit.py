@@ -9,13 +9,13 @@ from collections.abc import Iterator
 
 from gosgd.utils.errors import UserError
 
-_MOST = 65536
-_OWN = 24
+_MAX_OPEN_FILES = 65536
+_BASE_FILES = 24
 """File descriptors that a worker needs regardless of its peers: stdio, logs, metrics, shared memory and data."""
-_PER_PEER = 3
+_FILES_PER_PEER = 3
 """File descriptors per peer, excluding message slots: control block, lock file and published weights."""
-_REMEDY = "raise the hard limit (ulimit -Hn, docker run --ulimit nofile=65536) or use fewer workers"
-_USED_UP = (errno.EMFILE, errno.ENFILE)
+_FIX_HINT = "raise the hard limit (ulimit -Hn, docker run --ulimit nofile=65536) or use fewer workers"
+_FILE_LIMIT_ERRNOS = (errno.EMFILE, errno.ENFILE)
 
 
 class TooManyFilesError(OSError, UserError):
@@ -28,7 +28,7 @@ class TooManyFilesError(OSError, UserError):
 def raise_soft_limit() -> None:
     """Raise the soft limit of this process and its children to the hard limit: the usual 1,024 are too few."""
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    target = _MOST if hard_limit == resource.RLIM_INFINITY else min(hard_limit, _MOST)
+    target = _MAX_OPEN_FILES if hard_limit == resource.RLIM_INFINITY else min(hard_limit, _MAX_OPEN_FILES)
     if soft_limit != resource.RLIM_INFINITY and soft_limit < target:
         with contextlib.suppress(ValueError, OSError):  # some containers forbid raising the limit
             resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard_limit))
@@ -37,30 +37,30 @@ def raise_soft_limit() -> None:
 def check(workers: int, slots: int) -> None:
     """Raise `UserError` if the hard open-file limit is too low for `workers` local workers with `slots` slots each."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    needed = _OWN + slots + (workers - 1) * (_PER_PEER + slots)
+    needed = _BASE_FILES + slots + (workers - 1) * (_FILES_PER_PEER + slots)
     if hard != resource.RLIM_INFINITY and hard < needed:
         raise UserError(
             f"got a hard limit of {hard:,} open files for a process, expected {needed:,} or more for {workers} workers;"
-            f" {_REMEDY}"
+            f" {_FIX_HINT}"
         )
 
 
 def limit_reached(error: Exception) -> bool:
     """Return whether an error was caused by a resource limit rather than by the file being opened."""
-    return isinstance(error, OSError) and error.errno in (*_USED_UP, errno.ENOMEM)
+    return isinstance(error, OSError) and error.errno in (*_FILE_LIMIT_ERRNOS, errno.ENOMEM)
 
 
 @contextlib.contextmanager
-def explained() -> Iterator[None]:
+def explain_limit_errors() -> Iterator[None]:
     """Convert EMFILE and ENFILE errors into a `TooManyFilesError` that explains the fix."""
     try:
         yield
     except OSError as error:
-        if error.errno in _USED_UP:
+        if error.errno in _FILE_LIMIT_ERRNOS:
             limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
             text = (
                 f"got {limit:,} open files, the limit of this process, expected a limit high enough for all workers;"
-                f" {_REMEDY}"
+                f" {_FIX_HINT}"
             )
             raise TooManyFilesError(error.errno, text) from None
         raise

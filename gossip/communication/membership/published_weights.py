@@ -17,13 +17,13 @@ from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import ControlBlock
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
-from gosgd.gossip.weights.weight_means import mean_by_shares
+from gosgd.gossip.weights.weight_means import weighted_sum
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 
 
-class Published(NamedTuple):
+class PublishedWeights(NamedTuple):
     """A snapshot of a worker's weights, or of one weight block.
 
     Attributes:
@@ -64,7 +64,7 @@ class PublicationReader:
         self._transport = transport
         self._fence = load_fence()
 
-    def newest(self, member: WorkerId, block: int = 0) -> Published | None:
+    def newest(self, member: WorkerId, block: int = 0) -> PublishedWeights | None:
         """Return a zero-copy view of the latest published version of a weight block, or None if there is none."""
         control_words = self._transport.open(member)
         try:
@@ -82,17 +82,17 @@ class PublicationReader:
             self._fence()
             return control_words[control_block.PUBLISHING] < sequence + len(ring)
 
-        length = max(0, self._transport.words[control_block.DIMENSION] - block * ring.shape[1])
-        return Published(
+        length = max(0, self._transport.words[control_block.NUMEL] - block * ring.shape[1])
+        return PublishedWeights(
             member, ring[ring_index, :length], control_words[metadata_index], control_words[metadata_index + 1], intact
         )
 
-    def read(self, worker_id: WorkerId, attempts: int = 3) -> Published | None:
+    def read(self, worker_id: WorkerId, attempts: int = 3) -> PublishedWeights | None:
         """Copy a worker's published weights. Returns None if there are none, or if they keep being overwritten."""
         snapshot = self.newest(worker_id)
         if snapshot is None:
             return None
-        weights = snapshot.vector.new_empty(self._transport.words[control_block.DIMENSION], device="cpu")
+        weights = snapshot.vector.new_empty(self._transport.words[control_block.NUMEL], device="cpu")
         for block, part in enumerate(torch.split(weights, len(snapshot.vector))):
             for _ in range(attempts):
                 snapshot = self.newest(worker_id, block)
@@ -134,7 +134,7 @@ class Publisher(PublicationReader):
             control_words[control_block.PUBLISHED] = sequence
 
 
-def publisher_if_room(transport: SnapshotStorage) -> Publisher | None:
+def try_create_publisher(transport: SnapshotStorage) -> Publisher | None:
     """Create a `Publisher`. If shared memory is too small, warn and return None so that training can continue.
 
     Call this only once, because each failed attempt briefly fills the file system.
@@ -150,7 +150,7 @@ def publisher_if_room(transport: SnapshotStorage) -> Publisher | None:
         return None
 
 
-def consensus_of(published: Sequence[Published]) -> Tensor:
+def consensus_of(published: Sequence[PublishedWeights]) -> Tensor:
     """Return the mass-weighted mean of one or more snapshots, shape [D], or the plain mean if all masses are 0.
 
     16-bit weights are accumulated in float32, so that averaging identical weights leaves them unchanged.
@@ -159,4 +159,4 @@ def consensus_of(published: Sequence[Published]) -> Tensor:
     if not any(masses):
         masses = [1.0] * len(published)
     vectors = [snapshot.vector for snapshot in published]
-    return mean_by_shares(vectors, [mass / sum(masses) for mass in masses]).to(vectors[0].dtype)
+    return weighted_sum(vectors, [mass / sum(masses) for mass in masses]).to(vectors[0].dtype)

@@ -25,31 +25,31 @@ from pathlib import Path
 from gosgd.gossip.communication.membership import open_file_limit
 from gosgd.gossip.communication.membership.liveness_locks import (
     is_held,
-    keep,
     lock,
-    renamed,
+    protect_from_cleanup,
+    track_renamed_lock,
     try_lock,
     unlock,
     unlock_all,
 )
 from gosgd.gossip.communication.membership.member import WorkerId
-from gosgd.utils.atomic_files import write_text_in_job
+from gosgd.utils.atomic_files import write_shm_text
 from gosgd.utils.errors import DISK_FULL, UserError
 
 PREFIX = "gosgd-"
-SECOND_PREFIX = f"{PREFIX}tensors-"
+SPILL_PREFIX = f"{PREFIX}tensors-"
 SHM_DIR = "GOSGD_SHM_DIR"
 """Environment variable that overrides /dev/shm as the parent of the shared-memory directories."""
 
-_OWNER = "owner.lock"
-_BEGAN = "began"
-_KEPT = "kept-"
-_WITHOUT = "without-"
-_SHARD = "shard-"
-_TENSORS = "tensors"
+_OWNER_LOCK = "owner.lock"
+_START_TIME_FILE = "began"
+_RESERVED_RANK_PREFIX = "kept-"
+_ABANDONED_RANK_PREFIX = "without-"
+_SHARD_PREFIX = "shard-"
+_TENSOR_LOCATION_FILE = "tensors"
 """File that stores the path of the on-disk spill directory. It is empty if the tensors are in shared memory."""
-_KINDS_WITH_TENSORS = ("slot-", "published", "initial", "fetched")
-_BUILDING_S = 60  # grace period before cleanup may remove a directory that is still being created
+_TENSOR_FILE_KINDS = ("slot-", "published", "initial", "fetched")
+_CREATION_GRACE_S = 60  # grace period before cleanup may remove a directory that is still being created
 
 
 def root() -> Path:
@@ -76,38 +76,38 @@ def map_file(path: Path, size: int, create: bool = False, load: bool = True) -> 
         UserError: the file system is too small. The message gives the required size.
     """
     flags = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW | (os.O_CREAT | os.O_EXCL if create else 0)
-    with open_file_limit.explained():
+    with open_file_limit.explain_limit_errors():
         descriptor = os.open(path, flags, 0o600)
     try:
         if create:
             os.posix_fallocate(descriptor, 0, size)
-        with open_file_limit.explained():  # mmap duplicates the file descriptor
+        with open_file_limit.explain_limit_errors():  # mmap duplicates the file descriptor
             return mmap.mmap(descriptor, size, flags=mmap.MAP_SHARED | load * mmap.MAP_POPULATE)
     except OSError as error:
         if create:
             path.unlink(missing_ok=True)
         if error.errno in (*DISK_FULL, errno.EFBIG):
-            raise UserError(no_room(path.parent, size)) from None
+            raise UserError(out_of_space_message(path.parent, size)) from None
         raise
     finally:
         os.close(descriptor)
 
 
-def no_room(where: Path, needed: int) -> str:
+def out_of_space_message(where: Path, needed: int) -> str:
     """Error message for a shared-memory file system in which `needed` bytes do not fit."""
     try:
         usage = shutil.disk_usage(where)
         free, used = f"{usage.free:,} bytes free", usage.used
     except OSError:
         free, used = "no such directory", 0
-    size = enough_for(used + needed)
+    size = suggest_shm_size(used + needed)
     return (
         f"shared memory: got {free} in {where}, expected {needed:,} bytes; enlarge it (docker run --shm-size={size},"
         f" mount -o remount,size={size}), use fewer workers, or set GOSGD_SHM_DIR to a larger memory-backed directory"
     )
 
 
-def enough_for(needed: int) -> str:
+def suggest_shm_size(needed: int) -> str:
     """Suggest a `--shm-size` value, with headroom for the extra message buffers allocated when peers stall."""
     return f"{math.ceil(1.5 * needed / 2**30)}g"
 
@@ -137,27 +137,27 @@ class ShmDirectory:
         directory = cls.open(path)
         # Protect the directory from cleanup: its creator may have exited, and this process holds no other lock yet.
         lock(path / f"opened-{secrets.token_hex(8)}.lock")
-        keep(path)
+        protect_from_cleanup(path)
         return directory
 
-    def of_shard(self, index: int) -> ShmDirectory:
+    def shard_directory(self, index: int) -> ShmDirectory:
         """Return the subdirectory for the processes that hold model shard `index`, creating it if necessary."""
-        path = self.path / f"{_SHARD}{index}"
-        temp_dir = self.path / f".{_SHARD}{secrets.token_hex(12)}"
+        path = self.path / f"{_SHARD_PREFIX}{index}"
+        temp_dir = self.path / f".{_SHARD_PREFIX}{secrets.token_hex(12)}"
         if not path.is_dir():
-            _fill(temp_dir, self.capacity, self.founders)
+            _init_directory(temp_dir, self.capacity, self.founders)
             try:
                 temp_dir.rename(path)
             except OSError:  # another process has created it
                 shutil.rmtree(temp_dir)
         return ShmDirectory(path, self.capacity, self.founders)
 
-    def of_all_shards(self) -> ShmDirectory:
+    def top_level_directory(self) -> ShmDirectory:
         """Return the job's top-level directory: the parent of a shard's subdirectory, otherwise `self`."""
-        return replace(self, path=self.path.parent) if self.path.name.startswith(_SHARD) else self
+        return replace(self, path=self.path.parent) if self.path.name.startswith(_SHARD_PREFIX) else self
 
     def file(self, member: WorkerId, kind: str) -> Path:
-        folder = self.tensors if kind.startswith(_KINDS_WITH_TENSORS) else self.path
+        folder = self.tensors if kind.startswith(_TENSOR_FILE_KINDS) else self.path
         return folder / f"{member.rank}-{member.generation}.{kind}"
 
     def glob(self, pattern: str) -> list[Path]:
@@ -167,8 +167,8 @@ class ShmDirectory:
     @property
     def tensors(self) -> Path:
         """The folder for messages, published weights and other tensors; see `place_tensors`."""
-        top_dir = self.of_all_shards().path
-        spill_dir = _second_directory(top_dir)
+        top_dir = self.top_level_directory().path
+        spill_dir = _spill_directory(top_dir)
         if spill_dir is None:
             return self.path
         folder = spill_dir / self.path.relative_to(top_dir)
@@ -177,20 +177,20 @@ class ShmDirectory:
                 folder.mkdir(mode=0o700, exist_ok=True)
         return folder
 
-    def has_place_for_tensors(self) -> bool:
+    def has_tensor_location(self) -> bool:
         """Return whether a process has called `place_tensors`."""
-        return (self.of_all_shards().path / _TENSORS).exists()
+        return (self.top_level_directory().path / _TENSOR_LOCATION_FILE).exists()
 
     def place_tensors(self, where: Path) -> bool:
         """Store the job's tensors under `where`, unless a location is already set. Returns whether this call set it.
 
         Every process calls this before mapping a tensor, and locks the spill directory against `remove_stale`.
         """
-        top_dir = self.of_all_shards().path
-        is_first = not self.has_place_for_tensors() and _propose_place(top_dir, where)
-        if (spill_dir := _second_directory(top_dir)) is not None:
+        top_dir = self.top_level_directory().path
+        is_first = not self.has_tensor_location() and _propose_tensor_location(top_dir, where)
+        if (spill_dir := _spill_directory(top_dir)) is not None:
             lock(spill_dir / f"opened-{secrets.token_hex(8)}.lock")
-            keep(spill_dir)
+            protect_from_cleanup(spill_dir)
         return is_first
 
     def host(self) -> str:
@@ -205,20 +205,20 @@ class ShmDirectory:
         token = token or secrets.token_hex(12)
         temp_dir = parent_dir / f".{PREFIX}{secrets.token_hex(12)}"
         try:
-            _fill(temp_dir, capacity, founders)
-            lock(temp_dir / _OWNER)
+            _init_directory(temp_dir, capacity, founders)
+            lock(temp_dir / _OWNER_LOCK)
             path = parent_dir / f"{PREFIX}{token}"
             temp_dir.rename(path)
-            renamed(temp_dir / _OWNER, path / _OWNER)
+            track_renamed_lock(temp_dir / _OWNER_LOCK, path / _OWNER_LOCK)
         except BaseException as error:  # including KeyboardInterrupt
             shutil.rmtree(temp_dir, ignore_errors=True)
-            unlock(temp_dir / _OWNER)
+            unlock(temp_dir / _OWNER_LOCK)
             if isinstance(error, OSError) and error.errno == errno.ENOSPC:
-                raise UserError(no_room(parent_dir, 8 * capacity)) from None
+                raise UserError(out_of_space_message(parent_dir, 8 * capacity)) from None
             if isinstance(error, OSError) and error.errno == errno.ENOTEMPTY:
                 raise FileExistsError(error.errno, "another worker has created it", str(path)) from None
             raise
-        keep(path)
+        protect_from_cleanup(path)
         return cls(path, capacity, founders)
 
     @classmethod
@@ -251,7 +251,7 @@ class ShmDirectory:
 
         Returns False if the rank is already reserved or held by a live worker.
         """
-        path = self.path / f"{_KEPT}{rank}.lock"
+        path = self.path / f"{_RESERVED_RANK_PREFIX}{rank}.lock"
         if not try_lock(path):
             return False
         if any(is_held(file) for file in self.path.glob(f"{rank}-*.lock")):
@@ -261,22 +261,22 @@ class ShmDirectory:
 
     def give_up(self, rank: int) -> None:
         """Record that the initial worker with this rank will never start, so that its peers stop waiting for it."""
-        (self.path / f"{_WITHOUT}{rank}").touch(mode=0o600)
+        (self.path / f"{_ABANDONED_RANK_PREFIX}{rank}").touch(mode=0o600)
 
     def given_up(self, rank: int) -> bool:
         """Return whether the initial worker with this rank is marked as never starting."""
-        return (self.of_all_shards().path / f"{_WITHOUT}{rank}").exists()
+        return (self.top_level_directory().path / f"{_ABANDONED_RANK_PREFIX}{rank}").exists()
 
     def began_at(self) -> float | None:
         """Return the Unix time at which training started, or None if it is not known yet."""
         try:
-            return (self.of_all_shards().path / _BEGAN).stat().st_mtime
+            return (self.top_level_directory().path / _START_TIME_FILE).stat().st_mtime
         except FileNotFoundError:
             return None
 
-    def record_beginning(self, timestamp: float) -> float:
+    def record_start_time(self, timestamp: float) -> float:
         """Record a Unix time at which the job was training, and return the earliest time recorded so far."""
-        marker = self.of_all_shards().path / _BEGAN
+        marker = self.top_level_directory().path / _START_TIME_FILE
         with contextlib.suppress(FileExistsError):
             marker.touch(mode=0o600, exist_ok=False)
         if timestamp < marker.stat().st_mtime:
@@ -293,13 +293,13 @@ class ShmDirectory:
 
     def ranks_in_use(self) -> set[int]:
         """Return the ranks that are reserved or held by live workers."""
-        names = [file.name.removeprefix(_KEPT) for file in self.path.glob("*.lock") if is_held(file)]
+        names = [file.name.removeprefix(_RESERVED_RANK_PREFIX) for file in self.path.glob("*.lock") if is_held(file)]
         numbered = [name for name in names if name[0].isdigit()]  # skip the launcher's and the server's locks
         return {int(name.partition("-")[0].partition(".")[0]) for name in numbered}
 
     def release(self) -> None:
         """Release this process's locks, and remove the directory if no other process holds a lock in it."""
-        _unlock_second_directory(self.path)
+        _unlock_spill_directory(self.path)
         unlock_all(self.path)
         unlock(self.path)
         if self.path.is_dir() and not in_use(self.path):
@@ -312,54 +312,52 @@ class ShmDirectory:
             self.path.rename(hidden)  # rename first, so that no process can add files during the removal
         except OSError:
             hidden = self.path
-        _unlock_second_directory(hidden)
+        _unlock_spill_directory(hidden)
         _remove(hidden)
-        unlock(self.path / _OWNER)
+        unlock(self.path / _OWNER_LOCK)
         unlock(self.path)
 
 
-def _propose_place(path: Path, parent_dir: Path) -> bool:
+def _propose_tensor_location(path: Path, parent_dir: Path) -> bool:
     """Record `parent_dir` as the job's tensor location unless one is already set. Returns whether this choice won."""
     spill_dir = ""
     if parent_dir != path.parent:
-        spill_dir = tempfile.mkdtemp(
-            prefix=f".{SECOND_PREFIX}", dir=parent_dir
-        )  # cleanup spares new hidden directories
-    write_text_in_job(path / _TENSORS, spill_dir, replace=False)
-    is_first = (path / _TENSORS).read_text() == spill_dir
+        spill_dir = tempfile.mkdtemp(prefix=f".{SPILL_PREFIX}", dir=parent_dir)  # cleanup spares new hidden directories
+    write_shm_text(path / _TENSOR_LOCATION_FILE, spill_dir, replace=False)
+    is_first = (path / _TENSOR_LOCATION_FILE).read_text() == spill_dir
     if spill_dir and not is_first:
         Path(spill_dir).rmdir()
     return is_first
 
 
-def _second_directory(path: Path) -> Path | None:
+def _spill_directory(path: Path) -> Path | None:
     try:
-        spill_dir = Path((path / _TENSORS).read_text())
+        spill_dir = Path((path / _TENSOR_LOCATION_FILE).read_text())
     except FileNotFoundError:
         return None
-    return spill_dir if spill_dir.name.startswith(f".{SECOND_PREFIX}") else None
+    return spill_dir if spill_dir.name.startswith(f".{SPILL_PREFIX}") else None
 
 
-def _unlock_second_directory(path: Path) -> None:
-    if (spill_dir := _second_directory(path)) is not None:
+def _unlock_spill_directory(path: Path) -> None:
+    if (spill_dir := _spill_directory(path)) is not None:
         unlock_all(spill_dir)
         unlock(spill_dir)
 
 
 def _remove(path: Path) -> None:
-    if (spill_dir := _second_directory(path)) is not None:
+    if (spill_dir := _spill_directory(path)) is not None:
         shutil.rmtree(spill_dir, ignore_errors=True)
     shutil.rmtree(path, ignore_errors=True)
 
 
-def _fill(path: Path, capacity: int, founders: int) -> None:
+def _init_directory(path: Path, capacity: int, founders: int) -> None:
     """Create a directory with the files that every job has."""
     path.mkdir(mode=0o700)
     (path / "board").touch(mode=0o600)
     with (path / "board").open("r+b") as board:
         os.posix_fallocate(board.fileno(), 0, 8 * capacity)
     metadata = json.dumps({"capacity": capacity, "founders": founders, "host": secrets.token_hex(12)})
-    write_text_in_job(path / "job.json", metadata)
+    write_shm_text(path / "job.json", metadata)
 
 
 def _check_private(path: Path) -> None:
@@ -378,7 +376,7 @@ def remove_stale(where: Path | None = None, prefix: str = PREFIX) -> list[Path]:
     for path in [*where.glob(f"{prefix}*"), *where.glob(f".{prefix}*")]:
         try:
             file_stat = path.lstat()
-            being_created = path.name.startswith(".") and time.time() - file_stat.st_mtime < _BUILDING_S
+            being_created = path.name.startswith(".") and time.time() - file_stat.st_mtime < _CREATION_GRACE_S
             if not stat.S_ISDIR(file_stat.st_mode) or file_stat.st_uid != os.getuid() or being_created or in_use(path):
                 continue
         except OSError:

@@ -10,13 +10,13 @@ from typing import NamedTuple
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import (
-    DONE,
-    EARLIER,
-    HELD,
-    LOST,
+    HELD_MASS,
+    LOST_STEPS,
     MASK,
+    PROCESS_STEPS,
     STATE,
     STEP,
+    STEPS_BEFORE_RESUME,
     ControlBlock,
 )
 from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, State, StopReason
@@ -47,32 +47,32 @@ class ModelIdentity(NamedTuple):
 class WorkerStatus:
     """Read-only view of the status in a worker's control block. It remains valid after the worker exits."""
 
-    __slots__ = ("_words",)
+    __slots__ = ("_control_block",)
 
     def __init__(self, words: ControlBlock) -> None:
-        self._words = words
+        self._control_block = words
 
     # ---- life cycle
 
     @property
     def state(self) -> int:
         """The worker's `State` as a plain int, because corrupted memory may hold a value outside the enum."""
-        return self._words[STATE]
+        return self._control_block[STATE]
 
     @property
     def started(self) -> bool:
         """Whether the worker has finished starting up."""
-        return self._words[STATE] > State.STARTING
+        return self._control_block[STATE] > State.STARTING
 
     @property
     def gone(self) -> bool:
         """Whether the worker has left the job cleanly. A killed worker keeps its last state instead."""
-        return self._words[STATE] == State.GONE
+        return self._control_block[STATE] == State.GONE
 
     @property
     def finish(self) -> int:
         """Why the worker has stopped training, as a `StopReason` value."""
-        return self._words[control_block.FINISHED]
+        return self._control_block[control_block.STOP_REASON]
 
     @property
     def finished(self) -> bool:
@@ -82,74 +82,74 @@ class WorkerStatus:
     @property
     def job_phase(self) -> int:
         """The `JobPhase` that this worker has reported."""
-        return self._words[control_block.JOB]
+        return self._control_block[control_block.JOB_PHASE]
 
     @property
     def final_model(self) -> int:
         """The worker's role in distributing the final model, as a `FinalModel` value."""
-        return self._words[control_block.FINAL_MODEL]
+        return self._control_block[control_block.FINAL_MODEL]
 
     @property
     def bootstrap_peer(self) -> int | None:
         """Rank of the remote peer from which this joining worker has requested weights, if any."""
-        word = self._words[control_block.SPONSOR]
+        word = self._control_block[control_block.BOOTSTRAP_PEER]
         return word - 1 if word else None
 
     @property
     def model(self) -> ModelIdentity | None:
         """Size and fingerprint of the worker's model, or None if the worker has not written them yet."""
-        words = self._words
+        words = self._control_block
         if not words[control_block.VALID]:
             return None
-        return ModelIdentity(words[control_block.DIMENSION], words[control_block.FINGERPRINT])
+        return ModelIdentity(words[control_block.NUMEL], words[control_block.FINGERPRINT])
 
     @property
     def reads_gpu(self) -> bool:
         """Whether the worker can read messages from its peers' GPU memory. Fixed once the worker is visible."""
-        return bool(self._words[control_block.READS_GPU])
+        return bool(self._control_block[control_block.READS_GPU])
 
     @property
     def notes(self) -> int:
         """Number of membership messages that the worker has posted with `Transport.post_note`."""
-        return self._words[control_block.NOTE]
+        return self._control_block[control_block.NOTE_COUNT]
 
     @property
     def beat(self) -> int:
         """Heartbeat counter. It advances only if the exchange method uses the failure detector."""
-        return self._words[control_block.BEAT]
+        return self._control_block[control_block.HEARTBEAT]
 
     # ---- steps
 
     @property
     def step(self) -> int:
         """Number of local steps reflected in the worker's weights."""
-        return self._words[STEP]
+        return self._control_block[STEP]
 
     @property
     def process_steps(self) -> int:
         """Number of local steps taken since this process started."""
-        return self._words[DONE]
+        return self._control_block[PROCESS_STEPS]
 
     @property
     def part(self) -> int | None:
         """Local batch size of the last step if the workers split a global batch, otherwise None."""
-        word = self._words[control_block.PART]
+        word = self._control_block[control_block.LOCAL_BATCH_SIZE]
         return word - 1 if word else None
 
     @property
     def earlier_steps(self) -> int:
         """Total steps of all workers before the job was resumed, as known to this worker."""
-        return self._words[control_block.EARLIER]
+        return self._control_block[control_block.STEPS_BEFORE_RESUME]
 
     @property
     def lost_steps(self) -> int:
         """Number of steps lost because all workers failed. Only the worker that restarted training sets this."""
-        return self._words[control_block.LOST]
+        return self._control_block[control_block.LOST_STEPS]
 
     @property
     def published_at(self) -> int:
         """Global step at which the worker last published its weights."""
-        return self._words[control_block.PUBLISHED_AT]
+        return self._control_block[control_block.PUBLISHED_AT]
 
     def has_published(self, job_step: int) -> bool:
         """Return whether the worker last published its weights at exactly this global step."""
@@ -160,51 +160,51 @@ class WorkerStatus:
     @property
     def initial_mass(self) -> int:
         """The worker's mass at start-up, which is 0 for workers that join later."""
-        return self._words[control_block.INITIAL]
+        return self._control_block[control_block.INITIAL_MASS]
 
     @property
     def minted_mass(self) -> int:
         """Mass that the worker has created because it had almost run out."""
-        return self._words[control_block.MINTED]
+        return self._control_block[control_block.MINTED_MASS]
 
     @property
     def held_mass(self) -> int:
         """Current mass of the worker's first weight block. This is only a hint, and the mass audit ignores it."""
-        return self._words[HELD]
+        return self._control_block[HELD_MASS]
 
     @property
     def drift(self) -> float:
         """The worker's estimated distance from the mean weights, used for adaptive peer selection."""
-        return self._words[control_block.DRIFT] / control_block.DRIFT_SCALE
+        return self._control_block[control_block.DRIFT] / control_block.DRIFT_SCALE
 
     # ---- learning-rate compensation for message delays (gosgd.gossip.methods.gosgd.compensation)
 
     @property
     def update_weight(self) -> float:
         """The worker's mass relative to an even split, summed over its local steps."""
-        return self._words[control_block.UPDATE_WEIGHT] / control_block.WEIGHT_SCALE
+        return self._control_block[control_block.UPDATE_WEIGHT] / control_block.WEIGHT_SCALE
 
     def claim(self, checksum: int) -> int | None:
         """Return the mass held + sent - received, modulo 2^64, or None on a checksum mismatch or a torn read."""
-        claim = self._words[control_block.CLAIM]
-        return claim if self._words[control_block.CLAIM_CHECK] == (claim + checksum) & MASK else None
+        claim = self._control_block[control_block.MASS_CLAIM]
+        return claim if self._control_block[control_block.MASS_CLAIM_CHECKSUM] == (claim + checksum) & MASK else None
 
     # ---- timings for `rho: auto` and `period: auto`, which are 0 until measured
 
     @property
     def step_s(self) -> float:
         """Duration of a local step, excluding communication."""
-        return self._words[control_block.STEP_NS] / _NANOSECONDS
+        return self._control_block[control_block.STEP_NS] / _NANOSECONDS
 
     @property
     def message_s(self) -> float:
         """Time that the worker needs to send one message and merge one message."""
-        return self._words[control_block.MESSAGE_NS] / _NANOSECONDS
+        return self._control_block[control_block.MESSAGE_NS] / _NANOSECONDS
 
     @property
     def link_interval_s(self) -> float:
         """Shortest interval between messages from one remote peer that the worker's network link can sustain."""
-        return self._words[control_block.LINK_INTERVAL_NS] / _NANOSECONDS
+        return self._control_block[control_block.LINK_INTERVAL_NS] / _NANOSECONDS
 
 
 # These functions run after every step, so they bypass the properties, which would take a quarter of their time.
@@ -214,11 +214,11 @@ def contained_steps(control_blocks: Iterable[ControlBlock]) -> int:
     """Return the sum of `process_steps`, plus the largest `earlier_steps`, minus the largest `lost_steps`."""
     total = earlier = lost = 0
     for words in control_blocks:
-        total += words[DONE]
-        if words[EARLIER] > earlier:
-            earlier = words[EARLIER]
-        if words[LOST] > lost:
-            lost = words[LOST]
+        total += words[PROCESS_STEPS]
+        if words[STEPS_BEFORE_RESUME] > earlier:
+            earlier = words[STEPS_BEFORE_RESUME]
+        if words[LOST_STEPS] > lost:
+            lost = words[LOST_STEPS]
     return total + earlier - lost
 
 
@@ -227,16 +227,16 @@ def total_steps_and_mass(statuses: Iterable[WorkerStatus]) -> tuple[int, int]:
     steps = 0
     mass = 0
     for status in statuses:
-        words = status._words
-        steps += words[DONE]
-        mass += words[HELD]
+        words = status._control_block
+        steps += words[PROCESS_STEPS]
+        mass += words[HELD_MASS]
     return steps, mass
 
 
 def any_joining(statuses: Iterable[WorkerStatus]) -> bool:
     """Return whether any of the workers is waiting for weights."""
     for status in statuses:  # noqa: SIM110 (a generator takes twice as long)
-        if status._words[STATE] == _JOINING:
+        if status._control_block[STATE] == _JOINING:
             return True
     return False
 
@@ -259,9 +259,9 @@ class OwnStatus(WorkerStatus):
     def become_starting(self, model: ModelIdentity) -> None:
         """Write the model's size and fingerprint, and mark the control block as valid."""
         self._enter(State.STARTING)
-        self._words[control_block.DIMENSION] = model.dimension
-        self._words[control_block.FINGERPRINT] = model.fingerprint
-        self._words[control_block.VALID] = control_block.MAGIC
+        self._control_block[control_block.NUMEL] = model.dimension
+        self._control_block[control_block.FINGERPRINT] = model.fingerprint
+        self._control_block[control_block.VALID] = control_block.MAGIC
 
     def become_joining(self) -> None:
         """Ask the peers for weights."""
@@ -290,7 +290,7 @@ class OwnStatus(WorkerStatus):
             return
         if state not in _NEXT_STATES[current]:
             raise IllegalTransitionError(f"a worker in state {State(current).name} cannot enter state {state.name}")
-        self._words[STATE] = state
+        self._control_block[STATE] = state
 
     # ---- receiving weights while joining
 
@@ -303,7 +303,7 @@ class OwnStatus(WorkerStatus):
         if self.state != State.ACTIVE:
             raise IllegalTransitionError(f"a worker in state {State(self.state).name} cannot join again")
         self._missing_blocks = set(range(self._blocks))
-        self._words[STATE] = State.JOINING
+        self._control_block[STATE] = State.JOINING
 
     def receive_block(self, block: int) -> None:
         """Mark a weight block as received. The joining worker becomes active once it has all blocks."""
@@ -320,78 +320,78 @@ class OwnStatus(WorkerStatus):
 
     def set_finish(self, reason: int) -> None:
         """Record why this worker stopped training, as a `StopReason` value."""
-        self._words[control_block.FINISHED] = reason
+        self._control_block[control_block.STOP_REASON] = reason
 
     def set_job_phase(self, phase: JobPhase) -> None:
-        self._words[control_block.JOB] = phase
+        self._control_block[control_block.JOB_PHASE] = phase
 
     def set_final_model(self, value: FinalModel) -> None:
-        self._words[control_block.FINAL_MODEL] = value
+        self._control_block[control_block.FINAL_MODEL] = value
 
     def set_sponsor(self, rank: int | None) -> None:
-        self._words[control_block.SPONSOR] = 0 if rank is None else rank + 1
+        self._control_block[control_block.BOOTSTRAP_PEER] = 0 if rank is None else rank + 1
 
     def set_reads_gpu(self, reads: bool) -> None:
         """Record whether this worker can read its peers' GPU memory. Call this before `Transport.appear`."""
-        self._words[control_block.READS_GPU] = reads
+        self._control_block[control_block.READS_GPU] = reads
 
     def add_note(self) -> None:
         """Increment the membership message counter. Call this after the message has been written."""
-        self._words[control_block.NOTE] += 1
+        self._control_block[control_block.NOTE_COUNT] += 1
 
     def add_beat(self) -> None:
         """Increment the heartbeat counter. Only one thread may call this."""
-        self._words[control_block.BEAT] += 1
+        self._control_block[control_block.HEARTBEAT] += 1
 
     def set_steps(self, step: int, made: int) -> None:
         """Set `step` and `process_steps`."""
-        words = self._words
+        words = self._control_block
         words[STEP] = step
-        words[DONE] = made
+        words[PROCESS_STEPS] = made
 
     def set_part(self, samples: int) -> None:
         """Record the local batch size. This also tells readers that `step` is the global step."""
-        self._words[control_block.PART] = samples + 1
+        self._control_block[control_block.LOCAL_BATCH_SIZE] = samples + 1
 
     def set_earlier_steps(self, steps: int) -> None:
-        self._words[control_block.EARLIER] = steps
+        self._control_block[control_block.STEPS_BEFORE_RESUME] = steps
 
     def set_lost_steps(self, steps: int) -> None:
-        self._words[control_block.LOST] = steps
+        self._control_block[control_block.LOST_STEPS] = steps
 
     def set_published_at(self, job_step: int) -> None:
         """Record the global step of the published weights. Call this after they have been written."""
-        self._words[control_block.PUBLISHED_AT] = job_step
+        self._control_block[control_block.PUBLISHED_AT] = job_step
 
     def set_initial_mass(self, shares: int) -> None:
         """Record the worker's starting mass. Call this before `Transport.appear`."""
-        self._words[control_block.INITIAL] = shares
+        self._control_block[control_block.INITIAL_MASS] = shares
 
     def add_minted_mass(self, shares: int) -> None:
-        self._words[control_block.MINTED] += shares
+        self._control_block[control_block.MINTED_MASS] += shares
 
     def set_held_mass(self, shares: int) -> None:
-        self._words[HELD] = shares
+        self._control_block[HELD_MASS] = shares
 
     def set_drift(self, drift: float) -> None:
-        self._words[control_block.DRIFT] = int(drift * control_block.DRIFT_SCALE)
+        self._control_block[control_block.DRIFT] = int(drift * control_block.DRIFT_SCALE)
 
     def set_update_weight(self, weight: float) -> None:
-        self._words[control_block.UPDATE_WEIGHT] = int(weight * control_block.WEIGHT_SCALE)
+        self._control_block[control_block.UPDATE_WEIGHT] = int(weight * control_block.WEIGHT_SCALE)
 
     def set_claim(self, shares: int, checksum: int) -> None:
         """Publish this worker's mass held + sent - received, with a checksum of the peers included in that sum."""
-        self._words[control_block.CLAIM] = shares & MASK
-        self._words[control_block.CLAIM_CHECK] = (shares + checksum) & MASK
+        self._control_block[control_block.MASS_CLAIM] = shares & MASK
+        self._control_block[control_block.MASS_CLAIM_CHECKSUM] = (shares + checksum) & MASK
 
     def set_costs(self, step_s: float, message_s: float) -> None:
         """Record the step time and the message time, each clamped to at least 1 ns because 0 means unmeasured."""
-        self._words[control_block.MESSAGE_NS] = max(1, round(message_s * _NANOSECONDS))
+        self._control_block[control_block.MESSAGE_NS] = max(1, round(message_s * _NANOSECONDS))
         self.set_step_s(step_s)
 
     def set_step_s(self, step_s: float) -> None:
         """Record the step time, clamped to at least 1 ns because 0 means unmeasured."""
-        self._words[control_block.STEP_NS] = max(1, round(step_s * _NANOSECONDS))
+        self._control_block[control_block.STEP_NS] = max(1, round(step_s * _NANOSECONDS))
 
     def set_link_interval_s(self, seconds: float) -> None:
-        self._words[control_block.LINK_INTERVAL_NS] = round(seconds * _NANOSECONDS)
+        self._control_block[control_block.LINK_INTERVAL_NS] = round(seconds * _NANOSECONDS)

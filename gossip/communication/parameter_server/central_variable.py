@@ -12,10 +12,10 @@ from gosgd.gossip.communication.membership.shm_directory import map_file
 from gosgd.gossip.communication.transports.slot_storage import map_tensor
 from gosgd.utils.atomic_files import write_atomically
 
-_CURRENT, _DIMENSION, _PARAMETERS, _EARLIER, _FINGERPRINT, _DTYPE, _HEADER = range(7)
+_CURRENT, _NUMEL, _PARAMETERS, _START_VERSION, _FINGERPRINT, _DTYPE, _HEADER = range(7)
 _DTYPES = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
-_WORD = 8
-_ALIGNED = 64
+_WORD_BYTES = 8
+_ALIGNMENT = 64
 
 
 class Snapshot(NamedTuple):
@@ -53,11 +53,11 @@ class CentralVariable:
     """
 
     def __init__(self, mapped: Any, ranks: int) -> None:
-        words = memoryview(mapped)[: _WORD * _words(ranks)].cast("Q")
+        words = memoryview(mapped)[: _WORD_BYTES * _num_metadata_words(ranks)].cast("Q")
         self._header, self.left = words[:_HEADER], words[_HEADER : _HEADER + ranks]
         first, second = _HEADER + ranks, _HEADER + 3 * ranks
         self._records, self._ranks = (words[first:second], words[second:]), ranks
-        numel, dtype = self._header[_DIMENSION], _DTYPES[self._header[_DTYPE]]
+        numel, dtype = self._header[_NUMEL], _DTYPES[self._header[_DTYPE]]
         self._vectors = [
             torch.frombuffer(mapped, dtype=dtype, count=numel, offset=_offset(numel * dtype.itemsize, ranks, n))
             for n in (0, 1)
@@ -72,8 +72,8 @@ class CentralVariable:
         def write(temp_path: Path) -> CentralVariable:
             temp_path.unlink()  # `map_file` reserves the memory only for a new file
             mapped = map_file(temp_path, size(vector.nbytes, ranks), create=True)
-            header = memoryview(mapped)[: _WORD * _HEADER].cast("Q")
-            header[_DIMENSION], header[_PARAMETERS], header[_EARLIER] = len(vector), start.parameters, start.version
+            header = memoryview(mapped)[: _WORD_BYTES * _HEADER].cast("Q")
+            header[_NUMEL], header[_PARAMETERS], header[_START_VERSION] = len(vector), start.parameters, start.version
             header[_FINGERPRINT], header[_DTYPE] = start.fingerprint, _DTYPES.index(vector.dtype)
             variable = cls(mapped, ranks)
             variable.vector.copy_(vector)
@@ -97,7 +97,7 @@ class CentralVariable:
         return self._vectors[self._header[_CURRENT] >> 1]
 
     @property
-    def _next(self) -> Tensor:
+    def _next_vector(self) -> Tensor:
         """Buffer for the next central weights, shape [D]."""
         return self._vectors[1 - (self._header[_CURRENT] >> 1)]
 
@@ -113,7 +113,7 @@ class CentralVariable:
     @property
     def version(self) -> int:
         """Number of mixing operations applied so far, including earlier runs."""
-        return self._header[_EARLIER] + self.moves
+        return self._header[_START_VERSION] + self.moves
 
     def snapshot(self) -> Snapshot:
         return Snapshot(self.vector.clone(), self.parameters, self.version, self.model[1])
@@ -124,7 +124,7 @@ class CentralVariable:
 
     def elastic(self, buffer: Tensor, alpha: float, rank: int, request: int) -> int:
         """EASGD update: d = buffer - w~; w~ += alpha * d; buffer = d. Returns the 1-based operation number."""
-        torch.add(self.vector, buffer.sub_(self.vector), alpha=alpha, out=self._next)
+        torch.add(self.vector, buffer.sub_(self.vector), alpha=alpha, out=self._next_vector)
         return self._commit(rank, request, changed=True)
 
     def flush(self, buffer: Tensor, share: float, rank: int, request: int) -> int:
@@ -132,7 +132,7 @@ class CentralVariable:
 
         Parameters are incremented by `buffer`. Module buffers are interpolated towards it with the weight `share`.
         """
-        end, old, new = self.parameters, self.vector, self._next
+        end, old, new = self.parameters, self.vector, self._next_vector
         torch.add(old[:end], buffer[:end], out=new[:end])
         torch.lerp(old[end:], buffer[end:], share, out=new[end:])
         return self._commit(rank, request, changed=True)
@@ -157,16 +157,16 @@ def size(vector: int, ranks: int) -> int:
     return _offset(vector, ranks, 2)
 
 
-def _words(ranks: int) -> int:
+def _num_metadata_words(ranks: int) -> int:
     return _HEADER + 5 * ranks
 
 
 def _offset(vector: int, ranks: int, index: int) -> int:
-    return _aligned(_WORD * _words(ranks)) + index * _aligned(vector)
+    return _aligned(_WORD_BYTES * _num_metadata_words(ranks)) + index * _aligned(vector)
 
 
 def _aligned(count: int) -> int:
-    return -(-count // _ALIGNED) * _ALIGNED
+    return -(-count // _ALIGNMENT) * _ALIGNMENT
 
 
 def map_vector(path: Path, dimension: int, dtype: torch.dtype) -> Tensor:

@@ -17,18 +17,18 @@ from gosgd.gossip.communication.membership.member import JobPhase
 from gosgd.gossip.communication.parameter_server import server_protocol as protocol
 from gosgd.gossip.communication.parameter_server.central_variable import CentralVariable, map_vector
 from gosgd.gossip.communication.parameter_server.server_protocol import ServerLostError, SocketChannel
-from gosgd.gossip.communication.store.rendezvous import PATIENCE_S, Hosts
+from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S, Hosts
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 _POLL_S = 0.1
-_PAUSE_S = 0.01
-_REPEAT_S = 5.0
-_CONNECT_S = 2.0
-_LOOK_UP_S = 10.0
+_RETRY_DELAY_S = 0.01
+_LOG_INTERVAL_S = 5.0
+_CONNECT_TIMEOUT_S = 2.0
+_LOOKUP_TIMEOUT_S = 10.0
 _BYTES_PER_S = 4e8  # assumed server throughput under load, used to extend an interrupted worker's grace period
-_PROCESS = 40  # a request id stores the worker's generation above this many counter bits
+_GENERATION_SHIFT = 40  # a request id stores the worker's generation above this many counter bits
 
 
 class LocalAddress:
@@ -74,31 +74,31 @@ class RemoteAddress:
     def __init__(self, hosts: Hosts) -> None:
         self._hosts = hosts
         self._address: tuple[str, int] | None = None
-        self._failing: float | None = None
+        self._failing_since: float | None = None
 
     def connect(self) -> tuple[socket.socket, bytes]:
         if self._address is None:
             self._address = self._look_up()
         try:
-            sock = socket.create_connection(self._address, _CONNECT_S)
+            sock = socket.create_connection(self._address, _CONNECT_TIMEOUT_S)
         except OSError as error:
-            self._failing = self._failing or time.monotonic()
-            if time.monotonic() - self._failing > PATIENCE_S:
+            self._failing_since = self._failing_since or time.monotonic()
+            if time.monotonic() - self._failing_since > RENDEZVOUS_TIMEOUT_S:
                 raise ServerLostError(
-                    f"the parameter server could not be reached for {PATIENCE_S:.0f} s: its host has gone, or the"
-                    " network connection is cut; resume the job from its checkpoints"
+                    f"the parameter server could not be reached for {RENDEZVOUS_TIMEOUT_S:.0f} s: its host has gone,"
+                    " or the network connection is cut; resume the job from its checkpoints"
                 ) from None
             if isinstance(error, ConnectionRefusedError):  # the host is up, but a restarted server may use a new port
                 self._address = None
             raise
-        self._failing = None
+        self._failing_since = None
         return sock, self._hosts.key
 
     def _look_up(self) -> tuple[str, int]:
         try:
             if not self._hosts.has(protocol.ADDRESS):
                 raise ConnectionRefusedError("worker 0 has not started the server yet")
-            address, port = self._hosts.get(protocol.ADDRESS, _LOOK_UP_S)
+            address, port = self._hosts.get(protocol.ADDRESS, _LOOKUP_TIMEOUT_S)
         except (DistError, TimeoutError, RuntimeError) as error:
             raise ServerLostError(
                 "the parameter server is lost and will not be restarted: worker 0 and torchrun's rendezvous store are"
@@ -111,7 +111,7 @@ class _InterruptedError(Exception):
     """The worker was interrupted during a wait."""
 
 
-class _Wait:
+class _InterruptibleWait:
     """Tracks an interruptible wait, and periodically logs what the worker is waiting for.
 
     Args:
@@ -124,15 +124,15 @@ class _Wait:
         self, warn: Callable[..., None], awaited: str, interrupted: Callable[[], bool], grace_s: float = 0.0
     ) -> None:
         self._warn, self._awaited, self._interrupted, self._grace_s = warn, awaited, interrupted, grace_s
-        self._began = self._logged = time.monotonic()
+        self._start_time = self._logged_at = time.monotonic()
         self._deadline = math.inf
 
     def check(self) -> None:
         """Call this on every poll. Raises `_InterruptedError` once the grace period after an interruption expires."""
         now = time.monotonic()
-        if now - self._logged >= _REPEAT_S:
-            self._logged = now
-            self._warn("has waited %.0f s for %s", now - self._began, self._awaited)
+        if now - self._logged_at >= _LOG_INTERVAL_S:
+            self._logged_at = now
+            self._warn("has waited %.0f s for %s", now - self._start_time, self._awaited)
         if self._interrupted():
             self._deadline = min(self._deadline, now + self._grace_s)
             if now >= self._deadline:
@@ -170,15 +170,15 @@ class CentralClient:
         self._transport = transport
         self._parameters = parameters
         self._address = address
-        self._patient = patient
+        self._wait_for_restart = patient
         self._snapshot_s = snapshot_s
         self._rank = transport.me.rank
         self._channel: SocketChannel | None = None
         self._interrupted: Callable[[], bool] = lambda: False
         self._gave_up = False
         self._leaving = False
-        self._request = transport.me.generation << _PROCESS
-        self._others = (0, 0, 0)
+        self._request_id = transport.me.generation << _GENERATION_SHIFT
+        self._peer_steps = (0, 0, 0)
         self.before = (0, 0, 0)
         path = transport.directory.tensors / protocol.buffer(self._rank)
         self.buffer = map_vector(path, transport.spec.dimension, transport.spec.dtype)
@@ -196,7 +196,7 @@ class CentralClient:
             interrupted: polled whenever this worker waits. Returning True cancels the wait.
         """
         self._interrupted = interrupted
-        response = self._ask("join", vector, version=version, parameters=self._parameters)
+        response = self._call_server("join", vector, version=version, parameters=self._parameters)
         if response is not None:
             self.before, self.job_step = response["before"], response["job_step"]
             self.requests, self.waited_s = 0, 0.0  # time spent waiting for other workers is not server latency
@@ -222,7 +222,7 @@ class CentralClient:
 
         If interrupted, read the server's shared-memory file directly, or return None if it is not on this host.
         """
-        if self._ask("peek") is None:
+        if self._call_server("peek") is None:
             path = self._transport.directory.tensors / protocol.VARIABLE
             if (variable := CentralVariable.open(path, self._transport.capacity)) is None:
                 return None
@@ -240,14 +240,14 @@ class CentralClient:
             Whether this is the last worker. The last worker may keep fetching until it calls `close`.
         """
         self._leaving = not only_last
-        response = self._ask("leave", only_last=only_last)
+        response = self._call_server("leave", only_last=only_last)
         return response is not None and bool(response["last"])
 
     def close(self) -> None:
         """Close the connection. The server treats this as a worker failure unless `leave` was called first."""
         if self._channel is not None and self._leaving:
             with contextlib.suppress(OSError):
-                self._send({"do": "bye", "request": self._request})
+                self._send({"do": "bye", "request": self._request_id})
         self._disconnect()
 
     def publish(self, vector: Tensor, step: int, job_step: int = 0) -> None:
@@ -260,7 +260,7 @@ class CentralClient:
     def total_steps(self, earlier: bool) -> int:
         """Return all workers' local steps as of the last request. `earlier` includes the steps before a resume."""
         _, local_steps, resumed_steps = self._steps()
-        _, peer_steps, peer_resumed_steps = self._others
+        _, peer_steps, peer_resumed_steps = self._peer_steps
         return local_steps + peer_steps + (max(resumed_steps, peer_resumed_steps) if earlier else 0)
 
     def _steps(self) -> tuple[int, int, int]:
@@ -274,18 +274,18 @@ class CentralClient:
     def _move(self, op: str, vector: Tensor | None = None, **fields: float) -> int | None:
         clock = self._transport.clock
         clock.send_to_server(0 if vector is None else vector.nbytes)
-        response = self._ask(op, vector, **fields)
+        response = self._call_server(op, vector, **fields)
         clock.receive_from_server(self.buffer.nbytes if op in protocol.ANSWERED_WITH_VECTOR else 0)
         return None if response is None else int(response["number"])
 
-    def _ask(self, op: str, vector: Tensor | None = None, **fields: float) -> dict[str, Any] | None:
+    def _call_server(self, op: str, vector: Tensor | None = None, **fields: float) -> dict[str, Any] | None:
         """Send a request and return the response, or None if this or an earlier request was interrupted."""
         if self._gave_up:
             return None
         start_time = time.monotonic()
-        self._request += 1
+        self._request_id += 1
         try:
-            response = self._answer({"do": op, "request": self._request, **fields}, vector)
+            response = self._answer({"do": op, "request": self._request_id, **fields}, vector)
         except BaseException as error:
             self._disconnect()
             self._gave_up = isinstance(error, _InterruptedError)
@@ -293,7 +293,7 @@ class CentralClient:
                 return None
             raise
         self.version = response["version"]
-        self._others = response.get("others", self._others)
+        self._peer_steps = response.get("others", self._peer_steps)
         if response.get("phase") == JobPhase.STOPPING:  # relayed, since the evaluating worker is on another host
             self._transport.status.set_job_phase(JobPhase.STOPPING)
         self.requests += 1
@@ -311,7 +311,7 @@ class CentralClient:
             try:
                 if self._channel is None:
                     last = self._connect()
-                    was_applied = last["request"] == self._request
+                    was_applied = last["request"] == self._request_id
                     if disconnected_at:
                         outcome = "had been carried out" if was_applied else "is sent again"
                         waited = time.monotonic() - disconnected_at
@@ -321,10 +321,10 @@ class CentralClient:
                 if vector is not None:
                     self.buffer.copy_(vector)
                 self._send(message, None if vector is None else self.buffer)
-                return self._receive(_Wait(self._warn, awaited, self._interrupted, grace_s))
+                return self._receive(_InterruptibleWait(self._warn, awaited, self._interrupted, grace_s))
             except (EOFError, OSError):
                 self._disconnect()
-            if not self._patient:
+            if not self._wait_for_restart:
                 raise ServerLostError(
                     f"worker {self._rank} lost the parameter server during a {op!r} request: the job cannot continue;"
                     " resume it from its checkpoints"
@@ -334,13 +334,13 @@ class CentralClient:
 
     def _connect(self) -> dict[str, Any]:
         """Wait for the server and connect. Returns the server's record of this worker's last applied request."""
-        transport, wait = self._transport, _Wait(self._warn, "the server", self._interrupted)
+        transport, wait = self._transport, _InterruptibleWait(self._warn, "the server", self._interrupted)
         handshake = {
             "member": transport.me,
             "dimension": transport.spec.dimension,
             "dtype": str(transport.spec.dtype).removeprefix("torch."),
             "fingerprint": transport.spec.fingerprint,
-            "request": self._request,
+            "request": self._request_id,
             "snapshot_s": self._snapshot_s,
         }
         while True:
@@ -353,7 +353,7 @@ class CentralClient:
                 self._channel.authenticate(key, handshake)
                 return self._receive(wait)
             self._disconnect()
-            time.sleep(_PAUSE_S)
+            time.sleep(_RETRY_DELAY_S)
 
     def _warn(self, text: str, *values: object) -> None:
         _log.warning(f"worker %d: {text}", self._rank, *values)
@@ -365,7 +365,7 @@ class CentralClient:
             message = message | {"simulated_seconds": self._transport.clock.now()}
         self._channel.send(message | {"steps": self._steps(), "finished": finished}, vector)
 
-    def _receive(self, wait: _Wait) -> dict[str, Any]:
+    def _receive(self, wait: _InterruptibleWait) -> dict[str, Any]:
         assert self._channel is not None
         while not self._channel.poll(_POLL_S):
             wait.check()

@@ -7,7 +7,7 @@ from functools import cached_property
 
 from torch import Tensor
 
-from gosgd.gossip.communication.membership.published_weights import Publisher, publisher_if_room
+from gosgd.gossip.communication.membership.published_weights import Publisher, try_create_publisher
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec, default_blocks
@@ -26,9 +26,9 @@ class RemoteWorker:
     def __init__(self, directory: ShmDirectory, rank: int, vector: Tensor, fingerprint: int) -> None:
         blocks = default_blocks(len(vector))
         spec = VectorSpec(len(vector), vector.dtype, fingerprint=fingerprint, blocks=blocks)
-        self._member = SharedMemory(directory, rank, spec)
-        self._member.appear()
-        self.me = self._member.me
+        self._transport = SharedMemory(directory, rank, spec)
+        self._transport.appear()
+        self.me = self._transport.me
 
     def update(self, steps: Sequence[int], finished: int) -> None:
         """Mirror the status that the remote worker has reported.
@@ -39,24 +39,24 @@ class RemoteWorker:
         """
         step, local_steps, resumed_steps = steps
         # Subtract the steps that previous proxies for this worker have already counted.
-        previous_statuses = [self._member.status_of(worker_id) for worker_id in self.me.predecessors()]
-        status = self._member.status
+        previous_statuses = [self._transport.status_of(worker_id) for worker_id in self.me.predecessors()]
+        status = self._transport.status
         status.set_finish(finished)
         status.set_steps(step, local_steps - sum(previous.process_steps for previous in previous_statuses))
         status.set_earlier_steps(resumed_steps - sum(previous.earlier_steps for previous in previous_statuses))
 
     @cached_property
     def _publisher(self) -> Publisher | None:
-        return publisher_if_room(self._member)
+        return try_create_publisher(self._transport)
 
     def publish(self, vector: Tensor, step: int, job_step: int) -> None:
         """Publish the worker's weights [D] for evaluation."""
         if self._publisher is not None:
             self._publisher.publish(vector, step)
-        self._member.status.set_published_at(job_step)
+        self._transport.status.set_published_at(job_step)
 
     def leave(self, finished: bool) -> None:
         """Close the proxy. The worker appears to have left cleanly if `finished`, and to have failed otherwise."""
         if finished:
-            self._member.status.become_gone()
-        self._member.close()
+            self._transport.status.become_gone()
+        self._transport.close()

@@ -34,13 +34,13 @@ from gosgd.utils.errors import UserError
 _log = logging.getLogger("gosgd")
 START_S = 120.0
 REPORT_S = 5.0
-GRACE_S, CUT_GRACE_S = 5.0, 60.0
+GRACE_S, OUTAGE_GRACE_S = 5.0, 60.0
 """How long a remote worker may take to reconnect before it counts as failed. The first value applies when its host
 closed the connection, as after a crash, and the second after a network outage."""
 _POLL_S = 0.1
-_REFUSED_S = 0.5
-_HANDSHAKES = 64
-_MEASURED = ("elastic", "flush", "fetch", "peek", "leave")
+_ACCEPT_RETRY_S = 0.5
+_MAX_HANDSHAKES = 64
+_TIMED_REQUESTS = ("elastic", "flush", "fetch", "peek", "leave")
 
 
 @dataclass
@@ -92,16 +92,16 @@ class Server:
         self._members = JobMembers(directory)
         self._lock = threading.Condition()
         self._clients: dict[int, _Client] = {}
-        self._lost: set[int] = set()
+        self._failed_ranks: set[int] = set()
         # Separate limits, so that unauthenticated network clients cannot lock out local workers.
-        self._handshakes = {remote: threading.BoundedSemaphore(_HANDSHAKES) for remote in (False, True)}
+        self._handshakes = {remote: threading.BoundedSemaphore(_MAX_HANDSHAKES) for remote in (False, True)}
         self._requests: list[tuple[str, int, float, float]] = []
-        self._reported = time.monotonic()
+        self._reported_at = time.monotonic()
         self._simulated_seconds: float | None = None  # simulated time of the last request
-        self._ending = self._refusing = False
+        self._shutting_down = self._accept_failing = False
         self._job_step = 0  # global step of the snapshot that the server resumed from
-        self._snapshot_s, self._saved_at, self._saved = 0.0, time.monotonic(), -1
-        self._saving: threading.Thread | None = None
+        self._snapshot_s, self._saved_at, self._saved_version = 0.0, time.monotonic(), -1
+        self._snapshot_thread: threading.Thread | None = None
         self._variable = CentralVariable.open(directory.tensors / protocol.VARIABLE, directory.capacity)
         if self._variable is not None:
             _log.warning("parameter server: restarted, continuing after %d updates", self._variable.moves)
@@ -112,7 +112,7 @@ class Server:
 
     def end(self) -> None:
         """Shut down as soon as no worker is connected. Safe to call from a signal handler."""
-        self._ending = True
+        self._shutting_down = True
 
     def run(self, parent: int | None = None) -> None:
         """Serve until shutdown. `parent` is the descriptor of a pipe that closes when the parent process dies."""
@@ -122,34 +122,34 @@ class Server:
                     if isinstance(ready, socket.socket):
                         self._accept(ready)
                     else:
-                        parent, self._ending = None, True
-                if time.monotonic() - self._reported >= REPORT_S:
+                        parent, self._shutting_down = None, True
+                if time.monotonic() - self._reported_at >= REPORT_S:
                     self._report_requests()
                 due = 0 < self._snapshot_s <= time.monotonic() - self._saved_at
-                if due and (self._saving is None or not self._saving.is_alive()):
+                if due and (self._snapshot_thread is None or not self._snapshot_thread.is_alive()):
                     # Save in a background thread, so that the server keeps accepting connections.
-                    self._saving = threading.Thread(target=self._save, name="gosgd-snapshot", daemon=True)
-                    self._saving.start()
+                    self._snapshot_thread = threading.Thread(target=self._save, name="gosgd-snapshot", daemon=True)
+                    self._snapshot_thread.start()
             with contextlib.suppress(FileNotFoundError):  # the shared-memory directory may have been removed
                 (self._directory.path / protocol.FINISHED).touch(mode=0o600)
         finally:
             for listener in self._listeners:
                 listener.close()
             self._report_requests()
-            if self._saving is not None:
-                self._saving.join()
+            if self._snapshot_thread is not None:
+                self._snapshot_thread.join()
             self._save()
 
     def _accept(self, listener: socket.socket) -> None:
         try:
             channel = SocketChannel(listener.accept()[0])
         except OSError as error:  # out of file descriptors; workers wait in the listen backlog
-            if not self._refusing:
+            if not self._accept_failing:
                 _log.warning("parameter server: no worker can connect: %s", error)
-            self._refusing = True
-            time.sleep(_REFUSED_S)
+            self._accept_failing = True
+            time.sleep(_ACCEPT_RETRY_S)
             return
-        self._refusing = False
+        self._accept_failing = False
         if self._handshakes[channel.remote].acquire(blocking=False):
             threading.Thread(target=self._serve, args=(channel,), name="gosgd-client", daemon=True).start()
         else:
@@ -159,7 +159,7 @@ class Server:
         """Report metrics of the requests since the last report."""
         with self._lock:
             requests, self._requests = self._requests, []
-            elapsed, self._reported = time.monotonic() - self._reported, time.monotonic()
+            elapsed, self._reported_at = time.monotonic() - self._reported_at, time.monotonic()
             if self._report is None or self._variable is None or not requests:
                 return
             version = self._variable.version
@@ -183,11 +183,11 @@ class Server:
         """Write a snapshot to disk if the central weights' version has changed since the last snapshot."""
         self._saved_at = time.monotonic()
         with self._lock:
-            if self._folder is None or self._variable is None or self._variable.version == self._saved:
+            if self._folder is None or self._variable is None or self._variable.version == self._saved_version:
                 return
             job_step = self._members.total_steps(earlier=True) // self._directory.founders
             snapshot = self._variable.snapshot()._replace(job_step=job_step)
-        self._saved = snapshot.version
+        self._saved_version = snapshot.version
         snapshots.write(self._folder, snapshot)
 
     # ---- membership
@@ -197,13 +197,13 @@ class Server:
         with self._lock:
             for client in [client for client in self._clients.values() if time.monotonic() >= client.expires]:
                 self._remove(client)
-            return not self._clients and (self._ending or all(map(self._gone, self._ranks())))
+            return not self._clients and (self._shutting_down or all(map(self._gone, self._expected_ranks())))
 
     def _remove(self, client: _Client) -> None:
         rank = client.member.rank
         left = self._variable is not None and self._variable.left[rank] == 1
         if not left:
-            self._lost.add(rank)
+            self._failed_ranks.add(rank)
             _log.warning(
                 "parameter server: worker %d has disconnected without leaving the job; the worker has failed or lost"
                 " its network connection",
@@ -213,9 +213,9 @@ class Server:
             client.remote.leave(finished=left)
         del self._clients[rank]
 
-    def _ranks(self) -> set[int]:
+    def _expected_ranks(self) -> set[int]:
         """Ranks of the workers that have connected or may still connect."""
-        expected = {*range(self._directory.founders), *self._lost}
+        expected = {*range(self._directory.founders), *self._failed_ranks}
         return {*(rank for rank in expected if not self._directory.given_up(rank)), *self._clients}
 
     def _gone(self, rank: int) -> bool:
@@ -225,7 +225,7 @@ class Server:
         count = self._members.generations()[rank]
         if rank not in self._clients and count and self._members.status_of(WorkerId(rank, count - 1)).gone:
             return True
-        return rank in self._lost and (self._ending or not self._restarts)
+        return rank in self._failed_ranks and (self._shutting_down or not self._restarts)
 
     # ---- per-connection threads
 
@@ -251,7 +251,7 @@ class Server:
         except (EOFError, ConnectionError):
             grace_s = GRACE_S
         except OSError as error:
-            grace_s = CUT_GRACE_S
+            grace_s = OUTAGE_GRACE_S
             _log.warning("parameter server: lost a connection: %s", error)
         except Exception as error:
             is_user_error = isinstance(error, UserError)
@@ -284,7 +284,7 @@ class Server:
                 if channel.remote:
                     client.remote = RemoteWorker(self._directory, rank, client.buffer, model[1])
             client.channel, client.expires, self._clients[rank] = channel, math.inf, client
-            self._lost.discard(rank)
+            self._failed_ranks.discard(rank)
             self._snapshot_s = hello["snapshot_s"]
             request, number = (0, 0) if self._variable is None else self._variable.last(rank)
             version = 0 if self._variable is None else self._variable.version
@@ -321,11 +321,11 @@ class Server:
         with self._lock:
             start_time = time.monotonic()
             if op == "join":
-                self._wait_for_others(client, message)
+                self._wait_for_initial_workers(client, message)
             elif client.remote is not None:
                 client.remote.update(message["steps"], message["finished"])
-            response = self._carry_out(client, op, message)
-            if op in _MEASURED:
+            response = self._execute_request(client, op, message)
+            if op in _TIMED_REQUESTS:
                 self._requests.append((op, rank, start_time - arrival_time, time.monotonic() - start_time))
                 self._simulated_seconds = message.get("simulated_seconds")
             if client.remote is not None and response:
@@ -335,7 +335,7 @@ class Server:
                 response["phase"] = self._members.phase()
         return response
 
-    def _carry_out(self, client: _Client, op: str, message: dict[str, Any]) -> dict[str, Any]:
+    def _execute_request(self, client: _Client, op: str, message: dict[str, Any]) -> dict[str, Any]:
         rank, buffer, variable = client.member.rank, client.buffer, self._variable
         assert variable is not None, f"got {op!r} before 'join'"
         number, response = 0, dict[str, Any]()
@@ -357,7 +357,7 @@ class Server:
             case "peek":
                 buffer.copy_(variable.vector)
             case "leave":
-                response["last"] = all(map(self._gone, self._ranks() - {rank}))
+                response["last"] = all(map(self._gone, self._expected_ranks() - {rank}))
                 if not (response["last"] or message["only_last"]):  # the last worker leaves when it disconnects
                     variable.left[rank] = 1
             case "bye":
@@ -377,12 +377,12 @@ class Server:
         earlier = max((status.earlier_steps for status in statuses), default=0)
         return [step, local_steps, earlier]
 
-    def _wait_for_others(self, client: _Client, message: dict[str, Any]) -> None:
+    def _wait_for_initial_workers(self, client: _Client, message: dict[str, Any]) -> None:
         """Wait for all initial workers or a timeout, then initialize the central weights from the newest version."""
         client.offer = Snapshot(client.buffer, message["parameters"], message["version"], client.model[1])
         while self._variable is None:
             offers = {rank: other.offer for rank, other in self._clients.items() if other.offer is not None}
-            missing = self._ranks() - self._lost - {*offers}
+            missing = self._expected_ranks() - self._failed_ranks - {*offers}
             if client.channel.poll():
                 raise EOFError("the worker has disconnected")
             if missing and time.monotonic() < self._deadline:
@@ -390,7 +390,9 @@ class Server:
                 continue
             if missing:
                 _log.warning("parameter server: starting without workers %s, which have not started", sorted(missing))
-                self._lost |= missing - {*self._clients}  # connected workers may still be uploading their weights
+                self._failed_ranks |= missing - {
+                    *self._clients
+                }  # connected workers may still be uploading their weights
             rank, start = max(offers.items(), key=lambda offer: (offer[1].version, -offer[0]))
             source = f"worker {rank}'s vector"
             saved_snapshot = None if self._folder is None else snapshots.newest(self._folder, *client.model)

@@ -29,10 +29,10 @@ from gosgd.utils.usable_processors import usable_processors
 
 _log = logging.getLogger("gosgd")
 RESTARTS = 3
-_SETTLED_S = 60.0
+_STABLE_UPTIME_S = 60.0
 _POLL_S = 0.05
 _LOCK = "central.lock"
-_LISTENER = "GOSGD_CENTRAL_LISTENER"
+_LISTENER_FD_ENV = "GOSGD_CENTRAL_LISTENER"
 """Environment variable that passes the file descriptor of the listening socket for remote workers."""
 
 _processes: list[subprocess.Popen[bytes]] = []
@@ -65,8 +65,8 @@ def serve(
     if (directory.path / protocol.FINISHED).exists():
         return
     remote: dict[str, Any] = {}
-    if _LISTENER in os.environ:
-        remote = {"listener": socket.socket(fileno=int(os.environ[_LISTENER])), "key": job_key()}
+    if _LISTENER_FD_ENV in os.environ:
+        remote = {"listener": socket.socket(fileno=int(os.environ[_LISTENER_FD_ENV])), "key": job_key()}
     server = Server(directory, supervised, report, folder=folder, **remote)
     handle_stop_signals(lambda number, frame: server.end())
     server.run(None if supervised else sys.stdin.fileno())
@@ -111,7 +111,7 @@ class ServerProcess:
         self._environment = os.environ | path
         self._process: subprocess.Popen[bytes] | None = None
         self._listener: socket.socket | None = None
-        self._failures, self._began = 0, 0.0
+        self._failures, self._start_time = 0, 0.0
         self.alive()
 
     def alive(self) -> bool:
@@ -121,17 +121,17 @@ class ServerProcess:
                 return True
             if self._hosts is not None:
                 self._listener = listen(self._hosts)
-                self._environment[_LISTENER] = str(self._listener.fileno())
+                self._environment[_LISTENER_FD_ENV] = str(self._listener.fileno())
             (self._job.path / protocol.FINISHED).unlink(missing_ok=True)  # the central weights outlive failed workers
         elif (code := self._process.poll()) is None:
             return True
         else:
-            self._failures = 1 if time.monotonic() - self._began >= _SETTLED_S else self._failures + 1
+            self._failures = 1 if time.monotonic() - self._start_time >= _STABLE_UPTIME_S else self._failures + 1
             if self._failures > self._restarts:
                 return False
             text = "the parameter server has failed (exit code %d); restart %d of %d"
             _log.warning(text, code, self._failures, self._restarts)
-        self._began = time.monotonic()
+        self._start_time = time.monotonic()
         self._process = subprocess.Popen(
             self._command,
             stdin=subprocess.PIPE,

@@ -29,10 +29,10 @@ SOCKET, KEY, VARIABLE, FINISHED = "central.socket", "central.key", "central.vari
 ADDRESS = "central"
 """Store key under which remote workers find the server's address."""
 ANSWERED_WITH_VECTOR = ("join", "elastic", "fetch", "peek")
-_LONGEST_PATH = 107  # maximum length of a Unix socket path, in bytes
-_LONGEST_MESSAGE = 1 << 16
+_MAX_SOCKET_PATH = 107  # maximum length of a Unix socket path, in bytes
+_MAX_MESSAGE_BYTES = 1 << 16
 HANDSHAKE_S = 10.0
-_ANY_JOB = "gosgd-" + "0" * 24
+_SAMPLE_DIRECTORY_NAME = "gosgd-" + "0" * 24
 # Keepalive probes detect a broken connection within 10 s.
 _SOCKET_OPTIONS = (
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
@@ -101,7 +101,7 @@ class SocketChannel:
             OSError: the connection is lost, or the message is too long.
             UserError: the message is malformed, or its payload has the wrong size.
         """
-        message = json.loads(self._connection.recv_bytes(_LONGEST_MESSAGE))
+        message = json.loads(self._connection.recv_bytes(_MAX_MESSAGE_BYTES))
         destination = memoryview(b"") if vector is None else _bytes(vector)
         if not isinstance(message, dict) or message.get("bytes") not in (0, len(destination)):
             raise UserError(
@@ -153,9 +153,9 @@ def listen(path: Path) -> socket.socket:
 
 def check_socket_path(root: Path) -> None:
     """Raise `UserError` if a job's socket under `root` would exceed the length limit for Unix socket paths."""
-    length = len(os.fsencode(root / _ANY_JOB / SOCKET))
-    if length > _LONGEST_PATH:
+    length = len(os.fsencode(root / _SAMPLE_DIRECTORY_NAME / SOCKET))
+    if length > _MAX_SOCKET_PATH:
         raise UserError(
             f"got shared-memory directory {root}, in which sockets would have paths of {length} bytes, expected at most"
-            f" {_LONGEST_PATH}; set GOSGD_SHM_DIR to a shorter path"
+            f" {_MAX_SOCKET_PATH}; set GOSGD_SHM_DIR to a shorter path"
         )

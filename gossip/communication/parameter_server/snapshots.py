@@ -26,7 +26,7 @@ from gosgd.utils.format_versions import SNAPSHOT, NewerFormatError
 _log = logging.getLogger("gosgd")
 _NAME = re.compile(r"version-(\d+)\.safetensors")
 _FIRST_PART = re.compile(r"part-0-of-([1-9]\d{0,3})")
-KEPT = 2
+MAX_SNAPSHOTS = 2
 
 
 def write(folder: Path, snapshot: Snapshot) -> None:
@@ -43,8 +43,8 @@ def write(folder: Path, snapshot: Snapshot) -> None:
         return
     # Prune by modification time rather than version, because a job may have resumed from an older version. Always keep
     # the new file, in case the system clock was set back.
-    others = [other for _, other in _found(folder) if other != path]
-    for old in sorted(others, key=lambda other: other.stat().st_mtime_ns)[: 1 - KEPT]:
+    others = [other for _, other in _list_snapshots(folder) if other != path]
+    for old in sorted(others, key=lambda other: other.stat().st_mtime_ns)[: 1 - MAX_SNAPSHOTS]:
         old.unlink(missing_ok=True)
 
 
@@ -67,16 +67,16 @@ def newest(folder: Path, dimension: int, fingerprint: int) -> Snapshot | None:
         NewerFormatError: any snapshot has a newer format. Ignoring that file would let `write` delete it.
     """
     check_versions(folder)
-    if _found(folder):  # single-file snapshots are more recent than format 1, even if their version is lower
+    if _list_snapshots(folder):  # single-file snapshots are more recent than format 1, even if their version is lower
         return _newest_file(folder, dimension, fingerprint)
     candidates = []
     for path in sorted(folder.glob("part-*")):
         if match := _FIRST_PART.fullmatch(path.name):
-            candidates.append(_joined_parts(folder, int(match[1]), dimension, fingerprint))
+            candidates.append(_concatenate_parts(folder, int(match[1]), dimension, fingerprint))
     return max(filter(None, candidates), key=lambda snapshot: snapshot.version, default=None)
 
 
-def _joined_parts(folder: Path, count: int, numel: int, fingerprint: int) -> Snapshot | None:
+def _concatenate_parts(folder: Path, count: int, numel: int, fingerprint: int) -> Snapshot | None:
     """Assemble a format 1 snapshot from the newest file of each part. The oldest part determines its version."""
     parts = []
     for index in range(count):
@@ -96,7 +96,7 @@ def _joined_parts(folder: Path, count: int, numel: int, fingerprint: int) -> Sna
 
 
 def _newest_file(folder: Path, numel: int, fingerprint: int) -> Snapshot | None:
-    for version, path in _found(folder):
+    for version, path in _list_snapshots(folder):
         try:
             snapshot, total_numel = _read(path)
             if (total_numel, snapshot.fingerprint) != (numel, fingerprint):
@@ -125,7 +125,7 @@ def _read(path: Path) -> tuple[Snapshot, int]:
     return Snapshot(vector, *numbers), len(vector)
 
 
-def _found(folder: Path) -> list[tuple[int, Path]]:
+def _list_snapshots(folder: Path) -> list[tuple[int, Path]]:
     """Return (version, path) for each snapshot file, highest version first."""
     if not folder.is_dir():
         return []

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from torch import Event
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.mailboxes import Announcement, Details, MailboxWriter
+from gosgd.gossip.communication.membership.mailboxes import Announcement, MailboxWriter, MessageDetails
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
 from gosgd.gossip.communication.queue.peers import KnownPeer, Peers
@@ -29,10 +29,10 @@ from gosgd.gossip.communication.transports.vector_layout import with_length
 Bytes = Any
 """Any one-dimensional byte array that supports the buffer protocol."""
 _LENGTH = struct.Struct("<Q")
-_TIMED_FRAGMENTS = 9
+_THROUGHPUT_WINDOW = 9
 
 
-class _Unread(NamedTuple):
+class _PendingFragment(NamedTuple):
     number: int
     slot: int
 
@@ -55,10 +55,10 @@ class Channel(KnownPeer):
     offset: int = 0
     fragments_sent: int = 0
     fragments_received: int = 0
-    unread: dict[int, _Unread] = field(default_factory=dict)
+    unread: dict[int, _PendingFragment] = field(default_factory=dict)
     early: dict[int, bytes] = field(default_factory=dict)
     received: bytearray = field(default_factory=bytearray)
-    seconds_per_byte: deque[float] = field(default_factory=lambda: deque(maxlen=_TIMED_FRAGMENTS))
+    seconds_per_byte: deque[float] = field(default_factory=lambda: deque(maxlen=_THROUGHPUT_WINDOW))
 
     @property
     def drained(self) -> bool:
@@ -93,7 +93,7 @@ class Channels(Peers[Channel]):
         self._writer = MailboxWriter(transport.words, self._mailboxes)
         self._fence = load_fence()
         inbox_indices = (self._mailboxes.of(transport.me.rank, mailbox) for mailbox in range(transport.blocks))
-        self._inboxes = [*map(control_block.announcement, inbox_indices)]
+        self._inboxes = [*map(control_block.announcement_index, inbox_indices)]
         self._undiscarded = transport.ended_predecessors()
         self.sent_bytes = 0
         self.received_bytes = 0
@@ -114,10 +114,10 @@ class Channels(Peers[Channel]):
             length = sum(map(len, parts))
             location = with_length(word, length)
             self._write(self.transport.slot(self.transport.me, location), parts)
-            peer.unread[mailbox] = _Unread(peer.fragments_sent, slot)
+            peer.unread[mailbox] = _PendingFragment(peer.fragments_sent, slot)
             peer.fragments_sent += 1
             self.sent_bytes += length
-            self._writer.announce(peer.member, mailbox, previous_sequence + 1, Details(length, 0, location), 0)
+            self._writer.announce(peer.member, mailbox, previous_sequence + 1, MessageDetails(length, 0, location), 0)
 
     def _free_slot(self) -> int | None:
         """Return the index of a free slot. If all are in use, start allocating another slot and return None."""

@@ -22,17 +22,17 @@ from gosgd.gossip.communication.transports.cuda_driver import Driver, DriverErro
 _log = logging.getLogger("gosgd")
 TRANSIT_STEPS = 3
 """Round-trip time of a GPU message in steps: one each for the copy, the receiver's next update, and the merge."""
-_SNAPSHOTS, _MESSAGES = 1, 2
+_SEND_STREAM, _RECEIVE_STREAM = 1, 2
 """Indices of the side streams for outgoing weight copies and for incoming host-to-device copies."""
-_CPU_PIECE = 1 << 16
+_CPU_CHUNK_SIZE = 1 << 16
 """CPU chunk size in elements, small enough that a chunk stays in the core's cache between passes."""
-_GPU_PIECE = 1 << 21
+_GPU_CHUNK_SIZE = 1 << 21
 """GPU chunk size in elements. Smaller chunks need more kernel launches, and larger chunks need more memory."""
 
 
-def piece_size(vector: Tensor) -> int:
+def conversion_chunk_size(vector: Tensor) -> int:
     """Return the chunk size, in elements, for dtype conversion and quantization of a vector."""
-    return min(len(vector), _CPU_PIECE if vector.device.type == "cpu" else _GPU_PIECE)
+    return min(len(vector), _CPU_CHUNK_SIZE if vector.device.type == "cpu" else _GPU_CHUNK_SIZE)
 
 
 class CopyBackend:
@@ -84,7 +84,7 @@ class CopyBackend:
         """Block until the device reaches the last `end_step`. Call this after enqueuing the next step."""
 
 
-class PageLocks:
+class MemoryPinner:
     """Pins host memory, so that copies to and from the GPU are asynchronous.
 
     Pinning takes up to a second per gigabyte, so it runs in background threads. Until then, copies block the host.
@@ -93,14 +93,14 @@ class PageLocks:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._driver: Driver | None = None
-        self._known: set[int] = set()
+        self._pinned_addresses: set[int] = set()
         self._failed = False
 
     def request(self, tensor: Tensor) -> None:
         """Pin a tensor's storage in the background. It stays pinned until the tensor is freed."""
         start = tensor.untyped_storage().data_ptr()
-        if start not in self._known:
-            self._known.add(start)
+        if start not in self._pinned_addresses:
+            self._pinned_addresses.add(start)
             base = tensor if tensor._base is None else tensor._base
             threading.Thread(target=self._lock, args=(base, start), name="gosgd-page-lock", daemon=True).start()
 
@@ -116,7 +116,7 @@ class PageLocks:
         weakref.finalize(base, self._unlock, start, locked).atexit = False
 
     def _unlock(self, start: int, locked: bool) -> None:
-        self._known.discard(start)
+        self._pinned_addresses.discard(start)
         if locked:
             with contextlib.suppress(DriverError):  # the CUDA context may already be destroyed at exit
                 self._unregister(start)
@@ -136,28 +136,28 @@ class Streams:
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
-        self._page_locks = PageLocks(device)
-        self._sides: list[Any] = [torch.Stream(device), torch.Stream(device)]
+        self._page_locks = MemoryPinner(device)
+        self._side_streams: list[Any] = [torch.Stream(device), torch.Stream(device)]
 
-    def copy(self, to: Tensor, of: Tensor, aside: int = 0) -> None:
-        """Enqueue a non-blocking copy on the stream with index `aside`."""
+    def copy(self, to: Tensor, of: Tensor, stream_index: int = 0) -> None:
+        """Enqueue a non-blocking copy on the stream with index `stream_index`."""
         for tensor in (to, of):
             if tensor.device.type == "cpu":
                 self._page_locks.request(tensor)
-        with self._stream(aside) if aside else contextlib.nullcontext():
+        with self._stream(stream_index) if stream_index else contextlib.nullcontext():
             to.copy_(of, non_blocking=True)
 
-    def record(self, aside: int = 0) -> Event:
+    def record(self, stream_index: int = 0) -> Event:
         event = Event(self.device)
-        event.record(self._stream(aside))
+        event.record(self._stream(stream_index))
         return event
 
-    def wait(self, event: Event, aside: int = 0) -> None:
+    def wait(self, event: Event, stream_index: int = 0) -> None:
         """Make a stream wait for an event, without blocking the host."""
-        self._stream(aside).wait_event(event)
+        self._stream(stream_index).wait_event(event)
 
-    def _stream(self, aside: int) -> Any:
-        return self._sides[aside - 1] if aside else torch.accelerator.current_stream(self.device)
+    def _stream(self, stream_index: int) -> Any:
+        return self._side_streams[stream_index - 1] if stream_index else torch.accelerator.current_stream(self.device)
 
 
 class GpuBackend(CopyBackend):
@@ -167,10 +167,10 @@ class GpuBackend(CopyBackend):
 
     def __init__(self, streams: Streams) -> None:
         self._streams = streams
-        self._copying: Event | None = None
+        self._copy_done_event: Event | None = None
         self._outgoing: Tensor | None = None
         self._incoming: Tensor | None = None
-        self._merged: Event | None = None
+        self._merge_done_event: Event | None = None
         self._last_step: list[Event] = []
 
     def snapshot(self, slot: Tensor, vector: Tensor, parameters: int) -> Event | None:
@@ -178,10 +178,10 @@ class GpuBackend(CopyBackend):
         streams = self._streams
         if parameters < len(vector):
             streams.copy(slot[parameters:], vector[parameters:])
-        streams.wait(streams.record(), aside=_SNAPSHOTS)
-        streams.copy(slot[:parameters], vector[:parameters], aside=_SNAPSHOTS)
-        self._copying = streams.record(aside=_SNAPSHOTS)
-        return self._copying
+        streams.wait(streams.record(), stream_index=_SEND_STREAM)
+        streams.copy(slot[:parameters], vector[:parameters], stream_index=_SEND_STREAM)
+        self._copy_done_event = streams.record(stream_index=_SEND_STREAM)
+        return self._copy_done_event
 
     def compute_into(self, slot: Tensor, compute: Callable[[Tensor], None]) -> Event | None:
         """Build the message on the compute stream. If the slot is in host memory, transfer it on a side stream."""
@@ -204,25 +204,25 @@ class GpuBackend(CopyBackend):
             return slot
         if self._incoming is None or len(self._incoming) < slot.nbytes:
             self._incoming = self._allocate(slot.nbytes)
-            self._merged = self._streams.record()
-        if self._merged is not None:  # the previous merge may still be reading the staging buffer
-            self._streams.wait(self._merged, aside=_MESSAGES)
+            self._merge_done_event = self._streams.record()
+        if self._merge_done_event is not None:  # the previous merge may still be reading the staging buffer
+            self._streams.wait(self._merge_done_event, stream_index=_RECEIVE_STREAM)
         message = self._incoming[: slot.nbytes].view(slot.dtype)
-        self._streams.copy(message, slot, aside=_MESSAGES)
-        self._streams.wait(self._streams.record(aside=_MESSAGES))
+        self._streams.copy(message, slot, stream_index=_RECEIVE_STREAM)
+        self._streams.wait(self._streams.record(stream_index=_RECEIVE_STREAM))
         return message
 
     def record(self) -> Event | None:
-        self._merged = self._streams.record()
-        return self._merged
+        self._merge_done_event = self._streams.record()
+        return self._merge_done_event
 
     def protect_snapshot(self) -> None:
-        if self._copying is not None:
-            self._streams.wait(self._copying)
-            self._copying = None
+        if self._copy_done_event is not None:
+            self._streams.wait(self._copy_done_event)
+            self._copy_done_event = None
 
     def end_step(self) -> None:
-        self._last_step = [self._streams.record(), self._streams.record(aside=_SNAPSHOTS)]
+        self._last_step = [self._streams.record(), self._streams.record(stream_index=_SEND_STREAM)]
 
     def wait_for_last_step(self) -> None:
         """Keep the host at most one step ahead of the GPU.

@@ -10,23 +10,23 @@ from torch import Event, Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from gosgd.gossip.communication.queue.copy_backends import CopyBackend, backend_for, piece_size
+from gosgd.gossip.communication.queue.copy_backends import CopyBackend, backend_for, conversion_chunk_size
 from gosgd.gossip.communication.queue.device_timer import DeviceTimer, Operation
-from gosgd.gossip.communication.queue.int8_rounding import Int8Rounding
+from gosgd.gossip.communication.queue.int8_rounding import Int8Quantizer
 from gosgd.gossip.weights.consensus_error import OnlineEstimate
 from gosgd.gossip.weights.divergence import Magnitude, has_fast_dot
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.int8_format import Int8Layout
 from gosgd.gossip.weights.optimizer_hooks import before_step
-from gosgd.utils.compile_with_fallback import PAYS_OFF, CompiledWithFallback
+from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL, CompiledWithFallback
 
 _OBSERVATION_STEPS = 10
 """Steps between consensus error measurements. For a small model, a measurement costs as much as the merge."""
 _SMALL = 1 << 22
 """Below this many elements, the compiled copy's call overhead exceeds the cost of a second pass over the weights."""
-_ROW = 1024
+_ROW_LENGTH = 1024
 """Row length for the fused copy, which reads each row twice and should find it in the L1 cache the second time."""
-_LARGEST = torch.finfo(torch.float16).max
+_FLOAT16_MAX = torch.finfo(torch.float16).max
 
 
 def _copy_and_square(weights: Tensor, slot: Tensor) -> Tensor:
@@ -37,7 +37,7 @@ def _copy_and_square(weights: Tensor, slot: Tensor) -> Tensor:
 
 def _fused_copy_and_square(weights: Tensor, slot: Tensor) -> Tensor:
     """Copy 2-D weights and return each row's sum of squares. When compiled, this takes a single pass."""
-    torch._check(weights.shape[1] == _ROW)  # type: ignore[no-untyped-call]
+    torch._check(weights.shape[1] == _ROW_LENGTH)  # type: ignore[no-untyped-call]
     squares = weights.square().sum(1, keepdim=True)
     # Inductor fuses the loops only if the copy depends on the sum. This is safe because NaN messages are never sent.
     slot.copy_(torch.where(squares.isnan(), squares, weights))
@@ -66,7 +66,7 @@ class WeightCopier:
         backend: CopyBackend | None = None,
         parts: Sequence[slice] = (slice(0, None),),
         worker: tuple[int, ...] = (),
-        compile_after: int = PAYS_OFF,
+        compile_after: int = COMPILE_BREAK_EVEN_NUMEL,
     ) -> None:
         self._blocks = [flat.vector[part] for part in parts]
         self._parameters = [min(max(0, flat.parameter_size - part.start), len(flat.vector[part])) for part in parts]
@@ -74,14 +74,14 @@ class WeightCopier:
         self.timer: DeviceTimer | None = None
         elements = range(len(flat.vector))
         self._layouts = [Int8Layout.of(elements[part], flat.parameter_size, flat.vector.dtype) for part in parts]
-        self._rounding = Int8Rounding(self._blocks[0], repr(("rounding", seed, *worker)), compile_after)
+        self._quantizer = Int8Quantizer(self._blocks[0], repr(("rounding", seed, *worker)), compile_after)
         self._copy_rows = CompiledWithFallback(_fused_copy_and_square, _copy_and_square, _SMALL, compile_after)
         self.can_measure = has_fast_dot(flat.vector) and not self.backend.asynchronous
         self._overlaps = False
-        self._copying: set[int] = set()
+        self._blocks_being_copied: set[int] = set()
         self._estimates = [OnlineEstimate(seed=seed) for _ in parts]
         self._observe_at = [0] * len(parts)
-        self._staleness_sum = self._staleness_max = self._merged = 0
+        self._staleness_sum = self._staleness_max = self._merge_count = 0
 
     def overlap(self, optimizer: Optimizer) -> RemovableHandle:
         """Let weight copies overlap with computation until the next optimizer step. Returns the hook's handle."""
@@ -91,7 +91,7 @@ class WeightCopier:
     def _protect_snapshots(self) -> None:
         """Make later GPU work wait for all pending weight copies."""
         self.backend.protect_snapshot()
-        self._copying.clear()
+        self._blocks_being_copied.clear()
 
     def write(self, slot: Tensor, block: int = 0) -> Event | None:
         """Copy a weight block into a slot. Returns the completion event, or None if the copy is already done."""
@@ -101,10 +101,10 @@ class WeightCopier:
 
     def _write(self, slot: Tensor, block: int) -> Event | None:
         if slot.dtype == torch.int8:
-            return self.backend.compute_into(slot, partial(self._round, block))
+            return self.backend.compute_into(slot, partial(self._quantize, block))
         weights = self._blocks[block]
         event = self.backend.snapshot(slot[: len(weights)], weights, self._parameters[block])
-        self._copying.add(block)
+        self._blocks_being_copied.add(block)
         if not self._overlaps:
             self._protect_snapshots()
         return event
@@ -113,24 +113,28 @@ class WeightCopier:
         """Copy a block into a slot, and return the magnitude of its parameters without reading them a second time."""
         weights, parameters = self._blocks[block], self._parameters[block]
         if slot.dtype == torch.int8:
-            self._round(block, slot)
+            self._quantize(block, slot)
             layout = self._layouts[block]
             head, tail = weights[: min(layout.head, parameters)], weights[len(weights) - layout.tail : parameters]
             squares = (
-                self._rounding.least_sum_of_squares(layout.split_message(slot).scales) + head.dot(head) + tail.dot(tail)
+                self._quantizer.sum_of_squares_lower_bound(layout.split_message(slot).scales)
+                + head.dot(head)
+                + tail.dot(tail)
             )
         else:
-            end = parameters - parameters % _ROW
+            end = parameters - parameters % _ROW_LENGTH
             rest = weights[end:parameters]
-            squares = self._copy_rows(weights[:end].view(-1, _ROW), slot[:end].view(-1, _ROW)).sum() + rest.dot(rest)
+            squares = self._copy_rows(
+                weights[:end].view(-1, _ROW_LENGTH), slot[:end].view(-1, _ROW_LENGTH)
+            ).sum() + rest.dot(rest)
             slot[end : len(weights)].copy_(weights[end:])
         return Magnitude(weights[:parameters], None, squares)
 
-    def _round(self, block: int, slot: Tensor) -> None:
+    def _quantize(self, block: int, slot: Tensor) -> None:
         layout = self._layouts[block]
         head, groups, tail = layout.split_block(self._blocks[block])
         message = layout.split_message(slot)
-        self._rounding.round(groups, message.values, message.scales)
+        self._quantizer.round(groups, message.values, message.scales)
         message.head.copy_(head)
         message.tail.copy_(tail)
 
@@ -145,7 +149,7 @@ class WeightCopier:
         Returns:
             The completion event, or None if the merge has already completed.
         """
-        if block in self._copying:  # pending copies of other blocks do not conflict with this merge
+        if block in self._blocks_being_copied:  # pending copies of other blocks do not conflict with this merge
             self._protect_snapshots()
         if self.timer is None:
             return self._merge(slot, weight, steps, block, overwrite)
@@ -170,7 +174,7 @@ class WeightCopier:
         message = layout.split_message(slot)
         if observe:
             self._estimates[block].observe(groups.flatten(), message.values.flatten(), message.scales)
-        self._rounding.merge(groups, message.values, message.scales, weight)
+        self._quantizer.merge(groups, message.values, message.scales, weight)
         head.lerp_(message.head, weight)
         tail.lerp_(message.tail, weight)
 
@@ -180,32 +184,32 @@ class WeightCopier:
         if observe:
             self._estimates[block].observe(vector[:parameters], received[:parameters])
         if received.dtype == vector.dtype:
-            _move(vector, received, weight)
+            _lerp_or_copy(vector, received, weight)
             return
-        for local, quantized in self._pieces(vector[:parameters], received[:parameters]):
-            _move(local, self._widened(quantized), weight)
-        for local, quantized in self._pieces(vector[parameters:], received[parameters:]):
+        for local, quantized in self._chunks(vector[:parameters], received[:parameters]):
+            _lerp_or_copy(local, self._upcast(quantized), weight)
+        for local, quantized in self._chunks(vector[parameters:], received[parameters:]):
             # Quantization error must not alter buffers that are identical on all workers.
             same = (local.to(quantized.dtype) == quantized) & quantized.isfinite()
-            _move(local, torch.where(same, local, self._widened(quantized)), weight)
+            _lerp_or_copy(local, torch.where(same, local, self._upcast(quantized)), weight)
 
     @cached_property
     def _scratch(self) -> Tensor:
-        return self._blocks[0].new_empty(piece_size(self._blocks[0]))
+        return self._blocks[0].new_empty(conversion_chunk_size(self._blocks[0]))
 
-    def _pieces(self, vector: Tensor, received: Tensor) -> Iterable[tuple[Tensor, Tensor]]:
+    def _chunks(self, vector: Tensor, received: Tensor) -> Iterable[tuple[Tensor, Tensor]]:
         """Split both vectors into matching chunks that fit in the scratch buffer."""
         size = len(self._scratch)
         return zip(torch.split(vector, size), torch.split(received, size), strict=True) if len(vector) else ()
 
-    def _widened(self, chunk: Tensor) -> Tensor:
+    def _upcast(self, chunk: Tensor) -> Tensor:
         """Upcast a chunk of a 16-bit message to the weights' dtype. The result is valid until the next call.
 
         Values that overflow float16, such as BatchNorm variances, arrive as infinities and would never average out, so
         they are clamped to the float16 range.
         """
         upcast = self._scratch[: chunk.shape[0]].copy_(chunk)
-        return upcast.clamp_(-_LARGEST, _LARGEST) if chunk.dtype == torch.float16 else upcast
+        return upcast.clamp_(-_FLOAT16_MAX, _FLOAT16_MAX) if chunk.dtype == torch.float16 else upcast
 
     def consensus_error(self, workers: int) -> float | None:
         """Return the estimated consensus error, or None until every weight block has an estimate."""
@@ -221,16 +225,16 @@ class WeightCopier:
         """Record that a message was merged `steps` after it was sent."""
         self._staleness_sum += max(0, steps)
         self._staleness_max = max(self._staleness_max, steps)
-        self._merged += 1
+        self._merge_count += 1
 
     def staleness(self) -> tuple[float | None, int | None]:
         """Return the mean and maximum message staleness in steps since the last call, and reset the statistics."""
-        stats = (self._staleness_sum / self._merged, self._staleness_max) if self._merged else (None, None)
-        self._staleness_sum = self._staleness_max = self._merged = 0
+        stats = (self._staleness_sum / self._merge_count, self._staleness_max) if self._merge_count else (None, None)
+        self._staleness_sum = self._staleness_max = self._merge_count = 0
         return stats
 
 
-def _move(local: Tensor, received: Tensor, weight: float) -> None:
+def _lerp_or_copy(local: Tensor, received: Tensor, weight: float) -> None:
     """Interpolate `local` towards `received` in place. A weight of 1 copies, which also overwrites NaN and inf."""
     if weight == 1.0:
         local.copy_(received)

@@ -13,8 +13,8 @@ from torch import Event
 
 from gosgd.gossip.communication.queue.copy_backends import CopyBackend
 
-_REMEMBERED = 8
-_LONGEST_INTERVAL_STEPS = 256
+_TIMING_WINDOW = 8
+_MAX_INTERVAL_STEPS = 256
 
 
 class Operation(Enum):
@@ -46,7 +46,7 @@ class DeviceTimer:
     def __init__(self, backend: CopyBackend, blocks: int) -> None:
         self._backend = backend
         self._blocks = blocks
-        self._times = {operation: deque[float](maxlen=_REMEMBERED) for operation in Operation}
+        self._times = {operation: deque[float](maxlen=_TIMING_WINDOW) for operation in Operation}
         self._due = set(Operation)
         self._timed: set[Operation] = set()
         self._interval = 4
@@ -90,7 +90,7 @@ class DeviceTimer:
         if self._steps == self._interval:
             self._due = set(Operation)
             self._steps = 0
-            self._interval = min(4 * self._interval, _LONGEST_INTERVAL_STEPS)
+            self._interval = min(4 * self._interval, _MAX_INTERVAL_STEPS)
         return times
 
 

@@ -8,7 +8,7 @@ from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.queue.peers import Peers
 
-PATIENCE_S = 10.0
+WEIGHT_REQUEST_TIMEOUT_S = 10.0
 """How long a diverged worker waits for new weights. The wait is bounded because peers may block on it in user code."""
 
 
@@ -26,15 +26,15 @@ def weights_are_lost(queue: Peers[Any]) -> bool:
     return all(queue.transport.reachable(peer.member) and peer.state() == State.JOINING for peer in queue.expected())
 
 
-def must_begin(queue: Peers[Any]) -> bool:
+def must_restart_training(queue: Peers[Any]) -> bool:
     """Return whether this worker must restart training. Workers with initial mass come first, then the lowest rank.
 
     A race with a new worker may elect two. This is harmless, because both resume from the same published weights.
     """
-    priority = _order_of_beginning(queue.transport.me, queue.status)
-    return all(priority < _order_of_beginning(peer.member, peer.status) for peer in queue.expected())
+    priority = _restart_priority(queue.transport.me, queue.status)
+    return all(priority < _restart_priority(peer.member, peer.status) for peer in queue.expected())
 
 
-def _order_of_beginning(worker_id: WorkerId, status: WorkerStatus) -> tuple[bool, WorkerId]:
+def _restart_priority(worker_id: WorkerId, status: WorkerStatus) -> tuple[bool, WorkerId]:
     without_mass = status.initial_mass == 0
     return without_mass, worker_id

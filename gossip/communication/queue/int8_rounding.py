@@ -13,21 +13,21 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
-from gosgd.gossip.communication.queue.copy_backends import piece_size
+from gosgd.gossip.communication.queue.copy_backends import conversion_chunk_size
 from gosgd.gossip.weights.int8_format import GROUP
-from gosgd.utils.compile_with_fallback import PAYS_OFF, CompiledWithFallback
+from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL, CompiledWithFallback
 
-_LARGEST_VALUE = 126
+_QUANT_MAX = 126
 """Not 127, because floating-point error could then produce 128, and clamping would need an extra pass."""
 _NOISE_PERIOD = 1 << 16
 _NOISE_GROUPS = 32
 """The fused kernel reuses its noise after this many groups, so that the noise fits in the CPU's L1 cache."""
 _SMALL = 1 << 21
 """Below this many elements, a compiled function's call overhead cancels out its speed-up."""
-_INTEGERS = {torch.float32: torch.int32, torch.float64: torch.int64}
+_SAME_WIDTH_INT = {torch.float32: torch.int32, torch.float64: torch.int64}
 
 
-def _fused_round(weights: Tensor, values: Tensor, noise: Tensor) -> Tensor:
+def _fused_quantize(weights: Tensor, values: Tensor, noise: Tensor) -> Tensor:
     """Quantize `weights` into `values`, in a single pass when compiled. `noise` has shape [_NOISE_GROUPS, GROUP].
 
     The scales are returned, because `torch.compile` cannot mutate views of one tensor that have different dtypes.
@@ -37,7 +37,7 @@ def _fused_round(weights: Tensor, values: Tensor, noise: Tensor) -> Tensor:
     torch._check(noise.shape[0] == _NOISE_GROUPS)  # type: ignore[no-untyped-call]
     upcast = weights.to(noise.dtype)
     # `tiny` avoids dividing an all-zero group by zero. Adding it after `amax` would compile to a separate loop.
-    scales = (upcast.abs() * (1 / _LARGEST_VALUE) + torch.finfo(noise.dtype).tiny).amax(1, keepdim=True)
+    scales = (upcast.abs() * (1 / _QUANT_MAX) + torch.finfo(noise.dtype).tiny).amax(1, keepdim=True)
     repeated = noise[torch.arange(weights.shape[0], device=noise.device) % _NOISE_GROUPS]
     values.copy_((upcast / scales + repeated).floor().to(torch.int32))  # CPUs cast int32 to int8 in one instruction
     return scales
@@ -50,7 +50,7 @@ def _fused_merge(weights: Tensor, values: Tensor, scales: Tensor, weight: float)
     weights.copy_(upcast + weight * (values * scales - upcast))
 
 
-class Int8Rounding:
+class Int8Quantizer:
     """Group-wise int8 quantizer. Runs eagerly in chunks at first, and uses fused kernels once compiling pays off.
 
     Args:
@@ -59,13 +59,13 @@ class Int8Rounding:
         compile_after: see `CompiledWithFallback`.
     """
 
-    def __init__(self, vector: Tensor, seed: int | str, compile_after: int = PAYS_OFF) -> None:
+    def __init__(self, vector: Tensor, seed: int | str, compile_after: int = COMPILE_BREAK_EVEN_NUMEL) -> None:
         self._device = vector.device
         self._dtype = torch.promote_types(vector.dtype, torch.float32)
-        self._groups = max(1, piece_size(vector) // GROUP)
+        self._groups = max(1, conversion_chunk_size(vector) // GROUP)
         self._generator = random.Random(seed)
-        self._round = CompiledWithFallback(_fused_round, self._round_in_pieces, _SMALL, compile_after)
-        self._merge = CompiledWithFallback(_fused_merge, self._merge_in_pieces, _SMALL, compile_after)
+        self._round = CompiledWithFallback(_fused_quantize, self._quantize_in_chunks, _SMALL, compile_after)
+        self._merge = CompiledWithFallback(_fused_merge, self._merge_in_chunks, _SMALL, compile_after)
 
     @cached_property
     def _scratch(self) -> Tensor:
@@ -88,50 +88,50 @@ class Int8Rounding:
 
         A non-finite weight makes its group's scale non-finite, so the receiver can detect the divergence.
         """
-        scales.copy_(self._round(weights, values, self._noise_for(_NOISE_GROUPS)))
+        scales.copy_(self._round(weights, values, self._sample_noise(_NOISE_GROUPS)))
 
-    def _noise_for(self, groups: int) -> Tensor:
+    def _sample_noise(self, groups: int) -> Tensor:
         return self._noise.as_strided((groups, GROUP), (GROUP, 1), self._generator.randrange(_NOISE_PERIOD))
 
-    def _round_in_pieces(self, weights: Tensor, values: Tensor, _: Tensor) -> Tensor:
+    def _quantize_in_chunks(self, weights: Tensor, values: Tensor, _: Tensor) -> Tensor:
         """Eager fallback that quantizes chunk by chunk in a reusable scratch buffer."""
         scales = weights.new_empty(len(weights), 1, dtype=self._dtype)
-        int_dtype = _INTEGERS[self._dtype]
+        int_dtype = _SAME_WIDTH_INT[self._dtype]
         smallest_scale = torch.finfo(self._dtype).tiny  # avoids dividing an all-zero group by zero
-        for chunk, chunk_values, chunk_scales, scratch in self._pieces(weights, values, scales):
+        for chunk, chunk_values, chunk_scales, scratch in self._chunks(weights, values, scales):
             if chunk.dtype == scratch.dtype:
                 torch.abs(chunk, out=scratch)
             else:
                 scratch.copy_(chunk).abs_()
             # Non-negative floats sort like their bit patterns, and an integer max is faster.
             torch.amax(scratch.view(int_dtype), dim=1, keepdim=True, out=chunk_scales.view(int_dtype))
-            chunk_scales.div_(_LARGEST_VALUE).clamp_(min=smallest_scale)
+            chunk_scales.div_(_QUANT_MAX).clamp_(min=smallest_scale)
             upcast = chunk if chunk.dtype == scratch.dtype else scratch.copy_(chunk)
-            torch.addcdiv(self._noise_for(len(chunk)), upcast, chunk_scales, out=scratch)
+            torch.addcdiv(self._sample_noise(len(chunk)), upcast, chunk_scales, out=scratch)
             chunk_values.copy_(scratch.floor_())
         return scales
 
     @staticmethod
-    def least_sum_of_squares(scales: Tensor) -> Tensor:
+    def sum_of_squares_lower_bound(scales: Tensor) -> Tensor:
         """Return a lower bound on the weights' sum of squares, using only each group's largest weight.
 
         The bound is at least 1/64 of the true sum, and is finite only if all weights are finite.
         """
-        return torch.dot(scales[:, 0], scales[:, 0]) * _LARGEST_VALUE**2
+        return torch.dot(scales[:, 0], scales[:, 0]) * _QUANT_MAX**2
 
     def merge(self, weights: Tensor, values: Tensor, scales: Tensor, weight: float) -> None:
         """Dequantize and merge in place: weights <- (1 - weight) * weights + weight * values * scales."""
         self._merge(weights, values, scales, weight)
 
-    def _merge_in_pieces(self, weights: Tensor, values: Tensor, scales: Tensor, weight: float) -> None:
-        for chunk, chunk_values, chunk_scales, scratch in self._pieces(weights, values, scales):
+    def _merge_in_chunks(self, weights: Tensor, values: Tensor, scales: Tensor, weight: float) -> None:
+        for chunk, chunk_values, chunk_scales, scratch in self._chunks(weights, values, scales):
             dequantized = scratch.copy_(chunk_values).mul_(chunk_scales)
             if chunk.dtype == dequantized.dtype:
                 chunk.lerp_(dequantized, weight)
             else:  # 16-bit weights are rounded once, at the end
                 chunk.copy_(dequantized.mul_(weight).add_(chunk, alpha=1 - weight))
 
-    def _pieces(self, weights: Tensor, values: Tensor, scales: Tensor) -> Iterator[tuple[Tensor, ...]]:
+    def _chunks(self, weights: Tensor, values: Tensor, scales: Tensor) -> Iterator[tuple[Tensor, ...]]:
         """Yield matching chunks of the three tensors, plus a scratch buffer shaped like the weight chunk."""
         groups = self._groups
         for chunks in zip(*(torch.split(tensor, groups) for tensor in (weights, values, scales)), strict=True):

@@ -11,14 +11,14 @@ from dataclasses import dataclass
 
 TOTAL = 1 << 62
 """Total mass units in a job, which corresponds to a push-sum weight of 1."""
-SCANT, MINT = 1 << 20, 1 << 36
-"""A worker whose mass falls below `SCANT` creates up to `MINT` new units, because failures destroy mass
-and a single unit cannot be split. The amount is negligible while peers still hold mass; see `shares_to_mint`."""
-LIMIT = TOTAL + TOTAL // 16
+LOW_MASS_THRESHOLD, MASS_TOP_UP = 1 << 20, 1 << 36
+"""A worker whose mass falls below `LOW_MASS_THRESHOLD` creates up to `MASS_TOP_UP` new units, because failures destroy
+mass and a single unit cannot be split. The amount is negligible while peers still hold mass; see `mass_top_up`."""
+MAX_MASS = TOTAL + TOTAL // 16
 """Upper bound on the mass that one worker can hold."""
 
 
-def share_out(workers: int) -> list[int]:
+def initial_masses(workers: int) -> list[int]:
     """Split the total mass evenly among the initial workers. The lowest ranks get the remainder."""
     if workers < 1:
         raise ValueError(f"got {workers} workers, expected at least 1")
@@ -36,14 +36,14 @@ def split(mass_units: int, parts: int = 2) -> tuple[int, int]:
     return mass_units - sent, sent
 
 
-def shares_to_mint(others: Iterable[int]) -> int:
+def mass_top_up(others: Iterable[int]) -> int:
     """Return how much new mass a nearly depleted worker creates, given the masses of its peers.
 
     After hundreds of failures, every worker has little mass. The amount is then capped at the largest peer mass,
     because a much heavier worker would overwrite all other workers' weights.
     """
     max_peer_mass = max(others, default=0)
-    return min(MINT, max(SCANT, max_peer_mass)) if max_peer_mass else MINT
+    return min(MASS_TOP_UP, max(LOW_MASS_THRESHOLD, max_peer_mass)) if max_peer_mass else MASS_TOP_UP
 
 
 def merge_weight(own: int, incoming: int) -> float:
@@ -56,7 +56,7 @@ def merge_weight(own: int, incoming: int) -> float:
 
 
 @dataclass(frozen=True)
-class Ledger:
+class MassLedger:
     """Breakdown of a job's push-sum mass at one instant, in mass units.
 
     Attributes:

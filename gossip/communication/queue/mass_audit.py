@@ -19,15 +19,15 @@ from gosgd.gossip.communication.membership.member import FinalModel, WorkerId
 from gosgd.gossip.communication.membership.member_table import MemberTable
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
 from gosgd.gossip.communication.membership.status import WorkerStatus
-from gosgd.gossip.communication.queue.mass import LIMIT, MINT, Ledger, share_out
+from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, MAX_MASS, MassLedger, initial_masses
 
-_MOST_MINTED_UNSEEN = 1024 * MINT
+_MAX_UNTRACKED_TOP_UP = 1024 * MASS_TOP_UP
 """Upper bound on the mass that workers with missing control blocks may have created and sent."""
 _Route = tuple[int, int, int]
 """(sender rank, receiver rank, weight block)."""
 
 
-class _Sent(NamedTuple):
+class _SentMass(NamedTuple):
     """Summary of the mass that a worker has sent through one mailbox.
 
     Attributes:
@@ -43,7 +43,7 @@ class _Sent(NamedTuple):
     given_up: bool = False
 
 
-class _Transfers(NamedTuple):
+class _MassFields(NamedTuple):
     """The control block fields that change whenever a worker's mass changes."""
 
     initial: int
@@ -52,7 +52,7 @@ class _Transfers(NamedTuple):
     acknowledgements: ControlBlock
 
 
-def _always(worker_id: WorkerId, other: WorkerId) -> bool:
+def _assume_same_host(worker_id: WorkerId, other: WorkerId) -> bool:
     return True
 
 
@@ -61,10 +61,10 @@ def balance(
     alive: set[WorkerId],
     capacity: int,
     founders: int,
-    same_host: Callable[[WorkerId, WorkerId], bool] = _always,
+    same_host: Callable[[WorkerId, WorkerId], bool] = _assume_same_host,
     blocks: int = 1,
     unknown: Container[int] = (),
-) -> Ledger:
+) -> MassLedger:
     """Compute the mass ledger from a consistent snapshot of the control blocks.
 
     Args:
@@ -91,15 +91,15 @@ def balance(
         minted += status.minted_mass
         amount = status.initial_mass + status.minted_mass
         for rank, block in {*reader.announced(), *reader.acknowledged()}:
-            received = reader.received_shares(rank, block)
-            sent = _sent(readers, worker_id, rank, block)
+            received = reader.received_mass(rank, block)
+            sent = _sent_mass(readers, worker_id, rank, block)
             if rank in unknown and sent.receiver not in readers:
                 sent = sent._replace(unread=0)  # the unknown receiver may have read the message
             amount += received - sent.shares
             route = (worker_id.rank, rank, block)
             missing[rank, worker_id.rank, block] -= received
             missing[route] += sent.shares - sent.unread
-            max_lost[route] += reader.given_up_shares(rank, block)
+            max_lost[route] += reader.abandoned_mass(rank, block)
             local = same_host(worker_id, sent.receiver)
             if worker_id not in alive and not sent.unread and not local:
                 # Either of the last two messages may have been lost on its way to the other host.
@@ -113,46 +113,46 @@ def balance(
             held[worker_id] = amount & MASK
         else:
             lost += amount & MASK
-    untracked_mass = _unclaimed(words, founders)
+    untracked_mass = _unclaimed_mass(words, founders)
     for route, mass_units in missing.items():
         if route[0] in unknown or route[1] in unknown:
             untracked_mass += mass_units
         elif mass_units & MASK <= max_lost[route]:
             lost += mass_units & MASK
-    if untracked_mass & MASK <= LIMIT:
+    if untracked_mass & MASK <= MAX_MASS:
         lost += untracked_mass & MASK
-    elif -untracked_mass & MASK <= _MOST_MINTED_UNSEEN:
+    elif -untracked_mass & MASK <= _MAX_UNTRACKED_TOP_UP:
         minted += -untracked_mass & MASK
-    return Ledger(held, in_flight, lost, minted)
+    return MassLedger(held, in_flight, lost, minted)
 
 
-def _unclaimed(control_blocks: Mapping[WorkerId, ControlBlock], initial_workers: int) -> int:
+def _unclaimed_mass(control_blocks: Mapping[WorkerId, ControlBlock], initial_workers: int) -> int:
     """Return the mass assigned to initial workers that have not recorded it in their control blocks."""
     unclaimed = 0
-    for rank, mass_units in enumerate(share_out(initial_workers)):
+    for rank, mass_units in enumerate(initial_masses(initial_workers)):
         control_words = control_blocks.get(WorkerId(rank, 0))
         if control_words is None or not WorkerStatus(control_words).initial_mass:
             unclaimed += mass_units
     return unclaimed
 
 
-def _sent(readers: Mapping[WorkerId, MailboxReader], worker_id: WorkerId, rank: int, block: int) -> _Sent:
+def _sent_mass(readers: Mapping[WorkerId, MailboxReader], worker_id: WorkerId, rank: int, block: int) -> _SentMass:
     reader = readers[worker_id]
     announcement = reader.announcement(rank, block)
     sequence = announcement.sequence
     if sequence == 0:
-        return _Sent(0, 0, worker_id)
-    total = reader.sent_shares(rank, block, sequence)
+        return _SentMass(0, 0, worker_id)
+    total = reader.sent_mass(rank, block, sequence)
     last = reader.details(rank, block, sequence).shares
     if announcement.taken_back:
-        return _Sent(total - last, 0, worker_id)
+        return _SentMass(total - last, 0, worker_id)
     receiver = WorkerId(rank, announcement.generation)
     # Acknowledging a restarted sender also counts, because the previous process's messages are always read first.
     read = receiver in readers and readers[receiver].has_acknowledged(worker_id, block, sequence)
-    return _Sent(total, 0 if read else last, receiver, announcement.given_up)
+    return _SentMass(total, 0 if read else last, receiver, announcement.given_up)
 
 
-def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float = math.inf) -> Ledger:
+def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float = math.inf) -> MassLedger:
     """Compute the mass ledger of a running job from a consistent, lock-free snapshot.
 
     As with a seqlock, the announcements and acknowledgements are read before and after copying the control blocks, and
@@ -169,7 +169,7 @@ def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float
         for worker_id in job.all_members()
         if job.dead(worker_id) and job.words_known(worker_id)
     }
-    before = _transfers(job, ended)
+    before = _copy_mass_fields(job, ended)
     deadline = time.monotonic() + timeout_s
     num_attempts = 0
     while num_attempts == 0 or (num_attempts < attempts and time.monotonic() < deadline):
@@ -177,7 +177,7 @@ def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float
         fence()
         control_blocks = {worker_id: _copy(job.open(worker_id), range(size)) for worker_id in before}
         fence()
-        after = _transfers(job, ended)
+        after = _copy_mass_fields(job, ended)
         if after == before:
             alive = {
                 worker_id
@@ -206,18 +206,18 @@ def _copy(control_words: ControlBlock, indices: range) -> ControlBlock:
     return [control_words[index] for index in indices]
 
 
-def _transfers(job: MemberTable, ended: Container[WorkerId]) -> dict[WorkerId, _Transfers]:
+def _copy_mass_fields(job: MemberTable, ended: Container[WorkerId]) -> dict[WorkerId, _MassFields]:
     """Copy the mass-related control block fields of every worker that is not in `ended`."""
     mailboxes = job.capacity * job.blocks
-    first_acknowledgement = control_block.acknowledgement(mailboxes, 0)
-    announcements = range(control_block.HEADER, first_acknowledgement, control_block.ANNOUNCEMENT_SIZE)
+    first_acknowledgement = control_block.acknowledgement_index(mailboxes, 0)
+    announcements = range(control_block.HEADER_SIZE, first_acknowledgement, control_block.ANNOUNCEMENT_SIZE)
     acknowledgements = range(first_acknowledgement, control_block.size(mailboxes), control_block.ACKNOWLEDGEMENT_SIZE)
     fields = {}
     for worker_id in job.all_members():
         if worker_id not in ended and job.words_known(worker_id):
             control_words = job.open(worker_id)
             status = WorkerStatus(control_words)
-            fields[worker_id] = _Transfers(
+            fields[worker_id] = _MassFields(
                 status.initial_mass,
                 status.minted_mass,
                 _copy(control_words, announcements),

@@ -22,10 +22,10 @@ class MessageId(NamedTuple):
     block: int = 0
 
 
-Write = Callable[[Slot | None, MessageId], Event | None]
+WriteCallback = Callable[[Slot | None, MessageId], Event | None]
 """Callback that copies the local weights into a slot. The slot is None if an earlier message's copy is reused.
 Returns the completion event, or None if the copy is already done."""
-Merge = Callable[[Slot, float, int, MessageId], Event | None]
+MergeCallback = Callable[[Slot, float, int, MessageId], Event | None]
 """Callback (slot, mixing coefficient in (0, 1], sender's step, message id) that merges a message into the weights.
 Returns the completion event, or None if the merge is already done."""
 
@@ -48,7 +48,7 @@ class PendingSend:
     step: int
 
 
-Copies = dict[int, PendingSend]
+ReusableSends = dict[int, PendingSend]
 """Maps a weight block to a pending message whose slot still holds the current weights and can be reused."""
 
 

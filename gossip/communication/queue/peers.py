@@ -16,7 +16,7 @@ from gosgd.gossip.communication.transports.join_policy import JoinPolicy
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
-_CHECK_S = 0.1
+_LIVENESS_CHECK_INTERVAL_S = 0.1
 """Interval between checks for dead peers. Each check costs one system call per peer."""
 
 
@@ -132,7 +132,7 @@ class Peers(ABC, Generic[PeerType]):
         """Periodically check that this worker still belongs to the job, and remove exited peers."""
         # Simulated workers take turns, so the wall-clock time between a worker's steps grows with their number.
         slowdown = max(1.0, len(self.peers) / 4) if self.transport.clock.simulated else 1.0
-        if now - self.checked_at > _CHECK_S * slowdown:
+        if now - self.checked_at > _LIVENESS_CHECK_INTERVAL_S * slowdown:
             self.checked_at = now
             self.joining.check_membership()
             self.remove_dead()

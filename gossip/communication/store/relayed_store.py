@@ -20,11 +20,11 @@ from torch.distributed import DistStoreError
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
-from gosgd.utils.atomic_files import write_text_in_job
+from gosgd.utils.atomic_files import write_shm_text
 
-_OWN = "own-records"
-_OTHERS = "others-records"
-_HOST = "host.json"
+_LOCAL_RECORDS_DIR = "own-records"
+_REMOTE_RECORDS_DIR = "others-records"
+_HOST_FILE = "host.json"
 _POLL_S = 0.01
 
 
@@ -36,19 +36,19 @@ class RelayedStore(Store):
 
     def __init__(self, directory: ShmDirectory) -> None:
         super().__init__()
-        self._own = directory.path / _OWN
-        self._others = directory.path / _OTHERS
+        self._local_dir = directory.path / _LOCAL_RECORDS_DIR
+        self._remote_dir = directory.path / _REMOTE_RECORDS_DIR
         self._delivered: Mapping[str, str] = {}
 
     # ---- called by workers
 
     def set(self, key: str, value: str) -> None:
         """Write a value, which the supervisor relays to the other hosts."""
-        _write(self._own, key, value)
+        _write(self._local_dir, key, value)
 
     def get(self, key: str) -> bytes:
         """Return a key's value, preferring local over relayed records. Returns empty bytes for a missing key."""
-        for folder in (self._own, self._others):
+        for folder in (self._local_dir, self._remote_dir):
             with contextlib.suppress(FileNotFoundError):
                 return _file(folder, key).read_bytes()
         return b""
@@ -76,10 +76,10 @@ class RelayedStore(Store):
 
     # ---- called by the supervisor
 
-    def own_records(self) -> dict[str, str]:
+    def local_records(self) -> dict[str, str]:
         """Return all records written by workers on this host."""
         records = {}
-        for path in self._own.glob("[!.]*"):
+        for path in self._local_dir.glob("[!.]*"):
             with contextlib.suppress(FileNotFoundError):  # the job has ended
                 records[unquote(path.name)] = path.read_text()
         return records
@@ -87,10 +87,10 @@ class RelayedStore(Store):
     def deliver(self, records: Mapping[str, str]) -> None:
         """Replace the local copy of the other hosts' records."""
         for key in self._delivered.keys() - records.keys():
-            _file(self._others, key).unlink(missing_ok=True)
+            _file(self._remote_dir, key).unlink(missing_ok=True)
         for key, value in records.items():
             if value != self._delivered.get(key):
-                _write(self._others, key, value)
+                _write(self._remote_dir, key, value)
         self._delivered = records
 
 
@@ -101,7 +101,7 @@ def _file(folder: Path, key: str) -> Path:
 def _write(folder: Path, key: str, value: str) -> None:
     with contextlib.suppress(FileNotFoundError):  # the job has ended
         folder.mkdir(mode=0o700, exist_ok=True)
-    write_text_in_job(_file(folder, key), value)
+    write_shm_text(_file(folder, key), value)
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ class HostFile:
 
     def write(self, directory: ShmDirectory) -> None:
         """Write the settings file. Call this before starting the workers."""
-        _write(directory.path, _HOST, json.dumps(asdict(self)))
+        _write(directory.path, _HOST_FILE, json.dumps(asdict(self)))
 
 
 def supervised_hosts(directory: ShmDirectory, rank: int, shard: int) -> Hosts | None:
@@ -134,7 +134,7 @@ def supervised_hosts(directory: ShmDirectory, rank: int, shard: int) -> Hosts | 
         shard: index of this process within a multi-GPU worker. Processes with the same index exchange weights.
     """
     try:
-        host = HostFile(**json.loads((directory.path / _HOST).read_text()))
+        host = HostFile(**json.loads((directory.path / _HOST_FILE).read_text()))
     except FileNotFoundError:
         return None
     key = bytes.fromhex(host.key)

@@ -24,12 +24,12 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.signed_records import Records
 from gosgd.utils.errors import UserError
 
-_RUNNING = "gosgd/open"
+_RUNNING_JOB_KEY = "gosgd/open"
 """Store key (suffixed with the exchange's index) under which restarted workers find the running job's key prefix."""
 _SIOCGIFADDR = 0x8915
-_ELSEWHERE = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
+_ROUTE_PROBE_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 """Unassigned addresses (reserved for documentation) that are used to look up the default route."""
-PATIENCE_S = 300.0
+RENDEZVOUS_TIMEOUT_S = 300.0
 """Timeout for all workers to arrive at the start-up rendezvous."""
 
 
@@ -75,7 +75,7 @@ class Hosts:
 
     def mark_running(self) -> None:
         """Publish the job's key prefix, so that workers restarted by torchrun can rejoin."""
-        Records(self.store, self.key).put(_running(self.prefix), self.prefix)
+        Records(self.store, self.key).put(_running_job_key(self.prefix), self.prefix)
 
     def skip_generations(self, rank: int, first: int) -> None:
         """Advance a rank's generation counter to at least `first`, skipping generations used on other hosts."""
@@ -100,20 +100,20 @@ def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: in
     """
     records = Records(store, key)
     prefix = attempt
-    if store.check([_running(attempt)]):
-        prefix = records.get(_running(attempt), PATIENCE_S)
+    if store.check([_running_job_key(attempt)]):
+        prefix = records.get(_running_job_key(attempt), RENDEZVOUS_TIMEOUT_S)
     elif rank == 0:
         records.put(f"{prefix}/directory", secrets.token_hex(12))
     name = f"{prefix}/host/{rank}"
     try:
-        token = records.get(f"{prefix}/directory", PATIENCE_S)
+        token = records.get(f"{prefix}/directory", RENDEZVOUS_TIMEOUT_S)
     except TimeoutError:
         store.set(name, "")  # an invalid record makes the other workers stop waiting too
         raise
     directory = ShmDirectory.find_or_create(token, workers, workers)
     records.put(name, directory.host())
     try:
-        hosts = [records.get(f"{prefix}/host/{other}", PATIENCE_S) for other in range(workers)]
+        hosts = [records.get(f"{prefix}/host/{other}", RENDEZVOUS_TIMEOUT_S) for other in range(workers)]
     except TimeoutError:
         directory.release()
         raise
@@ -122,13 +122,13 @@ def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: in
     return directory, Hosts(store, key, prefix, groups, local_ranks)
 
 
-def _running(prefix: str) -> str:
-    return f"{_RUNNING}/{prefix.rpartition('/')[2]}"
+def _running_job_key(prefix: str) -> str:
+    return f"{_RUNNING_JOB_KEY}/{prefix.rpartition('/')[2]}"
 
 
 def interface(address: str) -> str | None:
     """Return the network interface that routes to an address, or None if it is unknown."""
-    return _interfaces().get(_own_address_towards(address) or "")
+    return _interfaces().get(_local_address_for(address) or "")
 
 
 def listening_address(hosts: Hosts) -> str:
@@ -141,7 +141,7 @@ def listening_address(hosts: Hosts) -> str:
         if name == hosts.interface and not address.startswith("fe80:"):  # link-local IPv6 needs a scope id
             return address
     master = os.environ.get("MASTER_ADDR", "127.0.0.1")
-    local_ip = _own_address_towards(master)
+    local_ip = _local_address_for(master)
     if local_ip is None:
         raise UserError(
             f"got MASTER_ADDR={master}, which this host cannot resolve or has no route to; set it to an IP address of"
@@ -150,17 +150,19 @@ def listening_address(hosts: Hosts) -> str:
     return local_ip
 
 
-def _own_address_towards(address: str) -> str | None:
-    for family, probe_address in _ELSEWHERE.items():
+def _local_address_for(address: str) -> str | None:
+    for family, probe_address in _ROUTE_PROBE_ADDRESSES.items():
         with contextlib.suppress(OSError):
-            local_ip = _source(family, address)
+            local_ip = _source_address(family, address)
             if ipaddress.ip_address(local_ip).is_loopback and not address.startswith(("127.", "::1")):
-                local_ip = _source(family, probe_address)  # our hostname resolved to loopback, so use the default route
+                local_ip = _source_address(
+                    family, probe_address
+                )  # our hostname resolved to loopback, so use the default route
             return local_ip
     return None
 
 
-def _source(family: int, address: str) -> str:
+def _source_address(family: int, address: str) -> str:
     """Return the local IP address that the kernel would use to reach `address`."""
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((address, 9))  # connecting a datagram socket sends nothing

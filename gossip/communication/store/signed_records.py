@@ -28,7 +28,7 @@ from gosgd.utils.errors import UserError
 SECRET = "GOSGD_SECRET"
 """Environment variable with the secret that the workers of a job share."""
 
-_SHORTEST = 16
+_MIN_SECRET_LENGTH = 16
 _FORMAT = b"gosgd record 1"
 _POLL_S = 0.05
 _INVALID_S = 5.0
@@ -184,16 +184,16 @@ def secret_file() -> Path:
 def _secret(environment: Mapping[str, str]) -> bytes:
     secret = environment.get(SECRET)
     if secret is None:
-        return _own_secret(secret_file())
-    if len(secret) < _SHORTEST:
+        return _load_or_create_secret(secret_file())
+    if len(secret) < _MIN_SECRET_LENGTH:
         raise UserError(
-            f"got {SECRET} with {len(secret)} characters, expected at least {_SHORTEST};"
+            f"got {SECRET} with {len(secret)} characters, expected at least {_MIN_SECRET_LENGTH};"
             " one can be made with openssl rand -hex 32"
         )
     return secret.encode()
 
 
-def _own_secret(path: Path) -> bytes:
+def _load_or_create_secret(path: Path) -> bytes:
     """Read the user's secret file, creating it on first use."""
     try:
         if not path.exists():
@@ -206,9 +206,9 @@ def _own_secret(path: Path) -> bytes:
     except (OSError, UnicodeDecodeError) as error:
         raise UserError(f"the secret file {path} cannot be created or read ({error}); set {SECRET} instead") from None
     private = stat.S_ISREG(file_stat.st_mode) and file_stat.st_uid == os.getuid() and not file_stat.st_mode & 0o077
-    if not private or len(secret) < _SHORTEST:
+    if not private or len(secret) < _MIN_SECRET_LENGTH:
         raise UserError(
             f"the secret file {path} is readable by others or invalid, expected a file that you own with mode 0600 and"
-            f" {_SHORTEST} characters or more; delete it, so that a new one is created, or set {SECRET}"
+            f" {_MIN_SECRET_LENGTH} characters or more; delete it, so that a new one is created, or set {SECRET}"
         )
     return secret.encode()

@@ -10,7 +10,7 @@ from typing import TypeVar
 Result = TypeVar("Result")
 
 
-def call_within(seconds: float, call: Callable[[], Result], error: Exception) -> Result:
+def call_with_timeout(seconds: float, call: Callable[[], Result], error: Exception) -> Result:
     """Return `call()`, or raise `error` on timeout. A timed-out call keeps running in a daemon thread."""
     future: futures.Future[Result] = futures.Future()
 

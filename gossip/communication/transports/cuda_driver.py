@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-_ALREADY_LOCKED = 712
+_ERROR_ALREADY_REGISTERED = 712
 _PORTABLE = 1
 """CU_MEMHOSTREGISTER_PORTABLE: pin the memory for all CUDA contexts, not only the current context."""
 
@@ -75,7 +75,7 @@ class Driver:
                     "cuMemHostRegister_v2", ctypes.c_void_p(address), ctypes.c_size_t(size), ctypes.c_uint(_PORTABLE)
                 )
         except DriverError as error:
-            if error.errno != _ALREADY_LOCKED:
+            if error.errno != _ERROR_ALREADY_REGISTERED:
                 raise
             return False
         return True

@@ -21,7 +21,7 @@ _HANDLE_BYTES = 64
 _LAZY_PEER_ACCESS = 1
 _CUDA, _CPU = 2, 1  # device types in DLPack
 _DTYPES = {torch.float32: (2, 32), torch.float64: (2, 64), torch.float16: (2, 16), torch.bfloat16: (4, 16)}
-_BLOCK = 1 << 21
+_ALLOCATION_GRANULARITY = 1 << 21
 """The driver's allocation and export granularity. A smaller allocation may share its block with unrelated data."""
 
 _is_allowed = True
@@ -44,7 +44,7 @@ class CudaIpc:
             DriverError: the GPU is out of memory.
         """
         pointer, handle = ctypes.c_uint64(), _Handle()
-        size = -(-elements * dtype.itemsize // _BLOCK) * _BLOCK
+        size = -(-elements * dtype.itemsize // _ALLOCATION_GRANULARITY) * _ALLOCATION_GRANULARITY
         with self._driver.current():
             try:
                 self._driver.call("cuMemAlloc_v2", ctypes.byref(pointer), ctypes.c_size_t(size))
@@ -89,7 +89,7 @@ def use_host_memory() -> None:
     _is_allowed = False
 
 
-def ipc_of(vector: Tensor) -> CudaIpc | None:
+def get_cuda_ipc(vector: Tensor) -> CudaIpc | None:
     """Return a `CudaIpc` for the tensor's GPU, or None if it is not on CUDA or IPC is disabled or unavailable."""
     if vector.device.type != "cuda" or not _is_allowed:
         return None

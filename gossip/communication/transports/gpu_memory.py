@@ -23,10 +23,10 @@ from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.utils.atomic_files import write_atomically
 
 _log = logging.getLogger("gosgd")
-_PATTERN = 1 << 19
+_TEST_PATTERN_NUMEL = 1 << 19
 """The test pattern fills 2 MiB, the granularity at which the driver maps memory."""
 
-_retired: list[tuple[Path, CudaIpc, list[Tensor]]] = []
+_deferred_frees: list[tuple[Path, CudaIpc, list[Tensor]]] = []
 """GPU memory of closed transports. Freeing is deferred while other workers of the same job may have it mapped."""
 
 
@@ -42,14 +42,14 @@ class GpuSlots(SlotStorage):
     def __init__(self, members: JobMembers, me: WorkerId, spec: VectorSpec, ipc: CudaIpc) -> None:
         super().__init__(members, me, spec)
         self._ipc = ipc
-        self._further: list[Tensor] = []
+        self._extra_allocations: list[Tensor] = []
         self.spare = 0
-        free_retired()
+        free_deferred_memory()
 
     def allocate(self, elements: int, dtype: torch.dtype) -> tuple[Tensor, bytes]:
         """Allocate an extra shareable tensor and return it with its IPC handle. Raises `DriverError` on OOM."""
         vector, handle = self._ipc.make(elements, dtype)
-        self._further.append(vector)
+        self._extra_allocations.append(vector)
         return vector, handle
 
     def verify(self) -> bool:
@@ -59,13 +59,15 @@ class GpuSlots(SlotStorage):
         at least one of them checks the other.
         """
         try:
-            pattern, handle = self.allocate(_PATTERN, torch.float32)
-            expected = _pattern(self._worker_id).to(pattern.device)
+            pattern, handle = self.allocate(_TEST_PATTERN_NUMEL, torch.float32)
+            expected = _test_pattern(self._worker_id).to(pattern.device)
             pattern.copy_(expected)
             written = torch.equal(pattern, expected)  # this also waits for the GPU
             pattern_file = self._members.file(self._worker_id, "pattern")
             self._publish(pattern_file, handle)
-            return written and all(map(self._reads, sorted({*pattern_file.parent.glob("*.pattern")} - {pattern_file})))
+            return written and all(
+                map(self._verify_peer, sorted({*pattern_file.parent.glob("*.pattern")} - {pattern_file}))
+            )
         except DriverError as error:
             _log.warning(
                 "worker %d: cannot share GPU memory with other workers (CUDA IPC), so messages go through host"
@@ -75,13 +77,13 @@ class GpuSlots(SlotStorage):
             )
             return False
 
-    def _reads(self, path: Path) -> bool:
+    def _verify_peer(self, path: Path) -> bool:
         """Return whether a peer's test pattern reads back correctly. Errors are ignored if the peer has exited."""
         rank, generation = path.stem.split("-")
         worker_id, reason = WorkerId(int(rank), int(generation)), "the data read back differs from the data written"
         try:
-            peer_pattern = self._ipc.map(bytes.fromhex(path.read_text()), _PATTERN, torch.float32)
-            correct = torch.equal(peer_pattern, _pattern(worker_id).to(peer_pattern.device))
+            peer_pattern = self._ipc.map(bytes.fromhex(path.read_text()), _TEST_PATTERN_NUMEL, torch.float32)
+            correct = torch.equal(peer_pattern, _test_pattern(worker_id).to(peer_pattern.device))
             self._ipc.unmap(peer_pattern)
         except OSError as error:
             correct, reason = False, str(error)
@@ -153,21 +155,23 @@ class GpuSlots(SlotStorage):
         """Unmap the peers' slots. This worker's memory is freed later, once no process can map it."""
         local_slots = self.own()
         super().close()
-        _retired.append((self._members.directory.path, self._ipc, [*local_slots, *self._further]))
+        _deferred_frees.append((self._members.directory.path, self._ipc, [*local_slots, *self._extra_allocations]))
 
 
-def free_retired() -> None:
+def free_deferred_memory() -> None:
     """Free the GPU memory of closed transports whose jobs have no live workers left."""
-    closed = [*_retired]
-    _retired.clear()
+    closed = [*_deferred_frees]
+    _deferred_frees.clear()
     for directory, ipc, memory in closed:
         if any(map(is_held, directory.glob("[0-9]*-*.lock"))):
-            _retired.append((directory, ipc, memory))
+            _deferred_frees.append((directory, ipc, memory))
         else:
             for vector in memory:
                 ipc.free(vector)
 
 
-def _pattern(worker_id: WorkerId) -> Tensor:
+def _test_pattern(worker_id: WorkerId) -> Tensor:
     """Return a worker-specific test pattern of integers that float32 represents exactly."""
-    return ((torch.arange(_PATTERN, device="cpu") * 40503 + 97 * worker_id.rank + worker_id.generation) % 65521).float()
+    return (
+        (torch.arange(_TEST_PATTERN_NUMEL, device="cpu") * 40503 + 97 * worker_id.rank + worker_id.generation) % 65521
+    ).float()

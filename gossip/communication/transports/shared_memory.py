@@ -11,17 +11,17 @@ from torch import Tensor
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_INDEX, ControlBlock
-from gosgd.gossip.communication.membership.host_members import JobMembers, map_words
+from gosgd.gossip.communication.membership.host_members import JobMembers, map_uint64_array
 from gosgd.gossip.communication.membership.liveness_locks import lock, unlock
 from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.membership.status import ModelIdentity
 from gosgd.gossip.communication.transports.base import SlotLostError, Transport
 from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc
-from gosgd.gossip.communication.transports.gpu_memory import GpuSlots, free_retired
+from gosgd.gossip.communication.transports.gpu_memory import GpuSlots, free_deferred_memory
 from gosgd.gossip.communication.transports.slot_storage import HostSlots, SlotStorage, map_tensor
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
-from gosgd.utils.atomic_files import write_text_in_job
+from gosgd.utils.atomic_files import write_shm_text
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -51,15 +51,15 @@ class SharedMemory(JobMembers, Transport):
             )
         self.spec = spec
         self.reaches_all = self._sides is None
-        self.me = self._claim(rank, generation)
+        self.me = self._claim_rank(rank, generation)
         self._host = HostSlots(self, self.me, spec)
         self._gpu = GpuSlots(self, self.me, spec, ipc) if ipc is not None else None
         self._background: threading.Thread | None = None
-        self._adding = threading.Lock()  # the network thread of `MultiHost` adds slots, too
+        self._allocation_lock = threading.Lock()  # the network thread of `MultiHost` adds slots, too
         self._exhausted: set[SlotStorage] = set()
         self._notes: dict[int, tuple[tuple[int, int], str]] = {}
         try:
-            mapped = map_words(self.file(self.me, "words"), self._size, create=True)
+            mapped = map_uint64_array(self.file(self.me, "words"), self._size, create=True)
             self.words: ControlBlock = mapped
             self._words[self.me] = mapped
             self.status.set_reads_gpu(self._gpu is not None and self._gpu.verify())
@@ -85,19 +85,19 @@ class SharedMemory(JobMembers, Transport):
     def reserve(self) -> None:
         if self._storage.count:
             return
-        if self._gpu is not None and all(self.status_of(worker_id).reads_gpu for worker_id in self._living()):
+        if self._gpu is not None and all(self.status_of(worker_id).reads_gpu for worker_id in self._live_workers()):
             self._gpu.reserve(self.spec.slots)
         while self._storage.count < self.spec.slots and self._storage is self._host:
             self._host.add()
 
-    def _living(self) -> list[WorkerId]:
+    def _live_workers(self) -> list[WorkerId]:
         return [self.me, *(worker_id for worker_id in self.members() if not self.dead(worker_id))]
 
     def appear(self) -> None:
         self._fence()
         self.board[self.me.rank] = self.me.generation + 1
 
-    def _claim(self, rank: int, generation: int) -> WorkerId:
+    def _claim_rank(self, rank: int, generation: int) -> WorkerId:
         while True:
             worker_id = WorkerId(rank, generation)
             try:
@@ -112,7 +112,7 @@ class SharedMemory(JobMembers, Transport):
                 generation += 1
 
     def reachable(self, member: WorkerId) -> bool:
-        """Return False if a simulated network partition separates the peer from this worker; see `make_partition`."""
+        """Return False if a simulated network partition separates the peer from this worker."""
         partition_ids = self._sides
         return partition_ids is None or partition_ids[member.rank] == partition_ids[self.me.rank]
 
@@ -127,7 +127,7 @@ class SharedMemory(JobMembers, Transport):
             )
 
     def post_note(self, text: str) -> None:
-        write_text_in_job(self.directory.path / f"note-{self.me.rank}", text)
+        write_shm_text(self.directory.path / f"note-{self.me.rank}", text)
         self.status.add_note()
 
     def note_of(self, member: WorkerId) -> str:
@@ -178,10 +178,10 @@ class SharedMemory(JobMembers, Transport):
 
     def _add_slots(self, storage: SlotStorage, count: int, reason: str, planned: bool = False) -> None:
         """Allocate slots in the background, because reserving and prefaulting memory takes far longer than a step."""
-        with self._adding:
-            self._begin_adding(storage, count, reason, planned)
+        with self._allocation_lock:
+            self._start_allocation(storage, count, reason, planned)
 
-    def _begin_adding(self, storage: SlotStorage, count: int, reason: str, planned: bool) -> None:
+    def _start_allocation(self, storage: SlotStorage, count: int, reason: str, planned: bool) -> None:
         if storage in self._exhausted or (self._background is not None and self._background.is_alive()):
             return
 
@@ -218,7 +218,7 @@ class SharedMemory(JobMembers, Transport):
         """
         if create:
             self._remove_publications(
-                [worker_id for worker_id in self.members_with_file(member.rank, "published") if worker_id < member]
+                [worker_id for worker_id in self.workers_with_file(member.rank, "published") if worker_id < member]
             )
         shape = self.spec.blocks + 1, self.spec.block_size
         path = self.file(member, "published")
@@ -249,4 +249,4 @@ class SharedMemory(JobMembers, Transport):
             self._gpu.close()
         super().close()
         unlock(self.file(self.me, "lock"))
-        free_retired()
+        free_deferred_memory()

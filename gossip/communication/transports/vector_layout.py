@@ -16,12 +16,12 @@ _WIRE_DTYPES = (None, torch.float32, torch.float16, torch.bfloat16, torch.int8)
 _DTYPE_SHIFT = 32
 _DTYPE_MASK = 0xFF
 _BLOCK_SHIFT = 41
-_SMALLEST_BLOCK = 1 << 20
+_MIN_BLOCK_NUMEL = 1 << 20
 
 
 def default_blocks(dimension: int) -> int:
     """Return how many blocks to split a vector into. Small vectors get one, since per-message overhead dominates."""
-    return min(MAX_BLOCKS, max(1, dimension // _SMALLEST_BLOCK))
+    return min(MAX_BLOCKS, max(1, dimension // _MIN_BLOCK_NUMEL))
 
 
 def with_block(word: int, block: int) -> int:

@@ -15,8 +15,14 @@ import torch
 from torch import Tensor
 
 from gosgd.gossip.methods.async_diloco.outer_step import OuterRule, OuterStep
-from gosgd.gossip.methods.async_diloco.packets import Header, Matrix, base_dtype, split_into_blocks, split_large
-from gosgd.gossip.methods.async_diloco.sign_compression import SignCompression, carried_share, pieces_of
+from gosgd.gossip.methods.async_diloco.packets import (
+    Header,
+    Matrix,
+    base_dtype,
+    split_into_blocks,
+    split_large_matrices,
+)
+from gosgd.gossip.methods.async_diloco.sign_compression import SignCompression, retained_fraction, split_into_chunks
 
 
 class BaseWeights:
@@ -39,17 +45,17 @@ class BaseWeights:
         self._weights = weights
         self._device = weights.device
         self.vector = weights.to(base_dtype(weights.dtype), copy=True)
-        matrices = [*split_large(matrices, parameters)]
+        matrices = [*split_large_matrices(matrices, parameters)]
         self.blocks = split_into_blocks(parameters, len(weights) - parameters, matrices)
         self._outer_steps = [OuterStep(block.parameters, matrices, self._device) for block in self.blocks]
         self._compression = SignCompression(self._device)
-        self._pieces = [[*pieces_of(block.parameter_count, self._device)] for block in self.blocks]
+        self._pieces = [[*split_into_chunks(block.parameter_count, self._device)] for block in self.blocks]
         self._final_packets = [0] * len(self.blocks)
 
-    def _on_host(self, length: int, dtype: torch.dtype) -> Tensor:
+    def _empty_on_host(self, length: int, dtype: torch.dtype) -> Tensor:
         return torch.empty(length, dtype=dtype, device="cpu", pin_memory=self._device.type != "cpu")
 
-    def _on_device(self, tensor: Tensor) -> Tensor:
+    def _to_device(self, tensor: Tensor) -> Tensor:
         if self._device.type == "cpu":
             return tensor
         return tensor.pin_memory().to(self._device, non_blocking=True)  # a copy from pageable memory would block
@@ -59,15 +65,15 @@ class BaseWeights:
     def make_packet(self, number: int, header: Header, rule: OuterRule) -> Tensor:
         """Compress a block's pseudo-gradient and reset its local weights. The sender must also `add` the packet."""
         block = self.blocks[number]
-        packet = self._on_host(block.packet_bytes(header.planes, self.vector.dtype), torch.uint8)
+        packet = self._empty_on_host(block.packet_bytes(header.planes, self.vector.dtype), torch.uint8)
         header.write(packet)
-        device_packet = self._on_device(packet)
+        device_packet = self._to_device(packet)
         body = block.body(device_packet, header.planes, self.vector.dtype)
         body.buffers.copy_(self._weights[block.buffers])
         weights, base = self._weights[block.parameters], self.vector[block.parameters]
         # Work in place if possible: on a CPU, page faults in a new buffer cost about as much as the compression.
-        update = weights.sub_(base) if weights.dtype == torch.float32 else _take_progress(weights, base)
-        with self._outer_steps[number].applied_to(update, rule, carried_share(header.planes)):
+        update = weights.sub_(base) if weights.dtype == torch.float32 else _extract_pseudo_gradient(weights, base)
+        with self._outer_steps[number].applied_to(update, rule, retained_fraction(header.planes)):
             for piece in self._pieces[number]:
                 for rotation, (scales, signs) in enumerate(zip(body.scales, body.signs, strict=True), header.rotation):
                     self._compression.compress(piece.values(update), rotation, piece.scales(scales), piece.signs(signs))
@@ -85,13 +91,13 @@ class BaseWeights:
         """Apply any worker's packet to a block of both the global and the local weights."""
         block = self.blocks[number]
         header = Header.of(packet)
-        body = block.body(self._on_device(packet), header.planes, self.vector.dtype)
+        body = block.body(self._to_device(packet), header.planes, self.vector.dtype)
         weights, base = self._weights[block.parameters], self.vector[block.parameters]
         planes = [*enumerate(zip(body.scales.float() * header.share, body.signs, strict=True), header.rotation)]
         for piece in self._pieces[number]:
             for rotation, (scales, signs) in planes:
                 values = self._compression.expand(rotation, piece.scales(scales), piece.signs(signs))
-                _add_to_both(piece.values(weights), piece.values(base), values)
+                _add_to_weights_and_base(piece.values(weights), piece.values(base), values)
         if block.buffer_count:
             self._mix_buffers(number, body.buffers, header)
 
@@ -107,26 +113,26 @@ class BaseWeights:
 
     # ---- whole blocks
 
-    def take_weights(self, number: int) -> None:
+    def copy_weights_to_base(self, number: int) -> None:
         """Copy a block of the local weights into the global weights, and reset its outer optimizer state."""
         for part in self.blocks[number]:
             self.vector[part].copy_(self._weights[part])
-        self.forget_unsent(number)
+        self.reset_outer_state(number)
 
     def reset_weights(self, number: int) -> None:
         """Copy a block of the global weights into the local weights, and reset its outer optimizer state."""
         for part in self.blocks[number]:
             self._weights[part].copy_(self.vector[part])
-        self.forget_unsent(number)
+        self.reset_outer_state(number)
 
-    def forget_unsent(self, number: int) -> None:
+    def reset_outer_state(self, number: int) -> None:
         """Zero a block's error-feedback residual and momentum."""
-        self._outer_steps[number].forget()
+        self._outer_steps[number].reset_state()
 
     def copy_block(self, number: int) -> Tensor:
         """Return a block of the global weights as bytes in host memory."""
         block = self.blocks[number]
-        copy = self._on_host(block.parameter_count + block.buffer_count, self.vector.dtype)
+        copy = self._empty_on_host(block.parameter_count + block.buffer_count, self.vector.dtype)
         for values, part in zip(torch.split(copy, [block.parameter_count, block.buffer_count]), block, strict=True):
             values.copy_(self.vector[part], non_blocking=True)
         return copy.view(torch.uint8)
@@ -134,23 +140,23 @@ class BaseWeights:
     def load_block(self, number: int, copy: Tensor) -> None:
         """Load another worker's `copy_block` result into both the global and the local weights."""
         block = self.blocks[number]
-        received = self._on_device(copy).view(self.vector.dtype)
+        received = self._to_device(copy).view(self.vector.dtype)
         for values, part in zip(torch.split(received, [block.parameter_count, block.buffer_count]), block, strict=True):
             self.vector[part].copy_(values)
         self.reset_weights(number)
 
 
-def _take_progress(weights: Tensor, base: Tensor) -> Tensor:
+def _extract_pseudo_gradient(weights: Tensor, base: Tensor) -> Tensor:
     """Return `weights - base` in float32 and reset `weights` to `base`. The base is first rounded to their dtype."""
     delta = torch.sub(weights, base.to(weights.dtype), out=torch.empty_like(weights, dtype=torch.float32))
     weights.copy_(base)
     return delta
 
 
-def _add_to_both(weights: Tensor, base: Tensor, values: Tensor) -> None:
+def _add_to_weights_and_base(weights: Tensor, base: Tensor, values: Tensor) -> None:
     if weights.dtype == base.dtype:
         weights.add_(values)
         base.add_(values)
     else:  # keep 16-bit rounding error out of the next pseudo-gradient
-        delta = _take_progress(weights, base)
+        delta = _extract_pseudo_gradient(weights, base)
         weights.copy_(base.add_(values)).add_(delta)

@@ -23,20 +23,28 @@ from gosgd.gossip.communication.queue.channels import Bytes, Channel, Channels, 
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.methods.async_diloco import records
 from gosgd.gossip.methods.async_diloco.packet_log import PacketLog
-from gosgd.gossip.methods.async_diloco.records import BaseBlock, BlockReport, Count, Need, Packet, PacketOrigin, Record
+from gosgd.gossip.methods.async_diloco.records import (
+    BaseBlock,
+    BlockReport,
+    BlockRequest,
+    Packet,
+    PacketCounts,
+    PacketOrigin,
+    Record,
+)
 
 _log = logging.getLogger("gosgd")
-_REPORT_ROUNDS, _FEWEST_ADDITIONS = 2, 8
+_REPORT_ROUNDS, _MIN_PACKETS_PER_REPORT = 2, 8
 """Reports normally accompany a packet, since the bandwidth budget allows no more. A standalone report is sent after
 applying two packets per worker (at least eight), so that peers can trim their logs."""
-_PATIENCE_S = 30.0
+_BOOTSTRAP_TIMEOUT_S = 30.0
 """Timeout for an unresponsive bootstrap peer. It doubles after each expiry, because steps may simply be that slow."""
-_LOWER_YIELDS, _HIGHER_STAYS = 1.6, 1.8
+_LOWER_RANK_YIELD_RATIO, _HIGHER_RANK_KEEP_RATIO = 1.6, 1.8
 """Packet count ratios that decide which side of a healed partition discards its global weights. Counts may be stale, so
 the ranges overlap: both sides yielding is recoverable, whereas neither yielding would split the job permanently."""
 
 
-class Base(Protocol):
+class BaseReplica(Protocol):
     """The protocol's interface to a worker's replica of the global weights."""
 
     def add(self, block: int, packet: Bytes) -> None:
@@ -49,7 +57,7 @@ class Base(Protocol):
         """Overwrite a block with another worker's copy."""
 
 
-class Sizes(NamedTuple):
+class DeliveryLimits(NamedTuple):
     """Buffer sizes and limits of the protocol, derived from the model size.
 
     Attributes:
@@ -66,32 +74,32 @@ class Sizes(NamedTuple):
 
 
 @dataclass(slots=True)
-class _View:
+class _PeerBlockState:
     """Delivery state for one block and one peer.
 
     Attributes:
-        theirs: the last report received from the peer.
-        ours: the last report sent to the peer.
+        received_report: the last report received from the peer.
+        sent_report: the last report sent to the peer.
         sent: the last sequence number sent for each origin. It is reset when the peer's block version changes.
-        served: the peer's block version whose request for the global weights was last answered.
+        served_version: the peer's block version whose request for the global weights was last answered.
         additions: the value of `PacketLog.additions` when the last report was sent.
         due: whether a report is due, because this worker has created a packet or its needs may have changed.
     """
 
-    theirs: BlockReport | None = None
-    ours: BlockReport | None = None
+    received_report: BlockReport | None = None
+    sent_report: BlockReport | None = None
     sent: dict[PacketOrigin, int] = field(default_factory=dict)
-    served: int = -1
+    served_version: int = -1
     additions: int = 0
     due: bool = False
 
     def has(self, origin: PacketOrigin) -> int:
         """Return how many of an origin's packets the peer has acknowledged or been sent."""
-        return max(self.sent.get(origin, 0), 0 if self.theirs is None else self.theirs.added(origin))
+        return max(self.sent.get(origin, 0), 0 if self.received_report is None else self.received_report.added(origin))
 
 
 @dataclass(slots=True)
-class _Partner:
+class _PeerDeliveryState:
     """Delivery state for one peer.
 
     Attributes:
@@ -100,19 +108,19 @@ class _Partner:
         silent_at: the peer's `_activity` count while it is suspected of hanging; None once it shows activity.
     """
 
-    views: list[_View]
+    views: list[_PeerBlockState]
     changed: set[int]
     reachable: bool = False
     last_fragment: int | None = None
     silent_at: int | None = None
 
     def reports(self) -> Iterator[BlockReport]:
-        return (view.theirs for view in self.views if view.theirs is not None)
+        return (view.received_report for view in self.views if view.received_report is not None)
 
     def is_complete(self) -> bool:
-        return all(view.theirs is not None and view.theirs.complete for view in self.views)
+        return all(view.received_report is not None and view.received_report.complete for view in self.views)
 
-    def can_sponsor(self) -> bool:
+    def can_bootstrap(self) -> bool:
         return self.reachable and self.silent_at is None and self.is_complete()
 
 
@@ -130,17 +138,19 @@ class Delivery:
         bases_received: number of completed transfers of the global weights to this worker.
     """
 
-    def __init__(self, transport: Transport, base: Base, sizes: Sizes, channels: type[Channels] = Channels) -> None:
+    def __init__(
+        self, transport: Transport, base: BaseReplica, sizes: DeliveryLimits, channels: type[Channels] = Channels
+    ) -> None:
         self._worker_id = transport.me
         self._base = base
         self._sizes = sizes
         self.channels = channels(transport, sizes.slot_bytes, self._receive, sizes.timed_bytes)
         self.logs = [PacketLog(sizes.log_bytes) for _ in range(sizes.blocks)]
-        self._partners: dict[WorkerId, _Partner] = {}
+        self._peer_states: dict[WorkerId, _PeerDeliveryState] = {}
         self._untrimmed: set[int] = set()
-        self._ahead: set[WorkerId] = set()
-        self._patience_s = _PATIENCE_S
-        self._sponsor_progress = 0, 0.0
+        self._peers_ahead: set[WorkerId] = set()
+        self._bootstrap_timeout_s = _BOOTSTRAP_TIMEOUT_S
+        self._bootstrap_progress = 0, 0.0
         self.complete = False
         self.had_base = False
         self.closed = False
@@ -162,29 +172,29 @@ class Delivery:
         assert self.complete and not self.closed
         origin = self._origin(block)
         self._add(Packet(block, origin, self.logs[block].stream(origin).added + 1, packet))
-        self._change(block, report=True)
+        self._mark_dirty(block, report=True)
 
-    def count_without_packet(self, block: int) -> None:
+    def record_direct_update(self, block: int) -> None:
         """Record that a worker without peers has updated a block of its global weights directly."""
-        self.logs[block].count_without_packet(self._origin(block))
+        self.logs[block].record_direct_update(self._origin(block))
 
     def close(self) -> None:
         """Tell the peers that this worker will create no more packets."""
         self.closed = True
-        self._change_all()
+        self._mark_all_dirty()
 
     def exchange(self, now: float) -> None:
         """Apply the received packets, and send each peer the packets or weights that it is missing."""
         self.channels.poll()
-        self._update_partners()
-        if self._ahead:
-            self._follow_if_behind(now)
+        self._update_peer_states()
+        if self._peers_ahead:
+            self._resync_if_behind(now)
         if not self.complete:
-            self._keep_sponsor(now)
+            self._update_bootstrap_peer(now)
         while self._untrimmed:
             self._trim(self._untrimmed.pop())
         for peer in self.channels.peers:
-            peer_state = self._partners[peer.member]
+            peer_state = self._peer_states[peer.member]
             if peer_state.reachable:
                 self.channels.flush(peer)
                 if peer_state.changed and not peer.unsent:  # backpressure: queue nothing for a peer that is not reading
@@ -199,17 +209,17 @@ class Delivery:
 
     def has_delivered(self, peer: Channel) -> bool:
         """After `close`, return whether a peer has read this worker's final packets."""
-        peer_state = self._partners.get(peer.member)
+        peer_state = self._peer_states.get(peer.member)
         if peer_state is None:
             return False
-        all_sent = not peer.unsent and not peer_state.changed and all(view.theirs for view in peer_state.views)
+        all_sent = not peer.unsent and not peer_state.changed and all(view.received_report for view in peer_state.views)
         if all_sent and peer_state.last_fragment is None:  # later fragments carry only reports, so do not wait for them
             peer_state.last_fragment = peer.fragments_sent
         return peer_state.last_fragment is not None and peer.has_read(peer_state.last_fragment)
 
     def agrees_with(self, peer: Channel) -> bool:
         """Return whether a peer has finished, and both sides know that they have applied the same packets."""
-        peer_state = self._partners.get(peer.member)
+        peer_state = self._peer_states.get(peer.member)
         if (
             peer_state is None
             or peer_state.changed
@@ -226,31 +236,33 @@ class Delivery:
             if self._add(record) and record.block == 0:
                 self.packets_received += 1
         elif isinstance(record, BlockReport):
-            self._take_report(peer.member, record)
+            self._handle_report(peer.member, record)
         else:
-            self._take_base(record)
+            self._handle_base_block(record)
 
     def _add(self, packet: Packet) -> bool:
         is_next = self.logs[packet.block].append(packet.origin, packet.number, packet.data)
         if is_next:
             self._base.add(packet.block, packet.data)
-            self._change(packet.block)
+            self._mark_dirty(packet.block)
         return is_next
 
-    def _take_report(self, peer_id: WorkerId, report: BlockReport) -> None:
-        view = self._partner(peer_id).views[report.block]
-        is_new_version = view.theirs is None or view.theirs.edition != report.edition
+    def _handle_report(self, peer_id: WorkerId, report: BlockReport) -> None:
+        view = self._peer_state(peer_id).views[report.block]
+        is_new_version = view.received_report is None or view.received_report.edition != report.edition
         if is_new_version:
             view.sent = {}
-        view.theirs = report
+        view.received_report = report
         log = self.logs[report.block]
         for origin in report.counts:
             log.stream(origin)  # register unknown origins, so that the next report requests their packets
-        if self._lacks_dropped(report):
-            self._ahead.add(peer_id)
-        self._change(report.block, report=is_new_version)  # packets from the peer's older versions now need relaying
+        if self._needs_evicted_packet(report):
+            self._peers_ahead.add(peer_id)
+        self._mark_dirty(
+            report.block, report=is_new_version
+        )  # packets from the peer's older versions now need relaying
 
-    def _take_base(self, record: BaseBlock) -> None:
+    def _handle_base_block(self, record: BaseBlock) -> None:
         log = self.logs[record.block]
         if log.present or record.edition != log.edition:
             return  # stale reply from a previous bootstrap peer
@@ -259,58 +271,60 @@ class Delivery:
             self._base.add(record.block, packet)
         if all(log.present for log in self.logs):
             self._become_complete()
-            self._patience_s = _PATIENCE_S
+            self._bootstrap_timeout_s = _BOOTSTRAP_TIMEOUT_S
             self.bases_received += 1
-        self._ahead |= self._partners.keys()
-        self._change_all()
+        self._peers_ahead |= self._peer_states.keys()
+        self._mark_all_dirty()
 
     def _become_complete(self) -> None:
         self.complete = self.had_base = True
         self.bootstrap_peer = None
-        self._change_all()
+        self._mark_all_dirty()
 
     # ---- peers
 
-    def _partner(self, peer_id: WorkerId) -> _Partner:
-        if peer_id not in self._partners:
-            self._partners[peer_id] = _Partner([_View() for _ in self.logs], set(range(len(self.logs))))
-        return self._partners[peer_id]
+    def _peer_state(self, peer_id: WorkerId) -> _PeerDeliveryState:
+        if peer_id not in self._peer_states:
+            self._peer_states[peer_id] = _PeerDeliveryState(
+                [_PeerBlockState() for _ in self.logs], set(range(len(self.logs)))
+            )
+        return self._peer_states[peer_id]
 
-    def _update_partners(self) -> None:
+    def _update_peer_states(self) -> None:
         peers = self.channels.peers
         changed = False
         for peer in peers:
-            peer_state = self._partner(peer.member)
+            peer_state = self._peer_state(peer.member)
             reachable = peer.valid and self.channels.transport.reachable(peer.member)
             changed |= reachable != peer_state.reachable
             peer_state.reachable = reachable
             if peer_state.silent_at is not None and peer_state.silent_at != _activity(peer):
                 peer_state.silent_at = None
-        if len(self._partners) > len(peers):
-            self._partners = {peer.member: self._partners[peer.member] for peer in peers}
+        if len(self._peer_states) > len(peers):
+            self._peer_states = {peer.member: self._peer_states[peer.member] for peer in peers}
             changed = True
         if changed:
-            self._change_all()
+            self._mark_all_dirty()
 
-    def _change(self, block: int, report: bool = False) -> None:
+    def _mark_dirty(self, block: int, report: bool = False) -> None:
         self._untrimmed.add(block)
-        for peer_state in self._partners.values():
+        for peer_state in self._peer_states.values():
             peer_state.changed.add(block)
             peer_state.views[block].due |= report
 
-    def _change_all(self) -> None:
+    def _mark_all_dirty(self) -> None:
         for block in range(len(self.logs)):
-            self._change(block, report=True)
+            self._mark_dirty(block, report=True)
 
     def _origin(self, block: int) -> PacketOrigin:
         return PacketOrigin(*self._worker_id, self.logs[block].edition)
 
     # ---- sending
 
-    def _serve(self, peer: Channel, view: _View, block: int) -> None:
+    def _serve(self, peer: Channel, view: _PeerBlockState, block: int) -> None:
         """Send a peer the packets or global weights that it has requested, followed by a report if one is due."""
-        log, peer_report = self.logs[block], view.theirs
-        if peer_report is not None and peer_report.need == Need.PACKETS and log.present:
+        log, peer_report = self.logs[block], view.received_report
+        if peer_report is not None and peer_report.need == BlockRequest.PACKETS and log.present:
             relayed_origins = [origin for origin, count in peer_report.counts.items() if count.relay]
             for origin in (self._origin(block), *relayed_origins):
                 for number, packet in log.stream(origin).after(view.has(origin)):
@@ -319,48 +333,52 @@ class Delivery:
                     self.packets_sent += block == 0
         elif (
             peer_report is not None
-            and peer_report.need == Need.BASE
+            and peer_report.need == BlockRequest.BASE
             and self.complete
-            and view.served != peer_report.edition
+            and view.served_version != peer_report.edition
         ):
-            view.served = peer_report.edition
+            view.served_version = peer_report.edition
             data, ready = self._base.copy(block)
             streams = {origin: (stream.added, [*stream.kept]) for origin, stream in log.streams.items()}
             _send(peer, BaseBlock(block, peer_report.edition, streams, data), ready)
         if self._report_is_due(view, block):
             report = self._report(block, peer.member)
-            if report != view.ours:
+            if report != view.sent_report:
                 _send(peer, report)
-            view.ours, view.additions, view.due = report, log.additions, False
+            view.sent_report, view.additions, view.due = report, log.additions, False
 
-    def _report_is_due(self, view: _View, block: int) -> bool:
+    def _report_is_due(self, view: _PeerBlockState, block: int) -> bool:
         """Return whether to send a report now. During training, most reports are piggybacked on packets."""
-        if view.ours is None or view.due or self.closed or not self.complete:
+        if view.sent_report is None or view.due or self.closed or not self.complete:
             return True
         log = self.logs[block]
-        if any(not self._sends_itself(origin, block) for origin in log.streams.keys() - view.ours.counts.keys()):
+        if any(
+            not self._is_direct_origin(origin, block) for origin in log.streams.keys() - view.sent_report.counts.keys()
+        ):
             return True  # the peer may need to relay packets from a new origin
-        return log.additions - view.additions >= max(_FEWEST_ADDITIONS, _REPORT_ROUNDS * (len(self._partners) + 1))
+        return log.additions - view.additions >= max(
+            _MIN_PACKETS_PER_REPORT, _REPORT_ROUNDS * (len(self._peer_states) + 1)
+        )
 
     def _report(self, block: int, receiver: WorkerId) -> BlockReport:
         log = self.logs[block]
         counts = {}
         if log.present:
-            need = Need.PACKETS
+            need = BlockRequest.PACKETS
             for origin, stream in log.streams.items():
-                counts[origin] = Count(stream.added, stream.dropped, not self._sends_itself(origin, block))
+                counts[origin] = PacketCounts(stream.added, stream.dropped, not self._is_direct_origin(origin, block))
         elif sum(not earlier.present for earlier in self.logs[:block]) >= self._sizes.requests:
-            need = Need.NOTHING  # request a few blocks at a time, since peers cannot buffer for a full transfer
+            need = BlockRequest.NOTHING  # request a few blocks at a time, since peers cannot buffer for a full transfer
         else:
-            need = Need.BASE if receiver == self.bootstrap_peer else Need.KEEP
+            need = BlockRequest.BASE if receiver == self.bootstrap_peer else BlockRequest.KEEP
         return BlockReport(block, log.edition, need, self.complete, self.closed, counts)
 
-    def _sends_itself(self, origin: PacketOrigin, block: int) -> bool:
+    def _is_direct_origin(self, origin: PacketOrigin, block: int) -> bool:
         """Return whether an origin's packets reach this worker directly, without a relay."""
-        peer_state = self._partners.get(origin.member)
+        peer_state = self._peer_states.get(origin.member)
         if peer_state is None:
             return origin == self._origin(block)
-        peer_report = peer_state.views[block].theirs
+        peer_report = peer_state.views[block].received_report
         return peer_state.reachable and (peer_report is None or peer_report.edition <= origin.edition)
 
     # ---- trimming the packet logs
@@ -371,26 +389,28 @@ class Delivery:
             return
         reports = []
         for peer in self.channels.peers:
-            view = self._partners[peer.member].views[block]
-            peer_report = view.theirs
-            if peer_report is not None and peer_report.need == Need.PACKETS:
-                if not self._peer_lacks_dropped(view, block):  # otherwise the peer must refetch the weights anyway
+            view = self._peer_states[peer.member].views[block]
+            peer_report = view.received_report
+            if peer_report is not None and peer_report.need == BlockRequest.PACKETS:
+                if not self._peer_needs_evicted_packet(
+                    view, block
+                ):  # otherwise the peer must refetch the weights anyway
                     reports.append(peer_report)
                 continue
             awaited = peer.valid and not self.channels.transport.long_unreachable(peer.member)
-            if awaited and (peer_report is None or peer_report.need != Need.NOTHING):
+            if awaited and (peer_report is None or peer_report.need != BlockRequest.NOTHING):
                 log.trim(lambda _: 0)  # keep all packets until this peer reports which ones it needs
                 return
         log.trim(lambda origin: min((report.added(origin) for report in reports), default=math.inf))
 
     # ---- fetching the global weights
 
-    def _lacks_dropped(self, report: BlockReport) -> bool:
+    def _needs_evicted_packet(self, report: BlockReport) -> bool:
         """Return whether the reporting peer has already evicted a packet that this worker is missing."""
         log = self.logs[report.block]
         return log.present and any(count.dropped > log.stream(origin).added for origin, count in report.counts.items())
 
-    def _peer_lacks_dropped(self, view: _View, block: int) -> bool:
+    def _peer_needs_evicted_packet(self, view: _PeerBlockState, block: int) -> bool:
         return any(stream.dropped > view.has(origin) for origin, stream in self.logs[block].streams.items())
 
     def _differences(self, report: BlockReport) -> tuple[int, int]:
@@ -399,59 +419,65 @@ class Delivery:
         gaps = [log.stream(origin).added - report.added(origin) for origin in {*log.streams, *report.counts}]
         return sum(gap for gap in gaps if gap > 0), -sum(gap for gap in gaps if gap < 0)
 
-    def _follow_if_behind(self, now: float) -> None:
-        known_peers = self._ahead & self._partners.keys()
-        self._ahead = {
-            peer_id for peer_id in known_peers if any(map(self._lacks_dropped, self._partners[peer_id].reports()))
+    def _resync_if_behind(self, now: float) -> None:
+        known_peers = self._peers_ahead & self._peer_states.keys()
+        self._peers_ahead = {
+            peer_id
+            for peer_id in known_peers
+            if any(map(self._needs_evicted_packet, self._peer_states[peer_id].reports()))
         }
-        for peer_id in sorted(self._ahead):
-            peer_state = self._partners[peer_id]
-            if peer_state.can_sponsor() and self._yields_to(peer_id, peer_state):
+        for peer_id in sorted(self._peers_ahead):
+            peer_state = self._peer_states[peer_id]
+            if peer_state.can_bootstrap() and self._yields_to(peer_id, peer_state):
                 self.complete = False
                 for log in self.logs:
                     log.present = False
-                self._ask(peer_id, now)
+                self._request_base(peer_id, now)
                 return
 
-    def _yields_to(self, peer_id: WorkerId, peer_state: _Partner) -> bool:
+    def _yields_to(self, peer_id: WorkerId, peer_state: _PeerDeliveryState) -> bool:
         """Return whether to adopt the global weights of a peer that is ahead.
 
         After a long partition, both sides are ahead. The side with clearly more updates wins, or else the lower rank.
         """
         blocks = [block for block, log in enumerate(self.logs) if log.present]
-        if not any(self._peer_lacks_dropped(peer_state.views[block], block) for block in blocks):
+        if not any(self._peer_needs_evicted_packet(peer_state.views[block], block) for block in blocks):
             return True
         differences = [self._differences(report) for report in peer_state.reports() if report.block in blocks]
         local_only, peer_only = map(sum, zip(*differences, strict=True))
         return (
-            peer_only > _LOWER_YIELDS * local_only
+            peer_only > _LOWER_RANK_YIELD_RATIO * local_only
             if self._worker_id < peer_id
-            else local_only <= _HIGHER_STAYS * peer_only
+            else local_only <= _HIGHER_RANK_KEEP_RATIO * peer_only
         )
 
-    def _keep_sponsor(self, now: float) -> None:
+    def _update_bootstrap_peer(self, now: float) -> None:
         """Choose a bootstrap peer, and replace it on failure or timeout. If none is left, keep the local copy."""
-        candidates = {peer.member: peer for peer in self.channels.peers if self._partners[peer.member].can_sponsor()}
+        candidates = {
+            peer.member: peer for peer in self.channels.peers if self._peer_states[peer.member].can_bootstrap()
+        }
         if self.bootstrap_peer is not None and self.bootstrap_peer in candidates:
             bootstrap_peer = candidates.pop(self.bootstrap_peer)
             activity = _activity(bootstrap_peer)
-            if activity != self._sponsor_progress[0]:
-                self._sponsor_progress = activity, now
+            if activity != self._bootstrap_progress[0]:
+                self._bootstrap_progress = activity, now
             fragment_s = self._sizes.slot_bytes * seconds_per_byte([bootstrap_peer])
-            if now - self._sponsor_progress[1] < self._patience_s + fragment_s:
+            if now - self._bootstrap_progress[1] < self._bootstrap_timeout_s + fragment_s:
                 return
-            self._partners[bootstrap_peer.member].silent_at = activity
-            self._patience_s *= 2
+            self._peer_states[bootstrap_peer.member].silent_at = activity
+            self._bootstrap_timeout_s *= 2
             if not candidates and self.had_base:
-                self._keep_own_base()
+                self._keep_local_base()
                 return
         if candidates:
             same_host = self.channels.transport.same_host
-            self._ask(min(candidates, key=lambda peer_id: (not same_host(self._worker_id, peer_id), peer_id)), now)
-        elif self.had_base and now - self._sponsor_progress[1] >= self._patience_s:
-            self._keep_own_base()
+            self._request_base(
+                min(candidates, key=lambda peer_id: (not same_host(self._worker_id, peer_id), peer_id)), now
+            )
+        elif self.had_base and now - self._bootstrap_progress[1] >= self._bootstrap_timeout_s:
+            self._keep_local_base()
 
-    def _keep_own_base(self) -> None:
+    def _keep_local_base(self) -> None:
         """Continue with the local copy of the unfetched blocks. Their logs are still valid, so no packet is lost."""
         _log.warning(
             "worker %d: no peer has sent the global weights; keeping the local copy until one does",
@@ -461,15 +487,15 @@ class Delivery:
             log.present = True
         self._become_complete()
 
-    def _ask(self, bootstrap_peer: WorkerId, now: float) -> None:
+    def _request_base(self, bootstrap_peer: WorkerId, now: float) -> None:
         self.bootstrap_peer = bootstrap_peer
-        self._sponsor_progress = 0, now
+        self._bootstrap_progress = 0, now
         for peer in self.channels.peers:  # a peer must show activity, by reading the report, to be a fallback
-            self._partners[peer.member].silent_at = None if peer.member == bootstrap_peer else _activity(peer)
+            self._peer_states[peer.member].silent_at = None if peer.member == bootstrap_peer else _activity(peer)
         for log in self.logs:
             if not log.present:
                 log.edition += 1
-        self._change_all()
+        self._mark_all_dirty()
 
 
 def _activity(peer: Channel) -> int:

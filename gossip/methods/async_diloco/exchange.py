@@ -19,21 +19,21 @@ from torch.optim import Optimizer
 from gosgd.gossip.communication.membership.member import State, StopReason
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.channels import Channels, seconds_per_byte
-from gosgd.gossip.communication.queue.first_weights import PATIENCE_S
+from gosgd.gossip.communication.queue.first_weights import WEIGHT_REQUEST_TIMEOUT_S
 from gosgd.gossip.communication.transports.base import Transport
-from gosgd.gossip.communication.transports.remote.host_joining import HostJoining
+from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
-from gosgd.gossip.methods.async_diloco.leaving import Leaving
+from gosgd.gossip.methods.async_diloco.leaving import ShutdownProtocol
 from gosgd.gossip.methods.async_diloco.options import RECEIVE_BUFFERS, SLOTS, AsyncDiLoCoConfig, slot_bytes
-from gosgd.gossip.methods.async_diloco.outer_step import matrices_of
+from gosgd.gossip.methods.async_diloco.outer_step import find_hidden_matrices
 from gosgd.gossip.methods.async_diloco.packets import Header
-from gosgd.gossip.methods.async_diloco.period import BlockSchedule, Period
+from gosgd.gossip.methods.async_diloco.period import BlockSchedule, PeriodController
 from gosgd.gossip.methods.async_diloco.shared_base import SharedBase
 from gosgd.gossip.methods.async_diloco.sign_compression import ROTATIONS
 from gosgd.gossip.methods.base import METHODS, log
-from gosgd.gossip.methods.peer_exchange import PeerExchange, pause_after
+from gosgd.gossip.methods.peer_exchange import PeerExchange, poll_backoff_s
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.utils.errors import UserError
 
@@ -53,18 +53,18 @@ class AsyncDiLoCo(PeerExchange):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         flat = self.flat
-        weights = BaseWeights(flat.vector, flat.parameter_size, matrices_of(flat))
-        self._base = SharedBase(flat, weights, self.transport, self._runtime.guard.watch.approves)
+        weights = BaseWeights(flat.vector, flat.parameter_size, find_hidden_matrices(flat))
+        self._base = SharedBase(flat, weights, self.transport, self._runtime.guard.watch.is_within_limit)
         self.delivery = self._base.delivery
         self.queue = self.delivery.channels
         sizes = [block.packet_bytes(1, weights.vector.dtype) for block in weights.blocks]
-        self._period = Period(self.options.period, self.options.bits, self.delivery, sizes)
+        self._period = PeriodController(self.options.period, self.options.bits, self.delivery, sizes)
         self._schedule = BlockSchedule(sizes, self.me.rank, self.job.workers)
-        self._rotations = random.Random(repr((self.seed, *self.me)))
+        self._rotation_rng = random.Random(repr((self.seed, *self.me)))
         self._workers = [1] * len(weights.blocks)  # for each block, the peak worker count since its last packet
         self._had_base = False
         if isinstance(self.transport, MultiHost):
-            self.queue.joining = HostJoining(self.transport, names_sponsor=False)
+            self.queue.joining = MultiHostJoinPolicy(self.transport, select_bootstrap_peer=False)
             self.transport.reads_remote_publications = self.options.evaluates_other_hosts
             self.publish_regularly(False)  # every worker already holds the global weights
 
@@ -138,9 +138,9 @@ class AsyncDiLoCo(PeerExchange):
     def _send(self, block: int, bits: int, final: bool = False) -> None:
         workers = self._workers[block]
         if workers == 1 and not self.queue.peers:
-            self._base.keep_progress(block)
+            self._base.commit_local_weights(block)
             return
-        header = Header(1 / workers, bits, final, self._rotations.randrange(ROTATIONS))
+        header = Header(1 / workers, bits, final, self._rotation_rng.randrange(ROTATIONS))
         self._base.send(block, header, self.options.rule(self.period, workers))
 
     def _maintain(self) -> None:
@@ -157,13 +157,13 @@ class AsyncDiLoCo(PeerExchange):
             )
             self.status.join_again()
         elif state == State.JOINING and self.delivery.complete:
-            self._take_over()
-        elif state == State.JOINING and self._had_base and self._must_begin_again():
+            self._activate_with_received_base()
+        elif state == State.JOINING and self._had_base and self._must_restart_from_local_base():
             self._base.reset_weights()
             self._base.begin()
             self.status.begin_again()
 
-    def _take_over(self) -> None:
+    def _activate_with_received_base(self) -> None:
         """Start training from the global weights that were just received from a peer."""
         if not self._had_base:
             self.steps = max((peer.status.step for peer in self.queue.peers), default=self.steps)
@@ -171,7 +171,7 @@ class AsyncDiLoCo(PeerExchange):
         self._base.reset_weights()  # discard steps taken while only some of the blocks had been replaced
         self.status.begin_again()
 
-    def _must_begin_again(self) -> bool:
+    def _must_restart_from_local_base(self) -> bool:
         """Return whether all workers are waiting for global weights, and this is the lowest rank with an old copy."""
         trained_peers = [peer for peer in self.queue.expected() if peer.status.process_steps]
         return first_weights.weights_are_lost(self.queue) and all(self.me < peer.member for peer in trained_peers)
@@ -183,16 +183,16 @@ class AsyncDiLoCo(PeerExchange):
         while not self.delivery.complete and not self._interrupted():
             if received_bytes != self.queue.received_bytes:
                 received_bytes = self.queue.received_bytes
-                deadline = time.monotonic() + PATIENCE_S
+                deadline = time.monotonic() + WEIGHT_REQUEST_TIMEOUT_S
             elif time.monotonic() > deadline:
                 break
-            time.sleep(pause_after(time.monotonic() - start_time))
+            time.sleep(poll_backoff_s(time.monotonic() - start_time))
             self._maintain()
         self.flat.reshard()
 
     def answer(self) -> None:
         """Apply and relay updates while training is paused, so that peers need not buffer them for this worker."""
-        if not self._consensus.in_model and self._trains():
+        if not self._consensus.is_loaded and self._trains():
             self.flat.synchronize()
             self._maintain()
             self._consensus.publish_if_due()
@@ -273,15 +273,15 @@ class AsyncDiLoCo(PeerExchange):
     def _leave(self, timeout_s: float) -> bool:
         """Send the last updates and load the global weights. Return whether this worker reports the final model."""
         self._send_last_packets(final=False)
-        leaving = Leaving(self.delivery, self.job, self._maintain, timeout_s)
+        leaving = ShutdownProtocol(self.delivery, self.job, self._maintain, timeout_s)
         shard = self.job.shard
         if shard is None or shard.index == 0:
             holds_final_model = leaving.run()
             if shard is not None:
-                shard.from_first(holds_final_model, self.flat.vector.device)[1].wait()
+                shard.broadcast_flag_async(holds_final_model, self.flat.vector.device)[1].wait()
         else:  # follow shard 0's decision, so that all shards of the final model are on the same worker
             self.status.become_leaving()
-            decision_tensor, broadcast_work = shard.from_first(False, self.flat.vector.device)
+            decision_tensor, broadcast_work = shard.broadcast_flag_async(False, self.flat.vector.device)
             self._answer_while(lambda: not broadcast_work.is_completed(), float("inf"))
             holds_final_model = leaving.run(decided=bool(decision_tensor))
         self._base.reset_weights()

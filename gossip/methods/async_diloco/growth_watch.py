@@ -8,23 +8,25 @@ from collections import deque
 
 _PACKETS_IN_WINDOW = 4
 _WINDOWS = 6
-_GROWTH = 1.5
+_GROWTH_THRESHOLD = 1.5
 """Growth factor per window that indicates instability. A linear LR warm-up stays below it after three windows."""
 
 
-class GrowthWatch:
+class UpdateGrowthMonitor:
     """Tracks the magnitude of one block's outer updates, which include the error-feedback residual and momentum."""
 
     def __init__(self) -> None:
         self._window: list[float] = []
-        self._sizes: deque[float] = deque(maxlen=_WINDOWS)
+        self._window_means: deque[float] = deque(maxlen=_WINDOWS)
 
     def grows(self, size: float) -> bool:
         """Record an update's RMS magnitude, and return whether recent updates have grown exponentially."""
         self._window.append(size)
         if len(self._window) < _PACKETS_IN_WINDOW:
             return False
-        self._sizes.append(statistics.fmean(self._window))
+        self._window_means.append(statistics.fmean(self._window))
         self._window.clear()
-        growing = all(later > _GROWTH * earlier > 0 for earlier, later in itertools.pairwise(self._sizes))
-        return growing and len(self._sizes) == _WINDOWS
+        growing = all(
+            later > _GROWTH_THRESHOLD * earlier > 0 for earlier, later in itertools.pairwise(self._window_means)
+        )
+        return growing and len(self._window_means) == _WINDOWS

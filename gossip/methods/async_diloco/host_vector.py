@@ -5,15 +5,15 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-STATE = torch.bfloat16
+STATE_DTYPE = torch.bfloat16
 """Dtype of the residual and momentum. Its rounding error is negligible compared with sign quantization."""
-_PINNED_PART = 1 << 21
+_PINNED_CHUNK_NUMEL = 1 << 21
 """PyTorch rounds pinned allocations up to a power of two, so vectors are pinned in chunks of this many elements."""
 
 
 def part_lengths(length: int) -> list[int]:
     """Return the chunk sizes for pinning a vector of this length."""
-    return [min(_PINNED_PART, length - start) for start in range(0, length, _PINNED_PART)]
+    return [min(_PINNED_CHUNK_NUMEL, length - start) for start in range(0, length, _PINNED_CHUNK_NUMEL)]
 
 
 class HostVector:
@@ -23,7 +23,7 @@ class HostVector:
         self._device = device
         pinned = device.type != "cpu"
         self._lengths = part_lengths(length) if pinned else [length]
-        self._parts = [torch.zeros(part, dtype=STATE, device="cpu", pin_memory=pinned) for part in self._lengths]
+        self._parts = [torch.zeros(part, dtype=STATE_DTYPE, device="cpu", pin_memory=pinned) for part in self._lengths]
 
     def fetch(self) -> Tensor:
         """Return the vector on the device. Call `store` after modifying it."""
@@ -44,4 +44,4 @@ class HostVector:
         self.store(self._empty().zero_())
 
     def _empty(self) -> Tensor:
-        return torch.empty(sum(self._lengths), dtype=STATE, device=self._device)
+        return torch.empty(sum(self._lengths), dtype=STATE_DTYPE, device=self._device)

@@ -15,10 +15,10 @@ from gosgd.gossip.methods.async_diloco.delivery import Delivery
 from gosgd.gossip.runtime.job import Job
 
 _log = logging.getLogger("gosgd")
-_SHORTEST_PAUSE_S, _LONGEST_PAUSE_S = 0.001, 0.1
+_MIN_POLL_S, _MAX_POLL_S = 0.001, 0.1
 
 
-class Leaving:
+class ShutdownProtocol:
     """Runs one worker's shutdown after it has created its last packets.
 
     Args:
@@ -35,9 +35,11 @@ class Leaving:
         self._timeout_s = timeout_s
         self._deadline = time.monotonic() + timeout_s
         self._progress = 0, 0
-        self._outdated: set[WorkerId] = set()  # peers that missed updates and must not report the final model
+        self._outdated_peers: set[WorkerId] = set()  # peers that missed updates and must not report the final model
         self._completed = self._status.finish == StopReason.ALL_STEPS_DONE
-        self._each_host = job.elastic and self._completed  # in an elastic job, each host reports a final model
+        self._final_model_per_host = (
+            job.elastic and self._completed
+        )  # in an elastic job, each host reports a final model
 
     def run(self, decided: bool | None = None) -> bool:
         """Run the shutdown, and return whether this worker holds the final model.
@@ -55,14 +57,14 @@ class Leaving:
                 sorted(worker_id.rank for worker_id in outdated_peers),
             )
             if self._completed:
-                self._outdated = outdated_peers
+                self._outdated_peers = outdated_peers
         holds_final_model = decided
         if holds_final_model is None:
-            self._wait_until(lambda: self._holds(patient=True) is not None)
-            holds_final_model = bool(self._holds(patient=False))
+            self._wait_until(lambda: self._holds_final_model(allow_undecided=True) is not None)
+            holds_final_model = bool(self._holds_final_model(allow_undecided=False))
         if holds_final_model:
             self._status.set_final_model(FinalModel.HELD)
-            self._wait_until(lambda: not self._rivals())  # the peers' last packets may still arrive
+            self._wait_until(lambda: not self._candidate_peers())  # the peers' last packets may still arrive
         else:
             self._status.become_gone()
         return holds_final_model
@@ -81,7 +83,7 @@ class Leaving:
                 self._deadline = time.monotonic() + self._timeout_s + fragment_s
             elif time.monotonic() > self._deadline:
                 return False
-            time.sleep(min(_LONGEST_PAUSE_S, _SHORTEST_PAUSE_S + (time.monotonic() - start_time) / 50))
+            time.sleep(min(_MAX_POLL_S, _MIN_POLL_S + (time.monotonic() - start_time) / 50))
 
     def _peers(self) -> list[Channel]:
         return [peer for peer in self._channels.expected() if peer.valid]
@@ -96,23 +98,28 @@ class Leaving:
         # A peer that holds the final model is already in sync with this worker, and may have stopped reading.
         return peer.status.final_model == FinalModel.HELD or self._delivery.agrees_with(peer)
 
-    def _competes(self, worker_id: WorkerId) -> bool:
-        return not self._each_host or self._transport.same_host(self._transport.me, worker_id)
+    def _is_candidate(self, worker_id: WorkerId) -> bool:
+        return not self._final_model_per_host or self._transport.same_host(self._transport.me, worker_id)
 
-    def _rivals(self) -> list[Channel]:
+    def _candidate_peers(self) -> list[Channel]:
         """Return the peers that might hold the final model instead of this worker."""
-        return [peer for peer in self._peers() if self._competes(peer.member) and peer.member not in self._outdated]
+        return [
+            peer
+            for peer in self._peers()
+            if self._is_candidate(peer.member) and peer.member not in self._outdated_peers
+        ]
 
-    def _holds(self, patient: bool) -> bool | None:
+    def _holds_final_model(self, allow_undecided: bool) -> bool | None:
         """Return whether this worker is elected to hold the final model: the lowest rank once no peer is training.
 
         Args:
-            patient: whether to return None while the result depends on a peer that is joining or has not decided.
+            allow_undecided: whether to return None while the result depends on a peer that is joining or has not
+                decided.
         """
         transport = self._transport
         # Read the states first: a worker publishes its result before exiting, so this order cannot miss a result.
-        states = {peer.member: peer.state() for peer in self._rivals()}
-        for worker_id in filter(self._competes, transport.members()):
+        states = {peer.member: peer.state() for peer in self._candidate_peers()}
+        for worker_id in filter(self._is_candidate, transport.members()):
             status = transport.status_of(worker_id)
             if status.final_model == FinalModel.HELD and (worker_id in states or status.gone):
                 return False
@@ -121,6 +128,6 @@ class Leaving:
         lower_rank_is_leaving = any(
             worker_id < transport.me and state == State.LEAVING for worker_id, state in states.items()
         )
-        if patient and (lower_rank_is_leaving or State.JOINING in states.values()):
+        if allow_undecided and (lower_rank_is_leaving or State.JOINING in states.values()):
             return None
         return not lower_rank_is_leaving and self._delivery.complete

@@ -12,36 +12,36 @@ from pydantic import Field
 from typing_extensions import Self
 
 from gosgd.gossip.communication.membership.member import MAX_BLOCKS
-from gosgd.gossip.communication_matrices import CENTER, Schedule, ShareUpdate, SyncMixing, all_workers
+from gosgd.gossip.communication_matrices import CENTER, Schedule, ShareUpdate, SyncMixing, worker_rows
 from gosgd.gossip.methods.async_diloco.outer_step import OuterRule
 from gosgd.gossip.methods.async_diloco.packets import round_bytes, split_into_blocks
-from gosgd.gossip.methods.async_diloco.period import FIRST_PERIOD
+from gosgd.gossip.methods.async_diloco.period import INITIAL_PERIOD
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.utils.errors import UserError
 
 SLOTS = 16
 RECEIVE_BUFFERS = 16
-_SLOTS_IN_A_COPY = 128
-_PAGE = 4096
-_SMALL_SLOT, _LARGEST_SLOT = 256 << 10, 32 << 20
-_USUALLY_KEPT = 0.25
+_SLOTS_PER_MODEL_COPY = 128
+_PAGE_BYTES = 4096
+_SMALL_SLOT_BYTES, _MAX_SLOT_BYTES = 256 << 10, 32 << 20
+_TYPICAL_LOG_FRACTION = 0.25
 """Typical memory for unacknowledged packets, as a fraction of the model size."""
-_SHORTEST_ORTHOGONAL_PERIOD = 6
+_MIN_ORTHOGONAL_PERIOD = 6
 """In steps. Shorter periods cost more without lowering the loss. Without orthogonalization, the threshold is 10."""
 _GAIN = 0.6
 """outer_lr / (1 - outer_momentum) is this times sqrt(M): averaging M noisy updates shrinks them by up to sqrt(M)."""
-_MOMENTUM_STEPS, _MOST_MOMENTUM = 16, 0.65
+_MOMENTUM_STEPS, _MAX_MOMENTUM = 16, 0.65
 """Outer momentum horizon in local steps, independent of the period, and a cap that limits the added delay."""
-_HIGHEST_AUTOMATIC_LR = 0.9
+_MAX_AUTO_OUTER_LR = 0.9
 """A higher outer learning rate oscillates in directions where workers reach the minimum within one period."""
-_MOST_MOMENTUM_FOR_GAIN = 0.5
+_MAX_MOMENTUM_FOR_GAIN = 0.5
 """With many workers, momentum is raised up to this value to make up for the cap on the outer learning rate."""
 
 
 def slot_bytes(weight_bytes: int) -> int:
     """Return the message buffer size. Small models get relatively larger buffers to speed up full weight transfers."""
-    target_bytes = max(weight_bytes // _SLOTS_IN_A_COPY, min(weight_bytes // MAX_BLOCKS, _SMALL_SLOT), 1)
-    return min(_LARGEST_SLOT, -(-target_bytes // _PAGE) * _PAGE)
+    target_bytes = max(weight_bytes // _SLOTS_PER_MODEL_COPY, min(weight_bytes // MAX_BLOCKS, _SMALL_SLOT_BYTES), 1)
+    return min(_MAX_SLOT_BYTES, -(-target_bytes // _PAGE_BYTES) * _PAGE_BYTES)
 
 
 class AsyncDiLoCoConfig(MethodConfig):
@@ -80,7 +80,7 @@ class AsyncDiLoCoConfig(MethodConfig):
     @property
     def first_period(self) -> int:
         """The initial communication period, which is also used for cost estimates and simulations."""
-        return FIRST_PERIOD if self.period == "auto" else self.period
+        return INITIAL_PERIOD if self.period == "auto" else self.period
 
     @property
     def orthogonalizes(self) -> bool:
@@ -92,18 +92,18 @@ class AsyncDiLoCoConfig(MethodConfig):
     @property
     def shortest_period(self) -> int:
         """The period that `period="auto"` selects on a fast network."""
-        return _SHORTEST_ORTHOGONAL_PERIOD if self.orthogonalizes else FIRST_PERIOD
+        return _MIN_ORTHOGONAL_PERIOD if self.orthogonalizes else INITIAL_PERIOD
 
     def rule(self, period: float, workers: int) -> OuterRule:
         """Return the outer optimizer's hyperparameters, resolving `auto` for this period and number of workers."""
         orthogonal = self.orthogonalizes
         gain = _GAIN * math.sqrt(workers)
-        period_momentum = min(_MOST_MOMENTUM, _MOMENTUM_STEPS / (_MOMENTUM_STEPS + period))
-        gain_momentum = min(_MOST_MOMENTUM_FOR_GAIN, 1 - _HIGHEST_AUTOMATIC_LR / gain)
+        period_momentum = min(_MAX_MOMENTUM, _MOMENTUM_STEPS / (_MOMENTUM_STEPS + period))
+        gain_momentum = min(_MAX_MOMENTUM_FOR_GAIN, 1 - _MAX_AUTO_OUTER_LR / gain)
         momentum = max(period_momentum, gain_momentum) if orthogonal else 0.0
         if self.outer_momentum != "auto":
             momentum = self.outer_momentum
-        lr = min(_HIGHEST_AUTOMATIC_LR, gain * (1 - momentum)) if orthogonal else 1.0
+        lr = min(_MAX_AUTO_OUTER_LR, gain * (1 - momentum)) if orthogonal else 1.0
         if self.outer_lr != "auto":
             lr = self.outer_lr
         return OuterRule(lr, momentum, self.error_feedback, orthogonal)
@@ -147,7 +147,7 @@ class AsyncDiLoCoConfig(MethodConfig):
     def copies(self, dimension: int) -> float:
         """Count the global weights, error-feedback residual, momentum, packet log and send buffers in model sizes."""
         optimizer_copies = 0.5 if self.orthogonalizes or self.outer_momentum in ("auto", 0) else 1.0
-        return 1 + optimizer_copies + _USUALLY_KEPT + self.message_slots(dimension) / MAX_BLOCKS
+        return 1 + optimizer_copies + _TYPICAL_LOG_FRACTION + self.message_slots(dimension) / MAX_BLOCKS
 
     def copies_on_device(self, dimension: int) -> float:
         """Only the global weights must be on the device."""
@@ -160,7 +160,7 @@ class AsyncDiLoCoConfig(MethodConfig):
 
     def exchanges(self, workers: int) -> Schedule:
         """Model one update per worker and period, evenly staggered, without momentum or compression."""
-        period, rows = self.first_period, all_workers(workers)
+        period, rows = self.first_period, worker_rows(workers)
         outer_lr = 1.0 if self.outer_lr == "auto" else self.outer_lr
         return [
             SyncMixing(
@@ -185,5 +185,5 @@ class AsyncDiLoCoConfig(MethodConfig):
             return ""
         return (
             "period auto: the period adapts to the network during training; these results assume the initial period,"
-            f" {FIRST_PERIOD}"
+            f" {INITIAL_PERIOD}"
         )

@@ -28,7 +28,7 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.hidden_matrices import hidden_weights
 from gosgd.gossip.weights.orthogonalization import iteration_dtype, orthogonalize
 
-_MOST_LENGTHENING = 2.0
+_MAX_NORM_RATIO = 2.0
 
 
 class OuterRule(NamedTuple):
@@ -40,7 +40,7 @@ class OuterRule(NamedTuple):
     orthogonalize: bool = False
 
 
-def matrices_of(flat: FlatParameters) -> list[Matrix]:
+def find_hidden_matrices(flat: FlatParameters) -> list[Matrix]:
     """Locate the hidden-layer weight matrices in a model's flat vector.
 
     Convolution kernels are flattened after their first dimension. `channels_last` only permutes the columns, which does
@@ -67,16 +67,18 @@ class OuterStep:
         self._matrices = [matrix._replace(start=matrix.start - block.start) for matrix in block_matrices]
         starts = [0, *(matrix.stop for matrix in self._matrices)]
         stops = [*(matrix.start for matrix in self._matrices), self._length]
-        self._other_parts = [slice(start, stop) for start, stop in zip(starts, stops, strict=True) if start < stop]
+        self._non_matrix_slices = [
+            slice(start, stop) for start, stop in zip(starts, stops, strict=True) if start < stop
+        ]
         # With orthogonalization, each element needs either momentum or a residual, so one vector stores both.
         self._states = [HostVector(self._length, device)]
 
     @contextlib.contextmanager
-    def applied_to(self, values: Tensor, rule: OuterRule, carried: float) -> Iterator[None]:
+    def applied_to(self, values: Tensor, rule: OuterRule, retained_fraction: float) -> Iterator[None]:
         """Turn the pseudo-gradient `values` into the update in place. The `with` body must leave the residual there.
 
         Args:
-            carried: the expected fraction of an update that survives compression.
+            retained_fraction: the expected fraction of an update that survives compression.
         """
         if rule.momentum and not rule.orthogonalize and len(self._states) == 1:
             self._states.append(HostVector(self._length, self._device))
@@ -86,10 +88,10 @@ class OuterStep:
             for matrix in self._matrices:
                 pseudo_grad = matrix.of(values)
                 make_orthogonal(pseudo_grad)
-                _accelerate(pseudo_grad, matrix.of(momentum), rule.momentum, rule.lr / carried)
+                _apply_nesterov(pseudo_grad, matrix.of(momentum), rule.momentum, rule.lr / retained_fraction)
         else:
-            _accelerate(values, momentum, rule.momentum, rule.lr)
-        feedback_slices = self._other_parts if rule.orthogonalize else [slice(None)]
+            _apply_nesterov(values, momentum, rule.momentum, rule.lr)
+        feedback_slices = self._non_matrix_slices if rule.orthogonalize else [slice(None)]
         for part in feedback_slices:
             values[part].add_(residual[part])
         yield
@@ -98,7 +100,7 @@ class OuterStep:
         for state, updated in zip(self._states, states, strict=True):
             state.store(updated)
 
-    def forget(self) -> None:
+    def reset_state(self) -> None:
         """Zero the momentum and the error-feedback residual."""
         for state in self._states:
             state.clear()
@@ -112,10 +114,10 @@ def make_orthogonal(progress: Tensor) -> None:
     factor = orthogonalize(direction.to(iteration_dtype(progress.device))[None])[0].to(progress.dtype)
     factor.div_(torch.linalg.matrix_norm(factor).clamp(min=tiny))
     cosine = (factor * direction).sum()
-    torch.mul(factor, norm / cosine.clamp(min=1 / _MOST_LENGTHENING), out=progress)
+    torch.mul(factor, norm / cosine.clamp(min=1 / _MAX_NORM_RATIO), out=progress)
 
 
-def _accelerate(pseudo_grad: Tensor, state: Tensor, momentum: float, lr: float) -> None:
+def _apply_nesterov(pseudo_grad: Tensor, state: Tensor, momentum: float, lr: float) -> None:
     """Apply Nesterov momentum and the outer learning rate in place."""
     if momentum:
         velocity = torch.add(pseudo_grad, state, alpha=momentum)

@@ -9,12 +9,12 @@ from dataclasses import dataclass, field
 from gosgd.gossip.communication.queue.channels import Bytes
 from gosgd.gossip.methods.async_diloco.records import PacketOrigin
 
-_WORD = 1 << 32
-_NO_RANK = _WORD - 1
+_UINT32_RANGE = 1 << 32
+_NO_RANK = _UINT32_RANGE - 1
 
 
 @dataclass(slots=True)
-class Stream:
+class PacketStream:
     """One origin's packet sequence. Packets 1 to `added` have been applied, and `kept` buffers the most recent."""
 
     added: int = 0
@@ -46,16 +46,16 @@ class PacketLog:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self.streams: dict[PacketOrigin, Stream] = {}
+        self.streams: dict[PacketOrigin, PacketStream] = {}
         self.edition = 0
         self.present = False
         self.additions = 0
         self.kept_bytes = 0
 
-    def stream(self, origin: PacketOrigin) -> Stream:
+    def stream(self, origin: PacketOrigin) -> PacketStream:
         """Return an origin's packet sequence, creating it if necessary."""
         if origin not in self.streams:
-            self.streams[origin] = Stream()
+            self.streams[origin] = PacketStream()
         return self.streams[origin]
 
     def begin(self, checksum: int) -> None:
@@ -63,7 +63,9 @@ class PacketLog:
 
         Workers that started from different weights thus see an unrecoverable gap, and resynchronize.
         """
-        self.streams = {PacketOrigin(_NO_RANK, *divmod(checksum % _WORD**2, _WORD)): Stream(added=1)}
+        self.streams = {
+            PacketOrigin(_NO_RANK, *divmod(checksum % _UINT32_RANGE**2, _UINT32_RANGE)): PacketStream(added=1)
+        }
         self.kept_bytes = 0
         self.edition += 1
         self.present = True
@@ -79,7 +81,7 @@ class PacketLog:
         self.additions += 1
         return True
 
-    def count_without_packet(self, origin: PacketOrigin) -> None:
+    def record_direct_update(self, origin: PacketOrigin) -> None:
         """Record an update that has no packet. Peers can obtain it only by fetching the global weights."""
         stream = self.stream(origin)
         while stream.kept:
@@ -89,7 +91,7 @@ class PacketLog:
     def adopt(self, streams: Mapping[PacketOrigin, tuple[int, list[Bytes]]]) -> list[Bytes]:
         """Adopt the log of newly fetched global weights. Return the buffered packets that they do not include yet."""
         old_streams = self.streams
-        self.streams = {origin: Stream(added, deque(kept)) for origin, (added, kept) in streams.items()}
+        self.streams = {origin: PacketStream(added, deque(kept)) for origin, (added, kept) in streams.items()}
         self.kept_bytes = sum(len(packet) for _, kept in streams.values() for packet in kept)
         self.present = True
         to_apply = []
@@ -109,5 +111,5 @@ class PacketLog:
         while self.kept_bytes > self._limit:
             self._drop(max(self.streams.values(), key=lambda stream: len(stream.kept)))
 
-    def _drop(self, stream: Stream) -> None:
+    def _drop(self, stream: PacketStream) -> None:
         self.kept_bytes -= len(stream.kept.popleft())

@@ -14,11 +14,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from gosgd.gossip.methods.async_diloco.sign_compression import GROUP, SCALE, compressed_bytes, groups_in
+from gosgd.gossip.methods.async_diloco.sign_compression import GROUP_SIZE, SCALE_DTYPE, compressed_bytes, count_groups
 
-_FEWEST_BLOCKS, _MOST_BLOCKS = 8, 16
-_LARGE_BLOCK = 1 << 20
-_SMALLEST_BLOCK = 8 * GROUP
+_MIN_BLOCKS, _MAX_BLOCKS = 8, 16
+_LARGE_BLOCK_NUMEL = 1 << 20
+_MIN_BLOCK_NUMEL = 8 * GROUP_SIZE
 _HEADER = struct.Struct("<fB?H")
 
 
@@ -91,10 +91,10 @@ class Block(NamedTuple):
 
     def body(self, packet: Tensor, planes: int, dtype: torch.dtype) -> Body:
         """Return views of a packet's payload. The packet may be on any device."""
-        scale_bytes = planes * groups_in(self.parameter_count) * SCALE.itemsize
+        scale_bytes = planes * count_groups(self.parameter_count) * SCALE_DTYPE.itemsize
         sizes = [_HEADER.size, self.buffer_count * dtype.itemsize, scale_bytes, planes * self.parameter_count // 8]
         _, buffers, scales, signs = torch.split(packet, sizes)
-        return Body(buffers.view(dtype), scales.view(SCALE).view(planes, -1), signs.view(planes, -1))
+        return Body(buffers.view(dtype), scales.view(SCALE_DTYPE).view(planes, -1), signs.view(planes, -1))
 
 
 def split_into_blocks(parameters: int, buffers: int, matrices: Sequence[Matrix] = ()) -> list[Block]:
@@ -108,7 +108,7 @@ def split_into_blocks(parameters: int, buffers: int, matrices: Sequence[Matrix] 
     count = _count_blocks(parameters)
     bounds = [0]
     for block in range(1, count):
-        bound = parameters * block // count // GROUP * GROUP
+        bound = parameters * block // count // GROUP_SIZE * GROUP_SIZE
         for matrix in matrices:
             if matrix.start < bound < matrix.stop:
                 bound = matrix.start if bound - matrix.start < matrix.stop - bound else -(-matrix.stop // 8) * 8
@@ -122,10 +122,10 @@ def split_into_blocks(parameters: int, buffers: int, matrices: Sequence[Matrix] 
 
 
 def _count_blocks(parameters: int) -> int:
-    return min(-(-parameters // _SMALLEST_BLOCK), max(_FEWEST_BLOCKS, min(_MOST_BLOCKS, parameters // _LARGE_BLOCK)))
+    return min(-(-parameters // _MIN_BLOCK_NUMEL), max(_MIN_BLOCKS, min(_MAX_BLOCKS, parameters // _LARGE_BLOCK_NUMEL)))
 
 
-def split_large(matrices: Sequence[Matrix], parameters: int) -> Iterator[Matrix]:
+def split_large_matrices(matrices: Sequence[Matrix], parameters: int) -> Iterator[Matrix]:
     """Split matrices larger than two blocks by rows, because a single packet that large would arrive too late."""
     max_numel = 2 * parameters // _count_blocks(parameters)
     for start, rows, columns in matrices:

@@ -15,18 +15,18 @@ from gosgd.gossip.methods.async_diloco.delivery import Delivery
 
 _log = logging.getLogger("gosgd")
 
-FIRST_PERIOD = 10
+INITIAL_PERIOD = 10
 """Period in steps that `auto` uses, with one-bit quantization, until the bandwidth has been measured."""
-_LONGEST_WITH_TWO_BITS = 8
+_MAX_TWO_BIT_PERIOD = 8
 """In steps. Above this period, one-bit updates at half the period reach a lower loss than two-bit updates."""
 _LINK_LOAD = 0.9
 """Target network utilization with `period="auto"`."""
 _LOAD_DURING_JOIN = 0.45
 """Target network utilization while a remote worker joins, which leaves bandwidth for sending it the global weights."""
-_LONGEST_DELAY = 0.25
+_MAX_DELAY_FRACTION = 0.25
 """Maximum transfer time of a block, as a fraction of the period. Longer delays can make training oscillate."""
 _TIMED_STEPS = 15
-_LONGEST_PAUSE = 2
+_MAX_PAUSE_PERIODS = 2
 """Maximum number of periods for which a worker stops sending while its initial backlog drains."""
 
 
@@ -38,8 +38,8 @@ class BlockSchedule:
 
     def __init__(self, sizes: Sequence[int], rank: int, workers: int) -> None:
         total = sum(sizes)
-        self._shares = [size / total for size in sizes]
-        starts = itertools.accumulate(self._shares, initial=0.0)
+        self._size_fractions = [size / total for size in sizes]
+        starts = itertools.accumulate(self._size_fractions, initial=0.0)
         position = rank % workers / workers
         block, start = next((block, start) for block, start in enumerate(starts) if start > position)
         self._next = block % len(sizes)
@@ -51,12 +51,12 @@ class BlockSchedule:
         due = []
         while self._periods_left < 1e-9:  # rounding must not delay a block by a step
             due.append(self._next)
-            self._periods_left += self._shares[self._next]
-            self._next = (self._next + 1) % len(self._shares)
+            self._periods_left += self._size_fractions[self._next]
+            self._next = (self._next + 1) % len(self._size_fractions)
         return due
 
 
-class Period:
+class PeriodController:
     """Adapts one worker's communication period and bit width to the measured step time and bandwidth.
 
     Each worker publishes its packets' transfer time, and all workers use the maximum.
@@ -76,18 +76,18 @@ class Period:
         delivery: Delivery,
         packet_bytes: Sequence[int],
     ) -> None:
-        self._wanted = wanted
-        self._wanted_bits = wanted_bits
+        self._requested_period = wanted
+        self._requested_bits = wanted_bits
         self._delivery = delivery
         self._channels = delivery.channels
         self._round_bytes = sum(packet_bytes)
-        self._load = min(_LINK_LOAD, _LONGEST_DELAY * sum(packet_bytes) / max(packet_bytes))
+        self._target_utilization = min(_LINK_LOAD, _MAX_DELAY_FRACTION * sum(packet_bytes) / max(packet_bytes))
         self._durations: deque[float] = deque(maxlen=_TIMED_STEPS)
         self._stepped_at: float | None = None
         self._overloaded = False
         self._unmeasured_steps = 0
         self._pause_steps = 0.0
-        self.steps: float = FIRST_PERIOD if wanted == "auto" else wanted
+        self.steps: float = INITIAL_PERIOD if wanted == "auto" else wanted
         self.bits = 1 if wanted_bits == "auto" else wanted_bits
 
     @property
@@ -114,22 +114,22 @@ class Period:
         if not round_s and any(map(self._is_remote, peers)):
             self._unmeasured_steps += 1
             return  # the link has not been measured yet
-        self._follow_pause(self.bits * round_s / step_s)
+        self._update_pause(self.bits * round_s / step_s)
         peer_is_joining = any(peer.state() == State.JOINING and self._is_remote(peer) for peer in peers)
-        utilization = min(self._load, _LOAD_DURING_JOIN) if peer_is_joining else self._load
+        utilization = min(self._target_utilization, _LOAD_DURING_JOIN) if peer_is_joining else self._target_utilization
         steps_per_bit = round_s / utilization / step_s
-        if self._wanted == "auto":
+        if self._requested_period == "auto":
             # Send at most once per step of the slowest worker, since its unread packets can only be buffered briefly.
             slowest_s = max((peer.status.step_s for peer in peers), default=0.0)
             min_period = max(shortest, slowest_s / step_s)
-            self._choose_bits(steps_per_bit, max(min_period, _LONGEST_WITH_TWO_BITS))
+            self._choose_bits(steps_per_bit, max(min_period, _MAX_TWO_BIT_PERIOD))
             self.steps = max(min_period, self.bits * steps_per_bit)
             return
-        self._choose_bits(steps_per_bit, self._wanted)
+        self._choose_bits(steps_per_bit, self._requested_period)
         sustainable_period = self.bits * steps_per_bit
         if (
             not self._overloaded
-            and sustainable_period * utilization > self._wanted
+            and sustainable_period * utilization > self._requested_period
             and any(peer.unsent for peer in peers)
         ):
             self._overloaded = True
@@ -137,15 +137,15 @@ class Period:
                 "worker %d: the network is too slow for period=%d, so the period now adapts to the bandwidth (about"
                 " %.0f steps); set period=auto",
                 channels.transport.me.rank,
-                self._wanted,
+                self._requested_period,
                 sustainable_period,
             )
-        self.steps = max(self._wanted, sustainable_period) if self._overloaded else self._wanted
+        self.steps = max(self._requested_period, sustainable_period) if self._overloaded else self._requested_period
 
-    def _follow_pause(self, transfer_steps: float) -> None:
+    def _update_pause(self, transfer_steps: float) -> None:
         """Start or count down the sending pause. `transfer_steps` is the transfer time of one period's packets."""
         backlog = self._unmeasured_steps * (transfer_steps / self.steps - 1)
-        self._pause_steps = max(self._pause_steps - 1, min(backlog, _LONGEST_PAUSE * transfer_steps))
+        self._pause_steps = max(self._pause_steps - 1, min(backlog, _MAX_PAUSE_PERIODS * transfer_steps))
         self._unmeasured_steps = 0
 
     def _is_remote(self, peer: Channel) -> bool:
@@ -153,5 +153,5 @@ class Period:
         return not transport.same_host(transport.me, peer.member)
 
     def _choose_bits(self, steps_per_bit: float, max_period: float) -> None:
-        if self._wanted_bits == "auto":
+        if self._requested_bits == "auto":
             self.bits = 2 if 2 * steps_per_bit <= max_period else 1

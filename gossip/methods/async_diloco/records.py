@@ -26,7 +26,7 @@ class PacketOrigin(NamedTuple):
         return WorkerId(self.rank, self.generation)
 
 
-class Need(IntEnum):
+class BlockRequest(IntEnum):
     """What a report's sender requests from its receiver for one weight block."""
 
     PACKETS = 0
@@ -39,7 +39,7 @@ class Need(IntEnum):
     """The sender requests the receiver's copy of the block."""
 
 
-class Count(NamedTuple):
+class PacketCounts(NamedTuple):
     """A worker's position in one origin's packet sequence.
 
     Attributes:
@@ -73,10 +73,10 @@ class BlockReport(NamedTuple):
 
     block: int
     edition: int
-    need: Need
+    need: BlockRequest
     complete: bool
     closed: bool
-    counts: dict[PacketOrigin, Count]
+    counts: dict[PacketOrigin, PacketCounts]
 
     def added(self, origin: PacketOrigin) -> int:
         """Return how many of an origin's packets the reporting worker has applied."""
@@ -129,28 +129,28 @@ def decode(record: bytearray) -> Record:
     (count,) = _COUNT.unpack_from(record)
     numbers = iter(struct.unpack_from(f"<{count}I", record, _COUNT.size))
     del record[: _COUNT.size + 4 * (count + count % 2)]
-    kind, block = _next(numbers, 2)
+    kind, block = _read_ints(numbers, 2)
     if kind == _PACKET:
-        return Packet(block, PacketOrigin(*_next(numbers, 3)), next(numbers), record)
+        return Packet(block, PacketOrigin(*_read_ints(numbers, 3)), next(numbers), record)
     if kind == _REPORT:
-        edition, need, complete, closed, origins = _next(numbers, 5)
+        edition, need, complete, closed, origins = _read_ints(numbers, 5)
         counts = {}
         for _ in range(origins):
-            origin = PacketOrigin(*_next(numbers, 3))
-            counts[origin] = Count(next(numbers), next(numbers), bool(next(numbers)))
-        return BlockReport(block, edition, Need(need), bool(complete), bool(closed), counts)
-    edition, origins = _next(numbers, 2)
+            origin = PacketOrigin(*_read_ints(numbers, 3))
+            counts[origin] = PacketCounts(next(numbers), next(numbers), bool(next(numbers)))
+        return BlockReport(block, edition, BlockRequest(need), bool(complete), bool(closed), counts)
+    edition, origins = _read_ints(numbers, 2)
     streams: dict[PacketOrigin, tuple[int, list[Bytes]]] = {}
     start = 0
     for _ in range(origins):
-        origin = PacketOrigin(*_next(numbers, 3))
-        added, kept = _next(numbers, 2)
+        origin = PacketOrigin(*_read_ints(numbers, 3))
+        added, kept = _read_ints(numbers, 2)
         streams[origin] = added, []
-        for length in _next(numbers, kept):
+        for length in _read_ints(numbers, kept):
             streams[origin][1].append(record[start : start + length])
             start += length
     return BaseBlock(block, edition, streams, record[start:] if start else record)
 
 
-def _next(numbers: Iterator[int], count: int) -> list[int]:
+def _read_ints(numbers: Iterator[int], count: int) -> list[int]:
     return [next(numbers) for _ in range(count)]

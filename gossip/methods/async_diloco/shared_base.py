@@ -14,8 +14,8 @@ from gosgd.gossip.communication.queue.channels import Bytes
 from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
-from gosgd.gossip.methods.async_diloco.delivery import Delivery, Sizes
-from gosgd.gossip.methods.async_diloco.growth_watch import GrowthWatch
+from gosgd.gossip.methods.async_diloco.delivery import Delivery, DeliveryLimits
+from gosgd.gossip.methods.async_diloco.growth_watch import UpdateGrowthMonitor
 from gosgd.gossip.methods.async_diloco.outer_step import OuterRule
 from gosgd.gossip.methods.async_diloco.packets import Header
 from gosgd.gossip.weights.divergence import Magnitude
@@ -23,7 +23,7 @@ from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.tensor_pieces import checksum
 
 _log = logging.getLogger("gosgd")
-_SMALLEST_LOG, _MOST_PACKETS = 64 << 20, 1024
+_SMALL_MODEL_LOG_BYTES, _SMALL_MODEL_LOG_PACKETS = 64 << 20, 1024
 """Packet logs may grow to the model size. Small models may use up to this many bytes, or packets per block."""
 
 
@@ -44,21 +44,23 @@ class SharedBase:
         self.weights = weights
         self.blocks = range(len(weights.blocks))
         self.delivery = Delivery(transport, self, self._sizes(transport))
-        self._growth = [GrowthWatch() for _ in self.blocks]
+        self._growth = [UpdateGrowthMonitor() for _ in self.blocks]
         self._has_warned = False
 
-    def _sizes(self, transport: Transport) -> Sizes:
+    def _sizes(self, transport: Transport) -> DeliveryLimits:
         base, count, slot_bytes = self.weights.vector, len(self.blocks), transport.spec.slot_bytes
         packet_bytes = min(block.packet_bytes(1, base.dtype) for block in self.weights.blocks)
-        return Sizes(
+        return DeliveryLimits(
             blocks=count,
             slot_bytes=slot_bytes,
             timed_bytes=min(packet_bytes, slot_bytes),
-            log_bytes=max(base.nbytes // count, min(_SMALLEST_LOG // count, _MOST_PACKETS * packet_bytes)),
+            log_bytes=max(
+                base.nbytes // count, min(_SMALL_MODEL_LOG_BYTES // count, _SMALL_MODEL_LOG_PACKETS * packet_bytes)
+            ),
             requests=1 + transport.blocks * slot_bytes * count // base.nbytes,  # enough to fill all mailboxes
         )
 
-    def _changed(self, block: int) -> None:
+    def _write_back_block(self, block: int) -> None:
         for part in self.weights.blocks[block]:
             if part.start < part.stop:
                 self._flat.write_back(part)
@@ -68,19 +70,19 @@ class SharedBase:
     def begin(self) -> None:
         """Initialize the global weights from this worker's local weights."""
         for block in self.blocks:
-            self.weights.take_weights(block)
+            self.weights.copy_weights_to_base(block)
         self.delivery.begin(int(checksum(self.weights.vector)))
 
     def send(self, block: int, header: Header, rule: OuterRule) -> None:
         """Create a block's outer update. On a GPU, it is applied and sent once its copy to the host completes."""
         packet = self.weights.make_packet(block, header, rule)
-        self._changed(block)
-        self._completions.add(self.backend.record(), partial(self._send_if_good, block, packet))
+        self._write_back_block(block)
+        self._completions.add(self.backend.record(), partial(self._send_unless_diverged, block, packet))
 
-    def _send_if_good(self, block: int, packet: torch.Tensor) -> None:
+    def _send_unless_diverged(self, block: int, packet: torch.Tensor) -> None:
         magnitude = Magnitude(self.weights.scales(block, packet).float(), None)
         if not self._approve(magnitude):
-            self.weights.forget_unsent(block)
+            self.weights.reset_outer_state(block)
             return
         if self.delivery.complete:
             self.delivery.send(block, packet.numpy())
@@ -92,10 +94,10 @@ class SharedBase:
                 self.delivery.channels.transport.me.rank,
             )
 
-    def keep_progress(self, block: int) -> None:
+    def commit_local_weights(self, block: int) -> None:
         """Copy a block of the local weights directly into the global weights, for a worker without peers."""
-        self.weights.take_weights(block)
-        self.delivery.count_without_packet(block)
+        self.weights.copy_weights_to_base(block)
+        self.delivery.record_direct_update(block)
 
     def exchange(self, now: float) -> None:
         """Apply the local packets that the device has finished, then run one round of the delivery protocol."""
@@ -116,11 +118,11 @@ class SharedBase:
 
     def add(self, block: int, packet: Bytes) -> None:
         self.weights.add(block, torch.frombuffer(packet, dtype=torch.uint8))
-        self._changed(block)
+        self._write_back_block(block)
 
     def copy(self, block: int) -> tuple[Bytes, Event | None]:
         return self.weights.copy_block(block).numpy(), self.backend.record()
 
     def load(self, block: int, data: Bytes) -> None:
         self.weights.load_block(block, torch.frombuffer(data, dtype=torch.uint8))
-        self._changed(block)
+        self._write_back_block(block)

@@ -21,18 +21,18 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-GROUP = 512
-_GROUPS = GROUP, 64, 8
+GROUP_SIZE = 512
+_GROUP_SIZES = GROUP_SIZE, 64, 8
 """Quantization group sizes. The smaller sizes cover the remainder at the end of a vector."""
-SCALE = torch.bfloat16
+SCALE_DTYPE = torch.bfloat16
 ROTATIONS = 4096
 """Number of different rotations."""
-_CPU_PIECE = 1 << 19
+_CPU_CHUNK_NUMEL = 1 << 19
 """Smaller chunks add PyTorch dispatch overhead, and larger chunks do not fit in the CPU cache."""
-_GPU_PIECE = 1 << 23
+_GPU_CHUNK_NUMEL = 1 << 23
 """On a GPU, smaller chunks need more kernel launches, and larger chunks need more memory."""
 _SIGN_BIT = -(1 << 31)
-_BITS_OF_ONE = 0x3F800000
+_FLOAT32_ONE_BITS = 0x3F800000
 
 
 class Piece(NamedTuple):
@@ -53,21 +53,21 @@ class Piece(NamedTuple):
         return signs.narrow(0, self.start // 8, self.groups * self.width).view(self.groups, 1, self.width)
 
 
-def pieces_of(length: int, device: torch.device) -> Iterator[Piece]:
+def split_into_chunks(length: int, device: torch.device) -> Iterator[Piece]:
     """Split a vector, whose length must be a multiple of 8, into chunks for compression."""
-    max_numel = _CPU_PIECE if device.type == "cpu" else _GPU_PIECE
+    max_numel = _CPU_CHUNK_NUMEL if device.type == "cpu" else _GPU_CHUNK_NUMEL
     start = first_group = 0
-    for group_size in _GROUPS:
+    for group_size in _GROUP_SIZES:
         while groups := min(length - start, max_numel) // group_size:
             yield Piece(start, first_group, groups, group_size // 8)
             start += groups * group_size
             first_group += groups
 
 
-def groups_in(length: int) -> int:
+def count_groups(length: int) -> int:
     """Return the number of quantization groups, and therefore of scales, for a vector of this length."""
     count = 0
-    for group_size in _GROUPS:
+    for group_size in _GROUP_SIZES:
         groups, length = divmod(length, group_size)
         count += groups
     return count
@@ -75,10 +75,10 @@ def groups_in(length: int) -> int:
 
 def compressed_bytes(length: int) -> int:
     """Return the size of the scales and signs of a vector whose length is a multiple of 8."""
-    return groups_in(length) * SCALE.itemsize + length // 8
+    return count_groups(length) * SCALE_DTYPE.itemsize + length // 8
 
 
-def carried_share(planes: int) -> float:
+def retained_fraction(planes: int) -> float:
     """Return the expected fraction of a Gaussian vector that survives `planes` rounds of residual sign quantization."""
     return 1 - (1 - 2 / math.pi) ** planes
 
@@ -101,12 +101,12 @@ class SignCompression:
         self._place_values = 1 << (31 - self._shifts)
         self._hadamard = {size: _hadamard(size).to(device) for size in (1, 8, 16, 32)}
         # Use a hash, because all hosts need the same sign flips and PyTorch's RNG may differ between versions.
-        random_bytes = hashlib.shake_128(b"gosgd").digest(ROTATIONS + GROUP)
+        random_bytes = hashlib.shake_128(b"gosgd").digest(ROTATIONS + GROUP_SIZE)
         self._flips = torch.tensor([1 - byte % 2 * 2 for byte in random_bytes], dtype=torch.float32, device=device)
 
     def compress(self, values: Tensor, rotation: int, scales: Tensor, signs: Tensor) -> None:
         """Write each group's signs and optimal scale, and leave the quantization residual in `values`."""
-        rotated = self._transform(values * self._flips_for(values, rotation))
+        rotated = self._hadamard_transform(values * self._flips_for(values, rotation))
         plain_scales = values.abs().mean((1, 2), keepdim=True)
         rotated_scales = rotated.abs().mean((1, 2), keepdim=True).mul_(values[0].numel() ** -0.5)
         use_rotation = rotated_scales > plain_scales
@@ -118,22 +118,22 @@ class SignCompression:
 
     def expand(self, rotation: int, scales: Tensor, signs: Tensor) -> Tensor:
         """Dequantize packed signs with their float32 scales."""
-        units = (signs.int() << self._shifts).bitwise_and_(_SIGN_BIT).bitwise_or_(_BITS_OF_ONE).view(torch.float32)
+        units = (signs.int() << self._shifts).bitwise_and_(_SIGN_BIT).bitwise_or_(_FLOAT32_ONE_BITS).view(torch.float32)
         flips, is_rotated = self._flips_for(units, rotation), scales < 0
         if self.selects_groups:
             (groups,) = is_rotated.flatten().nonzero(as_tuple=True)
-            units.index_copy_(0, groups, self._transform(units.index_select(0, groups)).mul_(flips))
+            units.index_copy_(0, groups, self._hadamard_transform(units.index_select(0, groups)).mul_(flips))
         else:
-            torch.where(is_rotated, self._transform(units).mul_(flips), units, out=units)
+            torch.where(is_rotated, self._hadamard_transform(units).mul_(flips), units, out=units)
         return units.mul_(torch.where(is_rotated, scales * -(flips.numel() ** -0.5), scales))
 
     def _flips_for(self, values: Tensor, rotation: int) -> Tensor:
         return self._flips.narrow(0, rotation % ROTATIONS, values[0].numel()).view(8, -1)
 
-    def _transform(self, values: Tensor) -> Tensor:
+    def _hadamard_transform(self, values: Tensor) -> Tensor:
         """Multiply each group by the Hadamard matrix of its length, the Kronecker product of two small ones."""
         groups, length = len(values), 8 * values.shape[2]
-        rows = 16 if length == GROUP else 8  # two matrices of similar size need the fewest operations
+        rows = 16 if length == GROUP_SIZE else 8  # two matrices of similar size need the fewest operations
         grid = values.view(groups, rows, length // rows)
         # `out=` keeps autocast from lowering the precision.
         row_transformed = torch.matmul(grid, self._hadamard[length // rows], out=torch.empty_like(grid))

@@ -30,16 +30,16 @@ class Buckets:
 
     Attributes:
         nbytes: size of all buckets.
-        changed_late: whether a gradient has changed after it was sent, as in a second backward pass.
+        changed_after_send: whether a gradient has changed after it was sent, as in a second backward pass.
     """
 
     def __init__(self, parameters: Sequence[Tensor], on_gradient: Callable[[], None]) -> None:
         self.parameters = list(parameters)
-        self.nbytes = sum(_room(parameter) * parameter.itemsize for parameter in self.parameters)
+        self.nbytes = sum(_padded_numel(parameter) * parameter.itemsize for parameter in self.parameters)
         self._on_gradient = on_gradient
         self._buckets = assign_buckets(self.parameters)
         self._hooks: list[RemovableHandle] = [
-            parameter.register_post_accumulate_grad_hook(partial(self._note, index))  # type: ignore[no-untyped-call]
+            parameter.register_post_accumulate_grad_hook(partial(self._mark_ready, index))  # type: ignore[no-untyped-call]
             for index, bucket in enumerate(self._buckets)
             for parameter in bucket
         ]
@@ -47,19 +47,19 @@ class Buckets:
         self._ready: list[set[int]] = []
         self._sums: list[Tensor] = []
         self._waits: list[Callable[[], None]] = []
-        self._delivered: dict[int, Tensor] = {}
-        self.changed_late = False
+        self._reusable_buffers: dict[int, Tensor] = {}
+        self.changed_after_send = False
 
     def send_when_ready(self, group: QuorumGroup | None) -> None:
         """All-reduce each bucket as soon as it is ready in the next backward pass. None disables this overlap."""
         self._group = group
         self._ready = [set() for _ in self._buckets]
 
-    def _note(self, index: int, parameter: Tensor) -> None:
+    def _mark_ready(self, index: int, parameter: Tensor) -> None:
         self._on_gradient()
         if self._group is None:
             return
-        self.changed_late |= index < len(self._sums) and id(parameter) in self._ready[index]
+        self.changed_after_send |= index < len(self._sums) and id(parameter) in self._ready[index]
         self._ready[index].add(id(parameter))
         # All workers must all-reduce the buckets in the same order.
         while (next_index := len(self._sums)) < len(self._buckets) and len(self._ready[next_index]) == len(
@@ -70,17 +70,17 @@ class Buckets:
     @torch.no_grad()
     def _send_next(self, group: QuorumGroup) -> None:
         bucket = self._buckets[len(self._sums)]
-        flat_buffer = self._delivered.pop(len(self._sums), None)
+        flat_buffer = self._reusable_buffers.pop(len(self._sums), None)
         if flat_buffer is None or _is_in_use(flat_buffer):
-            flat_buffer = bucket[0].new_empty(sum(map(_room, bucket)))
+            flat_buffer = bucket[0].new_empty(sum(map(_padded_numel, bucket)))
         targets, gradients, zeros = [], [], []
-        for parameter, segment in zip(bucket, torch.split(flat_buffer, [*map(_room, bucket)]), strict=True):
+        for parameter, segment in zip(bucket, torch.split(flat_buffer, [*map(_padded_numel, bucket)]), strict=True):
             if parameter.grad is None:
                 zeros.append(segment)
                 continue
             if parameter.grad.is_sparse:
                 raise UserError("got a sparse gradient with balanced_sync, expected dense ones; set sparse=False")
-            targets.append(_like(parameter, segment))
+            targets.append(_view_like(parameter, segment))
             gradients.append(parameter.grad)
         if gradients:
             torch._foreach_copy_(targets, gradients)
@@ -108,24 +108,26 @@ class Buckets:
         for bucket, flat_buffer in zip(self._buckets, self._sums, strict=True):
             if divisor > 1:
                 flat_buffer.div_(divisor)
-            for parameter, segment in zip(bucket, torch.split(flat_buffer, [*map(_room, bucket)]), strict=True):
-                parameter.grad = _like(parameter, segment) if is_used[id(parameter)] else None
+            for parameter, segment in zip(bucket, torch.split(flat_buffer, [*map(_padded_numel, bucket)]), strict=True):
+                parameter.grad = _view_like(parameter, segment) if is_used[id(parameter)] else None
         # Reuse CPU buffers to avoid page faults; GPUs have a caching allocator. Only buffers of completed all-reduces
         # are safe to reuse, because an aborted process group may still write to its buffers.
-        self._delivered = {index: flat_buffer for index, flat_buffer in enumerate(self._sums) if flat_buffer.is_cpu}
-        self.forget_sums()
+        self._reusable_buffers = {
+            index: flat_buffer for index, flat_buffer in enumerate(self._sums) if flat_buffer.is_cpu
+        }
+        self.discard_reductions()
 
-    def forget_sums(self) -> None:
+    def discard_reductions(self) -> None:
         """Discard the all-reduce buffers, but keep the local gradients."""
         self._group = None
         self._sums, self._waits = [], []
-        self.changed_late = False
+        self.changed_after_send = False
 
     def close(self) -> None:
         for hook in self._hooks:
             hook.remove()
-        self._delivered = {}
-        self.forget_sums()
+        self._reusable_buffers = {}
+        self.discard_reductions()
 
 
 def _is_in_use(flat_buffer: Tensor) -> bool:
@@ -134,11 +136,11 @@ def _is_in_use(flat_buffer: Tensor) -> bool:
     return storage.is_shared() or torch._C._storage_Use_Count(storage._cdata) > 2  # this function holds two references
 
 
-def _room(parameter: Tensor) -> int:
+def _padded_numel(parameter: Tensor) -> int:
     return -(-parameter.numel() // _ALIGNMENT) * _ALIGNMENT
 
 
-def _like(parameter: Tensor, segment: Tensor) -> Tensor:
+def _view_like(parameter: Tensor, segment: Tensor) -> Tensor:
     """Return a view with the shape and the layout of a parameter, which fused optimizers expect of its gradient."""
     if parameter.dim() == 4 and parameter.is_contiguous(memory_format=torch.channels_last):
         return segment.as_strided(parameter.shape, parameter.stride())

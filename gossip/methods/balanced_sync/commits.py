@@ -15,7 +15,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 
-class Standing(NamedTuple):
+class CommitState(NamedTuple):
     """A worker's position in the commit protocol, which is all-gathered when a new process group forms.
 
     Attributes:
@@ -38,7 +38,7 @@ class Standing(NamedTuple):
         return self.in_job, self.steps, self.sums
 
 
-class Action(Enum):
+class CatchUpAction(Enum):
     """How a worker catches up with the most advanced worker of a new process group."""
 
     CONTINUE = auto()
@@ -48,7 +48,7 @@ class Action(Enum):
     """Load the full training state from the most advanced worker."""
 
 
-class Commits:
+class CommitTracker:
     """Tracks one worker's pending and committed gradient all-reduces.
 
     Args:
@@ -56,7 +56,7 @@ class Commits:
     """
 
     def __init__(self, name: str, steps: int) -> None:
-        self.standing = Standing(False, steps, 0, name)
+        self.standing = CommitState(False, steps, 0, name)
         self._group = ""
         self._count = 0
 
@@ -65,7 +65,7 @@ class Commits:
         self._group, self._count = name, 0
         self.standing = self.standing._replace(in_job=True)
 
-    def sum_arrived(self) -> None:
+    def mark_pending(self) -> None:
         """Mark a locally completed all-reduce as pending. Call this before the commit all-gather."""
         self._count += 1
         self.standing = self.standing._replace(pending=f"{self._group}/{self._count}")
@@ -83,19 +83,19 @@ class Commits:
     def count_step(self, steps: int) -> None:
         self.standing = self.standing._replace(steps=steps, sums=0)
 
-    def received(self, source: Standing) -> None:
+    def received(self, source: CommitState) -> None:
         """Adopt the commit state of the worker whose training state was just loaded."""
         self.standing = source._replace(pending=None)
 
 
-def reconcile(standings: Sequence[Standing]) -> tuple[int, list[Action]]:
+def reconcile(standings: Sequence[CommitState]) -> tuple[int, list[CatchUpAction]]:
     """Return the index of a new group's most advanced worker, and each worker's catch-up action."""
     source = max(range(len(standings)), key=lambda index: standings[index].progress)
     most_advanced = standings[source]
 
-    def action(standing: Standing) -> Action:
+    def action(standing: CommitState) -> CatchUpAction:
         if (standing.committed, standing.steps) == (most_advanced.committed, most_advanced.steps):
-            return Action.CONTINUE
-        return Action.COMMIT if standing.pending == most_advanced.committed else Action.RECEIVE
+            return CatchUpAction.CONTINUE
+        return CatchUpAction.COMMIT if standing.pending == most_advanced.committed else CatchUpAction.RECEIVE
 
     return source, [action(standing) for standing in standings]

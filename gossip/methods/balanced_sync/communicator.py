@@ -16,8 +16,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-_WATCH_S = 0.25
-_SETTINGS = {"TORCH_NCCL_BLOCKING_WAIT": "1", "TORCH_NCCL_NAN_CHECK": "0"}
+_WATCHDOG_POLL_S = 0.25
+_NCCL_ENV = {"TORCH_NCCL_BLOCKING_WAIT": "1", "TORCH_NCCL_NAN_CHECK": "0"}
 """Blocking wait disables PyTorch's watchdog. After an error, that watchdog would sleep for a minute holding a lock that
 collectives need, then kill the process or abort the communicator, which makes failed operations report success. The NaN
 check is disabled to allow float16 gradient overflow."""
@@ -51,21 +51,21 @@ class Communicator:
         # Both variables are read once per process. Disable lazy connection, which could block in a later collective.
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(round(timeout_s)))
         os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
-        with _environment(_SETTINGS):  # `ProcessGroupNCCL` reads these variables in its constructor
+        with _temporary_env(_NCCL_ENV):  # `ProcessGroupNCCL` reads these variables in its constructor
             self.backend = nccl(store, rank, size, options)
         torch.cuda.empty_cache()  # NCCL allocates outside the caching allocator, which may hold all GPU memory
 
     def connect(self) -> Any:
         """Launch a warm-up all-reduce and return its `Work`. This blocks while NCCL connects."""
         try:
-            self._first_sum = torch.zeros(1, device=self._device)  # kept alive while the kernel may write to it
-            return self.backend.allreduce([self._first_sum])
+            self._warmup_tensor = torch.zeros(1, device=self._device)  # kept alive while the kernel may write to it
+            return self.backend.allreduce([self._warmup_tensor])
         finally:
             self._watcher.start()  # not earlier: while connecting, PyTorch holds a lock that `abort` needs
 
     def _watch(self) -> None:
         try:
-            while not self._closed.wait(_WATCH_S) and not self._must_abort():
+            while not self._closed.wait(_WATCHDOG_POLL_S) and not self._must_abort():
                 pass
         finally:
             self.backend.abort()
@@ -77,22 +77,22 @@ class Communicator:
             self._watcher.join()
 
 
-def nccl_options(options: Any, given: Any) -> Any:
+def nccl_options(options: Any, user_options: Any) -> Any:
     """Configure fresh NCCL options for an abortable process group, and return them.
 
     Only stream and kernel tuning is copied from the user's options: `blocking` would prevent aborts, and `split_from`
     needs all ranks of another group. The user's object is not modified, because several groups may share it.
     """
     options.config.blocking = 0  # only a non-blocking communicator can be aborted at any time
-    if isinstance(given, type(options)):
-        options.is_high_priority_stream = given.is_high_priority_stream
+    if isinstance(user_options, type(options)):
+        options.is_high_priority_stream = user_options.is_high_priority_stream
         for name in ("cga_cluster_size", "min_ctas", "max_ctas"):
-            setattr(options.config, name, getattr(given.config, name))
+            setattr(options.config, name, getattr(user_options.config, name))
     return options
 
 
 @contextlib.contextmanager
-def _environment(settings: Mapping[str, str]) -> Iterator[None]:
+def _temporary_env(settings: Mapping[str, str]) -> Iterator[None]:
     saved_values = {name: os.environ.get(name) for name in settings}
     os.environ.update(settings)
     try:

@@ -12,8 +12,8 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Any
 
-_CONNECT_S = 1.0
-_GREETING_BYTES = 20
+_CONNECT_TIMEOUT_S = 1.0
+_HANDSHAKE_BYTES = 20
 
 
 class DirectLinks:
@@ -24,28 +24,28 @@ class DirectLinks:
         look: called every `look_s` seconds while waiting. It may raise to abort the wait.
 
     Attributes:
-        card: the (host, port, token) that peers connect to. The token keeps other processes from posing as a peer.
+        endpoint: the (host, port, token) that peers connect to. The token keeps other processes from posing as a peer.
     """
 
     def __init__(self, rank: int, host: str, check_liveness: Callable[[], None], check_interval_s: float) -> None:
         self._rank = rank
-        self._look = check_liveness
-        self._look_s = check_interval_s
+        self._check_liveness = check_liveness
+        self._check_interval_s = check_interval_s
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         self._listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
         self._listener.settimeout(check_interval_s)
         self._token = secrets.token_hex(8)
         self._links: dict[int, socket.socket] = {}
-        self.card = host, self._listener.getsockname()[1], self._token
+        self.endpoint = host, self._listener.getsockname()[1], self._token
 
     def connect(self, endpoints: Sequence[Any]) -> None:
         """Connect to all lower ranks, and accept connections from all higher ranks."""
         for rank, (host, port, token) in enumerate(endpoints[: self._rank]):
             while rank not in self._links:
                 try:
-                    self._links[rank] = socket.create_connection((host, port), _CONNECT_S)
+                    self._links[rank] = socket.create_connection((host, port), _CONNECT_TIMEOUT_S)
                 except TimeoutError:
-                    self._look()
+                    self._check_liveness()
             self._links[rank].sendall(f"{token}{self._rank:04}".encode())
         while len(self._links) < len(endpoints) - 1:
             self._accept()
@@ -57,10 +57,10 @@ class DirectLinks:
         try:
             link = self._listener.accept()[0]
         except TimeoutError:
-            self._look()
+            self._check_liveness()
             return
         try:
-            handshake = self._receive({0: link}, _GREETING_BYTES)[0]
+            handshake = self._receive({0: link}, _HANDSHAKE_BYTES)[0]
         except BaseException:
             link.close()
             raise
@@ -82,7 +82,7 @@ class DirectLinks:
             for rank, link in links.items():
                 selector.register(link, selectors.EVENT_READ, rank)
             while selector.get_map():
-                ready = [key.data for key, _ in selector.select(self._look_s)]
+                ready = [key.data for key, _ in selector.select(self._check_interval_s)]
                 for rank in ready:
                     if not (data := links[rank].recv(size - len(messages[rank]))):
                         raise ConnectionResetError("a worker has closed its connection")
@@ -90,7 +90,7 @@ class DirectLinks:
                     if len(messages[rank]) == size:
                         selector.unregister(links[rank])
                 if not ready:
-                    self._look()
+                    self._check_liveness()
         return messages
 
     def close(self) -> None:

@@ -20,23 +20,23 @@ from gosgd.gossip.communication.membership.member import JobPhase, State, StopRe
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
-from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, SyncMixing, all_workers
+from gosgd.gossip.communication_matrices import CENTER, Average, Schedule, SyncMixing, worker_rows
 from gosgd.gossip.methods.balanced_sync.gradient_sum import GradientSum, Report
 from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, QuorumGroup
 from gosgd.gossip.methods.balanced_sync.membership import Membership, StoppedError
-from gosgd.gossip.methods.balanced_sync.split import Split, gaps, passes
+from gosgd.gossip.methods.balanced_sync.split import Split, split_into_micro_batches, uncovered_ranges
 from gosgd.gossip.methods.balanced_sync.training_state import Stateful, TrainingState
 from gosgd.gossip.methods.balanced_sync.work_timer import WorkTimer
 from gosgd.gossip.methods.base import METHODS, Exchange, log
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.runtime.devices.out_of_memory import is_out_of_memory
 from gosgd.gossip.runtime.traits.balanced import BalancedTraits
-from gosgd.gossip.weights.added_tensors import CHANGED, KEPT, OUTSIDE, UNFROZEN
+from gosgd.gossip.weights.added_tensors import CHANGED, OPTIMIZER_COPY, OUTSIDE, UNFROZEN
 from gosgd.gossip.weights.consensus_error import Consensus
 from gosgd.gossip.weights.tensor_pieces import checksum, pieces
 from gosgd.utils.errors import UserError
 
-_COMPARED_EVERY = 100
+_CHECKSUM_INTERVAL = 100
 """Steps between checksum comparisons of the workers' weights, since different GPUs may round updates differently."""
 _FINGERPRINT = 0x62616C616E636564
 """Mixed into the model fingerprint, so that workers running another exchange method cannot join the job."""
@@ -67,7 +67,7 @@ class BalancedSyncConfig(MethodConfig):
     def exchanges(self, workers: int) -> Schedule:
         """Model every step as an average of all workers, weighted by their shares of the batch."""
         ratio = None if isinstance(self.split, str) or len(self.split) != workers else tuple(self.split)
-        return [SyncMixing("every step", Average(all_workers(workers), CENTER, ratio), always=True)]
+        return [SyncMixing("every step", Average(worker_rows(workers), CENTER, ratio), always=True)]
 
     def assumption(self) -> str:
         return (
@@ -128,18 +128,18 @@ class BalancedSync(Exchange):
             self.flat, [self._model, *self._other_modules], self._runtime.added.tensors.optimizers
         )
         self._split = Split(self.options.split)
-        self._sum = GradientSum(self._membership, self._state, self._split, self._on_gradient, self._on_state)
+        self._sum = GradientSum(self._membership, self._state, self._split, self._on_gradient, self._on_state_loaded)
         self._timer = WorkTimer(device)
         self._runtime.added.harmless = {
             CHANGED,
-            KEPT,
+            OPTIMIZER_COPY,
             OUTSIDE,
             UNFROZEN,
         }  # these tensors stay in sync because all workers apply the same gradients
-        self._sums_by_itself = True  # False inside `no_sync`
-        self._sum_is_queued = False
+        self._sync_on_backward = True  # False inside `no_sync`
+        self._all_reduce_queued = False
         self._has_local_gradient = False
-        self._largest_pass: int | None = None
+        self._max_micro_batch: int | None = None
         self._is_timed = False  # the first step is not timed, because it includes data loading and compilation
         self._weights_differ = False
         self._idle: set[int] = set()
@@ -189,7 +189,7 @@ class BalancedSync(Exchange):
             return False
         self._resume(steps)
         self._start_hook.remove()
-        self._sum.follow_parameters()
+        self._sum.rebuild_buckets_if_needed()
         self.status.become_joining()
         self._membership.appear(has_state=self.steps > 0 or self._membership.joining.may_begin_with_own_weights())
         try:
@@ -201,7 +201,7 @@ class BalancedSync(Exchange):
         self._weights_ready()
         return self.steps != steps
 
-    def _on_state(self, steps: int) -> None:
+    def _on_state_loaded(self, steps: int) -> None:
         if steps and not self._runtime.added.tensors.optimizers:
             raise UserError(
                 "this worker has no optimizer into which to load the other workers' optimizer state; call"
@@ -251,11 +251,11 @@ class BalancedSync(Exchange):
         Raises:
             StoppedError: the `interrupted` callback passed to `start` returned True while waiting for other workers.
         """
-        self._prepare_sum()
+        self._prepare_all_reduce()
         reducer = self._sum
-        reducer.follow_parameters()
+        reducer.rebuild_buckets_if_needed()
         reducer.totals = totals
-        self._state.note_buffers()
+        self._state.snapshot_buffers()
         reducer.drop_gradient()
         self._timer.reset()
         batch_size = 0
@@ -265,8 +265,8 @@ class BalancedSync(Exchange):
             batch_size = samples(self.steps) if callable(samples) else samples
             if not reducer.held:
                 self._timer.reset()
-            missing = self._own_parts(gaps(batch_size, reducer.covered), group, smallest_pass)
-            self._make_passes(backward, missing, batch_size, largest_pass, smallest_pass)
+            missing = self._local_ranges(uncovered_ranges(batch_size, reducer.covered_ranges), group, smallest_pass)
+            self._run_micro_batches(backward, missing, batch_size, largest_pass, smallest_pass)
 
         def report() -> Report:
             measured = self._timer.seconds()
@@ -279,21 +279,21 @@ class BalancedSync(Exchange):
             with self.no_sync():
                 reducer.run(compute, report)
         except BaseException as error:
-            self._membership.give_up_group(repr(error))  # some buckets may already be in an all-reduce
+            self._membership.abort_group(repr(error))  # some buckets may already be in an all-reduce
             self._has_local_gradient = False
             reducer.drop_gradient()  # leave a consistent state for checkpointing
             raise
         finally:
             reducer.totals = ()
-        self._after_sum()
+        self._after_all_reduce()
         if reducer.has_fresh_outcome:
-            self._follow_speeds(smallest_pass)
+            self._update_load_balance(smallest_pass)
 
     def skip_measurement(self) -> None:
         """Exclude the current step from this worker's speed estimate. Call this from the `backward` callback."""
         self._is_timed = False
 
-    def _own_parts(self, missing: Sequence[range], group: QuorumGroup, min_size: int) -> list[range]:
+    def _local_ranges(self, missing: Sequence[range], group: QuorumGroup, min_size: int) -> list[range]:
         ranks = [worker_id.rank for worker_id in self._membership.members]
         local_ranges = []
         for gap in missing:
@@ -301,13 +301,15 @@ class BalancedSync(Exchange):
             local_ranges.append(gap[sum(parts[: group.rank]) :][: parts[group.rank]])
         return local_ranges
 
-    def _make_passes(
+    def _run_micro_batches(
         self, backward: Callable[[Part], object], parts: list[range], batch: int, max_size: int | None, min_size: int
     ) -> None:
         reducer = self._sum
         while True:
-            limit = min(filter(None, (max_size, self._largest_pass)), default=None)
-            micro_batches = [micro_batch for part in parts for micro_batch in passes(part, limit, min_size)]
+            limit = min(filter(None, (max_size, self._max_micro_batch)), default=None)
+            micro_batches = [
+                micro_batch for part in parts for micro_batch in split_into_micro_batches(part, limit, min_size)
+            ]
             retry_ranges = [*reducer.held, *parts]
             self._timer.start()
             try:
@@ -320,7 +322,7 @@ class BalancedSync(Exchange):
             except RuntimeError as error:
                 if not is_out_of_memory(error) or len(micro_batch) < 2 * min_size:
                     raise
-                self._largest_pass = -(-len(micro_batch) // 2)
+                self._max_micro_batch = -(-len(micro_batch) // 2)
             else:
                 self._timer.stop()
                 return
@@ -335,7 +337,7 @@ class BalancedSync(Exchange):
             self._timer.reset()
             parts = retry_ranges
 
-    def _follow_speeds(self, min_size: int) -> None:
+    def _update_load_balance(self, min_size: int) -> None:
         reports = self._sum.outcome.reports
         ranks = [worker_id.rank for worker_id in self._membership.members]
         samples, seconds = [int(report.samples) for report in reports], [report.seconds for report in reports]
@@ -368,30 +370,30 @@ class BalancedSync(Exchange):
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
         """Context manager that accumulates gradients locally without an all-reduce, like DDP's `no_sync`."""
-        previous, self._sums_by_itself = self._sums_by_itself, False
+        previous, self._sync_on_backward = self._sync_on_backward, False
         try:
             yield
         finally:
-            self._sums_by_itself = previous
+            self._sync_on_backward = previous
 
     def _on_gradient(self) -> None:
         self._has_local_gradient = True
-        if self._sums_by_itself and not self._sum_is_queued:
-            self._sum_is_queued = True
+        if self._sync_on_backward and not self._all_reduce_queued:
+            self._all_reduce_queued = True
             self._sum.overlap_next_pass()
             torch.autograd.Variable._execution_engine.queue_callback(self._average_gradients)
 
     def _average_gradients(self) -> None:
         """Replace the gradients by their mean over the workers, at the end of a backward pass."""
-        self._sum_is_queued = False
+        self._all_reduce_queued = False
         self._sum.samples = 1
-        self._prepare_sum()
+        self._prepare_all_reduce()
         self._sum.run(lambda group: None, lambda: Report(checksum=self._checksum()))
-        self._after_sum()
+        self._after_all_reduce()
 
     # ---- shared by both styles of training loop
 
-    def _prepare_sum(self) -> None:
+    def _prepare_all_reduce(self) -> None:
         if self._closed:
             raise UserError("a gradient was computed after close(); build a new exchange to continue training")
         if not self.status.started:
@@ -400,11 +402,11 @@ class BalancedSync(Exchange):
             raise StoppedError(f"worker {self.me.rank} was stopped before it received the model weights")
 
     def _checksum(self) -> float:
-        if self.steps % _COMPARED_EVERY != _COMPARED_EVERY - 1:
+        if self.steps % _CHECKSUM_INTERVAL != _CHECKSUM_INTERVAL - 1:
             return 0.0
         return float(checksum(self.flat.vector[: self.flat.parameter_size]) % (1 << 52))
 
-    def _after_sum(self) -> None:
+    def _after_all_reduce(self) -> None:
         self._has_local_gradient = False
         reports = self._sum.outcome.reports
         self._weights_differ = self._sum.has_fresh_outcome and len({report.checksum for report in reports}) > 1
@@ -424,7 +426,7 @@ class BalancedSync(Exchange):
         self._sum.commits.count_step(self.steps)
         if self._weights_differ:
             self._equalize_weights()
-        self._state.note_buffers()
+        self._state.snapshot_buffers()
 
     def _equalize_weights(self) -> None:
         """Broadcast rank 0's weights, so that rounding differences between workers do not accumulate."""
@@ -442,7 +444,7 @@ class BalancedSync(Exchange):
                 group.broadcast(received, source=0)
                 piece.copy_(received)
         except GroupBrokenError as error:
-            self._membership.give_up_group(str(error))
+            self._membership.abort_group(str(error))
         self.flat.write_back()
 
     def stats(self) -> dict[str, float | None]:
@@ -496,7 +498,7 @@ class BalancedSync(Exchange):
         try:
             return group.gather(value)
         except GroupBrokenError as error:
-            self._membership.give_up_group(str(error))
+            self._membership.abort_group(str(error))
             return None
 
     def gather_at_step(self, value: Any) -> list[Any] | None:

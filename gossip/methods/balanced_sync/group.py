@@ -25,32 +25,32 @@ from torch._C._distributed_c10d import HashStore, PrefixStore
 from gosgd.gossip.methods.balanced_sync.communicator import Communicator
 from gosgd.gossip.methods.balanced_sync.direct_links import DirectLinks
 
-_LOOK_S = 0.02
+_LIVENESS_CHECK_S = 0.02
 """Interval between peer liveness checks while waiting for a collective."""
 _POLL_S = 0.0001
-_UNWATCHED_S = 0.25
+_WATCHDOG_GRACE_S = 0.25
 """The NCCL watchdog ignores operations younger than this, so that it does not compete for the GIL in short steps."""
-_CONNECT_S = 20.0
+_CONNECT_TIMEOUT_S = 20.0
 """Timeout for connecting gloo. A process that aborts its group while connecting cannot exit until it expires."""
 
 Address = tuple[str, int]
 
 
-_retired: list[tuple[Any, list[Any]]] = []
+_retired_backends: list[tuple[Any, list[Any]]] = []
 """Closed gloo backends, kept alive until their operations finish. If a connection drops mid-message, the operation
 hangs until its timeout, and the backend's destructor would block on it."""
 
 
 def _release_retired() -> None:
-    for _, works in _retired:
+    for _, works in _retired_backends:
         works[:] = [work for work in works if not work.is_completed()]
-    _retired[:] = [entry for entry in _retired if entry[1]]
+    _retired_backends[:] = [entry for entry in _retired_backends if entry[1]]
 
 
 @atexit.register
-def _never_release_retired() -> None:
+def _leak_retired_backends() -> None:
     _release_retired()
-    for entry in _retired:
+    for entry in _retired_backends:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(entry))
 
 
@@ -93,15 +93,15 @@ class QuorumGroup:
         self.rank = rank
         self.size = size
         self._peers = peers
-        self._checking = threading.RLock()
+        self._check_lock = threading.RLock()
         self._timeout_s = timeout_s
         self._while_waiting = while_waiting
         self._store: Any = HashStore()
-        self._foreign_keys: set[str] = set()
+        self._peer_keys: set[str] = set()
         self._listeners: list[Address] = []
         self._failure = ""
-        self._on_gloo: list[Any] = []
-        self._on_nccl: dict[Any, float] = {}
+        self._pending_gloo_work: list[Any] = []
+        self._pending_nccl_work: dict[Any, float] = {}
         self._host = ""
         self._links: DirectLinks | None = None
         self.gloo: Any = None
@@ -122,14 +122,14 @@ class QuorumGroup:
         self._host = host
         gloo: Any = dist.ProcessGroupGloo
         options = gloo._Options()
-        options._timeout = timedelta(seconds=_CONNECT_S)
+        options._timeout = timedelta(seconds=_CONNECT_TIMEOUT_S)
         options._threads = 2
         existing_listeners = _listening_addresses()
         interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
         options._devices = [gloo.create_device(interface=interface) if interface else gloo.create_device(hostname=host)]
         self._listeners = sorted(_listening_addresses() - existing_listeners)
         self._store.set(f"listeners/{self.rank}", json.dumps(self._listeners))
-        self.gloo = self._with_records(lambda: gloo(self._store, self.rank, self.size, options))
+        self.gloo = self._run_rendezvous(lambda: gloo(self._store, self.rank, self.size, options))
         self.gloo._set_default_timeout(timedelta(seconds=2 * self._timeout_s))
 
         gpus = self.gather(str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else None)
@@ -137,14 +137,14 @@ class QuorumGroup:
             self._connect_gpus(device, pg_options)
 
     def _connect_gpus(self, device: torch.device, pg_options: Any) -> None:
-        self._store.set_timeout(timedelta(seconds=_CONNECT_S))  # bounds the wait for rank 0's NCCL unique ID
+        self._store.set_timeout(timedelta(seconds=_CONNECT_TIMEOUT_S))  # bounds the wait for rank 0's NCCL unique ID
         store = PrefixStore("nccl", self._store)
         self.nccl = Communicator(store, self.rank, self.size, device, self._timeout_s, pg_options, self._is_stuck)
-        warmup_work = self._with_records(self.nccl.connect)
+        warmup_work = self._run_rendezvous(self.nccl.connect)
         self.track(warmup_work, on_nccl=True)
         self.wait(warmup_work)
 
-    def _with_records(self, connect: Callable[[], Any]) -> Any:
+    def _run_rendezvous(self, connect: Callable[[], Any]) -> Any:
         """Run the blocking `connect` in a thread, while syncing the local rendezvous store with the peers' stores."""
         result: Future[Any] = Future()
 
@@ -152,7 +152,7 @@ class QuorumGroup:
             try:
                 result.set_result(connect())
             except RuntimeError as error:
-                result.set_exception(ConnectError(text_of(error)))
+                result.set_exception(ConnectError(format_backend_error(error)))
 
         thread = threading.Thread(target=call, name="gosgd-connect")
         thread.start()
@@ -160,20 +160,18 @@ class QuorumGroup:
         while True:
             thread.join(0.001)
             done = result.done()  # read before syncing, so that the thread's final entries are still published
-            local_records = {
-                key: self._store.get(key) for key in self._store.list_keys() if key not in self._foreign_keys
-            }
+            local_records = {key: self._store.get(key) for key in self._store.list_keys() if key not in self._peer_keys}
             for key, value in self._peers.swap_records(local_records).items():
-                if key not in self._foreign_keys:
-                    self._foreign_keys.add(key)
+                if key not in self._peer_keys:
+                    self._peer_keys.add(key)
                     self._store.set(key, value)
             if done:
                 return result.result()
-            self._look()
+            self._check_liveness()
 
     def mark_failed(self, reason: str) -> None:
         """Make all later operations fail. Once this returns, the watchdog thread no longer calls `Peers.check`."""
-        with self._checking:
+        with self._check_lock:
             self._failure = self._failure or reason
 
     def close(self) -> None:
@@ -184,7 +182,7 @@ class QuorumGroup:
         if self.nccl is not None:
             self.nccl.close()
         # gloo's `abort` is a no-op, so shut down its sockets to stop its threads from waiting for a hung peer.
-        keys = [key for key in self._foreign_keys if key.startswith("listeners/")]
+        keys = [key for key in self._peer_keys if key.startswith("listeners/")]
         peer_addresses = {(host, port) for key in keys for host, port in json.loads(self._store.get(key))}
         for sock in _sockets() if self._listeners else ():
             with contextlib.suppress(OSError):
@@ -192,9 +190,9 @@ class QuorumGroup:
                     sock.shutdown(socket.SHUT_RDWR)
         self._listeners = []
         if self.gloo is not None:
-            _retired.append((self.gloo, self._on_gloo))
+            _retired_backends.append((self.gloo, self._pending_gloo_work))
         self.gloo = self.nccl = None
-        self._on_gloo, self._on_nccl = [], {}
+        self._pending_gloo_work, self._pending_nccl_work = [], {}
         _release_retired()
 
     # ---- operations
@@ -244,12 +242,12 @@ class QuorumGroup:
             try:
                 if self._links is None:
                     host = self._listeners[0][0] if self._listeners else self._host  # use the same interface as gloo
-                    self._links = links = DirectLinks(self.rank, host, self._look, _LOOK_S)
-                    links.connect(self.gather(links.card))
+                    self._links = links = DirectLinks(self.rank, host, self._check_liveness, _LIVENESS_CHECK_S)
+                    links.connect(self.gather(links.endpoint))
                 return self._links.gather(own)
             except OSError as error:
                 self._failure = str(error)
-            self._look()  # the liveness check may raise a more specific error
+            self._check_liveness()  # the liveness check may raise a more specific error
         raise GroupBrokenError(self._failure)
 
     def barrier(self) -> None:
@@ -266,50 +264,53 @@ class QuorumGroup:
                 work = operation(self.gloo if nccl is None else nccl.backend)
                 self.track(work, on_nccl=nccl is not None)
             except dist.DistError as error:
-                self._failure = text_of(error)
+                self._failure = format_backend_error(error)
         return lambda: self.wait(work)
 
     def track(self, work: Any, on_nccl: bool) -> None:
         """Register an in-flight gloo or NCCL `Work`, which the caller must later pass to `wait`."""
         if on_nccl:
-            self._on_nccl[work] = time.monotonic()
+            self._pending_nccl_work[work] = time.monotonic()
         else:
-            self._on_gloo = [*(earlier for earlier in self._on_gloo if not earlier.is_completed()), work]
+            self._pending_gloo_work = [
+                *(earlier for earlier in self._pending_gloo_work if not earlier.is_completed()),
+                work,
+            ]
             _release_retired()
 
     def wait(self, work: Any) -> None:
         """Block the host until an operation completes. Its result is not known to be valid before that."""
         self.waiting_since = time.monotonic()
-        poll_work = _completes_on_nccl if work in self._on_nccl else _completes_on_gloo
+        poll_work = _poll_nccl_work if work in self._pending_nccl_work else _poll_gloo_work
         while not self._failure:
             try:
                 if poll_work(work) and not self._failure:  # an aborted operation may report success
-                    self._on_nccl.pop(work, None)
-                    self._on_gloo = [
-                        other for other in self._on_gloo if other is not work
+                    self._pending_nccl_work.pop(work, None)
+                    self._pending_gloo_work = [
+                        other for other in self._pending_gloo_work if other is not work
                     ]  # releases the work's tensor
                     return
             except RuntimeError as error:
-                self._failure = self._failure or text_of(error)
-            self._look()  # after a backend error, the liveness check may raise a more specific one
+                self._failure = self._failure or format_backend_error(error)
+            self._check_liveness()  # after a backend error, the liveness check may raise a more specific one
         raise GroupBrokenError(self._failure)
 
-    def _look(self) -> None:
+    def _check_liveness(self) -> None:
         self._check(self.waiting_since)
         self._while_waiting()
 
     def _check(self, start_time: float) -> None:
-        with self._checking:
+        with self._check_lock:
             self._peers.check()
         if time.monotonic() - start_time > self._timeout_s:
             raise GroupBrokenError(f"a collective operation timed out after {self._timeout_s:g} s")
 
     def _is_stuck(self) -> bool:
         """Watchdog callback: if a pending NCCL operation can never finish, mark the group failed and return True."""
-        start_time = min(self._on_nccl.copy().values(), default=math.inf)
-        if time.monotonic() - start_time < _UNWATCHED_S:
+        start_time = min(self._pending_nccl_work.copy().values(), default=math.inf)
+        if time.monotonic() - start_time < _WATCHDOG_GRACE_S:
             return False
-        with self._checking:
+        with self._check_lock:
             try:
                 if not self._failure:
                     self._check(start_time)
@@ -318,16 +319,16 @@ class QuorumGroup:
         return bool(self._failure)
 
 
-def _completes_on_gloo(work: Any) -> bool:
+def _poll_gloo_work(work: Any) -> bool:
     with contextlib.suppress(RuntimeError):  # either the polling timeout, or a real error that is re-raised below
-        return bool(work.wait(timedelta(seconds=_LOOK_S)))
+        return bool(work.wait(timedelta(seconds=_LIVENESS_CHECK_S)))
     return bool(work.is_completed() and work.wait())
 
 
-def _completes_on_nccl(work: Any) -> bool:
+def _poll_nccl_work(work: Any) -> bool:
     # Poll, because `wait(timeout)` aborts the communicator when the timeout expires. The final `wait` is still needed:
     # it raises if the completed operation failed, and makes the current stream wait for the result.
-    deadline = time.monotonic() + _LOOK_S
+    deadline = time.monotonic() + _LIVENESS_CHECK_S
     while not work.is_completed():
         if time.monotonic() > deadline:
             return False
@@ -335,7 +336,7 @@ def _completes_on_nccl(work: Any) -> bool:
     return bool(work.wait())
 
 
-def text_of(error: Exception) -> str:
+def format_backend_error(error: Exception) -> str:
     """Join all lines of a gloo or NCCL error, since NCCL puts the cause last, and drop the stack trace."""
     return " ".join(str(error).partition("\nException raised from")[0].split())
 

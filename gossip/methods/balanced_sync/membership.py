@@ -7,7 +7,7 @@ while training:
         ...  # in a new group, sync all workers' state and then call `membership.confirm()`
         group.sum(tensor)
     except GroupBrokenError as error:
-        membership.give_up_group(str(error))
+        membership.abort_group(str(error))
 membership.leave(...)
 """
 
@@ -26,13 +26,13 @@ from gosgd.gossip.communication.membership.failure_detector import FailureDetect
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import JobPhase, WorkerId
 from gosgd.gossip.communication.queue.first_weights import JobOverError
-from gosgd.gossip.communication.store.rendezvous import PATIENCE_S, listening_address
+from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S, listening_address
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.join_policy import JoinPolicy
-from gosgd.gossip.communication.transports.remote.host_joining import HostJoining
+from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.methods.balanced_sync.group import ConnectError, GroupBrokenError, QuorumGroup
-from gosgd.gossip.methods.balanced_sync.quorum import Agreement, Departure, Note, Quorum, Seat
+from gosgd.gossip.methods.balanced_sync.quorum import Departure, Quorum, QuorumEntry, QuorumProtocol, QuorumState
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.startup import check_models
 from gosgd.utils.errors import UserError
@@ -40,14 +40,14 @@ from gosgd.utils.errors import UserError
 _log = logging.getLogger("gosgd")
 _POLL_S, _IDLE_POLL_S = 0.001, 0.01
 """Polling intervals for the first second of a wait and for the rest of it."""
-_WARN_S = 10.0
-_STOP_S = 1.0
+_WARN_AFTER_S = 10.0
+_STOP_GRACE_S = 1.0
 """During a graceful shutdown, a worker waits this long for a process group in which to finish its step."""
-_NO_WEIGHTS_S = 20.0
-_MOST_FAILED_CONNECTIONS = 3
+_NO_WEIGHTS_TIMEOUT_S = 20.0
+_MAX_FAILED_CONNECTIONS = 3
 """Connection attempts for a new worker. Established workers get twice as many, so a faulty newcomer exits first."""
-_BEAT_S = 0.2
-_LONGEST_LOOK_S = 0.5
+_HEARTBEAT_INTERVAL_S = 0.2
+_MAX_CHECK_GAP_S = 0.5
 """Cap on the peer silence counted between two liveness checks, because this process itself may have been paused."""
 
 
@@ -55,8 +55,8 @@ class StoppedError(RuntimeError):
     """A worker was asked to stop while waiting for a process group, and did not complete its step."""
 
 
-class _SignsByTransport:
-    """Implements `failure_detector.SignsOfLife` with the transport's liveness locks and heartbeat counters."""
+class _TransportHeartbeats:
+    """Implements `failure_detector.HeartbeatSource` with the transport's liveness locks and heartbeat counters."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -64,7 +64,7 @@ class _SignsByTransport:
     def add_beat(self) -> None:
         self._transport.status.add_beat()
 
-    def beat_of(self, worker_id: WorkerId) -> int:
+    def read_heartbeat(self, worker_id: WorkerId) -> int:
         return self._transport.status_of(worker_id).beat
 
     def has_ended(self, worker_id: WorkerId) -> bool:
@@ -74,30 +74,32 @@ class _SignsByTransport:
         return self._transport.is_local(worker_id)
 
 
-class _OthersByTransport:
-    """Implements `quorum.Others` with the transport and the failure detector."""
+class _TransportQuorumPeers:
+    """Implements `quorum.QuorumPeers` with the transport and the failure detector."""
 
     def __init__(self, transport: Transport, detector: FailureDetector[WorkerId]) -> None:
         self._transport = transport
-        self._parsed: dict[int, tuple[str, Note]] = {}
+        self._parsed_notes: dict[int, tuple[str, QuorumState]] = {}
         self._detector = detector
 
-    def liveness(self, seat: Seat) -> Liveness:
+    def liveness(self, seat: QuorumEntry) -> Liveness:
         transport, worker_id = self._transport, seat.member
         liveness = self._detector.liveness(worker_id, seat.address)
         if liveness is not Liveness.ENDED and transport.is_local(worker_id) and not transport.reachable(worker_id):
             return Liveness.UNREACHABLE  # a simulated partition
         return liveness
 
-    def post(self, note: Note) -> None:
+    def post(self, note: QuorumState) -> None:
         self._transport.post_note(note.model_dump_json())
 
-    def notes(self) -> dict[WorkerId, Note]:
+    def notes(self) -> dict[WorkerId, QuorumState]:
         for worker_id in self._transport.members():
             text = "" if worker_id == self._transport.me else self._transport.note_of(worker_id)
-            if text and (worker_id.rank not in self._parsed or self._parsed[worker_id.rank][0] != text):
-                self._parsed[worker_id.rank] = text, Note.model_validate_json(text)
-        return {note.seat.member: note for _, note in self._parsed.values() if note.seat.member != self._transport.me}
+            if text and (worker_id.rank not in self._parsed_notes or self._parsed_notes[worker_id.rank][0] != text):
+                self._parsed_notes[worker_id.rank] = text, QuorumState.model_validate_json(text)
+        return {
+            note.seat.member: note for _, note in self._parsed_notes.values() if note.seat.member != self._transport.me
+        }
 
 
 class Membership:
@@ -122,10 +124,14 @@ class Membership:
         self._host = host or "127.0.0.1"
         if interface := "lo" if job.hosts is None else job.hosts.interface:
             os.environ.setdefault("NCCL_SOCKET_IFNAME", interface)
-        self.joining = HostJoining(transport, names_sponsor=False) if isinstance(transport, MultiHost) else JoinPolicy()
-        self._detector = FailureDetector(_SignsByTransport(transport), silence_s, _LONGEST_LOOK_S)
-        self._detector.start_heartbeat(_BEAT_S, host)
-        self._others = _OthersByTransport(transport, self._detector)
+        self.joining = (
+            MultiHostJoinPolicy(transport, select_bootstrap_peer=False)
+            if isinstance(transport, MultiHost)
+            else JoinPolicy()
+        )
+        self._detector = FailureDetector(_TransportHeartbeats(transport), silence_s, _MAX_CHECK_GAP_S)
+        self._detector.start_heartbeat(_HEARTBEAT_INTERVAL_S, host)
+        self._others = _TransportQuorumPeers(transport, self._detector)
         self._waiting_since: float | None = None
         self._failed_connections: Counter[tuple[WorkerId, ...]] = Counter()
         self._was_confirmed = False
@@ -133,7 +139,9 @@ class Membership:
 
     def appear(self, has_state: bool) -> None:
         """Announce this worker to its peers. `has_state` says whether training may continue from its local state."""
-        self._agreement = Agreement(self._others, Seat(self._transport.me, 0, self._detector.address), has_state)
+        self._agreement = QuorumProtocol(
+            self._others, QuorumEntry(self._transport.me, 0, self._detector.address), has_state
+        )
         self._transport.appear()
 
     @property
@@ -158,7 +166,7 @@ class Membership:
             steps: this worker's current step count.
 
         Raises:
-            GroupBrokenError: a worker was lost while connecting. Call `give_up_group` and retry.
+            GroupBrokenError: a worker was lost while connecting. Call `abort_group` and retry.
             StoppedError: `interrupted` returned True.
             JobOverError: the other workers have already finished the job.
             UserError: the workers have different models or cannot connect.
@@ -172,7 +180,7 @@ class Membership:
             group.connect(self._host, self._device)
         except GroupBrokenError as error:
             # Limit the retries, because a worker that can never connect would block training forever.
-            has_waited = not self._was_confirmed and time.monotonic() - start_time > _WARN_S
+            has_waited = not self._was_confirmed and time.monotonic() - start_time > _WARN_AFTER_S
             if has_waited or isinstance(error, ConnectError):
                 self._count_failed_connection(quorum, str(error))
             raise
@@ -183,7 +191,7 @@ class Membership:
         """Raise `UserError` if the same set of workers repeatedly fails to connect. Each set is counted separately."""
         members = tuple(quorum.members)
         self._failed_connections[members] += 1
-        if self._failed_connections[members] == _MOST_FAILED_CONNECTIONS * (1 + self._was_confirmed):
+        if self._failed_connections[members] == _MAX_FAILED_CONNECTIONS * (1 + self._was_confirmed):
             advice = (
                 "set NCCL_DEBUG=WARN to see NCCL's details in the logs"
                 if "NCCL" in reason
@@ -204,7 +212,7 @@ class Membership:
             self.joining.check_membership()
             if not self._was_confirmed:  # on a model mismatch, only the newcomer fails
                 check_models(self._transport)
-            waiting_for = self._founders_missing(now - start_time) or self._job_is_ending(steps)
+            waiting_for = self._startup_wait_reason(now - start_time) or self._shutdown_wait_reason(steps)
             if not waiting_for:
                 proposal = agreement.note.wish
                 if quorum := agreement.poll(patient=now - waiting_since < self._timeout_s):
@@ -215,16 +223,16 @@ class Membership:
                 elif now - last_proposal_time > self._detector.silence_s:
                     agreement.pass_over_dissenter()
                     last_proposal_time = now
-            if interrupted() and (now - start_time > _STOP_S or not self._was_confirmed):
+            if interrupted() and (now - start_time > _STOP_GRACE_S or not self._was_confirmed):
                 raise StoppedError(
                     f"worker {me.rank} was stopped while it waited for {waiting_for or 'a process group to form'}"
                 )
-            if now - start_time > _NO_WEIGHTS_S and not self._anybody_has_state():
+            if now - start_time > _NO_WEIGHTS_TIMEOUT_S and not self._anybody_has_state():
                 raise UserError(
                     "cannot join the job: there is no reachable worker to copy the weights from; if all hosts have"
                     " failed, resume the job from the run directory of any one host"
                 )
-            if now - last_warning_time > max(_WARN_S, (last_warning_time - start_time) / 2):
+            if now - last_warning_time > max(_WARN_AFTER_S, (last_warning_time - start_time) / 2):
                 last_warning_time = now
                 _log.warning(
                     "worker %d: has waited %.0f s for %s",
@@ -234,10 +242,10 @@ class Membership:
                 )
             time.sleep(_POLL_S if now - start_time < 1 else _IDLE_POLL_S)
 
-    def _founders_missing(self, waited_s: float) -> str:
+    def _startup_wait_reason(self, waited_s: float) -> str:
         """Return a reason to wait while initial workers are starting, so that the first does not train alone."""
         notes = self._others.notes()
-        if waited_s > PATIENCE_S or any(note.confirmed for note in [self._agreement.note, *notes.values()]):
+        if waited_s > RENDEZVOUS_TIMEOUT_S or any(note.confirmed for note in [self._agreement.note, *notes.values()]):
             return ""
         directory, me = self._transport.directory, self._transport.me
         known_ranks = {worker_id.rank for worker_id in (me, *notes)}
@@ -248,10 +256,10 @@ class Membership:
             return f"workers {missing} to start"
         return "an answer from the other hosts" if self.joining.awaits_members() else ""
 
-    def _job_is_ending(self, steps: int) -> str:
+    def _shutdown_wait_reason(self, steps: int) -> str:
         """Return a reason to wait if a peer is writing the final model, so that a straggler does not train alone."""
         for worker_id, note in self._others.notes().items():
-            if not self._reports_model(note):
+            if not self._reports_final_model(note):
                 continue
             if self._was_confirmed and steps + 1 >= self._view.status(worker_id).step:
                 continue  # this worker is only missing the last step, which it can repeat
@@ -260,8 +268,8 @@ class Membership:
             return f"worker {worker_id.rank} to end the job"
         return ""
 
-    def _reports_model(self, note: Note) -> bool:
-        """Return whether a worker has ended the job or is about to. Its final `Note` may already be deleted."""
+    def _reports_final_model(self, note: QuorumState) -> bool:
+        """Return whether a worker has ended the job or is about to. Its final `QuorumState` may already be deleted."""
         has_ended = self._others.liveness(note.seat) is Liveness.ENDED  # read first, so the status below is final
         if self._view.status(note.seat.member).job_phase == JobPhase.OVER:
             return True
@@ -287,18 +295,18 @@ class Membership:
 
     def check(self) -> None:
         """Raise `GroupBrokenError` if a worker in the group will not join the next collective."""
-        if reason := self._agreement.reason_to_give_up():
+        if reason := self._agreement.abort_reason():
             raise GroupBrokenError(reason)
 
-    def has_applicant(self) -> bool:
+    def has_pending_joiner(self) -> bool:
         """Return whether a worker is waiting to join the process group."""
-        return self._agreement.has_applicant()
+        return self._agreement.has_pending_joiner()
 
     def set_step_time(self, seconds: float, min_silence_s: float) -> None:
         """Extend the heartbeat timeout to three steps, because a long operation can starve the heartbeat thread."""
         self._detector.silence_s = max(min_silence_s, 3 * seconds)
 
-    def give_up_group(self, reason: str) -> None:
+    def abort_group(self, reason: str) -> None:
         """Abort the process group. The other workers detect this and form a new group."""
         group = self.group
         if group is None:
@@ -345,7 +353,7 @@ class Membership:
                 continue  # ignore workers that have never trained
             liveness = self._others.liveness(note.seat)
             competes = self._transport.evaluated_here(worker_id)  # in an elastic job, each host reports a final model
-            if competes and self._reports_model(note) and self._view.status(worker_id).step >= steps:
+            if competes and self._reports_final_model(note) and self._view.status(worker_id).step >= steps:
                 return False
             if note.departure is None:
                 if liveness is Liveness.RESPONDS and note.confirmed == quorum and not timed_out:

@@ -1,8 +1,8 @@
 """Leaderless agreement on the workers of the next process group, without a central store.
 
-Every worker publishes its state as a `Note`, which its peers eventually read. A worker without a group proposes a
-quorum, and enters it once all workers in that quorum have made the same proposal. A quorum is *confirmed* when all its
-workers have the training state.
+Every worker publishes its state as a `QuorumState`, which its peers eventually read. A worker without a group proposes
+a quorum, and enters it once all workers in that quorum have made the same proposal. A quorum is *confirmed* when all
+its workers have the training state.
 
 A proposal must contain a majority of the latest confirmed quorum, and of every quorum entered since (dynamic voting,
 Jajodia and Mutchler 1990). After a network partition, at most one side therefore continues training.
@@ -23,7 +23,7 @@ from gosgd.gossip.communication.membership.member import WorkerId
 Voter = TypeVar("Voter")
 
 
-class Seat(NamedTuple):
+class QuorumEntry(NamedTuple):
     """A worker's entry in a quorum.
 
     Attributes:
@@ -40,7 +40,7 @@ class Quorum(NamedTuple):
     """The workers of a process group, in group rank order. Later quorums have higher numbers."""
 
     number: int
-    seats: tuple[Seat, ...]
+    seats: tuple[QuorumEntry, ...]
 
     @property
     def members(self) -> list[WorkerId]:
@@ -59,7 +59,7 @@ class Departure(NamedTuple):
     holds_model: bool | None = None
 
 
-class Note(BaseModel):
+class QuorumState(BaseModel):
     """A worker's full quorum protocol state. Each note supersedes the last, so lost or duplicate notes are harmless.
 
     Attributes:
@@ -73,7 +73,7 @@ class Note(BaseModel):
 
     model_config = ConfigDict(frozen=True)
 
-    seat: Seat
+    seat: QuorumEntry
     has_state: bool = False
     wish: Quorum | None = None
     entered: bool = False
@@ -84,24 +84,24 @@ class Note(BaseModel):
     departure: Departure | None = None
 
     @property
-    def seeks(self) -> bool:
+    def is_seeking_quorum(self) -> bool:
         return not self.entered and self.departure is None
 
 
-class Others(Protocol):
+class QuorumPeers(Protocol):
     """The quorum protocol's interface to the other workers."""
 
-    def post(self, note: Note) -> None:
+    def post(self, note: QuorumState) -> None:
         """Publish this worker's protocol state, replacing the previous version."""
 
-    def notes(self) -> Mapping[WorkerId, Note]:
+    def notes(self) -> Mapping[WorkerId, QuorumState]:
         """Return the latest known protocol state of every peer, including peers that have exited."""
 
-    def liveness(self, seat: Seat) -> Liveness:
+    def liveness(self, seat: QuorumEntry) -> Liveness:
         """Return the failure detector's view of a peer."""
 
 
-class Agreement:
+class QuorumProtocol:
     """One worker's state machine for the quorum protocol.
 
     Attributes:
@@ -109,19 +109,19 @@ class Agreement:
         obstacle: user-facing reason why the last `poll` could not propose a quorum, or an empty string.
     """
 
-    def __init__(self, others: Others, seat: Seat, has_state: bool) -> None:
+    def __init__(self, others: QuorumPeers, seat: QuorumEntry, has_state: bool) -> None:
         self._others = others
         self._worker_id = seat.member
-        self._passed_over: set[WorkerId] = set()
+        self._excluded_workers: set[WorkerId] = set()
         self.obstacle = ""
-        self.note = Note(seat=seat, has_state=has_state)
+        self.note = QuorumState(seat=seat, has_state=has_state)
         # Learn the existing quorums first: after a restart, other hosts may still be training.
         confirmed, unconfirmed = self._known_quorums(others.notes())
         self.change(confirmed=confirmed, unconfirmed=unconfirmed)
         others.post(self.note)
 
     def change(self, **fields: Any) -> None:
-        """Update fields of this worker's `Note`, and publish it if anything changed."""
+        """Update fields of this worker's `QuorumState`, and publish it if anything changed."""
         if any(getattr(self.note, name) != value for name, value in fields.items()):
             self.note = self.note.model_copy(update=fields)
             self._others.post(self.note)
@@ -137,10 +137,10 @@ class Agreement:
         notes = self._others.notes()
         proposal = self.note.wish
         if proposal is not None and not self._dissenters(proposal, notes):
-            self._passed_over.clear()
+            self._excluded_workers.clear()
             self.change(entered=True, unconfirmed=(*self.note.unconfirmed, proposal))
             return proposal
-        self._wish({**notes, self._worker_id: self.note}, patient)
+        self._update_proposal({**notes, self._worker_id: self.note}, patient)
         return None
 
     def pass_over_dissenter(self) -> None:
@@ -148,16 +148,16 @@ class Agreement:
         notes = self._others.notes()
         dissenters = [] if self.note.wish is None else self._dissenters(self.note.wish, notes)
         if not dissenters:
-            self._passed_over.clear()
+            self._excluded_workers.clear()
             return
         previous_workers = self.note.confirmed.members if self.note.confirmed else []
-        self._passed_over.add(max(dissenters, key=lambda worker: (worker not in previous_workers, worker)))
+        self._excluded_workers.add(max(dissenters, key=lambda worker: (worker not in previous_workers, worker)))
 
-    def _dissenters(self, wish: Quorum, notes: Mapping[WorkerId, Note]) -> list[WorkerId]:
+    def _dissenters(self, wish: Quorum, notes: Mapping[WorkerId, QuorumState]) -> list[WorkerId]:
         peers = [worker for worker in wish.members if worker != self._worker_id]
         return [worker for worker in peers if worker not in notes or notes[worker].wish != wish]
 
-    def _wish(self, notes: Mapping[WorkerId, Note], patient: bool) -> None:
+    def _update_proposal(self, notes: Mapping[WorkerId, QuorumState], patient: bool) -> None:
         confirmed, unconfirmed = self._known_quorums(notes)
         previous_quorums = [confirmed, *unconfirmed] if confirmed else [*unconfirmed]
         voters = {seat.member: seat for quorum in previous_quorums for seat in quorum.seats}
@@ -170,36 +170,36 @@ class Agreement:
 
         self.obstacle = ""
         if busy and patient:
-            self.obstacle = f"{_describe(busy)} to finish a step"
+            self.obstacle = f"{_format_workers(busy)} to finish a step"
         elif not any(notes[worker].has_state for worker in candidates):
             self.obstacle = "a worker that has weights"
         for quorum in previous_quorums:
-            if not self.obstacle and not may_succeed(quorum.members, candidates, liveness, quorum is confirmed):
+            if not self.obstacle and not has_majority(quorum.members, candidates, liveness, quorum is confirmed):
                 missing = [
                     worker_id
                     for worker_id in quorum.members
                     if worker_id not in candidates and liveness[worker_id] != Liveness.ENDED
                 ]
-                self.obstacle = f"{_describe(missing)}, which may be training without it"
+                self.obstacle = f"{_format_workers(missing)}, which may be training without it"
         number = 1 + max((quorum.number for quorum in previous_quorums), default=0)
         proposal = None if self.obstacle else Quorum(number, tuple(seats[worker] for worker in candidates))
         awaits = tuple(worker for worker in busy if worker in notes)
         self.change(wish=proposal, awaits=awaits, confirmed=confirmed, unconfirmed=unconfirmed)
 
-    def _is_available(self, note: Note) -> bool:
+    def _is_available(self, note: QuorumState) -> bool:
         """Return whether a peer is seeking a quorum, or has already entered the quorum that this worker proposes."""
-        return note.seeks or (note.wish is not None and note.wish == self.note.wish)
+        return note.is_seeking_quorum or (note.wish is not None and note.wish == self.note.wish)
 
-    def _liveness(self, seat: Seat, note: Note | None) -> Liveness:
+    def _liveness(self, seat: QuorumEntry, note: QuorumState | None) -> Liveness:
         if seat.member == self._worker_id:
             return Liveness.RESPONDS
         if note is not None and note.departure is not None:
             return Liveness.ENDED
         liveness = self._others.liveness(seat)
-        is_excluded = liveness is Liveness.RESPONDS and seat.member in self._passed_over
+        is_excluded = liveness is Liveness.RESPONDS and seat.member in self._excluded_workers
         return Liveness.UNREACHABLE if is_excluded else liveness
 
-    def _known_quorums(self, notes: Mapping[WorkerId, Note]) -> tuple[Quorum | None, tuple[Quorum, ...]]:
+    def _known_quorums(self, notes: Mapping[WorkerId, QuorumState]) -> tuple[Quorum | None, tuple[Quorum, ...]]:
         """Return the latest confirmed quorum and the quorums entered after it, excluding the current proposal."""
         all_notes = [self.note, *notes.values()]
         confirmed = max((note.confirmed for note in all_notes if note.confirmed), default=None)
@@ -214,7 +214,7 @@ class Agreement:
         """Record that all workers in the current quorum have the training state."""
         self.change(confirmed=self.note.wish, unconfirmed=(), has_state=True, records=())
 
-    def reason_to_give_up(self) -> str:
+    def abort_reason(self) -> str:
         """Return why the current quorum can no longer complete collectives, or an empty string if it is healthy."""
         quorum = self.note.wish
         assert quorum is not None and self.note.entered
@@ -225,19 +225,21 @@ class Agreement:
             note = notes.get(seat.member)
             liveness = self._liveness(seat, note)
             if liveness is not Liveness.RESPONDS:
-                return f"worker {seat.member.rank} {_WHAT_HAPPENED[liveness]}"
+                return f"worker {seat.member.rank} {_LIVENESS_DESCRIPTIONS[liveness]}"
             if note is None or note.wish != quorum:
                 return f"worker {seat.member.rank} has left the group"
         if any(note.confirmed and note.confirmed > quorum for note in notes.values()):
             return "other workers have formed a new process group"
         return ""
 
-    def has_applicant(self) -> bool:
+    def has_pending_joiner(self) -> bool:
         """Return whether a worker outside the quorum can reach all its workers and is waiting to join."""
         quorum = self.note.wish
         assert quorum is not None
         return any(
-            note.seeks and {*note.awaits} >= {*quorum.members} and self._liveness(note.seat, note) is Liveness.RESPONDS
+            note.is_seeking_quorum
+            and {*note.awaits} >= {*quorum.members}
+            and self._liveness(note.seat, note) is Liveness.RESPONDS
             for note in self._others.notes().values()
         )
 
@@ -247,14 +249,14 @@ class Agreement:
         self.change(seat=seat._replace(attempt=seat.attempt + 1), wish=None, entered=False, awaits=(), records=())
 
 
-_WHAT_HAPPENED = {
+_LIVENESS_DESCRIPTIONS = {
     Liveness.ENDED: "has ended",
     Liveness.FROZEN: "does not respond",
     Liveness.UNREACHABLE: "is unreachable",
 }
 
 
-def may_succeed(
+def has_majority(
     members: Sequence[Voter], candidates: Collection[Voter], liveness: Mapping[Voter, Liveness], needs_member: bool
 ) -> bool:
     """Return whether the candidates include a majority of a quorum's workers that could still form a rival group.
@@ -272,6 +274,6 @@ def may_succeed(
     return 2 * votes > len(voters) or (2 * votes == len(voters) and voters[0] in candidates)
 
 
-def _describe(members: Collection[WorkerId]) -> str:
+def _format_workers(members: Collection[WorkerId]) -> str:
     ranks = ", ".join(str(worker.rank) for worker in members)
     return f"workers {ranks}" if len(members) > 1 else f"worker {ranks}"

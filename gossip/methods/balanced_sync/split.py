@@ -17,18 +17,18 @@ from pydantic import BaseModel
 
 SplitOption = Literal["auto", "equal"] | Sequence[float]
 
-_REMEMBERED = 32
+_HISTORY_SIZE = 32
 _LARGE_CHANGE = 0.25
 """The timing history is reset when two consecutive measurements deviate by more than this fraction and the noise."""
-_SMALLEST_GAIN = 0.03
-_SMALLEST_GAIN_S = 0.003
+_MIN_GAIN = 0.03
+_MIN_GAIN_S = 0.003
 """Minimum time saved by rebalancing. Smaller gains are scheduling jitter, which dominates for tiny models."""
 _NOISE_FACTOR = 4
-_SIZES = 32
+_SPLIT_RESOLUTION = 32
 """Local batch sizes change in increments of 1/32 to 1/64 of an even split, since each new shape costs a recompile."""
-_TRIAL_COST = 0.02
+_PROBE_TIME_FRACTION = 0.02
 """Fraction of training time that may be spent re-measuring a worker that is too slow to get samples."""
-_KEPT_STEPS = 500
+_COOLDOWN_STEPS = 500
 """Cooldown in steps after a rebalancing was reverted. It ends early if the workers' speeds change."""
 
 
@@ -66,8 +66,8 @@ class Speed(BaseModel):
         """Add a measurement. A single outlier, such as a step with a compilation, has no effect."""
         outlier, self.outlier = self.outlier, None
         baseline = self.cost if self.costs else cost
-        if _difference(cost, baseline) <= max(_LARGE_CHANGE, _NOISE_FACTOR * self.noise):
-            self.costs = [*self.costs, cost][-_REMEMBERED:]
+        if _relative_difference(cost, baseline) <= max(_LARGE_CHANGE, _NOISE_FACTOR * self.noise):
+            self.costs = [*self.costs, cost][-_HISTORY_SIZE:]
         elif outlier is None or (outlier > baseline) != (cost > baseline):
             self.outlier = cost
         else:
@@ -75,16 +75,16 @@ class Speed(BaseModel):
                 median([baseline, outlier, cost])
             ] * 2  # restart the history from the milder of the two outliers
         if self.last is not None:
-            self.jumps = [*self.jumps, _difference(cost, self.last)][-_REMEMBERED:]
+            self.jumps = [*self.jumps, _relative_difference(cost, self.last)][-_HISTORY_SIZE:]
         self.last = cost
         self.idle_s = 0.0
 
 
-def _difference(a: float, b: float) -> float:
+def _relative_difference(a: float, b: float) -> float:
     return max(a / b, b / a) - 1
 
 
-class Change(BaseModel):
+class SplitChange(BaseModel):
     """The latest rebalancing, which is reverted if its first two steps are slower than before.
 
     That can happen when a larger local batch needs an extra micro-batch with a high fixed cost.
@@ -113,7 +113,7 @@ class SplitState(BaseModel):
 
     speeds: dict[int, Speed] = {}
     in_effect: dict[int, float] = {}
-    change: Change | None = None
+    change: SplitChange | None = None
     kept_steps: int = 0
 
 
@@ -128,16 +128,16 @@ class Split:
         """Return each rank's local batch size: either 0 or, if the batch is large enough, at least `smallest`."""
         if self._option != "auto":
             return [*divide(samples, self._fixed_costs(ranks), smallest)]
-        parts = [*_by_costs(samples, ranks, self.state.in_effect, smallest)]
+        parts = [*_split_by_costs(samples, ranks, self.state.in_effect, smallest)]
         for index, rank in enumerate(ranks):
-            if not parts[index] and self._is_trial_due(rank, smallest) and max(parts) >= 2 * smallest:
+            if not parts[index] and self._is_probe_due(rank, smallest) and max(parts) >= 2 * smallest:
                 parts[parts.index(max(parts))] -= smallest
                 parts[index] = smallest
         return parts
 
     def costs(self, ranks: Sequence[int]) -> tuple[float, ...]:
         """Return each rank's relative time per sample, as assumed by the current split."""
-        return _filled(ranks, self.state.in_effect) if self._option == "auto" else self._fixed_costs(ranks)
+        return _fill_missing_costs(ranks, self.state.in_effect) if self._option == "auto" else self._fixed_costs(ranks)
 
     def _fixed_costs(self, ranks: Sequence[int]) -> tuple[float, ...]:
         if isinstance(self._option, str):
@@ -148,13 +148,13 @@ class Split:
             return (1.0,) * len(ranks)
         return tuple(1 / share if share else math.inf for share in shares)
 
-    def _is_trial_due(self, rank: int, smallest: int) -> bool:
+    def _is_probe_due(self, rank: int, smallest: int) -> bool:
         if rank not in self.state.in_effect:
             return False
         speed = self.state.speeds.get(rank)
         if speed is None or not speed.costs:  # the worker has rejoined and has no measurements yet
             return True
-        return speed.outlier is not None or _TRIAL_COST * speed.idle_s > smallest * speed.cost
+        return speed.outlier is not None or _PROBE_TIME_FRACTION * speed.idle_s > smallest * speed.cost
 
     def observe(
         self, ranks: Sequence[int], samples: Sequence[int], seconds: Sequence[float], smallest: int, step_s: float = 0.0
@@ -175,34 +175,34 @@ class Split:
             else:
                 speed.idle_s += max(seconds)
         measured = {rank: state.speeds[rank].cost for rank in ranks if state.speeds[rank].costs}
-        if self._option != "auto" or not measured or self._follows_up_change(measured, step_s or max(seconds)):
+        if self._option != "auto" or not measured or self._review_last_rebalance(measured, step_s or max(seconds)):
             return
         if any(count and rank not in measured for rank, count in zip(ranks, samples, strict=True)):
             return  # the first step of a process is not timed
-        total, costs = sum(samples), _filled(ranks, measured)
+        total, costs = sum(samples), _fill_missing_costs(ranks, measured)
         current, best, equal = (
-            _by_costs(total, ranks, rank_costs, smallest) for rank_costs in (state.in_effect, measured, {})
+            _split_by_costs(total, ranks, rank_costs, smallest) for rank_costs in (state.in_effect, measured, {})
         )
         active_ranks = [
             rank for rank, old_size, new_size in zip(ranks, current, best, strict=True) if old_size or new_size
         ]
-        margin = max([_SMALLEST_GAIN, *(state.speeds[rank].uncertainty for rank in active_ranks if rank in measured)])
+        margin = max([_MIN_GAIN, *(state.speeds[rank].uncertainty for rank in active_ranks if rank in measured)])
 
         def duration(parts: Sequence[int]) -> float:
             return max(part * cost for part, cost in zip(parts, costs, strict=True))
 
-        if duration(equal) <= min((1 + margin / 2) * duration(best), (1 + _SMALLEST_GAIN) * duration(current)):
+        if duration(equal) <= min((1 + margin / 2) * duration(best), (1 + _MIN_GAIN) * duration(current)):
             in_effect, parts = {}, equal
-        elif duration(current) - duration(best) > max(margin * duration(best), _SMALLEST_GAIN_S):
+        elif duration(current) - duration(best) > max(margin * duration(best), _MIN_GAIN_S):
             in_effect, parts = measured, best
         else:
             return
         if parts != current:
-            limit_s = (1 + _SMALLEST_GAIN) * step_s if step_s else (1 + margin) * duration(current)
-            state.change = Change(before=state.in_effect, measured=measured, limit_s=limit_s)
+            limit_s = (1 + _MIN_GAIN) * step_s if step_s else (1 + margin) * duration(current)
+            state.change = SplitChange(before=state.in_effect, measured=measured, limit_s=limit_s)
         state.in_effect = in_effect
 
-    def _follows_up_change(self, measured: Mapping[int, float], step_s: float) -> bool:
+    def _review_last_rebalance(self, measured: Mapping[int, float], step_s: float) -> bool:
         """Revert the last rebalancing if it slowed training. Return True while further rebalancing is on hold."""
         state, change = self.state, self.state.change
         if change is None:
@@ -211,13 +211,13 @@ class Split:
             on_hold = False
         elif state.kept_steps:
             state.kept_steps -= 1
-            differences = (_difference(cost, change.measured[rank]) for rank, cost in measured.items())
+            differences = (_relative_difference(cost, change.measured[rank]) for rank, cost in measured.items())
             on_hold = state.kept_steps > 0 and max(differences) <= _LARGE_CHANGE
         else:
             change.slower += 1
             on_hold = step_s > change.limit_s
             if on_hold and change.slower == 2:
-                state.in_effect, state.kept_steps = change.before, _KEPT_STEPS
+                state.in_effect, state.kept_steps = change.before, _COOLDOWN_STEPS
                 for rank, cost in change.measured.items():
                     state.speeds[rank].costs, state.speeds[rank].outlier = [cost], None
         if not on_hold:
@@ -226,7 +226,7 @@ class Split:
 
     def idle(self, samples: int, ranks: Sequence[int], smallest: int) -> set[int]:
         """Return the ranks that get no samples because they are too slow."""
-        parts = _by_costs(samples, ranks, self.state.in_effect, smallest)
+        parts = _split_by_costs(samples, ranks, self.state.in_effect, smallest)
         return {rank for rank, part in zip(ranks, parts, strict=True) if not part and rank in self.state.in_effect}
 
     def samples_per_second(self, rank: int) -> float | None:
@@ -235,15 +235,15 @@ class Split:
         return 1 / speed.cost if speed is not None and speed.costs else None
 
 
-def _filled(ranks: Sequence[int], costs: Mapping[int, float]) -> tuple[float, ...]:
+def _fill_missing_costs(ranks: Sequence[int], costs: Mapping[int, float]) -> tuple[float, ...]:
     """Return each rank's time per sample, using the median for ranks without a measurement."""
     median_cost = median(costs.values()) if costs else 1.0
     return tuple(costs.get(rank, median_cost) for rank in ranks)
 
 
-def _by_costs(samples: int, ranks: Sequence[int], costs: Mapping[int, float], smallest: int) -> tuple[int, ...]:
-    unit = 1 << max(0, (samples // (_SIZES * len(ranks))).bit_length() - 1) if costs else 1
-    return divide(samples, _filled(ranks, costs), smallest, unit)
+def _split_by_costs(samples: int, ranks: Sequence[int], costs: Mapping[int, float], smallest: int) -> tuple[int, ...]:
+    unit = 1 << max(0, (samples // (_SPLIT_RESOLUTION * len(ranks))).bit_length() - 1) if costs else 1
+    return divide(samples, _fill_missing_costs(ranks, costs), smallest, unit)
 
 
 @lru_cache(maxsize=16)
@@ -270,7 +270,7 @@ def divide(samples: int, costs: tuple[float, ...], smallest: int = 1, unit: int 
     return tuple(parts)
 
 
-def gaps(samples: int, covered: Sequence[range]) -> list[range]:
+def uncovered_ranges(samples: int, covered: Sequence[range]) -> list[range]:
     """Return the sample ranges missing from `covered`, which must be disjoint ranges."""
     missing, start = [], 0
     for part in [*sorted(covered, key=lambda part: part.start), range(samples, samples)]:
@@ -280,7 +280,7 @@ def gaps(samples: int, covered: Sequence[range]) -> list[range]:
     return missing
 
 
-def passes(part: range, largest: int | None, smallest: int) -> list[range]:
+def split_into_micro_batches(part: range, largest: int | None, smallest: int) -> list[range]:
     """Split a range into the fewest near-equal micro-batches. The minimum size takes priority over the maximum."""
     if not part:
         return []

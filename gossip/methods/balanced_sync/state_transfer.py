@@ -10,7 +10,7 @@ from torch import Tensor
 from gosgd.gossip.methods.balanced_sync.group import QuorumGroup
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
 
-_PIECE_BYTES = 32 << 20
+_CHUNK_BYTES = 32 << 20
 
 
 def transfer_state(group: QuorumGroup, source: int, state: Any, receives: bool) -> Any:
@@ -37,15 +37,15 @@ def transfer_state(group: QuorumGroup, source: int, state: Any, receives: bool) 
         if receives:
             tensors[name] = torch.empty(shape, dtype=dtype, device="cpu")
         nbytes = torch.Size(shape).numel() * dtype.itemsize
-        tensor_bytes = _bytes_of(tensors[name]) if nbytes and (is_source or receives) else None
-        for start in range(0, nbytes, _PIECE_BYTES):
+        tensor_bytes = _as_bytes(tensors[name]) if nbytes and (is_source or receives) else None
+        for start in range(0, nbytes, _CHUNK_BYTES):
             if tensor_bytes is None:
-                chunk = torch.empty(min(_PIECE_BYTES, nbytes - start), dtype=torch.uint8, device="cpu")
+                chunk = torch.empty(min(_CHUNK_BYTES, nbytes - start), dtype=torch.uint8, device="cpu")
             else:
-                chunk = tensor_bytes[start : start + _PIECE_BYTES].cpu()
+                chunk = tensor_bytes[start : start + _CHUNK_BYTES].cpu()
             group.broadcast(chunk, source)
     return from_tree(tree, tensors) if receives else None
 
 
-def _bytes_of(tensor: Tensor) -> Tensor:
+def _as_bytes(tensor: Tensor) -> Tensor:
     return tensor.detach().contiguous().view(-1).view(torch.uint8)

@@ -40,7 +40,7 @@ class TrainingState:
         # Reverse each module's parameters to match backward order. Regularizers get gradients throughout, so come last.
         self._parameters = [p for module in modules for p in reversed([*module.parameters()])]
         self._buffers = flat.vector[flat.parameter_size :]
-        self._agreed_buffers = self._buffers.clone()
+        self._synced_buffers = self._buffers.clone()
 
     def trained(self) -> list[Tensor]:
         """Return the tensors that currently require gradients, in the expected order of the backward pass."""
@@ -55,23 +55,23 @@ class TrainingState:
 
     # ---- module buffers, which each worker's forward passes update differently
 
-    def note_buffers(self) -> None:
+    def snapshot_buffers(self) -> None:
         """Snapshot the buffers at a point where they are identical on all workers."""
-        self._agreed_buffers.copy_(self._buffers)
+        self._synced_buffers.copy_(self._buffers)
 
     def restore_buffers(self) -> None:
-        """Undo the changes since `note_buffers`."""
-        self._buffers.copy_(self._agreed_buffers)
+        """Undo the changes since `snapshot_buffers`."""
+        self._buffers.copy_(self._synced_buffers)
         self._flat.write_back(slice(self._flat.parameter_size, self._flat.dimension))
 
-    def change_of_buffers(self) -> Tensor:
-        """Return the buffer delta since `note_buffers`. Averaging deltas, not values, keeps constant buffers exact."""
+    def buffer_delta(self) -> Tensor:
+        """Return the buffer delta since `snapshot_buffers`. Averaging deltas keeps constant buffers exact."""
         self._flat.check()
-        return self._buffers.to(torch.promote_types(self._buffers.dtype, torch.float32)) - self._agreed_buffers
+        return self._buffers.to(torch.promote_types(self._buffers.dtype, torch.float32)) - self._synced_buffers
 
-    def change_buffers(self, delta: Tensor) -> None:
+    def apply_buffer_delta(self, delta: Tensor) -> None:
         """Replace the local buffer updates with the delta averaged over all workers."""
-        self._agreed_buffers += delta
+        self._synced_buffers += delta
         self.restore_buffers()
 
     # ---- state transfer to joining workers
@@ -81,13 +81,13 @@ class TrainingState:
         self._flat.synchronize()
         return {
             "weights": self._flat.vector[: self._flat.parameter_size],
-            "buffers": self._agreed_buffers,
-            "others": self._outside_vector(self._flat.constants()),
+            "buffers": self._synced_buffers,
+            "others": self._tensors_outside_vector(self._flat.constants()),
             "optimizers": [optimizer.state_dict() for optimizer in self._optimizers],
             "objects": [obj.state_dict() for obj in self.objects],
         }
 
-    def _outside_vector(self, constants: set[int]) -> dict[str, Tensor]:
+    def _tensors_outside_vector(self, constants: set[int]) -> dict[str, Tensor]:
         """Return the tensors outside the flat vector: counters, initially frozen and optimizer-only parameters."""
         tensors = {name: t for name, t in self._modules.state_dict(keep_vars=True).items() if isinstance(t, Tensor)}
         model_param_ids = {*map(id, self._parameters)}
@@ -97,7 +97,7 @@ class TrainingState:
         tensors |= {f"stepped {index}": t for index, t in enumerate(optimizer_params) if id(t) not in model_param_ids}
         return {name: t for name, t in tensors.items() if id(t) not in constants and not self._flat.exchanges(t)}
 
-    def has_weights_of(self, state: dict[str, Any]) -> bool:
+    def has_same_weights(self, state: dict[str, Any]) -> bool:
         """Return whether another worker's state dict has the same weights as this worker."""
         pairs = zip(pieces(self._flat.vector[: self._flat.parameter_size]), pieces(state["weights"]), strict=True)
         return all(torch.equal(local.cpu(), received) for local, received in pairs)
@@ -113,10 +113,10 @@ class TrainingState:
                 )
         self._flat.check()
         self._flat.vector[: self._flat.parameter_size].copy_(state["weights"])
-        self._agreed_buffers.copy_(state["buffers"])
-        self._buffers.copy_(self._agreed_buffers)
+        self._synced_buffers.copy_(state["buffers"])
+        self._buffers.copy_(self._synced_buffers)
         self._flat.write_back()
-        for name, tensor in self._outside_vector(set()).items():
+        for name, tensor in self._tensors_outside_vector(set()).items():
             if name in state["others"]:
                 tensor.copy_(state["others"][name])
         for obj, obj_state in zip(

@@ -2,7 +2,7 @@
 
 Each of the M workers has weights w and a mass lambda, and never waits for another one:
 
-    lambda = 1 / M                                            communication.queue.mass:share_out
+    lambda = 1 / M                                            communication.queue.mass:initial_masses
     repeat:                                                   .vector_gossip:VectorGossip.step
         w = w - lr * gradient(w)                              (the training loop, before it calls `step`)
         with probability rho:                                 .push_policy:RandomPushes.after_step

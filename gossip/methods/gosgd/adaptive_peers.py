@@ -18,11 +18,11 @@ import random
 from collections.abc import Sequence
 from typing import NamedTuple
 
-_MEMORY = 0.95
+_GAIN_EMA_DECAY = 0.95
 """Decay of the exponential moving average of the gain."""
-_SPREAD = 0.5
+_COST_JITTER = 0.5
 """Random jitter on a message's cost of one credit. With fixed intervals, some groups of workers would never mix."""
-_PATIENCE = 3.0
+_FORCE_SEND_CREDIT = 3.0
 """Credit level above which a message is sent even if its gain is small."""
 
 
@@ -45,13 +45,13 @@ class AdaptiveRule:
         self.rho = rho
         self._generator = generator
         self._credit = generator.random()
-        self._usual = 1.0
+        self._mean_gain = 1.0
         self.drift = 0.0
 
     def step(self) -> bool:
         """Count a local step; returns whether there is credit for a message."""
         self.drift += 1.0
-        self._credit = min(self._credit + self.rho, _PATIENCE + 1.0)
+        self._credit = min(self._credit + self.rho, _FORCE_SEND_CREDIT + 1.0)
         return self._credit >= 1.0
 
     def merged(self, weight: float, sender_drift: float) -> None:
@@ -66,11 +66,11 @@ class AdaptiveRule:
             gains.append(a * (2.0 * drift - a * (drift + self.drift)))
         return gains
 
-    def worth(self, gain: float) -> bool:
+    def should_send(self, gain: float) -> bool:
         """Return whether this gain justifies sending now instead of waiting for a larger gain."""
-        return gain > self._usual or self._credit > _PATIENCE
+        return gain > self._mean_gain or self._credit > _FORCE_SEND_CREDIT
 
     def sent(self, gain: float) -> None:
         """Deduct a sent message's cost from the credit, and update the average gain."""
-        self._credit -= self._generator.uniform(1.0 - _SPREAD, 1.0 + _SPREAD)
-        self._usual = _MEMORY * self._usual + (1.0 - _MEMORY) * max(gain, 0.0)
+        self._credit -= self._generator.uniform(1.0 - _COST_JITTER, 1.0 + _COST_JITTER)
+        self._mean_gain = _GAIN_EMA_DECAY * self._mean_gain + (1.0 - _GAIN_EMA_DECAY) * max(gain, 0.0)

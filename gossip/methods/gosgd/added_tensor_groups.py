@@ -22,11 +22,11 @@ from gosgd.gossip.communication.membership.status import OwnStatus
 from gosgd.gossip.runtime.added_tensor_search import AddedTensorSearch
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.added_tensors import UNFROZEN, AddedTensor, AddedTensors
-from gosgd.utils.atomic_files import write_text_in_job
+from gosgd.utils.atomic_files import write_shm_text
 
 _log = logging.getLogger("gosgd")
-_NAMED = 6
-_FIRST_DIRECTORY = 1000
+_MAX_NAMES_SHOWN = 6
+_FIRST_DIRECTORY_INDEX = 1000
 """Tensor groups reuse the per-shard directory layout, with indices too high to collide with real shards."""
 
 
@@ -65,13 +65,13 @@ class TensorGroup(Generic[E]):
             values = torch.zeros(shape, dtype=getattr(torch, dtype), device=device)
             self.placeholders[name] = nn.Parameter(values, requires_grad=False)
             self.module._parameters[name] = self.placeholders[name]  # type: ignore[assignment]
-        self._present = local_tensors
+        self._local_tensors = local_tensors
 
     def open(self, open_group: OpenGroup[E], job: Job, announced: bool) -> None:
         """Open the exchange with this worker's values, and start it."""
         self.exchange = open_group(self.module, job, announced)
-        self.bind(self._present)
-        self._present = {}
+        self.bind(self._local_tensors)
+        self._local_tensors = {}
         self.exchange.start()
 
     def unbound(self) -> list[str]:
@@ -106,7 +106,7 @@ def _layout(tensor: Tensor) -> tuple[object, ...]:
 class AddedTensorGroups(AddedTensorSearch, Generic[E]):
     """Announces, joins and steps one worker's tensor groups, which are kept in announcement order."""
 
-    exchanges_them = True
+    exchanges_added_tensors = True
 
     def __init__(
         self,
@@ -141,7 +141,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
 
     def follow(self) -> None:
         """Join the groups that other workers have announced since the last call."""
-        if self._announcement().exists():
+        if self._next_announcement_path().exists():
             self.update(compare_values=False)
 
     def _handle(self, local_tensors: dict[str, AddedTensor]) -> None:
@@ -149,7 +149,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         for group in self.groups:
             group.bind(local_tensors)
         while True:
-            if self._announcement().exists():
+            if self._next_announcement_path().exists():
                 self._join(local_tensors)
                 continue
             grouped_names = {name for group in self.groups for name in group.placeholders}
@@ -157,7 +157,7 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
             if not self._announce(ungrouped):
                 return
 
-    def _announcement(self) -> Path:
+    def _next_announcement_path(self) -> Path:
         return self._job.directory.path / f"group-{len(self.groups)}.json"
 
     def _announce(self, ungrouped: list[AddedTensor]) -> bool:
@@ -171,15 +171,15 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
                 self._warn(added)
         if layout:
             proposal = json.dumps({"announcer": self._worker_id, "layout": layout})
-            write_text_in_job(self._announcement(), proposal, replace=False)
+            write_shm_text(self._next_announcement_path(), proposal, replace=False)
         return bool(layout)
 
     def _can_average(self, tensor: Tensor) -> bool:
         return tensor.device == self._device and tensor.element_size() > 1
 
     def _join(self, local_tensors: dict[str, AddedTensor]) -> None:
-        announcement = json.loads(self._announcement().read_text())
-        directory = self._job.directory.of_shard(_FIRST_DIRECTORY + len(self.groups))
+        announcement = json.loads(self._next_announcement_path().read_text())
+        directory = self._job.directory.shard_directory(_FIRST_DIRECTORY_INDEX + len(self.groups))
         group: TensorGroup[E] = TensorGroup(announcement["layout"], local_tensors, self._device)
         # `supervised=True` leaves directory cleanup to the main exchange.
         job = replace(self._job, directory=directory, supervised=True)
@@ -195,11 +195,11 @@ class AddedTensorGroups(AddedTensorSearch, Generic[E]):
         """Log the newly exchanged tensors: averaging a per-worker head or optimizer state changes the algorithm."""
         for reason in dict.fromkeys(added.reason for added in adopted):
             names = [repr(added.name) for added in adopted if added.reason == reason]
-            more = f" and {len(names) - _NAMED} more" if len(names) > _NAMED else ""
+            more = f" and {len(names) - _MAX_NAMES_SHOWN} more" if len(names) > _MAX_NAMES_SHOWN else ""
             opt_out = "local=[patterns]" if reason == UNFROZEN else "adopt=False (in YAML, exchange.adopt: false)"
             self._show(
-                f"GoSGD also averages {', '.join(names[:_NAMED])}{more}: each {reason}. To keep them on each worker,"
-                f" set the option {opt_out}"
+                f"GoSGD also averages {', '.join(names[:_MAX_NAMES_SHOWN])}{more}: each {reason}. To keep them on each"
+                f" worker, set the option {opt_out}"
             )
 
     def warn_about_unbound(self) -> None:

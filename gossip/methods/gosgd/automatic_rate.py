@@ -22,20 +22,20 @@ from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 AUTO = "auto"
-FIRST_RHO = 1.0
+INITIAL_RHO = 1.0
 """The rate until the first steps have been measured."""
-_EXTRA_STEPS = 0.1
+_STEP_OVERHEAD_COEFFICIENT = 0.1
 """The constant k in the module docstring, measured on small language models as 0.04 with four workers and 0.14 with
 eight. The optimum is flat: an error of 4x in either direction slows a job by only a few percent."""
-_REMEMBERED_WINDOWS = 5
+_WINDOW_HISTORY_SIZE = 5
 _WINDOWS_TO_SETTLE = 2
-_WINDOWS_TO_SETTLE_ON_DEVICE = 2 + _REMEMBERED_WINDOWS
+_WINDOWS_TO_SETTLE_ON_DEVICE = 2 + _WINDOW_HISTORY_SIZE
 """A GPU needs a longer warm-up, because the first steps synchronize to time messages, which hides the usual delay."""
-_WINDOWS_FOR_THE_LINK = 25
+_MAX_LINK_WAIT_WINDOWS = 25
 """Maximum number of measurement windows to wait for a message from another host before reporting the rate."""
 
 
-class Limit(Enum):
+class RateBottleneck(Enum):
     """The bottleneck that limits the push rate."""
 
     PEERS = "the number of peers"
@@ -58,7 +58,7 @@ class Rate(NamedTuple):
 
     rho: float
     between_hosts: float | None
-    limit: Limit
+    limit: RateBottleneck
     step_s: float
     message_s: float
     transfer_s: float | None
@@ -67,9 +67,9 @@ class Rate(NamedTuple):
         rate = f"{self.rho:.2g} messages per step"
         if self.between_hosts is not None:
             rate += f" ({self.between_hosts:.2g} to other hosts)"
-        times = f"a step takes {_duration(self.step_s)}, a message costs {_duration(self.message_s)}"
+        times = f"a step takes {_format_duration(self.step_s)}, a message costs {_format_duration(self.message_s)}"
         if self.transfer_s is not None:
-            times += f" and travels for {_duration(self.transfer_s)}"
+            times += f" and travels for {_format_duration(self.transfer_s)}"
         return f"rho auto: {rate}, limited by {self.limit.value}; {times}"
 
 
@@ -79,7 +79,7 @@ class _Counts(NamedTuple):
     skipped: int
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{seconds:.1f} s" if seconds >= 1 else f"{1e3 * seconds:.3g} ms"
 
 
@@ -89,7 +89,7 @@ def best_rho(step_times: Sequence[float], message_costs: Sequence[float]) -> flo
     All workers send the same number of messages per second regardless of their speed, so the relevant step time is
     the harmonic mean.
     """
-    return math.sqrt(_EXTRA_STEPS * harmonic_mean(step_times) / fmean(message_costs))
+    return math.sqrt(_STEP_OVERHEAD_COEFFICIENT * harmonic_mean(step_times) / fmean(message_costs))
 
 
 class AutomaticRate:
@@ -112,11 +112,11 @@ class AutomaticRate:
         self._queue = queue
         self.meter = CostMeter(device)
         self.pacer = pacer
-        self._highest = highest
+        self._max_rate = highest
         self._on_device = device is not None
-        self._counts = deque([self._count()], maxlen=_REMEMBERED_WINDOWS + 1)
+        self._counts = deque([self._read_counters()], maxlen=_WINDOW_HISTORY_SIZE + 1)
         self._windows = 0
-        self.rho = min(FIRST_RHO, highest)
+        self.rho = min(INITIAL_RHO, highest)
         self.rate: Rate | None = None
 
     @property
@@ -126,7 +126,7 @@ class AutomaticRate:
         if self.rate is None or self._windows < min_windows:
             return False
         link_unknown = self.rate.between_hosts is not None and self.rate.transfer_s is None
-        return not link_unknown or self._windows >= _WINDOWS_FOR_THE_LINK
+        return not link_unknown or self._windows >= _MAX_LINK_WAIT_WINDOWS
 
     def end_step(self, now: float) -> bool:
         """Record a finished step and its exchange. Return whether the rate was recomputed."""
@@ -134,17 +134,17 @@ class AutomaticRate:
         if not self.meter.end_step(now, counters.sent + counters.received):
             return False
         self._windows += 1
-        self._counts.append(self._count())
+        self._counts.append(self._read_counters())
         self._queue.status.set_costs(self.meter.step_s, self.meter.message_s)
         self.pacer.update()
-        self._choose()
+        self._update_rate()
         return True
 
-    def _count(self) -> _Counts:
+    def _read_counters(self) -> _Counts:
         counters = self._queue.counters
         return _Counts(self._queue.status.process_steps, counters.sent, counters.skipped)
 
-    def _possible_on_device(self) -> float:
+    def _device_rate_limit(self) -> float:
         """Return the achieved rate if in-flight GPU copies caused many skipped pushes, and infinity otherwise."""
         first, last = self._counts[0], self._counts[-1]
         sent = last.sent - first.sent
@@ -153,7 +153,7 @@ class AutomaticRate:
             return sent / (last.steps - first.steps)
         return math.inf
 
-    def _choose(self) -> None:
+    def _update_rate(self) -> None:
         peers = self._queue.reachable()
         peer_statuses = [peer.status for peer in peers if peer.status.step_s > 0 and not peer.status.finished]
         statuses = [self._queue.status, *peer_statuses]
@@ -161,15 +161,15 @@ class AutomaticRate:
         message_costs = [status.message_s for status in statuses]
         optimal_rho = best_rho(step_times, message_costs)
         # Keep the rate above zero without peers, because a peer may join at any time.
-        self.rho = min(optimal_rho, self._highest, max(1, len(peers)))
-        limit = Limit.COST if self.rho == optimal_rho else Limit.PEERS
+        self.rho = min(optimal_rho, self._max_rate, max(1, len(peers)))
+        limit = RateBottleneck.COST if self.rho == optimal_rho else RateBottleneck.PEERS
 
         step_s = harmonic_mean(step_times)
         rho = min(self.rho, len(peers))
-        device_limit = self._possible_on_device()
+        device_limit = self._device_rate_limit()
         if device_limit < rho:
             rho = device_limit
-            limit = Limit.DEVICE
+            limit = RateBottleneck.DEVICE
         between_hosts = None
         remote = [peer for peer in peers if self.pacer.is_remote(peer)]
         if remote:
@@ -178,6 +178,6 @@ class AutomaticRate:
             link_capacity = sum(step_s / max(step_s, self.pacer.interval_s(peer)) for peer in remote)
             between_hosts = min(remote_demand, link_capacity)
             if link_capacity < remote_demand:
-                limit = Limit.LINK
+                limit = RateBottleneck.LINK
                 rho = min(rho, link_capacity + len(peers) - len(remote))
         self.rate = Rate(rho, between_hosts, limit, step_s, fmean(message_costs), self.pacer.transfer_s())

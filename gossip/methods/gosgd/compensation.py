@@ -27,19 +27,19 @@ from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 _WINDOW_STEPS = 4
 """Local steps between updates of the compensation factors."""
-_MEMORY = 0.5
+_WINDOW_DECAY = 0.5
 """Exponential decay applied to the update statistics after each window."""
 _TOLERANCE = 0.02
 """The learning rate is not scaled while the progress relative to DDP is within this tolerance of 1."""
-_FACTORS = 0.5, 2.5
+_LR_FACTOR_RANGE = 0.5, 2.5
 _LOW_PROGRESS = 0.8
 """When the progress relative to DDP falls below this threshold, messages carry less push-sum weight."""
-_NEWS_FROM_HOSTS_S = 5.0
+_REMOTE_STATUS_TIMEOUT_S = 5.0
 """Grace period before a remote worker counts as stalled, because a busy link can delay its status updates."""
 
 
 @dataclass(slots=True)
-class _Reading:
+class _CounterSnapshot:
     """A worker's last observed counters, and the global step and time at which they last changed."""
 
     steps: int
@@ -65,12 +65,12 @@ class Compensation:
         self.lr_factor = 1.0
         self.mass_factor = 1.0
         self._equal_share: float | None = None
-        self._own_weight = 0.0
+        self._local_update_weight = 0.0
         self._updates = 0
-        self._readings: dict[WorkerId, _Reading] = {}
-        self._counted: list[WorkerId] = []
-        self._checksum = 0  # CRC of `_counted`
-        self._job_step = 0.0
+        self._readings: dict[WorkerId, _CounterSnapshot] = {}
+        self._training_workers: list[WorkerId] = []
+        self._checksum = 0  # CRC of `_training_workers`
+        self._global_step = 0.0
         self._recent_steps = 0.0
         self._recent_weight = 0.0
 
@@ -81,13 +81,13 @@ class Compensation:
         queue = self._queue
         if self._equal_share:
             # Clamp, because a leaving worker's mass may arrive before the equal share is recomputed.
-            self._own_weight += min(queue.mass / self._equal_share, len(self._readings))
+            self._local_update_weight += min(queue.mass / self._equal_share, len(self._readings))
         else:  # workers disagree on the membership, for example just after a worker failure
-            self._own_weight += 1.0
-        queue.status.set_update_weight(self._own_weight)
+            self._local_update_weight += 1.0
+        queue.status.set_update_weight(self._local_update_weight)
         if self._updates % _WINDOW_STEPS == 0:
             training_peers = self._read_updates()
-            self._equal_share = self._agree_on_share(training_peers)
+            self._equal_share = self._compute_equal_share(training_peers)
             self._choose_factors(self._recent_weight / self._recent_steps if self._recent_steps else 1.0)
         self._updates += 1
 
@@ -98,35 +98,37 @@ class Compensation:
         active = int(State.ACTIVE)
         peers = [peer for peer in queue.reachable() if peer.status.state == active]
         statuses = {queue.transport.me: queue.status} | {peer.member: peer.status for peer in peers}
-        self._recent_steps *= _MEMORY
-        self._recent_weight *= _MEMORY
+        self._recent_steps *= _WINDOW_DECAY
+        self._recent_weight *= _WINDOW_DECAY
         readings = {}
         for worker_id, status in statuses.items():
             steps, weight = status.process_steps, status.update_weight
-            last = readings[worker_id] = self._readings.get(worker_id) or _Reading(steps, weight, self._job_step, now)
+            last = readings[worker_id] = self._readings.get(worker_id) or _CounterSnapshot(
+                steps, weight, self._global_step, now
+            )
             if steps != last.steps or weight != last.weight:
-                last.changed_at_step, last.changed_at = self._job_step, now
+                last.changed_at_step, last.changed_at = self._global_step, now
                 self._recent_steps += steps - last.steps
                 self._recent_weight += weight - last.weight
-                self._job_step += (steps - last.steps) / len(statuses)
+                self._global_step += (steps - last.steps) / len(statuses)
                 last.steps, last.weight = steps, weight
         self._readings = readings
-        return [peer for peer in peers if not self._has_stopped(peer, now)]
+        return [peer for peer in peers if not self._is_stalled(peer, now)]
 
-    def _has_stopped(self, peer: Peer, now: float) -> bool:
+    def _is_stalled(self, peer: Peer, now: float) -> bool:
         """Return whether a peer has stalled. Its mass, including unread messages, is then excluded from the total."""
         transport = self._queue.transport
         reading = self._readings[peer.member]
-        if self._job_step - reading.changed_at_step <= self._queue.patience:
+        if self._global_step - reading.changed_at_step <= self._queue.patience:
             return False
-        return transport.same_host(transport.me, peer.member) or now - reading.changed_at > _NEWS_FROM_HOSTS_S
+        return transport.same_host(transport.me, peer.member) or now - reading.changed_at > _REMOTE_STATUS_TIMEOUT_S
 
-    def _agree_on_share(self, peers: list[Peer]) -> float | None:
+    def _compute_equal_share(self, peers: list[Peer]) -> float | None:
         """Publish this worker's mass claim. Return the mean mass per worker, or None if membership views differ."""
         queue = self._queue
         worker_ids = [queue.transport.me] + [peer.member for peer in peers]
-        if worker_ids != self._counted:
-            self._counted, self._checksum = worker_ids, zlib.crc32(repr(sorted(worker_ids)).encode())
+        if worker_ids != self._training_workers:
+            self._training_workers, self._checksum = worker_ids, zlib.crc32(repr(sorted(worker_ids)).encode())
         checksum = self._checksum
         local_claim = queue.mass + sum([peer.net_sent for peer in peers])
         queue.status.set_claim(local_claim, checksum)
@@ -140,7 +142,7 @@ class Compensation:
         return (total & MASK) / len(worker_ids)
 
     def _choose_factors(self, progress: float) -> None:
-        min_factor, max_factor = _FACTORS
+        min_factor, max_factor = _LR_FACTOR_RANGE
         progress = max(progress, 1 / max_factor)
         self.lr_factor = 1.0 if abs(progress - 1) < _TOLERANCE else max(min_factor, 1 / progress)
         self.mass_factor = min(1.0, progress / _LOW_PROGRESS) ** 3

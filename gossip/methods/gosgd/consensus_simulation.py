@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from gosgd.gossip.analysis.simulator import ConsensusSimConfig, Simulation, Turn
-from gosgd.gossip.communication.queue.mass import TOTAL, merge_weight, share_out, split
+from gosgd.gossip.analysis.simulator import ActiveWorkers, ConsensusSimConfig, Simulation
+from gosgd.gossip.communication.queue.mass import TOTAL, initial_masses, merge_weight, split
 from gosgd.gossip.communication_matrices import Merge
 from gosgd.gossip.methods.gosgd.adaptive_peers import AdaptiveRule, PeerState
 from gosgd.gossip.methods.gosgd.peer_selection import Chooser, uniform
-from gosgd.gossip.methods.gosgd.push_policy import most_pushes
+from gosgd.gossip.methods.gosgd.push_policy import max_pushes_per_step
 
 
 class Message(NamedTuple):
@@ -25,11 +25,11 @@ class Message(NamedTuple):
     sender: int
 
 
-class Others(Sequence[int]):
+class PeerRanks(Sequence[int]):
     """Lazy sequence of all ranks in `range(workers)` except `without`."""
 
     def __init__(self, workers: int, without: int) -> None:
-        self._workers, self._without = workers, without
+        self._workers, self._excluded_rank = workers, without
 
     def __len__(self) -> int:
         return self._workers - 1
@@ -37,7 +37,9 @@ class Others(Sequence[int]):
     def __getitem__(self, index: Any) -> Any:
         selection = range(len(self))[index]
         return (
-            [self[i] for i in selection] if isinstance(selection, range) else selection + (selection >= self._without)
+            [self[i] for i in selection]
+            if isinstance(selection, range)
+            else selection + (selection >= self._excluded_rank)
         )
 
 
@@ -58,50 +60,50 @@ class GossipSimulation(Simulation):
         self, rho: float, settings: ConsensusSimConfig, choose: Chooser = uniform, proportional: bool = False
     ) -> None:
         super().__init__([], settings)
-        self._rho, self._choose, self._most = rho, choose, most_pushes(rho, choose, settings.workers - 1)
+        self._rho, self._choose, self._max_pushes = rho, choose, max_pushes_per_step(rho, choose, settings.workers - 1)
         shape = settings.repeats, settings.workers
         self._pushes = np.zeros(shape, np.int32)
         self._credit = self._generator.random(shape, np.float32) if proportional else None
-        self._counted = np.zeros(shape, np.int32)
-        self._held = np.full((settings.repeats, 1), float(TOTAL))
-        self.shares = np.tile(np.array(share_out(settings.workers), np.int64), (settings.repeats, 1))
+        self._credited_steps = np.zeros(shape, np.int32)
+        self._total_held_mass = np.full((settings.repeats, 1), float(TOTAL))
+        self.shares = np.tile(np.array(initial_masses(settings.workers), np.int64), (settings.repeats, 1))
         self.inbox: list[dict[int, list[Message]]] = [{} for _ in range(settings.repeats)]
 
     @property
     def nbytes(self) -> int:
-        return super().nbytes + self._pushes.nbytes + self.shares.nbytes + self._counted.nbytes
+        return super().nbytes + self._pushes.nbytes + self.shares.nbytes + self._credited_steps.nbytes
 
-    def before_update(self, turn: Turn) -> None:
+    def before_update(self, turn: ActiveWorkers) -> None:
         """Accrue push credit, then merge the received messages."""
-        self._earn(turn.rows)
+        self._accrue_credit(turn.rows)
         for repeat, inbox in enumerate(self.inbox):
             for worker in turn.active_among(repeat, inbox):
                 for message in inbox.pop(worker):
                     self.merge(repeat, worker, message)
 
-    def after_update(self, turn: Turn) -> None:
+    def after_update(self, turn: ActiveWorkers) -> None:
         """Send the pushes that are due from the workers that just took a step."""
         if self._credit is None:
             for repeat, worker in turn.selected(min(self._rho, 1.0)):
-                self._push_to_chosen(repeat, worker, int(self._rho + self._generator.random()) if self._rho > 1 else 1)
+                self._push_to_peers(repeat, worker, int(self._rho + self._generator.random()) if self._rho > 1 else 1)
             return
-        due = np.minimum(self._credit[turn.rows].astype(int), self._most)
+        due = np.minimum(self._credit[turn.rows].astype(int), self._max_pushes)
         self._credit[turn.rows] = np.minimum(self._credit[turn.rows] - due, max(1.0, self._rho))
         for count in range(1, int(due.max(initial=0)) + 1):
             for repeat, worker in turn.pairs(due == count):
-                self._push_to_chosen(repeat, worker, count)
+                self._push_to_peers(repeat, worker, count)
 
-    def _earn(self, rows: Any) -> None:
+    def _accrue_credit(self, rows: Any) -> None:
         """Add push credit for the steps since the last call. Call this before the workers' masses change."""
         if self._credit is not None:
             steps = self.events // self.settings.repeats + self.settings.workers  # the first step counts as a round
-            masses = self.shares[rows] / np.broadcast_to(self._held, self.shares.shape)[rows]
-            self._credit[rows] += self._rho * (steps - self._counted[rows]) * masses
-            self._counted[rows] = steps
+            masses = self.shares[rows] / np.broadcast_to(self._total_held_mass, self.shares.shape)[rows]
+            self._credit[rows] += self._rho * (steps - self._credited_steps[rows]) * masses
+            self._credited_steps[rows] = steps
 
-    def _push_to_chosen(self, repeat: int, worker: int, count: int) -> None:
+    def _push_to_peers(self, repeat: int, worker: int, count: int) -> None:
         """Push to `count` peers, in the same way as `RandomPushes`."""
-        ranks: Sequence[int] = Others(self.settings.workers, worker)
+        ranks: Sequence[int] = PeerRanks(self.settings.workers, worker)
         for parts in range(min(count, len(ranks)) + 1, 1, -1):
             peer = self._choose(ranks, worker, int(self._pushes[repeat, worker]), self.peers)
             self._pushes[repeat, worker] += 1
@@ -121,7 +123,7 @@ class GossipSimulation(Simulation):
         if not sent:
             return
         self.shares[repeat, sender] = kept
-        self._held[repeat] -= sent
+        self._total_held_mass[repeat] -= sent
         self.sent += 1
         message = Message(self.weights[repeat, sender], sent, sender)
         if self.settings.delivery == "queued":
@@ -131,12 +133,12 @@ class GossipSimulation(Simulation):
             self.merge(repeat, receiver, message)
 
     def merge(self, repeat: int, receiver: int, message: Message) -> None:
-        self._earn((repeat, receiver))
+        self._accrue_credit((repeat, receiver))
         receiver_mass = int(self.shares[repeat, receiver])
         state = {"receiver": self.weights[repeat, receiver], "message": message.vector}
         Merge("receiver", "message", merge_weight(receiver_mass, message.shares)).apply(state)
         self.shares[repeat, receiver] = receiver_mass + message.shares
-        self._held[repeat] += message.shares
+        self._total_held_mass[repeat] += message.shares
 
 
 class AdaptiveGossipSimulation(GossipSimulation):
@@ -147,7 +149,7 @@ class AdaptiveGossipSimulation(GossipSimulation):
         workers = range(settings.workers)
         self._schedules = [[AdaptiveRule(rho, self.peers) for _ in workers] for _ in range(settings.repeats)]
 
-    def after_update(self, turn: Turn) -> None:
+    def after_update(self, turn: ActiveWorkers) -> None:
         for repeat, worker in turn.selected(1.0):
             if self._schedules[repeat][worker].step():
                 self._push_to_best_peer(repeat, worker)
@@ -161,7 +163,7 @@ class AdaptiveGossipSimulation(GossipSimulation):
         states = [PeerState(int(self.shares[repeat, peer]), rules[peer].drift) for peer in peers]
         gains = zip(sender_rule.gains(mass_units, states), peers, strict=True)
         for gain, peer in sorted(gains, key=itemgetter(0), reverse=True):
-            if not sender_rule.worth(gain):
+            if not sender_rule.should_send(gain):
                 return
             if peer not in self.inbox[repeat]:
                 sender_rule.sent(gain)

@@ -9,10 +9,10 @@ from gosgd.gossip.communication.queue.device_timer import DeviceTimer
 
 WINDOW_STEPS = 4
 """Minimum length, in steps, of the window over which the message cost is averaged."""
-_LONGEST_WINDOW_STEPS = 64
+_MAX_WINDOW_STEPS = 64
 """A window without messages ends after this many steps, so that the step time is still published."""
-_REMEMBERED_STEPS = 15
-_REMEMBERED_WINDOWS = 5
+_STEP_HISTORY_SIZE = 15
+_WINDOW_HISTORY_SIZE = 5
 
 
 class CostMeter:
@@ -27,8 +27,8 @@ class CostMeter:
 
     def __init__(self, device: DeviceTimer | None = None) -> None:
         self._device = device
-        self._step_times: deque[float] = deque(maxlen=_REMEMBERED_STEPS)
-        self._message_costs: deque[float] = deque(maxlen=_REMEMBERED_WINDOWS)
+        self._step_times: deque[float] = deque(maxlen=_STEP_HISTORY_SIZE)
+        self._message_costs: deque[float] = deque(maxlen=_WINDOW_HISTORY_SIZE)
         self._step_ended_at: float | None = None
         self._exchange_in_step_s = 0.0
         self._exchange_in_window_s = 0.0
@@ -67,7 +67,7 @@ class CostMeter:
         self._steps_in_window += 1
 
         messages = (transfers - self._transfers_before_window) / 2
-        if self._steps_in_window < (WINDOW_STEPS if messages >= 1 else _LONGEST_WINDOW_STEPS):
+        if self._steps_in_window < (WINDOW_STEPS if messages >= 1 else _MAX_WINDOW_STEPS):
             return False
         if messages >= 1:
             self._message_costs.append(self._exchange_in_window_s / messages)

@@ -13,9 +13,9 @@ from torch.optim import Optimizer
 
 from gosgd.gossip.communication.membership.member import State, StopReason
 from gosgd.gossip.communication.transports.base import Transport
-from gosgd.gossip.communication.transports.cuda_ipc import ipc_of
+from gosgd.gossip.communication.transports.cuda_ipc import get_cuda_ipc
 from gosgd.gossip.communication.transports.remote.final_model_sharing import FinalModelSharing
-from gosgd.gossip.communication.transports.remote.host_joining import HostJoining
+from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.methods.base import METHODS, log
@@ -24,11 +24,11 @@ from gosgd.gossip.methods.gosgd.group_gossip import GroupGossip
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.gosgd.rule_gossip import RuleGossip
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.added_tensors import CHANGED, KEPT, OUTSIDE
-from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling, closure_in
+from gosgd.gossip.weights.added_tensors import CHANGED, OPTIMIZER_COPY, OUTSIDE
+from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling, find_closure
 from gosgd.gossip.weights.optimizer_hooks import before_step
 
-_NOTICEABLE = 0.1
+_LR_FACTOR_TOLERANCE = 0.1
 _STEPS_TO_WARN = 100
 """Warn after this many steps in which the learning rate needed scaling but no optimizer was registered."""
 
@@ -47,7 +47,7 @@ class GoSGD(RuleGossip):
         self.tracer.lr_factor = lambda: self._scaling.applied
         self._final_model: FinalModelSharing | None = None
         if isinstance(self.transport, MultiHost):
-            self.queue.joining = HostJoining(self.transport)
+            self.queue.joining = MultiHostJoinPolicy(self.transport)
             if self.job.elastic:
                 self._final_model = FinalModelSharing(self.transport, self.flat.vector, lambda: self._interrupted())
         self._groups = AddedTensorGroups(
@@ -59,7 +59,7 @@ class GoSGD(RuleGossip):
             lambda line: self._show(line),
         )
         if not self.options.adopt:
-            self._runtime.added.harmless = {CHANGED, KEPT, OUTSIDE}
+            self._runtime.added.harmless = {CHANGED, OPTIMIZER_COPY, OUTSIDE}
         elif self.job.hosts is None and self.job.shard is None:
             self._runtime.added = self._groups
 
@@ -70,9 +70,9 @@ class GoSGD(RuleGossip):
         if job.shard is not None:
             options.check_sharding()
         if job.hosts is None:
-            ipc = None if options.memory == "host" else ipc_of(self.flat.vector)
+            ipc = None if options.memory == "host" else get_cuda_ipc(self.flat.vector)
             return SharedMemory(job.directory, job.rank, self._message_spec(options.message_slots(numel)), ipc=ipc)
-        ipc = ipc_of(self.flat.vector) if options.memory == "device" else None
+        ipc = get_cuda_ipc(self.flat.vector) if options.memory == "device" else None
         spec = self._message_spec(options.slots_between_hosts(numel))
         return MultiHost(job.directory, job.rank, spec, job.hosts, ipc, options.receive_buffers(numel, job.workers))
 
@@ -97,14 +97,14 @@ class GoSGD(RuleGossip):
             self._scaling.attach(optimizer)
 
     def _merge_before_update(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._consensus.refuse_in_block("a step")
+        self._consensus.raise_if_consensus_loaded("a step")
         # Do not merge early with several optimizers: one may step between the forward and backward pass of another's
         # weights. Do not merge early when tracing either, because a replay computes gradients after the merges.
         can_merge_early = len(self._runtime.guard.recovery.optimizers) == 1 and not self.tracer.on
         if can_merge_early and self.status.state == State.ACTIVE:
             self.job.clock.wait_for_turn()
             self.flat.check()
-            if closure_in(args, kwargs) is None:  # with a closure, no work is queued yet and the GPU would idle
+            if find_closure(args, kwargs) is None:  # with a closure, no work is queued yet and the GPU would idle
                 self._copier.backend.wait_for_last_step()
             start_time = time.perf_counter()
             self._pushes.merge_before_update()
@@ -119,7 +119,7 @@ class GoSGD(RuleGossip):
         """Warn once if the learning rate repeatedly needs scaling but no optimizer is registered."""
         self._scaling.end_search()
         factor = self._compensation.lr_factor
-        if abs(factor - 1) > _NOTICEABLE and not self._scaling.optimizers:
+        if abs(factor - 1) > _LR_FACTOR_TOLERANCE and not self._scaling.optimizers:
             self._unscaled_steps += 1
             if self._unscaled_steps == _STEPS_TO_WARN:
                 log.warning(
@@ -138,7 +138,7 @@ class GoSGD(RuleGossip):
             options["rule"] = None
         return GroupGossip(module, job=job, seed=self.seed, leader=self, announced=announced, **options)
 
-    def _follow_groups(self) -> None:
+    def _join_new_groups(self) -> None:
         if self.exchanges_further_tensors:
             self._groups.follow()
 
@@ -155,7 +155,7 @@ class GoSGD(RuleGossip):
         return all(healthy)
 
     def _answer(self) -> None:
-        self._follow_groups()
+        self._join_new_groups()
         for group in self._groups.exchanges:
             group.answer()
         super()._answer()
@@ -198,7 +198,7 @@ class GoSGD(RuleGossip):
     # ---- shutdown
 
     def _leave(self, timeout_s: float) -> bool:
-        self._follow_groups()
+        self._join_new_groups()
         if self._final_model is not None and self.status.finish == StopReason.ALL_STEPS_DONE:
             self._final_model.request()
         last = super()._leave(timeout_s)

@@ -10,7 +10,7 @@ from gosgd.gossip.communication.membership.member import JobPhase, State
 from gosgd.gossip.communication.queue import first_weights
 from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.gossip.communication.transports.base import Transport
-from gosgd.gossip.communication.transports.cuda_ipc import ipc_of
+from gosgd.gossip.communication.transports.cuda_ipc import get_cuda_ipc
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.methods.gosgd import receiving
 from gosgd.gossip.methods.gosgd.vector_gossip import VectorGossip
@@ -33,11 +33,11 @@ class GroupGossip(VectorGossip):
         super().__init__(*arguments, **options)
         self._runtime.guard.recovery.optimizers = leader._runtime.guard.recovery.optimizers
         self._interrupted = leader._interrupted
-        self._others_had_weights = time.monotonic()
+        self._weights_last_seen = time.monotonic()
 
     def _open_transport(self) -> Transport:
         spec = self._message_spec(self.options.message_slots(self.flat.dimension))
-        ipc = None if self.options.memory == "host" else ipc_of(self.flat.vector)
+        ipc = None if self.options.memory == "host" else get_cuda_ipc(self.flat.vector)
         return SharedMemory(self.job.directory, self.job.rank, spec, ipc=ipc)
 
     @property
@@ -73,20 +73,20 @@ class GroupGossip(VectorGossip):
             super().step()
         else:
             self.flat.check()
-            self._look_for_weights()
+            self._poll_for_weights()
 
     def answer(self) -> None:
         if self._has_weights:
             super().answer()
-        elif not self._runtime.guard.recovery.pending and not self._consensus.in_model:
-            self._look_for_weights()
+        elif not self._runtime.guard.recovery.pending and not self._consensus.is_loaded:
+            self._poll_for_weights()
 
-    def _look_for_weights(self) -> None:
+    def _poll_for_weights(self) -> None:
         receiving.poll(self.queue, self.steps)
         now = time.monotonic()
         if self._has_weights or not first_weights.weights_are_lost(self.queue):
-            self._others_had_weights = now
-        elif now - self._others_had_weights > _WAIT_FOR_ANNOUNCER_S:
+            self._weights_last_seen = now
+        elif now - self._weights_last_seen > _WAIT_FOR_ANNOUNCER_S:
             self.status.begin_again()
 
     @property

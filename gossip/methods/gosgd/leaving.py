@@ -26,7 +26,7 @@ def leave(queue: MessageQueue, step: int) -> bool | None:
     if queue.mass == 0 and not any(peer.pending for peer in remaining_peers):
         queue.status.become_gone()
         return False
-    recipient = _choose_heir(queue, remaining_peers)
+    recipient = _choose_mass_recipient(queue, remaining_peers)
     if recipient is not None:
         for block, mass in enumerate(queue.masses):
             # Do not quantize: no later step would correct the error in the final model.
@@ -34,7 +34,7 @@ def leave(queue: MessageQueue, step: int) -> bool | None:
     return None
 
 
-def _choose_heir(queue: MessageQueue, remaining_peers: list[Peer]) -> Peer | None:
+def _choose_mass_recipient(queue: MessageQueue, remaining_peers: list[Peer]) -> Peer | None:
     """Return the peer that gets the mass of a leaving worker, or None if the worker has to wait.
 
     The recipient is the lowest rank that is not leaving. If all workers are leaving, mass flows only to lower ranks
@@ -43,17 +43,17 @@ def _choose_heir(queue: MessageQueue, remaining_peers: list[Peer]) -> Peer | Non
     me = queue.transport.me
     reachable = queue.reachable()
     staying = [peer for peer in reachable if peer.state() in (State.JOINING, State.ACTIVE)]
-    recipient = _lowest(staying or remaining_peers)
+    recipient = _lowest_ranked(staying or remaining_peers)
     if not queue.transport.same_host(me, recipient.member):
         # Prefer a peer on this host, so that the workers do not all send over the lowest rank's network link.
         candidates = staying or [peer for peer in reachable if peer.member < me]
         local_peers = [peer for peer in candidates if queue.transport.same_host(me, peer.member)]
         if local_peers:
-            recipient = _lowest(local_peers)
+            recipient = _lowest_ranked(local_peers)
     if staying or (recipient in reachable and recipient.member < me):
         return recipient
     return None
 
 
-def _lowest(peers: list[Peer]) -> Peer:
+def _lowest_ranked(peers: list[Peer]) -> Peer:
     return min(peers, key=lambda peer: peer.member)

@@ -20,11 +20,11 @@ from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 _CONCURRENT_TRANSFERS = 1.5
 """Target mean number of in-flight messages per receiving host. Fewer leave the link idle; more cause queueing."""
-_MOST_UNDER_WAY = 2
+_MAX_IN_FLIGHT = 2
 """Maximum number of in-flight messages from one worker to other hosts."""
-_STEPS_TO_READ = 3
+_READ_DELAY_STEPS = 3
 """Steps that a delivered message may stay unread. The in-flight limit applies only if transfers take longer."""
-_OVERDUE = 3
+_STALL_FACTOR = 3
 """After this multiple of the transfer time, an unread message counts as stalled rather than in flight."""
 
 
@@ -41,8 +41,8 @@ class LinkPacer:
         self._message_bytes = message_bytes
         self._processes = processes
         self._generator = generator
-        self._sent_at: dict[WorkerId, float] = {}  # nominal send times, excluding the wait for a step to end
-        self._left_at: dict[WorkerId, float] = {}
+        self._nominal_send_times: dict[WorkerId, float] = {}  # nominal send times, excluding the wait for a step to end
+        self._actual_send_times: dict[WorkerId, float] = {}
 
     def is_remote(self, peer: Peer) -> bool:
         transport = self._queue.transport
@@ -66,8 +66,12 @@ class LinkPacer:
         # messages slow each other down, which lengthens the interval.
         self._queue.status.set_link_interval_s(transfer_s * max(1.0, pairs / _CONCURRENT_TRANSFERS))
         peer_ids = {peer.member for peer in self._queue.peers}
-        self._sent_at = {worker_id: sent_at for worker_id, sent_at in self._sent_at.items() if worker_id in peer_ids}
-        self._left_at = {worker_id: sent_at for worker_id, sent_at in self._left_at.items() if worker_id in peer_ids}
+        self._nominal_send_times = {
+            worker_id: sent_at for worker_id, sent_at in self._nominal_send_times.items() if worker_id in peer_ids
+        }
+        self._actual_send_times = {
+            worker_id: sent_at for worker_id, sent_at in self._actual_send_times.items() if worker_id in peer_ids
+        }
 
     def interval_s(self, peer: Peer) -> float:
         """Return the time between two messages to a peer on another host. It is 0 until the link is measured."""
@@ -77,32 +81,34 @@ class LinkPacer:
         """Filter `peers` to those that may be sent a message now. Peers on this host are never rate-limited."""
         due = [peer for peer in peers if self.is_remote(peer) and self._is_due(peer, now)]
         if due:
-            due.sort(key=lambda peer: self._sent_at.get(peer.member, -math.inf))
-            del due[self._room(now) :]
+            due.sort(key=lambda peer: self._nominal_send_times.get(peer.member, -math.inf))
+            del due[self._send_capacity(now) :]
         return [peer for peer in peers if peer in due or not self.is_remote(peer)]
 
-    def _room(self, now: float) -> int:
+    def _send_capacity(self, now: float) -> int:
         """Return how many more messages the in-flight limit allows."""
         transfer_s = self.transfer_s() or math.inf
         peers = self._queue.reachable()
-        if transfer_s < _STEPS_TO_READ * self._queue.status.step_s:
+        if transfer_s < _READ_DELAY_STEPS * self._queue.status.step_s:
             return len(peers)
-        ages = [now - self._left_at.get(peer.member, -math.inf) for peer in peers if peer.pending]
-        return max(0, _MOST_UNDER_WAY - sum(age < _OVERDUE * transfer_s for age in ages))
+        ages = [now - self._actual_send_times.get(peer.member, -math.inf) for peer in peers if peer.pending]
+        return max(0, _MAX_IN_FLIGHT - sum(age < _STALL_FACTOR * transfer_s for age in ages))
 
     def _is_due(self, peer: Peer, now: float) -> bool:
         interval_s = self.interval_s(peer)
         if not interval_s:
             return self._queue.has_read(peer)
-        if peer.member not in self._sent_at:  # start each pair at a random phase to avoid bursts
-            self._sent_at[peer.member] = now - self._generator.random() * interval_s
-        return now - self._sent_at[peer.member] >= interval_s and self._queue.has_read(peer)
+        if peer.member not in self._nominal_send_times:  # start each pair at a random phase to avoid bursts
+            self._nominal_send_times[peer.member] = now - self._generator.random() * interval_s
+        return now - self._nominal_send_times[peer.member] >= interval_s and self._queue.has_read(peer)
 
     def sent(self, peer: Peer, now: float) -> None:
         """Record the send time of a message to `peer`."""
         if self.is_remote(peer):
-            self._left_at[peer.member] = now
-        if peer.member in self._sent_at:
+            self._actual_send_times[peer.member] = now
+        if peer.member in self._nominal_send_times:
             # Messages are sent only between steps. Compensate for that delay by up to half an interval.
             interval_s = self.interval_s(peer)
-            self._sent_at[peer.member] = max(self._sent_at[peer.member] + interval_s, now - interval_s / 2)
+            self._nominal_send_times[peer.member] = max(
+                self._nominal_send_times[peer.member] + interval_s, now - interval_s / 2
+            )

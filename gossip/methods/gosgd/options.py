@@ -12,17 +12,17 @@ from gosgd.gossip.analysis.simulator import ConsensusSimConfig, Simulation
 from gosgd.gossip.communication.membership.member import MAX_BLOCKS
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.communication_matrices import Merge, PeerMixing, Schedule
-from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, FIRST_RHO
+from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, INITIAL_RHO
 from gosgd.gossip.methods.gosgd.consensus_simulation import AdaptiveGossipSimulation, GossipSimulation
 from gosgd.gossip.methods.gosgd.peer_selection import ADAPTIVE, UNIFORM, Chooser, check_peers, chooser
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.rules import UpdateRule
-from gosgd.gossip.rules.execution.loading import NO_TRACE_OF_RULES, create_rule
+from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE, create_rule
 from gosgd.utils.errors import UserError
 
-WIRES = {"float32": None, "float16": torch.float16, "bfloat16": torch.bfloat16, "int8": torch.int8}
-_MOST_RHO = 64.0
-_LARGE = 32_000_000
+WIRE_DTYPES = {"float32": None, "float16": torch.float16, "bfloat16": torch.bfloat16, "int8": torch.int8}
+_MAX_RHO = 64.0
+_LARGE_MODEL_NUMEL = 32_000_000
 """Model size, in elements, from which `rho: auto` caps buffer memory at one model copy and skips messages instead."""
 _LARGE_RECEIVE_BUFFERS = 3
 """Number of a large model's eight block buffers that are reserved for messages from other hosts."""
@@ -66,7 +66,7 @@ class GoSGDConfig(MethodConfig):
     """
 
     method: Literal["gosgd"] = "gosgd"
-    rho: Annotated[float, Field(ge=0, le=_MOST_RHO)] | Literal["auto"] = 0.1
+    rho: Annotated[float, Field(ge=0, le=_MAX_RHO)] | Literal["auto"] = 0.1
     peers: Annotated[str | Chooser, AfterValidator(check_peers)] = "exponential"
     slots: int = Field(default=4, ge=1, le=64)
     blocks: int = Field(default=0, ge=0, le=MAX_BLOCKS)
@@ -103,17 +103,17 @@ class GoSGDConfig(MethodConfig):
     @property
     def first_rho(self) -> float:
         """The initial push rate, which is also used for cost estimates and simulations."""
-        return FIRST_RHO if self.rho == "auto" else self.rho
+        return INITIAL_RHO if self.rho == "auto" else self.rho
 
     def saves_memory(self, dimension: int) -> bool:
         """Return whether a model of this size skips messages instead of allocating more buffers."""
-        return self.rho == "auto" and dimension >= _LARGE
+        return self.rho == "auto" and dimension >= _LARGE_MODEL_NUMEL
 
     def check(self, workers: int) -> None:
         """Validate `peers` and the update rule, and reject options that make a trace impossible to replay."""
         if self.update_rule() is not None:
             if self.trace != "off":
-                raise UserError(NO_TRACE_OF_RULES)
+                raise UserError(NO_TRACE_MESSAGE)
             if self.blocks > 1:
                 raise UserError(
                     f"got blocks={self.blocks} with an update rule, which needs all weights; expected 0 or 1"
@@ -172,11 +172,11 @@ class GoSGDConfig(MethodConfig):
 
     def highest_rate(self, workers: int) -> float:
         """Return the maximum push rate, normally one message to every peer per step."""
-        return 1.0 if self.peers == ADAPTIVE else min(float(workers - 1), _MOST_RHO)
+        return 1.0 if self.peers == ADAPTIVE else min(float(workers - 1), _MAX_RHO)
 
     def message_bytes(self, dimension: int, dtype: torch.dtype, buffers: int = 0) -> int:
         """Return the message size in bytes. The last `buffers` of the `dimension` elements are module buffers."""
-        wire_dtype, blocks = WIRES[self.wire_dtype], self.blocks_of(dimension)
+        wire_dtype, blocks = WIRE_DTYPES[self.wire_dtype], self.blocks_of(dimension)
         return VectorSpec(dimension, dtype, wire_dtype=wire_dtype, blocks=blocks, buffers=buffers).message_bytes()
 
     def exchanges(self, workers: int) -> Schedule:
@@ -212,4 +212,4 @@ class GoSGDConfig(MethodConfig):
     def assumption(self) -> str:
         if self.rho != AUTO:
             return ""
-        return f"rho auto: the rate is tuned during training; these results assume the initial rate, {FIRST_RHO:g}"
+        return f"rho auto: the rate is tuned during training; these results assume the initial rate, {INITIAL_RHO:g}"

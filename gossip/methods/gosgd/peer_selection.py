@@ -80,10 +80,10 @@ def chooser(peers: str | Chooser, leave_host: float = 0.0, local: Callable[[int]
         return Hierarchical(leave_host, local)
     function: Any = peers if callable(peers) else import_callable("peers", peers, "a function")
     check_call("peers", str(peers), function, (1, 2), 0, 0, random.Random(0))
-    return _checked(function, peers if isinstance(peers, str) else getattr(peers, "__name__", repr(peers)))
+    return _with_result_check(function, peers if isinstance(peers, str) else getattr(peers, "__name__", repr(peers)))
 
 
-def _checked(function: Chooser, name: str) -> Chooser:
+def _with_result_check(function: Chooser, name: str) -> Chooser:
     def choose(ranks: Sequence[int], rank: int, sent: int, generator: random.Random) -> int | None:
         choice = function(ranks, rank, sent, generator)
         if choice is not None and choice not in ranks:

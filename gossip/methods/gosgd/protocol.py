@@ -20,13 +20,21 @@ from functools import partial
 from typing import NamedTuple
 
 from gosgd.gossip.communication.membership import control_block
-from gosgd.gossip.communication.membership.mailboxes import Announcement, Details, MailboxReader, MailboxWriter
+from gosgd.gossip.communication.membership.mailboxes import Announcement, MailboxReader, MailboxWriter, MessageDetails
 from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.memory_fence import load as load_fence
 from gosgd.gossip.communication.membership.open_file_limit import limit_reached
 from gosgd.gossip.communication.queue.completion_queue import CompletionQueue
-from gosgd.gossip.communication.queue.mass import LIMIT, SCANT, merge_weight, shares_to_mint
-from gosgd.gossip.communication.queue.message import Copies, Counters, Merge, MessageId, Peer, PendingSend, Write
+from gosgd.gossip.communication.queue.mass import LOW_MASS_THRESHOLD, MAX_MASS, mass_top_up, merge_weight
+from gosgd.gossip.communication.queue.message import (
+    Counters,
+    MergeCallback,
+    MessageId,
+    Peer,
+    PendingSend,
+    ReusableSends,
+    WriteCallback,
+)
 from gosgd.gossip.communication.queue.peers import Peers
 from gosgd.gossip.communication.transports.base import Slot, SlotLostError, Transport
 from gosgd.gossip.communication.transports.vector_layout import with_block
@@ -72,8 +80,8 @@ class MessageQueue(Peers[Peer]):
         self,
         transport: Transport,
         mass: int,
-        write: Write,
-        merge: Merge,
+        write: WriteCallback,
+        merge: MergeCallback,
         patience: int = 50,
         slot_limit: int = 0,
         transit_steps: int = 0,
@@ -94,14 +102,15 @@ class MessageQueue(Peers[Peer]):
         self._completions = CompletionQueue(blocking=transport.clock.simulated)
         # For each block, the index in a peer's control block at which it announces messages to this worker.
         self._inboxes = [
-            (block, control_block.announcement(self._mailboxes.of(transport.me.rank, block))) for block in range(blocks)
+            (block, control_block.announcement_index(self._mailboxes.of(transport.me.rank, block)))
+            for block in range(blocks)
         ]
-        self._undiscarded = transport.ended_predecessors()
+        self._awaiting_cleanup = transport.ended_predecessors()
         # Running totals per mailbox.
         self._sequence = [0] * self._mailboxes.total
-        self._sent = [0] * self._mailboxes.total
-        self._received = [0] * self._mailboxes.total
-        self._receipts = [0] * self._mailboxes.total
+        self._sent_mass = [0] * self._mailboxes.total
+        self._received_mass = [0] * self._mailboxes.total
+        self._received_counts = [0] * self._mailboxes.total
         mass_per_block, remainder = divmod(self.mass, blocks)
         self.masses = [mass_per_block + 1 if block < remainder else mass_per_block for block in range(blocks)]
         self.status.set_held_mass(self.masses[0])
@@ -111,7 +120,7 @@ class MessageQueue(Peers[Peer]):
         self.mass += mass_units
         self.status.set_held_mass(self.masses[0])
 
-    def _lanes_of(self, worker_id: WorkerId) -> MailboxReader:
+    def _mailbox_reader(self, worker_id: WorkerId) -> MailboxReader:
         return MailboxReader(self.transport.open(worker_id), self._mailboxes)
 
     # ---- peers
@@ -127,7 +136,7 @@ class MessageQueue(Peers[Peer]):
 
     def has_read(self, peer: Peer, block: int = 0) -> bool:
         """Return whether a peer has read this worker's last message for the given block."""
-        self._release(peer)
+        self._free_acknowledged_slots(peer)
         return block not in peer.pending
 
     def has_unread(self, peer: Peer, block: int = 0) -> bool:
@@ -137,7 +146,7 @@ class MessageQueue(Peers[Peer]):
         """
         senders = [self.transport.me, *(other.member for other in self.peers if other is not peer)]
         for sender in senders:
-            announcement = self._lanes_of(sender).announcement(peer.member.rank, block)
+            announcement = self._mailbox_reader(sender).announcement(peer.member.rank, block)
             if not announcement.outstanding or announcement.generation != peer.member.generation:
                 continue
             if peer.state() == State.JOINING and not peer.status.process_steps:
@@ -151,7 +160,13 @@ class MessageQueue(Peers[Peer]):
     # ---- sending
 
     def push(
-        self, peer: Peer, shares: int, step: int, block: int = 0, copies: Copies | None = None, exact: bool = False
+        self,
+        peer: Peer,
+        shares: int,
+        step: int,
+        block: int = 0,
+        copies: ReusableSends | None = None,
+        exact: bool = False,
     ) -> bool:
         """Send one block of the weights, together with `shares` mass units.
 
@@ -167,14 +182,14 @@ class MessageQueue(Peers[Peer]):
             return False
         for other in self.reachable():
             if other.pending:
-                self._release(other)
+                self._free_acknowledged_slots(other)
         counter_increment = 1 if block == 0 else 0
         if block in peer.pending:
             self.counters.skipped_unread += counter_increment
             return False
         if copies is None:
             copies = {}
-        slot_ref = self._place(peer, step, block, copies, exact)
+        slot_ref = self._find_slot(peer, step, block, copies, exact)
         if slot_ref is None:
             self.counters.skipped_no_slot += counter_increment
             return False
@@ -193,7 +208,7 @@ class MessageQueue(Peers[Peer]):
         self._completions.add(event, partial(self._announce, peer, message))
         return block in peer.pending
 
-    def _place(self, peer: Peer, step: int, block: int, copies: Copies, exact: bool) -> _SlotRef | None:
+    def _find_slot(self, peer: Peer, step: int, block: int, copies: ReusableSends, exact: bool) -> _SlotRef | None:
         """Find a buffer for a message. If all are occupied, return None and possibly allocate another for later."""
         exact = peer.state() == State.JOINING or exact
         copy = copies.get(block)
@@ -236,19 +251,19 @@ class MessageQueue(Peers[Peer]):
             if block == 0:
                 self.counters.sent -= 1
             return
-        self._sent[mailbox] += message.shares
-        details = Details(message.shares, message.step, message.location)
-        self._writer.announce(receiver, block, sequence, details, self._sent[mailbox])
+        self._sent_mass[mailbox] += message.shares
+        details = MessageDetails(message.shares, message.step, message.location)
+        self._writer.announce(receiver, block, sequence, details, self._sent_mass[mailbox])
         transport = self.transport
         if transport.clock.simulated:
             nbytes = transport.slot(transport.me, message.location).nbytes
-            transport.clock.send(self._lane_name(transport.me, receiver, block), receiver.rank, nbytes)
+            transport.clock.send(self._mailbox_key(transport.me, receiver, block), receiver.rank, nbytes)
 
-    def _lane_name(self, sender: WorkerId, receiver: WorkerId, block: int) -> str:
+    def _mailbox_key(self, sender: WorkerId, receiver: WorkerId, block: int) -> str:
         """Return a mailbox's key in the simulated clock. The directory name distinguishes added tensor groups."""
         return f"{self.transport.directory.path.name} {sender.rank} {receiver.rank} {block}"
 
-    def _release(self, peer: Peer) -> None:
+    def _free_acknowledged_slots(self, peer: Peer) -> None:
         """Free the slots of the messages that a peer has acknowledged."""
         for block, message in [*peer.pending.items()]:
             if peer.mailboxes.has_acknowledged(self.transport.me, block, message.id.sequence):
@@ -265,7 +280,7 @@ class MessageQueue(Peers[Peer]):
             for block, inbox in self._inboxes:
                 if (peer.pending or peer.words[inbox] != peer.seen[block]) and self.transport.readable(peer.member):
                     merged += self._receive_arrived(peer)
-                    self._release(peer)
+                    self._free_acknowledged_slots(peer)
                     break
         return merged
 
@@ -276,7 +291,7 @@ class MessageQueue(Peers[Peer]):
         return sum(
             self._receive(peer, block)
             for block in range(transport.blocks)
-            if not transport.clock.in_flight(self._lane_name(peer.member, transport.me, block))
+            if not transport.clock.in_flight(self._mailbox_key(peer.member, transport.me, block))
         )
 
     def _receive_all(self, peer: Peer) -> int:
@@ -297,14 +312,14 @@ class MessageQueue(Peers[Peer]):
         details = peer.mailboxes.details(me.rank, block, announcement.sequence)
         slot = None
         try:
-            self._check(details)
+            self._validate_header(details)
             slot = self.transport.slot(peer.member, details.location)
         except SlotLostError as error:
             if not self.transport.dead(peer.member):
                 # Mark the message as unseen, so that it is retried after the sender has exited.
                 peer.slot_lost = True
                 peer.seen[block] = 0
-                self._ignore(peer, error)
+                self._exclude_peer(peer, error)
                 return 0
             _log.warning(
                 "worker %d: died before its last message was read, so the weights in that message are lost: %s",
@@ -314,13 +329,13 @@ class MessageQueue(Peers[Peer]):
         except (OSError, ValueError, LookupError) as error:
             if limit_reached(error):
                 raise
-            self._ignore(peer, error)
+            self._exclude_peer(peer, error)
             return 0
         self._accept(MessageId(peer.member, me, announcement.sequence, block), details, slot)
         peer.net_sent -= details.shares
         return 1
 
-    def _accept(self, message_id: MessageId, details: Details, slot: Slot | None) -> None:
+    def _accept(self, message_id: MessageId, details: MessageDetails, slot: Slot | None) -> None:
         """Merge and acknowledge a valid message. If its buffer was lost, add only its push-sum weight."""
         block = message_id.block
         is_bootstrap = slot is not None and self.status.lacks(block)
@@ -335,9 +350,9 @@ class MessageQueue(Peers[Peer]):
         if is_bootstrap:
             self.status.receive_block(block)
 
-    def _check(self, details: Details) -> None:
+    def _validate_header(self, details: MessageDetails) -> None:
         """Reject a message header whose push-sum weight or step is out of range."""
-        max_mass = LIMIT - self.mass
+        max_mass = MAX_MASS - self.mass
         if not 0 < details.shares <= max_mass:
             raise UserError(
                 f"got a message with {details.shares:,} shares of push-sum weight while holding {self.mass:,},"
@@ -346,7 +361,7 @@ class MessageQueue(Peers[Peer]):
         if details.step > _MAX_STEP:
             raise UserError(f"got step {details.step:,}, expected at most {_MAX_STEP:,}")
 
-    def _ignore(self, peer: Peer, error: Exception) -> None:
+    def _exclude_peer(self, peer: Peer, error: Exception) -> None:
         peer.valid = False
         _log.warning(
             "worker %d: left out of the exchange, because its message header is invalid: %s", peer.member.rank, error
@@ -355,9 +370,9 @@ class MessageQueue(Peers[Peer]):
     def _acknowledge(self, message_id: MessageId, mass_units: int) -> None:
         sender, _, sequence, block = message_id
         mailbox = self._mailboxes.of(sender.rank, block)
-        self._received[mailbox] += mass_units
-        self._receipts[mailbox] += 1
-        self._writer.acknowledge(sender, block, sequence, self._received[mailbox], self._receipts[mailbox])
+        self._received_mass[mailbox] += mass_units
+        self._received_counts[mailbox] += 1
+        self._writer.acknowledge(sender, block, sequence, self._received_mass[mailbox], self._received_counts[mailbox])
 
     def finish(self) -> None:
         """Wait for all GPU copies and merges, then write their deferred announcements and acknowledgements."""
@@ -366,8 +381,8 @@ class MessageQueue(Peers[Peer]):
     def mint(self) -> None:
         """Top up blocks whose push-sum weight is nearly zero. This is safe because only weight ratios matter."""
         for block, mass in enumerate(self.masses):
-            if mass < SCANT:
-                mass_units = shares_to_mint(peer.status.held_mass for peer in self.peers)
+            if mass < LOW_MASS_THRESHOLD:
+                mass_units = mass_top_up(peer.status.held_mass for peer in self.peers)
                 self.status.add_minted_mass(mass_units)
                 self._add_mass(block, mass_units)
 
@@ -385,25 +400,27 @@ class MessageQueue(Peers[Peer]):
             for peer in exited_peers:
                 self._remove(peer)
             self.finish()
-        self._undiscarded = [worker_id for worker_id in self._undiscarded if not self._discard(worker_id)]
+        self._awaiting_cleanup = [
+            worker_id for worker_id in self._awaiting_cleanup if not self._free_worker_slots(worker_id)
+        ]
         return [peer.member for peer in exited_peers]
 
     def _remove(self, peer: Peer) -> None:
         if peer.slot_lost:
             peer.valid = True
         self._receive_all(peer)
-        # This is read before `_release`, because the last acknowledgement may arrive at any moment.
+        # This is read before `_free_acknowledged_slots`, because the last acknowledgement may arrive at any moment.
         acks_known = self.transport.acknowledgements_known(peer.member)
-        self._release(peer)
+        self._free_acknowledged_slots(peer)
         for message in peer.pending.values():
             if acks_known:
-                self._take_back(message)
+                self._reclaim_message(message)
             else:
-                self._give_up(message)
+                self._mark_lost(message)
         self._set_peers([other for other in self.peers if other is not peer])
-        self._undiscarded.append(peer.member)
+        self._awaiting_cleanup.append(peer.member)
 
-    def _take_back(self, message: PendingSend) -> None:
+    def _reclaim_message(self, message: PendingSend) -> None:
         block = message.id.block
         slot = self.transport.slot(self.transport.me, message.location)
         event = self.merge(slot, merge_weight(self.masses[block], message.shares), message.step, message.id)
@@ -414,19 +431,19 @@ class MessageQueue(Peers[Peer]):
 
     def _withdraw(self, message: PendingSend) -> None:
         _, receiver, sequence, block = message.id
-        self._sent[self._mailboxes.of(receiver.rank, block)] -= message.shares
+        self._sent_mass[self._mailboxes.of(receiver.rank, block)] -= message.shares
         self._writer.take_back(receiver, block, sequence)
 
-    def _give_up(self, message: PendingSend) -> None:
+    def _mark_lost(self, message: PendingSend) -> None:
         """Write off a message as lost. The receiver may have merged it, so reclaiming it could duplicate its mass."""
         _, receiver, sequence, block = message.id
         self._writer.give_up(receiver, block, sequence, message.shares)
         if block == 0:
             self.counters.given_up += 1
 
-    def _discard(self, worker_id: WorkerId) -> bool:
+    def _free_worker_slots(self, worker_id: WorkerId) -> bool:
         """Free an exited worker's buffers unless a live worker still has to read them. Return True if freed."""
-        mailboxes = self._lanes_of(worker_id)
+        mailboxes = self._mailbox_reader(worker_id)
         for rank, block in mailboxes.announced():
             announcement = mailboxes.announcement(rank, block)
             receiver = WorkerId(rank, announcement.generation)
@@ -434,7 +451,7 @@ class MessageQueue(Peers[Peer]):
                 continue
             if receiver != self.transport.me and self._ended(receiver):
                 continue
-            if not self._lanes_of(receiver).has_acknowledged(worker_id, block, announcement.sequence):
+            if not self._mailbox_reader(receiver).has_acknowledged(worker_id, block, announcement.sequence):
                 return False
         self.transport.discard(worker_id)
         return True

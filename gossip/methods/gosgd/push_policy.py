@@ -12,14 +12,14 @@ from gosgd.gossip.communication.clock import WALL_CLOCK, Clock
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.status import WorkerStatus, total_steps_and_mass
 from gosgd.gossip.communication.queue.mass import split
-from gosgd.gossip.communication.queue.message import Copies, Peer
+from gosgd.gossip.communication.queue.message import Peer, ReusableSends
 from gosgd.gossip.methods.gosgd.adaptive_peers import AdaptiveRule, PeerState
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
 from gosgd.gossip.methods.gosgd.peer_selection import Chooser, exponential
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
 
-def most_pushes(rho: float, choose: Chooser, others: int) -> int:
+def max_pushes_per_step(rho: float, choose: Chooser, others: int) -> int:
     """Return the maximum pushes per step. A second push would violate a `ring` or custom topology."""
     return others if rho > 1 or choose is exponential else 1
 
@@ -37,10 +37,10 @@ class ByteBudget:
         self._rate = rate
         self._nbytes = message
         self._left = math.inf
-        self._at = clock.now()
+        self._last_refill_time = clock.now()
 
     @property
-    def _message(self) -> int:
+    def _message_bytes(self) -> int:
         return self._clock.simulated_bytes(self._nbytes)
 
     def messages(self) -> float:
@@ -48,12 +48,12 @@ class ByteBudget:
         if self._rate is None:
             return math.inf
         now = self._clock.now()
-        self._left = min(max(self._rate, self._message), self._left + (now - self._at) * self._rate)
-        self._at = now
-        return self._left // self._message
+        self._left = min(max(self._rate, self._message_bytes), self._left + (now - self._last_refill_time) * self._rate)
+        self._last_refill_time = now
+        return self._left // self._message_bytes
 
     def spend(self) -> None:
-        self._left -= self._message
+        self._left -= self._message_bytes
 
 
 class PushPolicy(ABC):
@@ -74,7 +74,7 @@ class PushPolicy(ABC):
         self._queue = queue
         self._generator = generator
         self._budget = budget
-        self._unsent: list[tuple[Peer, int, int]] = []
+        self._unsent_blocks: list[tuple[Peer, int, int]] = []
 
     @abstractmethod
     def after_step(self, step: int) -> None:
@@ -96,7 +96,7 @@ class PushPolicy(ABC):
     def merged(self, weight: float, sender: WorkerId) -> None:  # noqa: B027 (most policies do not depend on it)
         """Hook called after a message was merged with the given interpolation weight."""
 
-    def push(self, peer: Peer, step: int, parts: int = 2, copies: Copies | None = None) -> bool:
+    def push(self, peer: Peer, step: int, parts: int = 2, copies: ReusableSends | None = None) -> bool:
         """Send the weights with 1 / `parts` of this worker's mass, if the bandwidth limit allows.
 
         The first block is sent now, and `push_next` sends the rest. See `MessageQueue.push` for `copies`.
@@ -108,7 +108,7 @@ class PushPolicy(ABC):
         if self._budget.messages() < 1:
             queue.counters.skipped_bandwidth += 1
             return False
-        sent = queue.push(peer, self._shares(0, parts), step, copies=copies)
+        sent = queue.push(peer, self._mass_to_send(0, parts), step, copies=copies)
         if sent:
             self._budget.spend()
             if self._pacer is not None:
@@ -116,25 +116,25 @@ class PushPolicy(ABC):
             self._send_later(peer, 1, parts)
         return sent
 
-    def _shares(self, block: int, parts: int) -> int:
+    def _mass_to_send(self, block: int, parts: int) -> int:
         _, mass_units = split(self._queue.masses[block], parts)
         return mass_units if self.mass_factor == 1.0 else int(mass_units * self.mass_factor)
 
     def _send_later(self, peer: Peer, block: int, parts: int) -> None:
         if block < self._queue.transport.blocks:
-            self._unsent.append((peer, block, parts))
+            self._unsent_blocks.append((peer, block, parts))
 
     def push_next(self, step: int) -> None:
         """Send the next block of every incomplete push. Called after each step."""
-        if not self._unsent:
+        if not self._unsent_blocks:
             return
         queue = self._queue
         available = queue.available(step)
-        unsent, self._unsent = self._unsent, []
-        copies: Copies = {}
+        unsent, self._unsent_blocks = self._unsent_blocks, []
+        copies: ReusableSends = {}
         for peer, block, parts in unsent:
             if peer in available:
-                queue.push(peer, self._shares(block, parts), step, block, copies)
+                queue.push(peer, self._mass_to_send(block, parts), step, block, copies)
                 self._send_later(peer, block + 1, parts)
 
 
@@ -146,16 +146,16 @@ class RandomPushes(PushPolicy):
     ) -> None:
         super().__init__(queue, rho, generator, budget)
         self._choose = choose
-        self._choices = 0
+        self._num_selections = 0
 
     def after_step(self, step: int) -> None:
         count = int(self.rho)
         if self._generator.random() < self.rho % 1:
             count += 1
         if count:
-            self._push_to_chosen(step, count)
+            self._push_to_peers(step, count)
 
-    def _push_to_chosen(self, step: int, count: int) -> int:
+    def _push_to_peers(self, step: int, count: int) -> int:
         """Split the mass evenly among this worker and `count` peers. Return the number of messages sent."""
         peers = {peer.member.rank: peer for peer in self.receivers(step)}
         if count > 1:  # exclude pushes that would be skipped, because they would make the mass split uneven
@@ -166,11 +166,13 @@ class RandomPushes(PushPolicy):
             count = int(min(num_ready, max(1, self._budget.messages())))
             counters.skipped_unread += num_requested - num_ready
             counters.skipped_bandwidth += num_ready - count
-        copies: Copies = {}
+        copies: ReusableSends = {}
         sent = 0
         for parts in range(min(count, len(peers)) + 1, 1, -1):
-            rank = self._choose(sorted(peers), self._queue.transport.me.rank, self._choices, self._generator)
-            self._choices += 1  # advance even if the push is skipped, so that a busy peer cannot stall the rotation
+            rank = self._choose(sorted(peers), self._queue.transport.me.rank, self._num_selections, self._generator)
+            self._num_selections += (
+                1  # advance even if the push is skipped, so that a busy peer cannot stall the rotation
+            )
             if rank is not None:
                 sent += self.push(peers.pop(rank), step, parts, copies)
         return sent
@@ -189,22 +191,22 @@ class ProportionalPushes(RandomPushes):
     ) -> None:
         super().__init__(queue, rho, generator, budget, choose)
         self._credit = generator.random()
-        self._counted = 0
+        self._credited_steps = 0
 
     def merge_before_update(self) -> None:
-        self._earn(coming=1)
+        self._accrue_credit(pending_steps=1)
         super().merge_before_update()
 
     def after_step(self, step: int) -> None:
-        self._earn()
+        self._accrue_credit()
         if self._credit >= 1:
-            max_count = most_pushes(self.rho, self._choose, len(self._queue.peers))
-            sent = self._push_to_chosen(step, min(int(self._credit), max_count))
+            max_count = max_pushes_per_step(self.rho, self._choose, len(self._queue.peers))
+            sent = self._push_to_peers(step, min(int(self._credit), max_count))
             # Cap the credit, so that skipped pushes do not cause a burst later.
             self._credit = min(self._credit - sent, max(1.0, self.rho))
 
-    def _earn(self, coming: int = 0) -> None:
-        """Add push credit for all workers' steps since the last call, plus `coming` local steps not yet counted.
+    def _accrue_credit(self, pending_steps: int = 0) -> None:
+        """Add push credit for all workers' steps since the last call, plus `pending_steps` local steps not yet counted.
 
         Call this before merging. The sender was already credited for the incoming mass, and counting it twice would
         exceed rho messages per step.
@@ -213,12 +215,12 @@ class ProportionalPushes(RandomPushes):
         peers = queue.reachable_statuses()
         steps, mass = total_steps_and_mass(peers)
         local_mass = queue.masses[0]
-        steps += queue.status.process_steps + coming
+        steps += queue.status.process_steps + pending_steps
         mass += local_mass
         # The step total drops when a peer is removed or unreachable, and jumps when a running peer is discovered.
-        new_steps = max(0, steps - self._counted) if self._counted else len(peers) + 1
+        new_steps = max(0, steps - self._credited_steps) if self._credited_steps else len(peers) + 1
         self._credit += self.rho * new_steps * local_mass / max(1, mass)
-        self._counted = steps
+        self._credited_steps = steps
 
 
 class AdaptivePushes(PushPolicy):
@@ -233,13 +235,13 @@ class AdaptivePushes(PushPolicy):
         rule.rho = self.rho
         has_credit = rule.step()
         _, mass_units = split(queue.masses[0])
-        self._publish()
+        self._publish_drift()
         if not has_credit or not mass_units:
             return
         peers = self.receivers(step)
-        gains = rule.gains(mass_units, [_state_of(peer.status) for peer in peers])
+        gains = rule.gains(mass_units, [_read_peer_state(peer.status) for peer in peers])
         for gain, peer in sorted(zip(gains, peers, strict=True), key=itemgetter(0), reverse=True):
-            if not rule.worth(gain):
+            if not rule.should_send(gain):
                 return
             if not queue.has_unread(peer):  # a second message at the same time would gain little
                 if self.push(peer, step):
@@ -249,11 +251,11 @@ class AdaptivePushes(PushPolicy):
     def merged(self, weight: float, sender: WorkerId) -> None:
         """Update and publish this worker's estimated drift from the mean weights."""
         self._rule.merged(weight, self._queue.transport.status_of(sender).drift)
-        self._publish()
+        self._publish_drift()
 
-    def _publish(self) -> None:
+    def _publish_drift(self) -> None:
         self._queue.status.set_drift(self._rule.drift)
 
 
-def _state_of(status: WorkerStatus) -> PeerState:
+def _read_peer_state(status: WorkerStatus) -> PeerState:
     return PeerState(status.held_mass, status.drift)

@@ -10,7 +10,7 @@ from gosgd.gossip.communication.queue.mass import split
 from gosgd.gossip.communication.queue.message import Peer
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
-_PASS_ON_S = 3.0
+_FORWARD_TIMEOUT_S = 3.0
 _ACTIVE = int(State.ACTIVE)  # cached because an Enum lookup is slower than reading the state at every step
 
 
@@ -28,7 +28,7 @@ def poll(queue: MessageQueue, step: int) -> None:
 def bootstrap(queue: MessageQueue, step: int) -> None:
     """Send joining workers the weight blocks that no peer has sent them yet. They need all blocks to start."""
     for peer in queue.peers:
-        if _wants_weights(queue, peer):
+        if _needs_initial_weights(queue, peer):
             blocks = range(len(queue.masses))
             for block in [*blocks[peer.next_block :], *blocks[: peer.next_block]]:
                 _, mass_units = split(queue.masses[block])
@@ -36,20 +36,20 @@ def bootstrap(queue: MessageQueue, step: int) -> None:
                     peer.next_block = block + 1
 
 
-def _wants_weights(queue: MessageQueue, peer: Peer) -> bool:
+def _needs_initial_weights(queue: MessageQueue, peer: Peer) -> bool:
     joining = peer.state() == State.JOINING and peer in queue.reachable()
     return joining and queue.joining.may_send_first_weights(peer.member)
 
 
-def pass_weights_on(queue: MessageQueue, step: int) -> None:
+def forward_initial_weights(queue: MessageQueue, step: int) -> None:
     """Forward the initial weights received from another host to this host's joining workers, before training.
 
     This blocks for a limited time, because the send buffers may not hold all weight blocks at once.
     """
     transport = queue.transport
-    deadline = time.monotonic() + _PASS_ON_S
+    deadline = time.monotonic() + _FORWARD_TIMEOUT_S
     while time.monotonic() < deadline and any(
-        transport.same_host(transport.me, peer.member) and _wants_weights(queue, peer) for peer in queue.peers
+        transport.same_host(transport.me, peer.member) and _needs_initial_weights(queue, peer) for peer in queue.peers
     ):
         poll(queue, step)
         time.sleep(0.001)

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue.message import MessageId
 from gosgd.gossip.methods.gosgd.vector_gossip import VectorGossip
-from gosgd.gossip.rules.execution.loading import NO_TRACE_OF_RULES
+from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE
 from gosgd.gossip.rules.execution.runner import RuleRunner
 from gosgd.utils.errors import UserError
 
@@ -37,7 +37,7 @@ class RuleGossip(VectorGossip):
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         if self.rule_runner is not None:
-            raise UserError(NO_TRACE_OF_RULES)
+            raise UserError(NO_TRACE_MESSAGE)
         super().record(folder, updates, job_step)
 
     def start(self, steps: int = 0, interrupted: Callable[[], bool] = lambda: False) -> bool:

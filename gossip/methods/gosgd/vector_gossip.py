@@ -16,14 +16,14 @@ from gosgd.gossip.communication.queue.copy_backends import TRANSIT_STEPS
 from gosgd.gossip.communication.queue.copying import WeightCopier
 from gosgd.gossip.communication.queue.device_timer import DeviceTimer
 from gosgd.gossip.communication.queue.mass import TOTAL
-from gosgd.gossip.communication.queue.message import Copies, MessageId
+from gosgd.gossip.communication.queue.message import MessageId, ReusableSends
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.methods.base import log
 from gosgd.gossip.methods.gosgd import leaving, receiving, weight_request
 from gosgd.gossip.methods.gosgd.automatic_rate import AUTO, AutomaticRate
 from gosgd.gossip.methods.gosgd.compensation import Compensation
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
-from gosgd.gossip.methods.gosgd.options import WIRES, GoSGDConfig
+from gosgd.gossip.methods.gosgd.options import WIRE_DTYPES, GoSGDConfig
 from gosgd.gossip.methods.gosgd.peer_selection import ADAPTIVE, UNIFORM, chooser
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.methods.gosgd.push_policy import (
@@ -50,7 +50,7 @@ class VectorGossip(PeerExchange):
     kind = GossipTraits(has_mass=True, shards=True)
 
     def _message_spec(self, slots: int) -> VectorSpec:
-        spec = self._vector_spec(slots, WIRES[self.options.wire_dtype])
+        spec = self._vector_spec(slots, WIRE_DTYPES[self.options.wire_dtype])
         return replace(spec, buffers=self.flat.dimension - self.flat.parameter_size)
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -71,12 +71,12 @@ class VectorGossip(PeerExchange):
         )
         self._consensus.masses = self.queue.masses
         self._generator = random.Random(repr((self.seed, *self.me)))
-        self._bytes = spec.message_bytes()
-        self._request = weight_request.WeightRequest(self.queue, self.flat)
+        self._message_bytes = spec.message_bytes()
+        self._weight_request = weight_request.WeightRequest(self.queue, self.flat)
         self._parameter_blocks = [self.flat.vector[: self.flat.parameter_size][part] for part in block_slices]
         self._newest_magnitudes: dict[int, Magnitude] = {}  # keyed by block index
         self._magnitudes: dict[MessageId, Magnitude] = {}  # for messages that await the divergence check
-        self._pushes = self._policy(ByteBudget(self.options.max_bandwidth, self._bytes, self.job.clock))
+        self._pushes = self._policy(ByteBudget(self.options.max_bandwidth, self._message_bytes, self.job.clock))
         self._compensation = Compensation(self.queue, self.options.compensate)
         self._automatic: AutomaticRate | None = None
         self._rate_shown = False
@@ -121,7 +121,7 @@ class VectorGossip(PeerExchange):
             self._pushes.rho = self.options.first_rho
             self._pushes.pace_with(None)
         elif self._automatic is None:
-            pacer = LinkPacer(self.queue, self._bytes, (self.job.shard or Shard()).count, self._generator)
+            pacer = LinkPacer(self.queue, self._message_bytes, (self.job.shard or Shard()).count, self._generator)
             if self._copier.backend.asynchronous:
                 self._copier.timer = DeviceTimer(self._copier.backend, self.transport.blocks)
             max_rate = self.options.highest_rate(self.transport.capacity)
@@ -139,7 +139,7 @@ class VectorGossip(PeerExchange):
 
     def _joined(self) -> None:
         if self.job.hosts is not None:
-            receiving.pass_weights_on(self.queue, self.steps)
+            receiving.forward_initial_weights(self.queue, self.steps)
 
     def step(self) -> None:
         """Send any pushes that are due, then merge the received messages."""
@@ -160,8 +160,8 @@ class VectorGossip(PeerExchange):
     def _replace_weights(self) -> RecoveryResult:
         """Recover from divergence by requesting a peer's weights, as a joining worker does."""
         # A sharded worker waits indefinitely, because it cannot take a step while any shard has diverged.
-        timeout_s = first_weights.PATIENCE_S if self.job.shard is None else math.inf
-        result = self._request.wait(self.steps, timeout_s, self._interrupted)
+        timeout_s = first_weights.WEIGHT_REQUEST_TIMEOUT_S if self.job.shard is None else math.inf
+        result = self._weight_request.wait(self.steps, timeout_s, self._interrupted)
         if result is RecoveryResult.IMPOSSIBLE and self.flat.nonfinite() is None:
             self.status.begin_again()
         self.flat.reshard()
@@ -182,7 +182,7 @@ class VectorGossip(PeerExchange):
 
     def answer(self) -> None:
         """Merge messages and forward their mass, so that a paused worker neither accumulates mass nor goes stale."""
-        if self._consensus.in_model or self._runtime.guard.recovery.pending:
+        if self._consensus.is_loaded or self._runtime.guard.recovery.pending:
             return
         if self._runtime.guard.watch.suspects and not self.check_weights():
             return
@@ -190,7 +190,7 @@ class VectorGossip(PeerExchange):
         self._answer()
 
     def receive(self) -> None:
-        if not self._consensus.in_model and not self._runtime.guard.recovery.pending:
+        if not self._consensus.is_loaded and not self._runtime.guard.recovery.pending:
             self.flat.synchronize()
             receiving.poll(self.queue, self.steps)
 
@@ -203,7 +203,7 @@ class VectorGossip(PeerExchange):
         total_mass = min(TOTAL // self.transport.blocks, 4 * sum(held_masses) // 3)
         average = total_mass // len(held_masses) + 1  # + 1 allows for rounding in the initial masses
         peers = [peer for peer in self._pushes.receivers(self.steps) if not peer.status.finished]
-        copies: Copies = {}
+        copies: ReusableSends = {}
         for peer in self._generator.sample(peers, len(peers)):
             if self.queue.masses[0] > average:  # check only block 0, because later blocks lag by a few steps
                 self._pushes.push(peer, self.steps, copies=copies)
@@ -231,7 +231,7 @@ class VectorGossip(PeerExchange):
     def _approve(self, message_id: MessageId) -> bool:
         magnitude = self._magnitudes.pop(message_id)
         # A leaving worker must hand over its mass, and its weights were already checked for divergence.
-        return self.status.state == State.LEAVING or self._runtime.guard.watch.approves(magnitude)
+        return self.status.state == State.LEAVING or self._runtime.guard.watch.is_within_limit(magnitude)
 
     def _merge(self, slot: Tensor, weight: float, step: int, message_id: MessageId) -> Event | None:
         staleness = max(0, self.view.status(message_id.sender).step - step)
@@ -259,8 +259,8 @@ class VectorGossip(PeerExchange):
             "returned": counters.returned,
             "skipped": counters.skipped,
             "skipped_bandwidth": counters.skipped_bandwidth,
-            "sent_bytes": counters.sent * self._bytes,
-            "merged_bytes": counters.received * self._bytes,
+            "sent_bytes": counters.sent * self._message_bytes,
+            "merged_bytes": counters.received * self._message_bytes,
             "peers": len(self.queue.peers),
             "staleness_mean": mean_staleness,
             "staleness_max": max_staleness,
@@ -296,9 +296,9 @@ class VectorGossip(PeerExchange):
         # All shards of the consensus model must end up on the same replica, so shard 0 decides which replica is last.
         if shard.index == 0:
             is_last = self._leave_queue(timeout_s)
-            shard.from_first(is_last, self.flat.vector.device)[1].wait()
+            shard.broadcast_flag_async(is_last, self.flat.vector.device)[1].wait()
             return is_last
-        is_last_tensor, broadcast_work = shard.from_first(False, self.flat.vector.device)
+        is_last_tensor, broadcast_work = shard.broadcast_flag_async(False, self.flat.vector.device)
         self._answer_while(lambda: not broadcast_work.is_completed(), math.inf)
         if bool(is_last_tensor):
             self._answer_while(lambda: bool(self.queue.expected()), timeout_s)

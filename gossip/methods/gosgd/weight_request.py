@@ -13,7 +13,7 @@ from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 from gosgd.gossip.runtime.health.recovery import RecoveryResult
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
-_ALL_LOST_S = 1.0
+_NO_WEIGHTS_TIMEOUT_S = 1.0
 """Recovery fails only after no peer has had weights for this long, because a transfer may still be in progress."""
 
 
@@ -23,7 +23,7 @@ class WeightRequest:
     def __init__(self, queue: MessageQueue, flat: FlatParameters) -> None:
         self._queue = queue
         self._flat = flat
-        self._received: Tensor | None = None
+        self._partial_weights: Tensor | None = None
 
     def wait(self, step: int, patience_s: float, interrupted: Callable[[], bool]) -> RecoveryResult:
         """Wait until all blocks of the weights have arrived, or no peer has any. A later call continues the wait."""
@@ -33,9 +33,9 @@ class WeightRequest:
         if queue.status.state == State.ACTIVE:
             queue.finish()
             queue.status.join_again()
-        elif self._received is not None:  # discard the steps since the last call, which used diverged weights
-            self._flat.load(self._received)
-            self._received = None
+        elif self._partial_weights is not None:  # discard the steps since the last call, which used diverged weights
+            self._flat.load(self._partial_weights)
+            self._partial_weights = None
         clock = queue.transport.clock
         start_time = clock.polling_time()
         weights_last_seen = start_time
@@ -46,9 +46,9 @@ class WeightRequest:
             now = clock.polling_time()
             if not first_weights.weights_are_lost(queue):
                 weights_last_seen = now
-            elif not queue.peers or now - weights_last_seen > _ALL_LOST_S:
+            elif not queue.peers or now - weights_last_seen > _NO_WEIGHTS_TIMEOUT_S:
                 return RecoveryResult.IMPOSSIBLE
             if interrupted() or weights_last_seen - start_time > patience_s:
-                self._received = self._flat.vector.to("cpu", copy=True)
+                self._partial_weights = self._flat.vector.to("cpu", copy=True)
                 return RecoveryResult.PENDING
             clock.idle(0.001)

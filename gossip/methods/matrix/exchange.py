@@ -19,25 +19,25 @@ from torch.optim import Optimizer
 
 from gosgd.gossip import periods
 from gosgd.gossip.communication.queue.mass import TOTAL
-from gosgd.gossip.communication_matrices import Mix, Push, as_one_rule
+from gosgd.gossip.communication_matrices import Mix, Push, combine_rules
 from gosgd.gossip.methods.base import METHODS, log
 from gosgd.gossip.methods.matrix.options import (
-    CHECKED_MOVES,
+    NUM_CHECKED_OPS,
     SEED_ADVICE,
     MatrixConfig,
     check_overlapped_matrix,
 )
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping import Overlapping
-from gosgd.gossip.rules.execution.loading import NO_TRACE_OF_RULES
+from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE
 from gosgd.gossip.rules.execution.runner import RuleRunner
 from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.schedules import mixing
-from gosgd.gossip.schedules.agreement import Agreement
+from gosgd.gossip.schedules.agreement import MatrixConsistencyCheck
 from gosgd.gossip.schedules.delayed_mixing import PendingTransfer
 from gosgd.gossip.schedules.neighbour_exchange import MixingTraffic, NeighbourExchange, sends_from_host
 from gosgd.gossip.schedules.push_sum import Masses
-from gosgd.gossip.schedules.stochastic_matrices import checked as checked
+from gosgd.gossip.schedules.stochastic_matrices import validate_matrix as validate_matrix
 from gosgd.gossip.weights.learning_rate_scaling import LearningRateScaling
 from gosgd.gossip.weights.sharded_replicas import Shard
 from gosgd.utils.errors import ConfigError, UserError
@@ -57,16 +57,16 @@ class MatrixExchange(Overlapping):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         workers = self.job.workers
-        self._rule = as_one_rule(self.options.with_seed(self.seed).exchanges(workers), workers)
+        self._rule = combine_rules(self.options.with_seed(self.seed).exchanges(workers), workers)
         # A schedule function may be stateful, so a worker calls it once per step and never looks ahead.
-        self._is_function = self._rule.period is None
-        fixed_ops = [] if self._is_function else self._rule.exchanges.moves
+        self._has_schedule_function = self._rule.period is None
+        fixed_ops = [] if self._has_schedule_function else self._rule.exchanges.moves
         update_rule = self.options.update_rule() if isinstance(self.options, MatrixConfig) else None
-        allows_any_matrix = self._is_function and update_rule is None
+        allows_any_matrix = self._has_schedule_function and update_rule is None
         self._may_use_center = not self._overlap_steps and (
             allows_any_matrix or any(mixing_op.uses_center for mixing_op in fixed_ops)
         )
-        self._may_push = allows_any_matrix or any(isinstance(mixing_op, Push) for mixing_op in fixed_ops)
+        self._may_use_push_sum = allows_any_matrix or any(isinstance(mixing_op, Push) for mixing_op in fixed_ops)
 
         self._rows = {self.job.rank + 1: self.flat.vector}
         if self.job.rank == 0 and self._may_use_center:
@@ -75,10 +75,10 @@ class MatrixExchange(Overlapping):
         self._neighbours = NeighbourExchange(
             self.job.rank, self.flat.vector.device, self._count_transfer, self._all_reduce
         )
-        self._agreement: Agreement | None = None
+        self._agreement: MatrixConsistencyCheck | None = None
         self._check_agreement: Callable[[], None] = lambda: None  # checks that all workers use the same matrix
         self._connected_edges: set[tuple[int, ...]] = set()
-        self._first_moves: dict[int, Mix] | None = None  # the first matrices by step, kept until validated
+        self._initial_ops: dict[int, Mix] | None = None  # the first matrices by step, kept until validated
         self._exchanges = self._sent_bytes = 0
         self._sent: float = 0
 
@@ -94,7 +94,7 @@ class MatrixExchange(Overlapping):
         self._has_loaded_masses = self._lr_factor_was_read = False
         self._scaling = LearningRateScaling(lambda: self.lr_factor)
         self.tracer.lr_factor = lambda: self._scaling.applied
-        if self._may_push:
+        if self._may_use_push_sum:
             self._scaling.search(p for module in (self._model, *self._other_modules) for p in module.parameters())
 
     # ---- Startup
@@ -108,7 +108,7 @@ class MatrixExchange(Overlapping):
     def overlap(self, optimizer: Optimizer) -> None:
         """Register an optimizer. Push-sum divides its learning rate by this worker's push-sum weight."""
         super().overlap(optimizer)
-        if self._may_push:
+        if self._may_use_push_sum:
             self._scaling.end_search()
             self._scaling.attach(optimizer)
         if self.rule_runner is not None:
@@ -116,7 +116,7 @@ class MatrixExchange(Overlapping):
 
     def record(self, folder: Path, updates: bool, job_step: Callable[[], int] | None = None) -> None:
         if self.rule_runner is not None:
-            raise UserError(NO_TRACE_OF_RULES)
+            raise UserError(NO_TRACE_MESSAGE)
         super().record(folder, updates, job_step)
 
     def _weights_ready(self) -> None:
@@ -127,7 +127,7 @@ class MatrixExchange(Overlapping):
             if self.steps == 0 or not self._restored:
                 self._rows[0].copy_(self.flat.vector)
             self._record_center(self._rows[0])
-        if self._may_push and not self._has_loaded_masses:
+        if self._may_use_push_sum and not self._has_loaded_masses:
             mixing_ops = map(self._rule.at, range(self.steps))
             applied = (
                 mixing_op for step, mixing_op in enumerate(mixing_ops) if step + self._overlap_steps < self.steps
@@ -153,7 +153,7 @@ class MatrixExchange(Overlapping):
             if saved is not None:
                 self._show("warning: the rule's loaded state is not used at step 0; resume with exchange.start(steps)")
             return
-        fixed_ops = [] if self._is_function else self._rule.exchanges.moves
+        fixed_ops = [] if self._has_schedule_function else self._rule.exchanges.moves
         (missing,) = self.sum([not runner.can_restore(saved, fixed_ops[0] if fixed_ops else None)])
         if saved is not None and not missing:
             runner.restore(saved)
@@ -164,14 +164,14 @@ class MatrixExchange(Overlapping):
             )
 
     def _compare_schedules(self) -> None:
-        self._agreement = Agreement(self.job.workers, self.side_groups["agreement"])
+        self._agreement = MatrixConsistencyCheck(self.job.workers, self.side_groups["agreement"])
         self._agreement.announce(
-            [] if self._is_function else self._rule.exchanges.moves,
+            [] if self._has_schedule_function else self._rule.exchanges.moves,
             "got different matrices on the workers, expected the same schedule, tau and file on all of them",
             settings=(self._rule.rate, self._rule.period, self._overlap_steps),
         )
         self._agreement.wait()
-        if self.job.clock.simulated and not self._is_function and self.rule_runner is None:
+        if self.job.clock.simulated and not self._has_schedule_function and self.rule_runner is None:
             # A fixed schedule needs no more checks, and gloo's polling thread is costly with hundreds of workers.
             dist.destroy_process_group(self._agreement.group)
             self.side_groups = {name: group for name, group in self.side_groups.items() if name != "agreement"}
@@ -179,17 +179,17 @@ class MatrixExchange(Overlapping):
 
     def _check_schedule(self) -> None:
         """Warn about a poor schedule. For a schedule function, defer the check until its first matrices are known."""
-        if not self._is_function:
+        if not self._has_schedule_function:
             for warning in self.options.warnings(self.job.workers):
                 log.warning("%s", warning)
         elif self.steps == 0:
-            self._first_moves = {}
+            self._initial_ops = {}
 
-    def _check_first_moves(self) -> None:
-        if self._first_moves is not None and self.steps:
-            for problem in mixing.problems(periods.search(self._first_moves.get, range(self.steps), self.steps)):
+    def _check_initial_ops(self) -> None:
+        if self._initial_ops is not None and self.steps:
+            for problem in mixing.problems(periods.search(self._initial_ops.get, range(self.steps), self.steps)):
                 log.warning("schedule: %s", problem)
-        self._first_moves = None
+        self._initial_ops = None
 
     # ---- Training steps
 
@@ -201,13 +201,13 @@ class MatrixExchange(Overlapping):
         self.rule_runner.begin_step(self.steps)
         if self.rule_runner.overrides("gradient"):
             last_step = self._rule.next_due(self.steps)
-            self.rule_runner.change_gradient(self._move_of_round(last_step))
+            self.rule_runner.change_gradient(self._round_mixing_op(last_step))
 
-    def _move_of_round(self, last_step: int) -> Mix | None:
+    def _round_mixing_op(self, last_step: int) -> Mix | None:
         """Return the mixing operation after `last_step`, cached so that the schedule is queried once per round."""
         if self._round is None or self._round[0] != last_step:
             try:
-                mixing_op = self._move_after(last_step)
+                mixing_op = self._mixing_op_after(last_step)
                 if mixing_op is not None and self.rule_runner is not None:
                     self.rule_runner.check_matrix(mixing_op)
                 if mixing_op is not None and self._overlap_steps:
@@ -222,7 +222,7 @@ class MatrixExchange(Overlapping):
         self._check_lr_factor()
         if self.rule_runner is not None:
             self.rule_runner.end_step(self.steps - 1)
-        mixing_op = self._move_of_round(self.steps - 1) if self._rule.due(self.steps - 1) else None
+        mixing_op = self._round_mixing_op(self.steps - 1) if self._rule.due(self.steps - 1) else None
         if mixing_op is None:
             self._apply_transfer(only_if_due=True)
             return
@@ -232,25 +232,29 @@ class MatrixExchange(Overlapping):
             self._exchange_in_background(mixing_op)
         self._exchanges += 1
         self._publish_with_mass()
-        if self._first_moves is not None:
-            self._first_moves[self.steps - 1] = mixing_op
-            if len(self._first_moves) == CHECKED_MOVES:
-                self._check_first_moves()
+        if self._initial_ops is not None:
+            self._initial_ops[self.steps - 1] = mixing_op
+            if len(self._initial_ops) == NUM_CHECKED_OPS:
+                self._check_initial_ops()
 
-    def _move_after(self, step: int) -> Mix | None:
+    def _mixing_op_after(self, step: int) -> Mix | None:
         """Return a step's mixing operation, and check that the other workers computed the same matrix."""
         mixing_op = self._rule.at(step)
         assert mixing_op is None or isinstance(mixing_op, Mix)
-        if self._agreement is not None and self._is_function:
+        if self._agreement is not None and self._has_schedule_function:
             error_message = f"step {step}: got different matrices on the workers, expected the same; {SEED_ADVICE}"
             self._check_agreement = self._agreement.announce([mixing_op] if mixing_op else [], error_message)
-            if mixing_op is not None and mixing_op.vectors and (self._mixing is None or self._connects_nccl(mixing_op)):
+            if (
+                mixing_op is not None
+                and mixing_op.vectors
+                and (self._mixing is None or self._needs_nccl_connection(mixing_op))
+            ):
                 self._agreement.wait()
         return mixing_op
 
-    def _connects_nccl(self, mixing_op: Mix) -> bool:
+    def _needs_nccl_connection(self, mixing_op: Mix) -> bool:
         """Return whether NCCL must connect a new edge, which blocks forever if the peer uses a different matrix."""
-        if mixing_op.all_reduce_shares is not None or sends_from_host(self.group, self.flat.vector.device):
+        if mixing_op.all_reduce_coefficients is not None or sends_from_host(self.group, self.flat.vector.device):
             return False
         new_edges = set(zip(*mixing_op.messages, strict=True)) - self._connected_edges
         self._connected_edges |= new_edges
@@ -278,13 +282,13 @@ class MatrixExchange(Overlapping):
         )
 
     def _transfer_applied(self, transfer: PendingTransfer) -> None:
-        if self._may_push:
+        if self._may_use_push_sum:
             self._masses.values = np.array(transfer.masses)
             self._publish_with_mass()
 
     def _count_transfer(self, transfer: MixingTraffic) -> None:
         """Add one mixing operation's traffic to the metrics and the clock. All training traffic is counted here."""
-        messages = transfer.messages_of(self.job.rank)
+        messages = transfer.messages_sent_by(self.job.rank)
         self._sent += messages
         self._sent_bytes += round(messages * transfer.nbytes)
         clock = self.job.clock
@@ -296,17 +300,17 @@ class MatrixExchange(Overlapping):
     # ---- push-sum
 
     @property
-    def _own_mass(self) -> float:
+    def _local_mass(self) -> float:
         return float(self._masses.values[self.job.rank])
 
     @property
     def lr_factor(self) -> float:
         """1 / mass for push-sum, and otherwise 1. A loop without an optimizer multiplies its update by this."""
         self._lr_factor_was_read = True
-        return 1 / self._own_mass
+        return 1 / self._local_mass
 
     def _check_lr_factor(self) -> None:
-        if not self._lr_factor_was_read and self._own_mass != 1:
+        if not self._lr_factor_was_read and self._local_mass != 1:
             self._lr_factor_was_read = True
             log.warning(
                 "push-sum divides each update by the worker's push-sum weight, but no optimizer of the model has taken"
@@ -316,16 +320,16 @@ class MatrixExchange(Overlapping):
 
     def _publish_with_mass(self) -> None:
         """Weight this worker's published snapshots by its current push-sum weight."""
-        mass_units = int(TOTAL * self._own_mass / self.job.workers)
+        mass_units = int(TOTAL * self._local_mass / self.job.workers)
         self._consensus.masses = [mass_units] * self.transport.blocks
 
-    def _mean_by_mass(self, weights: Tensor) -> Tensor:
-        return self._all_reduce(weights.mul_(self._own_mass)).div_(self.job.workers)
+    def _mass_weighted_mean(self, weights: Tensor) -> Tensor:
+        return self._all_reduce(weights.mul_(self._local_mass)).div_(self.job.workers)
 
     def publish(self) -> None:
         super().publish()
         if self.job.hosts is not None and not self._masses.are_equal:
-            mean = self._mean_by_mass(self.flat.vector.clone())
+            mean = self._mass_weighted_mean(self.flat.vector.clone())
             self._mean = self._mean and self._mean._replace(vector=mean)
 
     def average(self) -> None:
@@ -334,7 +338,7 @@ class MatrixExchange(Overlapping):
         if self._masses.are_equal:
             super().average()
             return
-        self._mean_by_mass(self.flat.vector)
+        self._mass_weighted_mean(self.flat.vector)
         matrix = np.eye(self.job.workers + 1)
         matrix[1:, 1:] = self._masses.values / self.job.workers
         self._record_collective_move("mix", matrix=matrix.tolist())
@@ -351,7 +355,7 @@ class MatrixExchange(Overlapping):
             )
         if self.rule_runner is not None:
             self.rule_runner.wait_for_end()
-        self._check_first_moves()
+        self._check_initial_ops()
         if self._central:
             final_matrix = np.eye(self.job.workers + 1)
             final_matrix[1] = final_matrix[0]  # copy the central weights into worker 0's model
@@ -376,7 +380,7 @@ class MatrixExchange(Overlapping):
         return self._rows.get(0) if self._central else None
 
     def stats(self) -> dict[str, float | None]:
-        mass = {} if self._masses.are_equal else {"mass": self._own_mass / self.job.workers}
+        mass = {} if self._masses.are_equal else {"mass": self._local_mass / self.job.workers}
         return {"exchanges": self._exchanges, "sent": self._sent, "sent_bytes": self._sent_bytes, **mass}
 
     def state_dict(self) -> dict[str, Any]:
@@ -402,7 +406,7 @@ class MatrixExchange(Overlapping):
         self._central = state["central"] and self._may_use_center
         self._has_loaded_masses = True
         # Keep uniform push-sum weights if the world size has changed or the checkpoint has none.
-        if self._may_push and len(state.get("masses", ())) == self.job.workers:
+        if self._may_use_push_sum and len(state.get("masses", ())) == self.job.workers:
             self._masses.values = np.array(state["masses"], np.float64)
         if 0 not in self._rows:
             return

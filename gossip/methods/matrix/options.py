@@ -25,20 +25,20 @@ from typing_extensions import Self
 from gosgd.gossip.communication_matrices import Matrix, Mix, Schedule, SyncMixing, matrix_at
 from gosgd.gossip.methods.method_config import MethodConfig
 from gosgd.gossip.methods.overlapping import check_overlap
-from gosgd.gossip.periods import MOST_MOVES, ScheduleEndedError
+from gosgd.gossip.periods import MAX_MIXING_OPS, ScheduleEndedError
 from gosgd.gossip.rules import UpdateRule
-from gosgd.gossip.rules.execution.loading import NO_TRACE_OF_RULES, check_matrix, create_rule, names_rule
+from gosgd.gossip.rules.execution.loading import NO_TRACE_MESSAGE, check_matrix, create_rule, is_rule_spec
 from gosgd.gossip.schedules import mixing, sources
 from gosgd.gossip.schedules.graphs import GRAPHS
 from gosgd.gossip.schedules.sources import FixedMatrices, MatrixFunction
 from gosgd.utils.errors import UserError, describe
 
-CHECKED_MOVES = 200
+NUM_CHECKED_OPS = 200
 """Number of mixing operations at the start of a schedule that are checked for convergence problems."""
-_FIRST_EXCHANGES = 8
+_NUM_PRECHECKED_EXCHANGES = 8
 SEED_ADVICE = "draw random matrices from np.random.default_rng([seed, step]), with the same seed on all workers"
-_ARGUMENTS_OF_BUILD = ("seed", "job", "model", "process_group")
-_LATER_OPTIONS = {"rule": None, "local": None, "overlap_steps": 0}
+_RESERVED_KEYS = ("seed", "job", "model", "process_group")
+_FORWARDABLE_OPTIONS = {"rule": None, "local": None, "overlap_steps": 0}
 """Options (with defaults) that go to the schedule function instead if it accepts them, for backward compatibility."""
 
 
@@ -87,8 +87,8 @@ class MatrixConfig(MethodConfig):
         return schedule
 
     @model_validator(mode="after")
-    def _check_further_keys(self) -> Self:
-        for key in _ARGUMENTS_OF_BUILD:
+    def _check_extra_keys(self) -> Self:
+        for key in _RESERVED_KEYS:
             if key in (self.model_extra or {}):
                 hint = "; a parameter `seed` without a default gets the seed of the job" if key == "seed" else ""
                 raise UserError(
@@ -106,31 +106,35 @@ class MatrixConfig(MethodConfig):
         return {key: value for key, value in serialize(self).items() if not self._is_unset(key)}
 
     def _is_unset(self, key: str) -> bool:
-        return key in _LATER_OPTIONS and key not in self.model_fields_set and getattr(self, key) is _LATER_OPTIONS[key]
+        return (
+            key in _FORWARDABLE_OPTIONS
+            and key not in self.model_fields_set
+            and getattr(self, key) is _FORWARDABLE_OPTIONS[key]
+        )
 
-    def _goes_to_function(self, key: str) -> bool:
+    def _is_schedule_argument(self, key: str) -> bool:
         if self._is_unset(key) or self._is_custom_option(key) or not sources.takes_option(self.schedule, key):
             return False
-        return key != "rule" or not names_rule(self.rule)
+        return key != "rule" or not is_rule_spec(self.rule)
 
     @classmethod
     def long_form(cls, key: str, value: Any) -> Any:
         return {"name": value} if key == "rule" and isinstance(value, str) else value
 
     def local_patterns(self) -> list[str]:
-        if self._goes_to_function("local") or self._is_custom_option("local"):
+        if self._is_schedule_argument("local") or self._is_custom_option("local"):
             return []
         return MethodConfig.of(local=self.local).local_patterns()
 
     def exchange_delay(self) -> int:
-        if self._goes_to_function("overlap_steps") or self._is_custom_option("overlap_steps"):
+        if self._is_schedule_argument("overlap_steps") or self._is_custom_option("overlap_steps"):
             return 0
         if type(self.overlap_steps) is not int or self.overlap_steps < 0:
             raise UserError(f"overlap_steps: got {describe(self.overlap_steps)}, expected an integer from 0 to tau")
         return self.overlap_steps
 
     def update_rule(self) -> UpdateRule | None:
-        if self.rule is None or self._goes_to_function("rule") or self._is_custom_option("rule"):
+        if self.rule is None or self._is_schedule_argument("rule") or self._is_custom_option("rule"):
             return None
         rule = create_rule(self.rule)
         if not hasattr(rule, "tau"):  # a rule may define its own `tau` with another meaning, as FedAdam does
@@ -168,7 +172,7 @@ class MatrixConfig(MethodConfig):
         if self.exchange_delay():
             self._check_overlap(source, rule)
         if rule is not None and self.trace != "off":
-            raise UserError(NO_TRACE_OF_RULES)
+            raise UserError(NO_TRACE_MESSAGE)
         if isinstance(source, FixedMatrices):
             self._check_matrices(source.moves, rule)
 
@@ -183,10 +187,10 @@ class MatrixConfig(MethodConfig):
     def option_warnings(self) -> list[str]:
         """Return warnings for gosgd options that have no effect because they are passed to the schedule function."""
         return [
-            f"`{key}` is passed to the function {sources.name_of(self.schedule)}, and gosgd does not apply it; for"
-            f" exchange.{key}, the function must have neither a parameter `{key}` nor **kwargs"
-            for key in _LATER_OPTIONS
-            if self._goes_to_function(key)
+            f"`{key}` is passed to the function {sources.schedule_name(self.schedule)}, and gosgd does not apply it;"
+            f" for exchange.{key}, the function must have neither a parameter `{key}` nor **kwargs"
+            for key in _FORWARDABLE_OPTIONS
+            if self._is_schedule_argument(key)
         ]
 
     def matrix(self, step: int, workers: int) -> Matrix | None:
@@ -224,22 +228,22 @@ class MatrixConfig(MethodConfig):
             )
         try:
             rule = self._rule(source)
-            if not _is_repeatable(source):
+            if not _is_deterministic(source):
                 problems.append(
                     f"two calls for one step return different matrices, so workers may disagree; {SEED_ADVICE}"
                 )
-            elif mixing.problems(rule.search(CHECKED_MOVES)):  # an infrequent exchange may still connect the graph
-                problems += mixing.problems(rule.search(MOST_MOVES))
+            elif mixing.problems(rule.search(NUM_CHECKED_OPS)):  # an infrequent exchange may still connect the graph
+                problems += mixing.problems(rule.search(MAX_MIXING_OPS))
         except UserError as error:  # only warn, because the job may end before the invalid matrix
             return [str(error)]
-        return [f"{sources.name_of(self.schedule)}: {text}" for text in problems]
+        return [f"{sources.schedule_name(self.schedule)}: {text}" for text in problems]
 
     def _check_first_matrices(self, source: FixedMatrices | MatrixFunction) -> None:
         """Validate the first matrices before launch, instead of failing in the workers' first exchanges."""
         mixing_ops, rule = [source(0)], self.update_rule()
         if rule is not None or self.exchange_delay():
             with contextlib.suppress(UserError):  # the job may end before an invalid matrix
-                mixing_ops.extend(map(source, range(1, _FIRST_EXCHANGES)))
+                mixing_ops.extend(map(source, range(1, _NUM_PRECHECKED_EXCHANGES)))
         self._check_matrices([mixing_op for mixing_op in mixing_ops if mixing_op is not None], rule)
 
     def _check_matrices(self, mixing_ops: Sequence[Mix], rule: UpdateRule | None) -> None:
@@ -250,7 +254,7 @@ class MatrixConfig(MethodConfig):
                 check_overlapped_matrix(mixing_op)
 
     def _source(self, workers: int) -> FixedMatrices | MatrixFunction:
-        forwarded_options = {key: getattr(self, key) for key in _LATER_OPTIONS if self._goes_to_function(key)}
+        forwarded_options = {key: getattr(self, key) for key in _FORWARDABLE_OPTIONS if self._is_schedule_argument(key)}
         return sources.load(self.schedule, (self.model_extra or {}) | forwarded_options, workers, self._seed)
 
     def _rule(self, source: FixedMatrices | MatrixFunction) -> SyncMixing:
@@ -261,9 +265,9 @@ class MatrixConfig(MethodConfig):
         return SyncMixing(event, lambda step: source((step + 1) // tau - 1), 1 / tau, period=period, delay=delay)
 
 
-def _is_repeatable(source: FixedMatrices | MatrixFunction) -> bool:
+def _is_deterministic(source: FixedMatrices | MatrixFunction) -> bool:
     """Return whether repeated calls for the same step return the same matrix, judging by the first few steps."""
-    pairs = ((source(index), source(index)) for index in range(CHECKED_MOVES))
+    pairs = ((source(index), source(index)) for index in range(NUM_CHECKED_OPS))
     try:
         return all(
             first and second and first.key == second.key for first, second in itertools.islice(filter(any, pairs), 20)

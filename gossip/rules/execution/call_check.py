@@ -20,7 +20,7 @@ from torch import Tensor
 from gosgd.utils.errors import ConfigError
 
 _DESCRIPTION_BYTES = 96
-_MOST_PENDING = 256
+_MAX_PENDING = 256
 
 
 class _CallComparison(NamedTuple):
@@ -51,7 +51,7 @@ class CallCheck:
             received[rank] = group.recv([peer_call], rank, 0), peer_call
         sends = [group.send([local_call], rank, 0) for rank in {(group.rank() + 1) % group.size(), *neighbours}]
         self._pending.append(_CallComparison(local_call, received, sends))
-        if len(self._pending) > _MOST_PENDING:
+        if len(self._pending) > _MAX_PENDING:
             self._check_oldest()
 
     def wait(self) -> None:
@@ -65,13 +65,13 @@ class CallCheck:
             work.wait()
             if not torch.equal(local_call, peer_call):
                 raise ConfigError(
-                    f"rule {self._name}: got {_text(local_call)} on worker {self._group.rank()}, but"
-                    f" {_text(peer_call)} on worker {rank}; expected the same calls of mix on all workers, with equal"
+                    f"rule {self._name}: got {_decode(local_call)} on worker {self._group.rank()}, but"
+                    f" {_decode(peer_call)} on worker {rank}; expected the same calls of mix on all workers, with equal"
                     " shapes and dtypes"
                 )
         for work in sends:
             work.wait()
 
 
-def _text(description: Tensor) -> str:
+def _decode(description: Tensor) -> str:
     return bytes(description.tolist()).decode().rstrip()

@@ -25,17 +25,19 @@ _HOOK_PARAMETERS = {
     "exchange": ("weights", "state", "mix"),
     "merge": ("weights", "message", "state"),
 }
-NO_TRACE_OF_RULES = (
+NO_TRACE_MESSAGE = (
     "got a trace with an update rule, expected trace: off; gosgd replay multiplies matrices and cannot run a rule"
 )
-NO_MIX = "got a call of mix in `gradient`, expected none, because GoSGD's workers never wait; use the method matrix"
+NO_MIX_MESSAGE = (
+    "got a call of mix in `gradient`, expected none, because GoSGD's workers never wait; use the method matrix"
+)
 Method = Literal["matrix", "gosgd"]
 
 
-def names_rule(given: Any) -> bool:
+def is_rule_spec(given: Any) -> bool:
     """Return whether an option value refers to an update rule."""
     try:
-        _find(given)
+        _resolve_rule(given)
     except UserError:
         return False
     return True
@@ -47,7 +49,7 @@ def create_rule(given: Any, method: Method = "matrix") -> UpdateRule:
     Raises:
         UserError: the value is not a rule, an option is invalid, or a hook has the wrong signature or is unsupported.
     """
-    target, options = _find(given)
+    target, options = _resolve_rule(given)
     if isinstance(target, UpdateRule):
         if options:
             raise UserError(
@@ -82,7 +84,7 @@ def accepts(rule: UpdateRule, hook: str, arguments: int) -> bool:
 
 def has_merge_hook(given: Any) -> bool:
     """Return whether a rule implements GoSGD's `merge` hook. A `merge` that the rule calls itself is only a helper."""
-    target, _ = _find(given)
+    target, _ = _resolve_rule(given)
     target = target.func if isinstance(target, functools.partial) else target
     rule_class: Any = target if isinstance(target, type) else type(target)
     if rule_class.merge is UpdateRule.merge or not inspect.isfunction(rule_class.merge):
@@ -99,7 +101,7 @@ def _uses_merge(code: CodeType) -> bool:
     )
 
 
-def _find(spec: Any) -> tuple[Any, dict[str, Any]]:
+def _resolve_rule(spec: Any) -> tuple[Any, dict[str, Any]]:
     options = dict(spec) if isinstance(spec, Mapping) else {"name": spec}
     name = options.pop("name", None)
     target = import_object(name) if isinstance(name, str) and ":" in name else name
@@ -123,7 +125,7 @@ def _check_method(rule: UpdateRule, method: Method) -> None:
             f"{name}: got `exchange`, which the method gosgd never calls, expected `merge`; or use the method matrix"
         )
     if method == "gosgd" and rule.gradient_needs_mix:
-        raise UserError(f"{name}: {NO_MIX}")
+        raise UserError(f"{name}: {NO_MIX_MESSAGE}")
 
 
 def _check_interface(rule: UpdateRule, method: Method) -> None:

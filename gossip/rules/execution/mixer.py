@@ -11,7 +11,7 @@ from torch import Tensor
 
 from gosgd.gossip.communication_matrices import Mix
 from gosgd.gossip.rules.execution.call_check import CallCheck
-from gosgd.gossip.rules.execution.loading import NO_MIX
+from gosgd.gossip.rules.execution.loading import NO_MIX_MESSAGE
 from gosgd.gossip.schedules.neighbour_exchange import NeighbourExchange
 from gosgd.gossip.weights.weight_means import summation_dtype
 from gosgd.utils.errors import ConfigError
@@ -83,7 +83,7 @@ class NoMixer:
     """Placeholder for `mix` that raises an error, because GoSGD has no synchronous mixing."""
 
     def __call__(self, *tensors: Tensor, **options: object) -> NoReturn:
-        raise ConfigError(f"rule: {NO_MIX}")
+        raise ConfigError(f"rule: {NO_MIX_MESSAGE}")
 
     gather = __call__
 

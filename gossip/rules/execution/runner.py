@@ -59,10 +59,10 @@ class RuleRunner:
         self.after_gradient: Callable[[], None] = lambda: None
         self._optimizers: list[Optimizer] = []
         self._hooks: list[UpdateHook] = []
-        self._calls: CallCheck | None = None
+        self._call_check: CallCheck | None = None
         self._state: State = {}
         self._attributes: dict[str, object] = {}
-        self._first_move: Mix | None = None
+        self._first_op: Mix | None = None
         self._gradient_step: int | None = None
 
     def overrides(self, hook: str) -> bool:
@@ -91,7 +91,7 @@ class RuleRunner:
     @torch.no_grad()
     def start(self, step: int, group: dist.ProcessGroup | None) -> None:
         """Create the rule's initial state. `group` is used to detect mismatched calls, and is None for one worker."""
-        self._calls = None if group is None else CallCheck(self._name, group)
+        self._call_check = None if group is None else CallCheck(self._name, group)
         for hook in self._hooks:
             hook.take_over_scaling()
         self.begin_step(step)
@@ -116,8 +116,8 @@ class RuleRunner:
 
     def check_matrix(self, move: Mix) -> None:
         """Raise `UserError` if the rule does not support this round's mixing matrix."""
-        self._first_move = self._first_move or move
-        check_matrix(self._rule, move, self._first_move)
+        self._first_op = self._first_op or move
+        check_matrix(self._rule, move, self._first_op)
 
     @torch.no_grad()
     def change_gradient(self, move: Mix | None) -> None:
@@ -152,8 +152,8 @@ class RuleRunner:
             mix = self._mixer("exchange", move)
             self._vectors.set_weights(self._call("exchange", self._vectors.weights(), self._state, mix))
             default_mixed = default_mixed[self._flat.parameter_size :]
-        if self._calls is not None and len(default_mixed):
-            self._calls.wait()
+        if self._call_check is not None and len(default_mixed):
+            self._call_check.wait()
         self._neighbours.mix(move, {self._rule.rank + 1: default_mixed})
 
     @torch.no_grad()
@@ -171,16 +171,16 @@ class RuleRunner:
         self._vectors.set_weights(self._call("merge", weights, message, self._state))
         return event
 
-    def _where(self, hook: str) -> str:
+    def _describe_hook(self, hook: str) -> str:
         return f"`{hook}` of step {self._rule.step}"
 
     def _mixer(self, hook: str, op: Mix) -> Mixer | NoMixer:
         if self._neighbours is None:
             return NoMixer()
-        return Mixer(self._where(hook), op, self._rule.rank, self._neighbours, self._calls)
+        return Mixer(self._describe_hook(hook), op, self._rule.rank, self._neighbours, self._call_check)
 
     def _call(self, hook: str, *arguments: object) -> Tensor:
-        where = self._where(hook)
+        where = self._describe_hook(hook)
         with self._without_autocast():
             result = getattr(self._rule, hook)(*arguments)
         if not isinstance(result, Tensor) or result.shape != (self._vectors.size,):
@@ -188,22 +188,22 @@ class RuleRunner:
                 f"rule {self._name}: got {describe_tensor(result)} from {where}, expected it to return a tensor of"
                 f" shape [{self._vectors.size}]"
             )
-        if self._calls is not None:
-            self._calls.announce(f"the end of {where}")
+        if self._call_check is not None:
+            self._call_check.announce(f"the end of {where}")
         return result
 
     # ---- shutdown
 
     def announce_end(self) -> None:
         """Announce the end of training, so that peers that still call `mix` raise an error instead of hanging."""
-        if self._calls is not None:
-            self._calls.announce("the end of the training")
+        if self._call_check is not None:
+            self._call_check.announce("the end of the training")
 
     def wait_for_end(self) -> None:
         """Wait for the pending checks that all workers made the same `mix` calls."""
-        if self._calls is not None:
-            self._calls.wait()
-            self._calls = None
+        if self._call_check is not None:
+            self._call_check.wait()
+            self._call_check = None
 
     def close(self) -> None:
         """Remove the optimizer hooks."""
@@ -216,7 +216,7 @@ class RuleRunner:
         """Return a CPU copy of the rule's state, tagged with the rule name, rank and world size."""
         self._warn_about_attributes()
         tree, tensors = self._split_state()
-        constant = self._first_move if self._rule.needs_constant_matrix else None
+        constant = self._first_op if self._rule.needs_constant_matrix else None
         return {
             "owner": self._owner,
             "state": from_tree(tree, {name: tensor.to("cpu", copy=True) for name, tensor in tensors.items()}),
@@ -238,7 +238,7 @@ class RuleRunner:
             tensors[name] = tensor.to("cpu" if name in saved["on_host"] else self._flat.vector.device, copy=True)
         self._state = from_tree(tree, tensors)
         if saved["matrix"] is not None:
-            self._first_move = dataclasses.replace(self._identity, matrix=saved["matrix"].cpu().numpy().copy())
+            self._first_op = dataclasses.replace(self._identity, matrix=saved["matrix"].cpu().numpy().copy())
 
     @property
     def _owner(self) -> list[object]:

@@ -7,7 +7,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from gosgd.gossip.weights.learning_rate_scaling import Arguments, closure_in
+from gosgd.gossip.weights.learning_rate_scaling import Arguments, find_closure
 from gosgd.gossip.weights.optimizer_hooks import after_step, before_step
 
 _HANDLES_SCALING = "_step_supports_amp_scaling"
@@ -42,7 +42,7 @@ class UpdateHook:
         if self._in_step:  # step hooks run twice if an optimizer subclass calls super().step()
             return None
         self._in_step = True
-        closure = closure_in(args, kwargs)
+        closure = find_closure(args, kwargs)
         if closure is None:
             self._prepare_gradients()
             return None

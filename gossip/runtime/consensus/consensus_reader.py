@@ -10,7 +10,7 @@ from torch import Tensor
 
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import State
-from gosgd.gossip.communication.membership.published_weights import Published
+from gosgd.gossip.communication.membership.published_weights import PublishedWeights
 from gosgd.gossip.communication.membership.status import OwnStatus
 from gosgd.gossip.runtime.consensus.publishing import Publishing
 from gosgd.gossip.runtime.consensus.recent_consensus import PublicationSchedule, RecentConsensus
@@ -44,7 +44,7 @@ class ConsensusSource(Protocol):
 
     def central(self) -> Tensor | None: ...
 
-    def published(self, block: int = 0) -> list[Published]: ...
+    def published(self, block: int = 0) -> list[PublishedWeights]: ...
 
 
 class ConsensusReader:
@@ -53,7 +53,7 @@ class ConsensusReader:
     Attributes:
         schedule: decides when the worker publishes automatically.
         masses: push-sum weight of each block, used for the weighted average. Empty for methods without push-sum.
-        in_model: whether the consensus weights are currently loaded in the model.
+        is_loaded: whether the consensus weights are currently loaded in the model.
         averaged: whether the consensus weights differ from the local weights.
     """
 
@@ -66,7 +66,7 @@ class ConsensusReader:
         self._ranks: list[int] = []
         self.schedule = PublicationSchedule(job, exchange.flat.vector, self._reads_published)
         self.masses: Sequence[int] = ()
-        self.in_model = False
+        self.is_loaded = False
         self.averaged = False
 
     # ---- publishing
@@ -74,7 +74,7 @@ class ConsensusReader:
     def publish(self) -> None:
         """Publish the local weights, unless the worker is still joining or has the consensus weights loaded."""
         exchange = self._exchange
-        if exchange.status.state != State.JOINING and not self.in_model and self._guard.check(exchange.steps):
+        if exchange.status.state != State.JOINING and not self.is_loaded and self._guard.check(exchange.steps):
             exchange.publishing.publish(exchange.steps, exchange.job_step, self.masses)
 
     def publish_if_due(self) -> None:
@@ -101,26 +101,26 @@ class ConsensusReader:
     @contextlib.contextmanager
     def weights(self, has_left: bool) -> Iterator[list[int]]:
         """Temporarily load the consensus weights into the model; see `Exchange.consensus_weights`."""
-        if self.in_model:
+        if self.is_loaded:
             yield self._ranks
             return
-        if not has_left and self._exchange.listener.has_lent_consensus():
+        if not has_left and self._exchange.listener.has_loaded_consensus():
             self.averaged = False
             yield [worker_id.rank for worker_id in self._exchange.view.contributors()]
             return
         flat = self._exchange.flat
         vector, self._ranks = self._final() if has_left else self._compute()
         self.averaged = vector is not None
-        self.in_model = True
+        self.is_loaded = True
         try:
             with flat.replaced(flat.vector.clone() if vector is None else vector):
                 yield self._ranks
         finally:
-            self.in_model = False
+            self.is_loaded = False
 
-    def refuse_in_block(self, call: str) -> None:
+    def raise_if_consensus_loaded(self, call: str) -> None:
         """Raise `UserError` if the consensus weights are loaded, because `call` would send or overwrite them."""
-        if self.in_model:
+        if self.is_loaded:
             raise UserError(
                 f"{call} is not possible inside `with exchange.consensus_weights()`; move it after the block"
             )

@@ -10,16 +10,16 @@ from torch import Tensor
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.published_weights import (
     PublicationReader,
-    Published,
+    PublishedWeights,
     Publisher,
     consensus_of,
-    publisher_if_room,
+    try_create_publisher,
 )
 from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.weights.consensus_error import Consensus, consensus_error
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
-_ATTEMPTS = 3
+_MAX_READ_ATTEMPTS = 3
 """Maximum attempts to read a published block, which its owner may overwrite during the read."""
 
 
@@ -32,7 +32,7 @@ class Publishing:
         self._flat = flat
         self._publisher: Publisher | None = None
         self._reader = PublicationReader(transport)
-        self._has_no_room = False
+        self._allocation_failed = False
 
     @property
     def allocated(self) -> bool:
@@ -51,19 +51,19 @@ class Publishing:
 
         `step` is the local step and `job_step` the global step. `masses` has each block's push-sum weight, if any.
         """
-        if self._publisher is None and not self._has_no_room:
-            self._publisher = publisher_if_room(self._transport)
-            self._has_no_room = self._publisher is None
+        if self._publisher is None and not self._allocation_failed:
+            self._publisher = try_create_publisher(self._transport)
+            self._allocation_failed = self._publisher is None
         if self._publisher is not None:
             self._publisher.publish(self._flat.vector, step, masses)
         self._transport.status.set_published_at(job_step)  # even if allocation failed, so that peers stop waiting
 
-    def published(self, block: int) -> list[Published]:
+    def published(self, block: int) -> list[PublishedWeights]:
         """Return the newest version of a block from every worker that contributes to the consensus."""
         snapshots = [self._reader.newest(worker_id, block) for worker_id in self._view.contributors()]
         return [snapshot for snapshot in snapshots if snapshot is not None]
 
-    def newest_weights(self) -> Published | None:
+    def newest_weights(self) -> PublishedWeights | None:
         """Return a copy of the newest weights that any worker has published, including failed workers."""
         snapshots = [self._reader.newest(worker_id) for worker_id in self._view.all_members()]
         candidates = [snapshot for snapshot in snapshots if snapshot is not None]
@@ -77,12 +77,12 @@ class Publishing:
                 return weights
         return None
 
-    def mean(self, published: Callable[[int], list[Published]]) -> Tensor | None:
+    def mean(self, published: Callable[[int], list[PublishedWeights]]) -> Tensor | None:
         """Return the weighted mean of the published weights. Faster than `consensus`, which also computes the error."""
         spec = self._transport.spec
         vector = torch.empty(spec.dimension, dtype=spec.dtype, device="cpu")
         for block in range(spec.blocks):
-            for _ in range(_ATTEMPTS):
+            for _ in range(_MAX_READ_ATTEMPTS):
                 versions = published(block)
                 if not versions:
                     continue
@@ -93,7 +93,7 @@ class Publishing:
                 return None
         return vector
 
-    def consensus(self, published: Callable[[int], list[Published]], central: Tensor | None) -> Consensus | None:
+    def consensus(self, published: Callable[[int], list[PublishedWeights]], central: Tensor | None) -> Consensus | None:
         """Compute the consensus weights and consensus error block by block, allocating at most one weight vector.
 
         Returns None if no weights have been published, or if they are overwritten faster than they can be read.
@@ -105,11 +105,11 @@ class Publishing:
         spec = self._transport.spec
         vector = torch.empty(spec.dimension, dtype=spec.dtype, device="cpu") if central is None else central
         error = 0.0
-        versions: list[Published] = []
+        versions: list[PublishedWeights] = []
         for block in range(spec.blocks):
             part = spec.part(block)
             parameters = max(0, self._flat.parameter_size - part.start)  # the consensus error excludes buffers
-            for _ in range(_ATTEMPTS):
+            for _ in range(_MAX_READ_ATTEMPTS):
                 versions = published(block)
                 if not versions:
                     continue

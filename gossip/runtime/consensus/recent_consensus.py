@@ -13,23 +13,23 @@ from torch import Tensor
 
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import State
-from gosgd.gossip.communication.membership.published_weights import Published
+from gosgd.gossip.communication.membership.published_weights import PublishedWeights
 from gosgd.gossip.runtime.consensus.publishing import Publishing
 from gosgd.gossip.runtime.job import Job
 
 _log = logging.getLogger("gosgd")
 
-_SMALL_BYTES = 32 << 20
+_SMALL_MODEL_BYTES = 32 << 20
 """CPU models up to this size are published periodically from the start, because the cost is negligible."""
-_PAUSE = 200
+_PUBLISH_INTERVAL_FACTOR = 200
 """On a single host, the interval between weight snapshots as a multiple of the time that a snapshot takes."""
-_LOOK_S = 0.1
+_REQUEST_POLL_S = 0.1
 """Seconds between checks for the request file. Each check costs a system call."""
-_REQUEST = "consensus-requested"
+_REQUEST_FILE = "consensus-requested"
 """Marker file in the shared-memory directory that asks all workers on this host to publish weights periodically."""
 
 
-def oldest_usable(job_step: int) -> int:
+def oldest_usable_step(job_step: int) -> int:
     """Return the oldest global step whose published weights are fresh enough for the consensus model at `job_step`."""
     return job_step - max(4, job_step // 5)
 
@@ -50,31 +50,31 @@ class PublicationSchedule:
     def __init__(self, job: Job, vector: Tensor, needed: bool) -> None:
         self._job = job
         self._needed = needed and job.directory.capacity > 1
-        small = vector.device.type == "cpu" and vector.nbytes <= _SMALL_BYTES
-        self._on = self._needed and (small or job.supervised)
-        self._chosen = not self._needed
-        self._look_at = 0.0
+        small = vector.device.type == "cpu" and vector.nbytes <= _SMALL_MODEL_BYTES
+        self._enabled = self._needed and (small or job.supervised)
+        self._explicitly_set = not self._needed
+        self._next_poll_time = 0.0
         self._due_at = 0.0
         self._due_step = 0
         self._steps_to_skip = 0
 
     def choose(self, enabled: bool) -> None:
         """Explicitly enable or disable periodic publishing, overriding the automatic choice."""
-        self._on = enabled and self._needed
-        self._chosen = True
+        self._enabled = enabled and self._needed
+        self._explicitly_set = True
 
-    def leave_to_script(self) -> None:
+    def disable_unless_explicit(self) -> None:
         """Stop periodic publishing unless explicitly enabled, so that it cannot overwrite the script's snapshots."""
-        if not self._chosen:
+        if not self._explicitly_set:
             self.choose(False)
 
     def request(self) -> None:
         """Ask all workers of this host to publish regularly."""
-        self._job.directory.claim(_REQUEST)
+        self._job.directory.claim(_REQUEST_FILE)
 
     def after_step(self, job_step: Callable[[], int], publish: Callable[[], None]) -> None:
         """Call `publish` if a publication is due."""
-        if not self._on and (self._chosen or not self._requested()):
+        if not self._enabled and (self._explicitly_set or not self._requested()):
             return
         start_time = time.monotonic()
         within_time_budget = self._job.hosts is None and start_time >= self._due_at
@@ -87,15 +87,15 @@ class PublicationSchedule:
             self._steps_to_skip = (self._due_step - step) // 8
             return
         publish()
-        self._due_at = start_time + _PAUSE * (time.monotonic() - start_time)
-        self._due_step = step + (step - oldest_usable(step)) // 2
+        self._due_at = start_time + _PUBLISH_INTERVAL_FACTOR * (time.monotonic() - start_time)
+        self._due_step = step + (step - oldest_usable_step(step)) // 2
 
     def _requested(self) -> bool:
         now = time.monotonic()
-        if now >= self._look_at:
-            self._look_at = now + _LOOK_S
-            self._on = (self._job.directory.path / _REQUEST).exists()
-        return self._on
+        if now >= self._next_poll_time:
+            self._next_poll_time = now + _REQUEST_POLL_S
+            self._enabled = (self._job.directory.path / _REQUEST_FILE).exists()
+        return self._enabled
 
 
 class RecentConsensus:
@@ -114,13 +114,13 @@ class RecentConsensus:
 
     def compute(self, job_step: int) -> tuple[Tensor | None, list[int]]:
         """Return the weighted mean of the recent snapshots (None if none is readable) and the contributing ranks."""
-        oldest = oldest_usable(job_step)
+        oldest = oldest_usable_step(job_step)
         if self._confirmed is not None:
             oldest = min(oldest, self._confirmed)
             self._confirmed = None
         included: set[int] = set()
 
-        def recent(block: int) -> list[Published]:
+        def recent(block: int) -> list[PublishedWeights]:
             versions = self._publishing.published(block)
             versions = [snapshot for snapshot in versions if self._view.status(snapshot.member).published_at >= oldest]
             included.update(snapshot.member.rank for snapshot in versions)

@@ -9,7 +9,7 @@ from concurrent.futures import Future
 
 import torch
 
-_LAST_CALL_S = 2.0
+_JOIN_TIMEOUT_S = 2.0
 
 
 class BackgroundQueue:
@@ -74,4 +74,4 @@ class BackgroundQueue:
         self._error = RuntimeError("the exchange was closed with a transfer in flight")
         if self._thread is not None:
             self._calls.put(None)
-            self._thread.join(_LAST_CALL_S)  # the process aborts if gloo returns during interpreter shutdown
+            self._thread.join(_JOIN_TIMEOUT_S)  # the process aborts if gloo returns during interpreter shutdown

@@ -17,7 +17,7 @@ _NO_BUFFER_BROADCAST: dict[str, Any] = {
 }
 
 
-class _ModelWithOthers(nn.Module):
+class _ModelWithExtraModules(nn.Module):
     """A model and other trained modules, as one module for DDP."""
 
     def __init__(self, model: nn.Module, others: Sequence[nn.Module]) -> None:
@@ -34,7 +34,7 @@ def data_parallel(
 ) -> DistributedDataParallel:
     """Wrap the model and any additional modules in DDP. `group=None` selects the default process group."""
     return DistributedDataParallel(
-        _ModelWithOthers(model, others) if others else model,
+        _ModelWithExtraModules(model, others) if others else model,
         process_group=group,
         find_unused_parameters=find_unused_parameters,
         gradient_as_bucket_view=True,

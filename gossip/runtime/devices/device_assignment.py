@@ -16,7 +16,7 @@ import torch
 
 from gosgd.utils.errors import UserError
 
-_BUILT_FOR = re.compile(r"(sm|compute)_(\d+)(\d)[af]?")
+_ARCH_PATTERN = re.compile(r"(sm|compute)_(\d+)(\d)[af]?")
 """An entry of torch.cuda.get_arch_list(), such as sm_90 (a binary) or compute_120 (PTX)."""
 
 
@@ -67,7 +67,7 @@ def find_accelerators() -> Accelerators:
 
 def _has_kernels(major: int, minor: int) -> bool:
     """Return whether torch supports a compute capability. Cubins need the same major version; PTX does not."""
-    built_for = [match for name in torch.cuda.get_arch_list() if (match := _BUILT_FOR.fullmatch(name))]
+    built_for = [match for name in torch.cuda.get_arch_list() if (match := _ARCH_PATTERN.fullmatch(name))]
     compatible = [arch for arch in built_for if arch[1] == "compute" or int(arch[2]) == major]
     return not built_for or any((int(arch[2]), int(arch[3])) <= (major, minor) for arch in compatible)
 
@@ -93,7 +93,7 @@ def require_gpu(
     )
 
 
-def own_device(local_rank: int, workers: int, per_device: int | Literal["auto"] = "auto") -> torch.device:
+def assign_device(local_rank: int, workers: int, per_device: int | Literal["auto"] = "auto") -> torch.device:
     """The accelerator of a worker, or the CPU if the host has none.
 
     Args:

@@ -14,15 +14,15 @@ from torch.optim import SGD, Optimizer
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.divergence import Divergence, DivergenceWatch
+from gosgd.gossip.weights.divergence import Divergence, DivergenceMonitor
 from gosgd.utils.atomic_files import write_atomically
 
 _log = logging.getLogger("gosgd")
 
-MOST_RECOVERIES = 3
-WITHIN_STEPS = 1000
-"""A worker recovers at most `MOST_RECOVERIES` times within this many of its steps."""
-_REPORT = "diverged"
+MAX_RECOVERIES = 3
+RECOVERY_WINDOW_STEPS = 1000
+"""A worker recovers at most `MAX_RECOVERIES` times within this many of its steps."""
+_REPORT_FILE = "diverged"
 """File in the shared-memory directory that holds the divergence error and tells the launcher not to restart."""
 
 
@@ -42,7 +42,7 @@ class RecoveryResult(Enum):
 def reported_divergence(directory: ShmDirectory) -> str | None:
     """Return the text of the `DivergedError` of a worker on this host, or None if there was none."""
     try:
-        return (directory.path / _REPORT).read_text()
+        return (directory.path / _REPORT_FILE).read_text()
     except OSError:
         return None
 
@@ -54,13 +54,13 @@ class Recovery:
         replace: tries to load weights from a peer or the parameter server; None if the method cannot do so.
     """
 
-    def __init__(self, job: Job, watch: DivergenceWatch, replace: Callable[[], RecoveryResult] | None) -> None:
+    def __init__(self, job: Job, watch: DivergenceMonitor, replace: Callable[[], RecoveryResult] | None) -> None:
         self._job = job
         self._watch = watch
         self._replace = replace
         self._divergence: Divergence | None = None
         self._description = ""
-        self._steps: deque[int] = deque(maxlen=MOST_RECOVERIES)
+        self._steps: deque[int] = deque(maxlen=MAX_RECOVERIES)
         self.optimizers: WeakSet[Optimizer] = WeakSet()
         self.count = 0
 
@@ -97,9 +97,9 @@ class Recovery:
     def _report(self, divergence: Divergence, step: int) -> None:
         self._description = f"worker {self._job.rank}: {divergence.text} at step {step}"
         _log.warning("%s", self._description)
-        if len(self._steps) == MOST_RECOVERIES and step - self._steps[0] <= WITHIN_STEPS:
+        if len(self._steps) == MAX_RECOVERIES and step - self._steps[0] <= RECOVERY_WINDOW_STEPS:
             self._divergence = None
-            raise self._error(f"it has already recovered {MOST_RECOVERIES} times since step {self._steps[0]}")
+            raise self._error(f"it has already recovered {MAX_RECOVERIES} times since step {self._steps[0]}")
 
     def _resume(self, step: int) -> None:
         for optimizer in self.optimizers:
@@ -116,7 +116,9 @@ class Recovery:
             " or check the data"
         )
         with contextlib.suppress(OSError):
-            write_atomically(self._job.directory.of_all_shards().path / _REPORT, lambda path: path.write_text(text))
+            write_atomically(
+                self._job.directory.top_level_directory().path / _REPORT_FILE, lambda path: path.write_text(text)
+            )
         return DivergedError(text)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from gosgd.gossip.runtime.health.recovery import DivergedError, Recovery, RecoveryResult
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.weights.divergence import DivergenceWatch
+from gosgd.gossip.weights.divergence import DivergenceMonitor
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
 
@@ -29,9 +29,9 @@ class WeightGuard:
         give_up: Callable[[], None],
     ) -> None:
         self._flat = flat
-        self._trains = trains
-        self._give_up = give_up
-        self.watch = DivergenceWatch(flat, job.shard or Shard())
+        self._is_training = trains
+        self._leave_job = give_up
+        self.watch = DivergenceMonitor(flat, job.shard or Shard())
         self.recovery = Recovery(job, self.watch, replace)
 
     def after_step(self, step: int, process_steps: int) -> None:
@@ -45,10 +45,10 @@ class WeightGuard:
         If recovery is impossible, the worker leaves the job and `DivergedError` is raised.
         """
         self._flat.synchronize()
-        if not self._trains():
+        if not self._is_training():
             return self._flat.nonfinite() is None
         try:
             return self.recovery.run(step)
         except DivergedError:
-            self._give_up()
+            self._leave_job()
             raise

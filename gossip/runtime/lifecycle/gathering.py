@@ -6,14 +6,14 @@ import json
 import time
 from typing import Any
 
-from gosgd.gossip.communication.store.rendezvous import PATIENCE_S
+from gosgd.gossip.communication.store.rendezvous import RENDEZVOUS_TIMEOUT_S
 from gosgd.gossip.runtime.job import Job
-from gosgd.utils.atomic_files import write_text_in_job
+from gosgd.utils.atomic_files import write_shm_text
 
 _POLL_S = 0.02
 
 
-def gather(job: Job, name: str, value: Any, timeout_s: float = PATIENCE_S) -> list[Any]:
+def gather(job: Job, name: str, value: Any, timeout_s: float = RENDEZVOUS_TIMEOUT_S) -> list[Any]:
     """Return every initial worker's value by rank, with None for workers that failed to start or timed out.
 
     `value` must be JSON-serializable and not None. The result is cached per host, so restarted or added workers get the
@@ -25,20 +25,20 @@ def gather(job: Job, name: str, value: Any, timeout_s: float = PATIENCE_S) -> li
         _put(job, f"{name}-{job.rank}", value)
         deadline = time.monotonic() + timeout_s
         values = [_wait_for(job, rank, f"{name}-{rank}", deadline) for rank in range(job.workers)]
-        write_text_in_job(result, json.dumps(values), replace=False)
+        write_shm_text(result, json.dumps(values), replace=False)
     return list(json.loads(result.read_text()))
 
 
 def _put(job: Job, key: str, value: Any) -> None:
     if job.hosts is None:
-        write_text_in_job(job.directory.path / key, json.dumps(value))
+        write_shm_text(job.directory.path / key, json.dumps(value))
     else:
         job.hosts.put(key, value)
 
 
 def _get(job: Job, key: str) -> Any:
     if job.hosts is not None:
-        return job.hosts.get(key, PATIENCE_S) if job.hosts.has(key) else None
+        return job.hosts.get(key, RENDEZVOUS_TIMEOUT_S) if job.hosts.has(key) else None
     path = job.directory.path / key
     return json.loads(path.read_text()) if path.exists() else None
 

@@ -28,11 +28,11 @@ class Listener:
     def plans(self, total_steps: int) -> None:
         """Called with the planned number of steps, summed over all workers."""
 
-    def has_lent_consensus(self) -> bool:
+    def has_loaded_consensus(self) -> bool:
         """Return whether the listener has already loaded the consensus weights into the model."""
         return False
 
-    def leaves_evaluation_to_another(self) -> bool:
+    def peer_evaluates(self) -> bool:
         """Return whether another worker, possibly no longer training, evaluates the current consensus model."""
         return False
 
@@ -43,20 +43,20 @@ class Listener:
         """Called on a graceful close, before memory is freed. `last` is true if this worker holds the final model."""
 
 
-Adopter = Callable[[Any, nn.Module], Listener | None]
+ListenerFactory = Callable[[Any, nn.Module], Listener | None]
 """Creates a listener for a new exchange and its model, or returns None to ignore that exchange."""
 
-_adopters: list[Adopter] = []
+_listener_factories: list[ListenerFactory] = []
 
 
-def follow_exchanges(factory: Adopter) -> None:
+def register_listener_factory(factory: ListenerFactory) -> None:
     """Register a listener factory that is called for every exchange that this process creates afterwards."""
-    _adopters.append(factory)
+    _listener_factories.append(factory)
 
 
-def listener_of(exchange: Any, model: nn.Module) -> Listener:
+def create_listener(exchange: Any, model: nn.Module) -> Listener:
     """Return the first listener that a registered factory creates for this exchange, or a no-op listener."""
-    for factory in _adopters:
+    for factory in _listener_factories:
         listener = factory(exchange, model)
         if listener is not None:
             return listener

@@ -11,15 +11,15 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from gosgd.gossip.communication.membership.host_members import words_bytes
+from gosgd.gossip.communication.membership.host_members import control_block_bytes
 from gosgd.gossip.communication.membership.shm_directory import (
-    SECOND_PREFIX,
     SHM_DIR,
+    SPILL_PREFIX,
     ShmDirectory,
-    enough_for,
     existing_root,
-    no_room,
+    out_of_space_message,
     remove_stale,
+    suggest_shm_size,
 )
 from gosgd.gossip.communication.parameter_server import central_variable
 from gosgd.utils.byte_sizes import size
@@ -42,73 +42,73 @@ def shared_memory(
         blocks: number of blocks into which the weights are split for the exchange.
     """
     block = -(-vector // blocks)
-    control_block_size = _pages(words_bytes(capacity, blocks))
-    published = _pages((blocks + 1) * block) if publishes else 0
-    per_worker = control_block_size + slots * _pages(block) + published
-    initial = _pages(vector) if slots else 0
-    per_server = _pages(central_variable.size(vector, capacity)) + workers * _pages(vector)
+    control_block_size = _page_align(control_block_bytes(capacity, blocks))
+    published = _page_align((blocks + 1) * block) if publishes else 0
+    per_worker = control_block_size + slots * _page_align(block) + published
+    initial = _page_align(vector) if slots else 0
+    per_server = _page_align(central_variable.size(vector, capacity)) + workers * _page_align(vector)
     return workers * per_worker + initial + has_server * per_server + 2 * _PAGE
 
 
-def _pages(size: int) -> int:
+def _page_align(size: int) -> int:
     return -(-size // _PAGE) * _PAGE
 
 
-def check_room(needed: int, job: ShmDirectory | None) -> str | None:
+def check_free_space(needed: int, job: ShmDirectory | None) -> str | None:
     """Check that `needed` bytes are free for a new job, or for additional workers of `job`, without allocating them.
 
     Returns a warning if only the temporary directory is large enough, and raises `UserError` if no location is.
     """
-    if job is not None and job.has_place_for_tensors():
-        if not _has_room(job.tensors, needed):
-            raise UserError(no_room(job.tensors.parent, needed))
+    if job is not None and job.has_tensor_location():
+        if not _has_free_space(job.tensors, needed):
+            raise UserError(out_of_space_message(job.tensors.parent, needed))
         return None
     preferred_dir = existing_root()
-    return _warning(preferred_dir, _find_room(preferred_dir, needed), needed)
+    return _fallback_warning(preferred_dir, _find_free_directory(preferred_dir, needed), needed)
 
 
-def make_room(needed: int, job: ShmDirectory, required: bool = True) -> str | None:
+def choose_tensor_directory(needed: int, job: ShmDirectory, required: bool = True) -> str | None:
     """Choose the directory for the job's shared tensors, unless another process already has.
 
     Returns a warning if this call falls back to the temporary directory. If no location is large enough, it raises
     `UserError` when `required` is set, and otherwise keeps the shared-memory directory.
     """
-    preferred_dir = chosen_dir = job.of_all_shards().path.parent
+    preferred_dir = chosen_dir = job.top_level_directory().path.parent
     try:
-        if not job.has_place_for_tensors():
-            chosen_dir = _find_room(preferred_dir, needed)
+        if not job.has_tensor_location():
+            chosen_dir = _find_free_directory(preferred_dir, needed)
     except UserError:
-        if required and not job.has_place_for_tensors():  # a peer may have just allocated its tensors
+        if required and not job.has_tensor_location():  # a peer may have just allocated its tensors
             raise
-    return _warning(preferred_dir, chosen_dir, needed) if job.place_tensors(chosen_dir) else None
+    return _fallback_warning(preferred_dir, chosen_dir, needed) if job.place_tensors(chosen_dir) else None
 
 
-def _find_room(preferred_dir: Path, needed: int) -> Path:
+def _find_free_directory(preferred_dir: Path, needed: int) -> Path:
     """Return a directory with enough space, falling back to the temporary directory unless the user has chosen one."""
-    if _has_room(preferred_dir, needed):
+    if _has_free_space(preferred_dir, needed):
         return preferred_dir
     remove_stale()
-    if _has_room(preferred_dir, needed):
+    if _has_free_space(preferred_dir, needed):
         return preferred_dir
     try:
         temp_dir = Path(tempfile.gettempdir())
     except FileNotFoundError:  # no writable folder, as in a read-only container
-        raise UserError(no_room(preferred_dir, needed)) from None
+        raise UserError(out_of_space_message(preferred_dir, needed)) from None
     if SHM_DIR not in os.environ:
-        remove_stale(temp_dir, SECOND_PREFIX)  # files left by jobs whose container has exited
-        if _has_room(temp_dir, needed):
+        remove_stale(temp_dir, SPILL_PREFIX)  # files left by jobs whose container has exited
+        if _has_free_space(temp_dir, needed):
             return temp_dir
-    raise UserError(no_room(preferred_dir, needed))
+    raise UserError(out_of_space_message(preferred_dir, needed))
 
 
-def _has_room(preferred_dir: Path, needed: int) -> bool:
+def _has_free_space(preferred_dir: Path, needed: int) -> bool:
     return needed <= shutil.disk_usage(preferred_dir).free
 
 
-def _warning(preferred_dir: Path, chosen_dir: Path, needed: int) -> str | None:
+def _fallback_warning(preferred_dir: Path, chosen_dir: Path, needed: int) -> str | None:
     if chosen_dir == preferred_dir:
         return None
-    suggested_size = enough_for(needed)
+    suggested_size = suggest_shm_size(needed)
     return (
         f"{preferred_dir} has {size(shutil.disk_usage(preferred_dir).free)} free and the job needs up to"
         f" {size(needed)}: messages are stored in {chosen_dir}, which is slower\nto enlarge {preferred_dir}: docker run"

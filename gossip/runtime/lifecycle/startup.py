@@ -18,28 +18,28 @@ from gosgd.gossip.communication.transports.base import Transport
 from gosgd.gossip.communication.transports.join_policy import JoinPolicy
 from gosgd.gossip.communication.transports.slot_storage import map_tensor
 from gosgd.gossip.runtime.job import Job
-from gosgd.utils.atomic_files import publish_once
+from gosgd.utils.atomic_files import rename_if_absent
 from gosgd.utils.usable_processors import usable_processors
 
 _log = logging.getLogger("gosgd")
-_POLL_S_PER_FOUNDER = 3e-4
-_SHORTEST_POLL_S, _LONGEST_POLL_S = 0.001, 4.0
+_POLL_S_PER_WORKER = 3e-4
+_MIN_POLL_S, _MAX_POLL_S = 0.001, 4.0
 
 
 def polling_period(job: Job) -> float:
     """Return the polling interval in seconds. It grows with CPU load, so that polling does not slow down startup."""
     workers_per_cpu = max(1.0, len(job.local_ranks) / usable_processors())
-    return min(max(_POLL_S_PER_FOUNDER * job.workers * workers_per_cpu, _SHORTEST_POLL_S), _LONGEST_POLL_S)
+    return min(max(_POLL_S_PER_WORKER * job.workers * workers_per_cpu, _MIN_POLL_S), _MAX_POLL_S)
 
 
-def agree_on_weights(
+def broadcast_initial_weights(
     transport: Transport,
     joining: JoinPolicy,
     vector: Tensor,
     keep: bool,
     deadline: float,
     interrupted: Callable[[], bool],
-    poll_s: float = _SHORTEST_POLL_S,
+    poll_s: float = _MIN_POLL_S,
 ) -> None:
     """Copy the weights of the lowest live rank into `vector` on all initial workers.
 
@@ -58,15 +58,15 @@ def agree_on_weights(
 
     def on_fetched() -> None:
         with contextlib.suppress(FileNotFoundError):  # this worker has published its own weights meanwhile
-            publish_once(fetched_path, initial)
+            rename_if_absent(fetched_path, initial)
 
     while not initial.exists() and not interrupted():
-        lowest = _is_lowest_founder(transport, wait=time.monotonic() < deadline)
+        lowest = _is_lowest_live_rank(transport, wait=time.monotonic() < deadline)
         if keep and not lowest:
             return
         if lowest:
             map_tensor(temp_path, spec.dimension, spec.dtype, create=True).copy_(vector)
-            publish_once(temp_path, initial)
+            rename_if_absent(temp_path, initial)
         else:
             joining.fetch_initial(lambda: map_tensor(fetched_path, spec.dimension, spec.dtype, create=True), on_fetched)
             time.sleep(poll_s)
@@ -79,7 +79,7 @@ def agree_on_weights(
             vector.copy_(initial_weights)
 
 
-def _is_lowest_founder(transport: Transport, wait: bool) -> bool:
+def _is_lowest_live_rank(transport: Transport, wait: bool) -> bool:
     """Return whether this is the lowest live initial rank. With `wait`, workers yet to start count as live."""
     view = JobView(transport, transport.directory)
     awaited = view.awaited_founders() if wait else []
@@ -90,12 +90,12 @@ def _is_lowest_founder(transport: Transport, wait: bool) -> bool:
     return True
 
 
-def wait_for_founders(
+def wait_for_initial_workers(
     transport: Transport,
     joining: JoinPolicy,
     deadline: float,
     interrupted: Callable[[], bool],
-    poll_s: float = _SHORTEST_POLL_S,
+    poll_s: float = _MIN_POLL_S,
     ready: bool = True,
 ) -> None:
     """Wait until every initial worker has started or failed. Once all are ready, delete the shared initial weights.

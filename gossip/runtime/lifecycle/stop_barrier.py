@@ -12,7 +12,7 @@ from datetime import timedelta
 
 from torch._C._distributed_c10d import FileStore, Store
 
-from gosgd.utils.usable_processors import overload
+from gosgd.utils.usable_processors import oversubscription_factor
 
 _POLL_S = 0.1
 
@@ -32,16 +32,18 @@ class StopBarrier:
         self._store = store
         self._rank = rank
         self._workers = workers
-        self._patience_s = patience_s
+        self._timeout_s = patience_s
         self._poll_s = _POLL_S
         self._lock = threading.Lock()
-        self._begun = 0
-        self._last = -1
+        self._current_step = 0
+        self._final_step = -1
         self.requested = False
         self._closed = threading.Event()
         if isinstance(store, FileStore):  # by default, FileStore retries for 300 s if its file was deleted
             store.set_timeout(timedelta(seconds=patience_s / 4))
-            self._poll_s = min(_POLL_S * overload(workers), patience_s / 4)  # all workers are on this host
+            self._poll_s = min(
+                _POLL_S * oversubscription_factor(workers), patience_s / 4
+            )  # all workers are on this host
         threading.Thread(target=self._watch, name="gosgd-stop", daemon=True).start()
 
     def request(self) -> None:
@@ -52,7 +54,7 @@ class StopBarrier:
                 self._publish_step()
             except RuntimeError:  # the store is unreachable, so each signalled worker stops independently
                 self.requested = True
-                self._last = self._begun
+                self._final_step = self._current_step
 
     def begin(self, step: int) -> bool:
         """Register the start of a step. Return False if the workers stop before it.
@@ -62,19 +64,19 @@ class StopBarrier:
         """
         with self._lock:
             if not self.requested:
-                self._begun = step
+                self._current_step = step
                 return True
-        if self._last < 0:
+        if self._final_step < 0:
             keys = [f"begun/{rank}" for rank in range(self._workers)]
             try:
-                self._store.wait(keys, timedelta(seconds=self._patience_s))
+                self._store.wait(keys, timedelta(seconds=self._timeout_s))
             except RuntimeError:
                 raise TimeoutError(
                     "a graceful shutdown was requested, but the other workers did not publish their current step within"
-                    f" {self._patience_s:g} s, so the workers may stop at different steps"
+                    f" {self._timeout_s:g} s, so the workers may stop at different steps"
                 ) from None
-            self._last = max(int(self._store.get(key)) for key in keys)
-        return step <= self._last
+            self._final_step = max(int(self._store.get(key)) for key in keys)
+        return step <= self._final_step
 
     def close(self) -> None:
         """Stop the polling thread."""
@@ -93,4 +95,4 @@ class StopBarrier:
         with self._lock:
             if not self.requested:
                 self.requested = True
-                self._store.set(f"begun/{self._rank}", str(self._begun))
+                self._store.set(f"begun/{self._rank}", str(self._current_step))

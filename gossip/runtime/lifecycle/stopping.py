@@ -11,7 +11,7 @@ from gosgd.gossip.weights.sharded_replicas import Shard
 _log = logging.getLogger("gosgd")
 
 
-class Stopping:
+class StopPolicy:
     """Stops a worker before its next step, independently of the other workers.
 
     The methods are collective over the processes of a sharded worker, and return the same result on all of them.
@@ -41,7 +41,7 @@ class Stopping:
         """Release any resources, such as background threads."""
 
 
-class StoppingTogether(Stopping):
+class SynchronizedStopPolicy(StopPolicy):
     """Stops all workers before the same step, so that no worker hangs in a collective operation."""
 
     def __init__(self, shard: Shard, interrupted: Callable[[], bool], barrier: StopBarrier) -> None:

@@ -14,11 +14,11 @@ from typing_extensions import Self
 
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.member import WorkerId
-from gosgd.gossip.communication.membership.published_weights import Published
+from gosgd.gossip.communication.membership.published_weights import PublishedWeights
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.membership.status import OwnStatus
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.lifecycle.stopping import Stopping
+from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.sharded_replicas import Shard
 
@@ -95,7 +95,7 @@ class Participant(Protocol):
 
     def publish(self) -> None: ...
 
-    def published(self, block: int = 0) -> list[Published]: ...
+    def published(self, block: int = 0) -> list[PublishedWeights]: ...
 
     def answer(self) -> None: ...
 
@@ -257,7 +257,7 @@ class MethodTraits:
 
     # ---- worker hooks: evaluation
 
-    def evaluation_is_due(self, evaluates: bool, evaluate: Callable[[], None], stopping: Stopping) -> None:
+    def evaluation_is_due(self, evaluates: bool, evaluate: Callable[[], None], stopping: StopPolicy) -> None:
         """Called after this worker has published its weights for an evaluation.
 
         Args:
@@ -276,14 +276,14 @@ class MethodTraits:
 
     # ---- worker hooks: shutdown and final model
 
-    def stopping(self, interrupted: Callable[[], bool], grace_s: float) -> Stopping:
+    def stopping(self, interrupted: Callable[[], bool], grace_s: float) -> StopPolicy:
         """Return the object that decides when this worker stops after a signal.
 
         Args:
             interrupted: returns whether this process has received a stop signal.
             grace_s: seconds that the workers have to save a checkpoint after a signal.
         """
-        return Stopping(self._shard, interrupted)
+        return StopPolicy(self._shard, interrupted)
 
     def can_leave(self, complete: bool) -> bool:
         """Return whether to close the exchange, producing a final model, instead of abandoning it.

@@ -10,33 +10,33 @@ from gosgd.gossip.runtime.traits.lockstep import LockstepTraits
 from gosgd.gossip.runtime.traits.peers import GossipTraits
 from gosgd.gossip.runtime.traits.with_server import ParameterServerTraits
 
-_KINDS = {
+_TRAITS_BY_FLAG = {
     "collective": LockstepTraits,
     "has_server": ParameterServerTraits,
     "gossips": GossipTraits,
     "rejoins": RejoiningTraits,
 }
 """Traits class for each legacy flag, in order of precedence."""
-_TRAITS = ("has_mass", "shards", "averages_published")
+_TRAIT_ATTRIBUTES = ("has_mass", "shards", "averages_published")
 
 
-def flags_of(kind: MethodTraits) -> dict[str, bool]:
+def legacy_flags(kind: MethodTraits) -> dict[str, bool]:
     """Return the legacy flags that correspond to the given traits."""
     return {
         "collective": isinstance(kind, LockstepTraits),
         "has_server": kind.servers > 0,
         "gossips": kind.pushes,
         "rejoins": kind.rejoins,
-        **{name: getattr(kind, name) for name in _TRAITS},
+        **{name: getattr(kind, name) for name in _TRAIT_ATTRIBUTES},
     }
 
 
 def with_flags(kind: MethodTraits, flags: Mapping[str, bool]) -> MethodTraits:
     """Return a copy of the inherited traits, updated for the legacy flags that an `Exchange` subclass overrides."""
-    inherited = flags_of(kind)
-    if any(flags[name] != inherited[name] for name in _KINDS):
-        kind = next((traits_class for name, traits_class in _KINDS.items() if flags[name]), MethodTraits)()
+    inherited = legacy_flags(kind)
+    if any(flags[name] != inherited[name] for name in _TRAITS_BY_FLAG):
+        kind = next((traits_class for name, traits_class in _TRAITS_BY_FLAG.items() if flags[name]), MethodTraits)()
     kind = copy.copy(kind)
-    for name in _TRAITS:
+    for name in _TRAIT_ATTRIBUTES:
         setattr(kind, name, flags[name])
     return kind

@@ -11,7 +11,7 @@ from torch import Tensor
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.runtime.lifecycle.stop_barrier import StopBarrier
-from gosgd.gossip.runtime.lifecycle.stopping import Stopping, StoppingTogether
+from gosgd.gossip.runtime.lifecycle.stopping import StopPolicy, SynchronizedStopPolicy
 from gosgd.gossip.runtime.traits.base import Checkpoint, CheckpointStore, Failure, MethodTraits, Participant, Reaction
 from gosgd.utils.errors import UserError
 
@@ -110,7 +110,7 @@ class LockstepTraits(MethodTraits):
         """Use rank 0's step, because checkpoints written by a gossip method can have different steps per worker."""
         return self._exchange.broadcast([job_step])[0]
 
-    def evaluation_is_due(self, evaluates: bool, evaluate: Callable[[], None], stopping: Stopping) -> None:
+    def evaluation_is_due(self, evaluates: bool, evaluate: Callable[[], None], stopping: StopPolicy) -> None:
         """Evaluate now, or wait for the evaluating worker, which broadcasts 1 while busy and 0 when done."""
         evaluate()
         while self._exchange.broadcast([0])[0]:
@@ -124,13 +124,13 @@ class LockstepTraits(MethodTraits):
         """Broadcast a heartbeat to the waiting workers, so that the process group does not time out."""
         self._exchange.broadcast([1])
 
-    def stopping(self, interrupted: Callable[[], bool], grace_s: float) -> Stopping:
+    def stopping(self, interrupted: Callable[[], bool], grace_s: float) -> StopPolicy:
         job = self._exchange.job
         if job.workers == 1:
             return super().stopping(interrupted, grace_s)
         process = job.rank * self._shard.count + self._shard.index
         barrier = StopBarrier(job.store("stop"), process, job.workers * self._shard.count, grace_s / 2)
-        return StoppingTogether(self._shard, interrupted, barrier)
+        return SynchronizedStopPolicy(self._shard, interrupted, barrier)
 
     def can_leave(self, complete: bool) -> bool:
         """Skip the final average after an interruption, because the workers may be at different steps."""

@@ -9,7 +9,7 @@ from torch import Tensor
 from gosgd.gossip.communication.transports.remote.nixl import check_installed
 from gosgd.gossip.runtime.traits.base import Failure, Reaction, RejoiningTraits
 
-_PAUSE = 10
+_POLL_INTERVAL_FACTOR = 10
 """Interval between message polls during evaluation, as a multiple of the time that one poll takes."""
 
 
@@ -73,4 +73,4 @@ class GossipTraits(FaultTolerantTraits):
             start_time = time.monotonic()
             with exchange.flat.replaced(own_weights):
                 exchange.answer()
-            self._answer_at = time.monotonic() + _PAUSE * (time.monotonic() - start_time)
+            self._answer_at = time.monotonic() + _POLL_INTERVAL_FACTOR * (time.monotonic() - start_time)

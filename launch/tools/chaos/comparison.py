@@ -18,46 +18,46 @@ from pathlib import Path
 from gosgd.configs import LoadedConfig
 from gosgd.gossip.methods import METHODS
 from gosgd.launch.errors import DONE, FAILED, RunFailedError, print_message
-from gosgd.launch.jobs.load_config import method_kind_of, read
+from gosgd.launch.jobs.load_config import load_method_traits, read
 from gosgd.launch.jobs.yaml_plan import YamlPlan, make_plan
-from gosgd.launch.output import complete_or_removed
+from gosgd.launch.output import remove_on_write_error
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 from gosgd.launch.supervisor.supervisor import Supervisor
 from gosgd.launch.tools.chaos.fault_injector import FaultInjector
 from gosgd.launch.tools.chaos.fault_schedule import FaultRates
-from gosgd.launch.tools.chaos.results import JobRecord, figures, report
+from gosgd.launch.tools.chaos.results import JobRecord, compare_runs, format_results
 from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 
-_DISTURBED_SHARE = 0.9
+_FAULT_PHASE_FRACTION = 0.9
 """Fraction of the run during which faults are injected. The remainder shows whether the workers recover."""
-_MANY = 1_000_000
+_UNLIMITED = 1_000_000
 
 
-def run(given: argparse.Namespace) -> int:
+def run(args: argparse.Namespace) -> int:
     """Measure the job's speed, run it without and with faults, and report the comparison."""
     with ForkServer() as fork_server:
-        return _run(given, fork_server)
+        return _run(args, fork_server)
 
 
 def _run(args: argparse.Namespace, fork_server: ForkServer) -> int:
     loaded = read(args.config, args.overrides, args.workers)
-    _check(args, loaded)
+    _check_arguments(args, loaded)
     folder = Path(args.out).expanduser() if args.out else Path("runs") / f"{loaded.config.name}-chaos"
     if folder.exists() and any(folder.iterdir()):
         raise UserError(f"--out: got {folder}, which is not empty; expected a new directory")
-    steps = _steps(loaded, args.duration, fork_server) if args.steps is None else args.steps
+    steps = _estimate_steps(loaded, args.duration, fork_server) if args.steps is None else args.steps
     print_message(
         f"running the job twice, first without faults and then with them; each run takes {steps:,} steps per worker"
         f" (about {args.duration:.0f} s)"
     )
     names = {field.name for field in dataclasses.fields(FaultRates)}
     rates = FaultRates(**{name: value for name, value in vars(args).items() if name in names})
-    schedule = rates.schedule(loaded.config.run.workers, _DISTURBED_SHARE * args.duration)
+    schedule = rates.schedule(loaded.config.run.workers, _FAULT_PHASE_FRACTION * args.duration)
     records = {}
     for name, faults in (("undisturbed", []), ("disturbed", schedule)):
-        plan = make_plan(changed(loaded, steps, folder / name), "never")
+        plan = make_plan(with_run_overrides(loaded, steps, folder / name), "never")
         injector = FaultInjector(faults, last=bool(faults), seed=args.seed)
         supervisor = Supervisor(plan, fork_server, injector)
         code = supervisor.run()
@@ -79,19 +79,19 @@ def _run(args: argparse.Namespace, fork_server: ForkServer) -> int:
         print_message(f"{name}: done, {len(injector.recoveries)} processes killed")
     if min(record.window() for record in records.values()) < 1:
         raise RunFailedError("a run trained for less than a second, which is too short for a comparison; raise --steps")
-    results = figures(records["undisturbed"], records["disturbed"]) | {"rates": dataclasses.asdict(rates)}
-    print(report(results, folder))
-    with complete_or_removed(folder / "chaos.json"):
+    results = compare_runs(records["undisturbed"], records["disturbed"]) | {"rates": dataclasses.asdict(rates)}
+    print(format_results(results, folder))
+    with remove_on_write_error(folder / "chaos.json"):
         (folder / "chaos.json").write_text(json.dumps(results, indent=1) + "\n")
     if importlib.util.find_spec("matplotlib"):
         from gosgd.launch.tools.chaos.plot import draw
 
-        with complete_or_removed(folder / "chaos.png"):
+        with remove_on_write_error(folder / "chaos.png"):
             draw(folder / "chaos.png", records["undisturbed"], records["disturbed"], results)
     return DONE if results["ledger_balanced"] is not False else FAILED
 
 
-def _check(args: argparse.Namespace, loaded: LoadedConfig[RunConfig]) -> None:
+def _check_arguments(args: argparse.Namespace, loaded: LoadedConfig[RunConfig]) -> None:
     if args.duration < 1:
         raise UserError(f"--duration: got {args.duration:g} s, expected at least 1 s")
     if not any((args.kill_every, args.stop_every, args.several_every, args.partition_every)):
@@ -109,7 +109,7 @@ def _check(args: argparse.Namespace, loaded: LoadedConfig[RunConfig]) -> None:
         )
     if args.several_every and args.several >= workers:
         raise UserError(f"--several: got {args.several}, expected fewer than the {workers} workers")
-    if args.partition_every and not method_kind_of(loaded).survives_any_loss:
+    if args.partition_every and not load_method_traits(loaded).survives_any_loss:
         raise UserError(
             f"--partition-every: got exchange.method {loaded.config.exchange.method}, expected"
             f" {METHODS.listed(lambda kind: kind.survives_any_loss)}: no other method supports simulated"
@@ -117,8 +117,8 @@ def _check(args: argparse.Namespace, loaded: LoadedConfig[RunConfig]) -> None:
         )
 
 
-def changed(
-    loaded: LoadedConfig[RunConfig], steps: int, folder: Path, restarts: int = _MANY
+def with_run_overrides(
+    loaded: LoadedConfig[RunConfig], steps: int, folder: Path, restarts: int = _UNLIMITED
 ) -> LoadedConfig[RunConfig]:
     """Return the configuration with the given step count, run directory and restart limit (default: unlimited)."""
     run = loaded.config
@@ -127,30 +127,30 @@ def changed(
     return dataclasses.replace(loaded, config=run.model_copy(update={"train": train, "run": options}))
 
 
-class _Pace(FaultInjector):
+class _SpeedProbe(FaultInjector):
     """Measures the steps per second of a worker, then ends the job."""
 
     def __init__(self, measure_s: float) -> None:
         super().__init__([])
-        self._for_s = measure_s
+        self._measure_s = measure_s
         self.rate = 0.0
 
     def poll(self, workers: Sequence[WorkerProcess]) -> None:
         super().poll(workers)
         snapshots = [snapshot for snapshot in self.snapshots if self.began is not None and snapshot.time >= self.began]
-        if snapshots and not self.rate and (seconds := snapshots[-1].time - snapshots[0].time) >= self._for_s:
+        if snapshots and not self.rate and (seconds := snapshots[-1].time - snapshots[0].time) >= self._measure_s:
             self.rate = (snapshots[-1].steps - snapshots[0].steps) / seconds / len(workers)
             os.kill(os.getpid(), signal.SIGTERM)  # the supervisor handles it and ends the job
 
 
-def _steps(loaded: LoadedConfig[RunConfig], duration_s: float, fork_server: ForkServer) -> int:
+def _estimate_steps(loaded: LoadedConfig[RunConfig], duration_s: float, fork_server: ForkServer) -> int:
     """Run the job briefly to estimate how many steps a worker takes in `duration_s` without faults."""
     measure_s = min(10.0, max(2.0, 0.1 * duration_s))
     print_message(f"measuring the speed of the job for {measure_s:.0f} s")
     with tempfile.TemporaryDirectory(prefix="gosgd-pace-") as folder:
-        job = changed(loaded, _MANY * 1000, Path(folder) / "run", loaded.config.run.restarts)
+        job = with_run_overrides(loaded, _UNLIMITED * 1000, Path(folder) / "run", loaded.config.run.restarts)
         plan: YamlPlan = make_plan(job, "never")
-        probe = _Pace(measure_s)
+        probe = _SpeedProbe(measure_s)
         supervisor = Supervisor(plan, fork_server, probe)
         captured = io.StringIO()
         try:

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from gosgd.gossip.communication.membership.host_members import make_partition
+from gosgd.gossip.communication.membership.host_members import enable_partition_simulation
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
@@ -24,7 +24,7 @@ from gosgd.launch.tools.chaos.fault_schedule import Fault
 _SNAPSHOT_PERIOD_S = 0.25
 
 
-class JobState(NamedTuple):
+class ProgressSnapshot(NamedTuple):
     """A snapshot of the job's progress.
 
     Attributes:
@@ -79,24 +79,24 @@ class FaultInjector(SupervisorCallback):
 
     def __init__(self, schedule: Sequence[Fault], prompt: bool = False, last: bool = False, seed: int = 0) -> None:
         self._schedule = list(schedule)
-        self._prompt = prompt
-        self._last = last
+        self._start_on_first_join = prompt
+        self._kill_at_end = last
         self._generator = random.Random(seed)
         self.began: float | None = None
         self.events: list[dict[str, Any]] = []
-        self.snapshots: list[JobState] = []
+        self.snapshots: list[ProgressSnapshot] = []
         self.recoveries: list[WorkerRestart] = []
         self.down: list[tuple[int, float, float]] = []
         self._down_since: dict[int, float] = {}
-        self._stopped: dict[int, tuple[int, float]] = {}
-        self._again: dict[int, float] = {}
+        self._suspended: dict[int, tuple[int, float]] = {}
+        self._pending_second_kills: dict[int, float] = {}
         self._sides: memoryview | None = None
         self._partition_ends: float | None = None
         self._view: JobView | None = None
 
     def prepare(self, job: ShmDirectory) -> None:
         """Attach to the job's shared memory. This is called before the workers start and before each full restart."""
-        self._sides = make_partition(job)
+        self._sides = enable_partition_simulation(job)
         self._view = JobView.open(job)
         for recovery in self.recoveries:
             recovery.generation = 0
@@ -109,20 +109,20 @@ class FaultInjector(SupervisorCallback):
         self._record(view, workers, now)
         if self.began is None:
             steps = [view.status(worker_id).process_steps for worker_id in view.members()]
-            ready = bool(steps) if self._prompt else len(steps) == len(workers) and all(steps)
+            ready = bool(steps) if self._start_on_first_join else len(steps) == len(workers) and all(steps)
             if not ready:
                 return
             self.began = now
         self._end_faults(now)
         while self._schedule and now - self.began >= self._schedule[0].at_s:
             self._inject(self._schedule.pop(0), workers, view, now)
-        for rank, delay in [*self._again.items()]:
+        for rank, delay in [*self._pending_second_kills.items()]:
             worker = workers[rank]
-            if worker.pid is not None and worker.began > self._killed(rank) and now - worker.began >= delay:
-                del self._again[rank]
+            if worker.pid is not None and worker.began > self._last_kill_time(rank) and now - worker.began >= delay:
+                del self._pending_second_kills[rank]
                 self._inject(Fault(0.0, "kill", (rank,)), workers, view, now)
-        if self._last and self.snapshots[-1].finished:
-            self._last = False
+        if self._kill_at_end and self.snapshots[-1].finished:
+            self._kill_at_end = False
             self._inject(Fault(0.0, "kill", (self._generator.randrange(len(workers)),)), workers, view, now)
 
     def finish(self) -> None:
@@ -149,7 +149,7 @@ class FaultInjector(SupervisorCallback):
             self._down_since.setdefault(rank, now)
             if fault.kind == "stop":
                 self._signal(pid, signal.SIGSTOP)
-                self._stopped[rank] = (pid, now + fault.for_s)
+                self._suspended[rank] = (pid, now + fault.for_s)
             else:
                 self._signal(pid, signal.SIGKILL)
                 for recovery in self.recoveries:
@@ -159,20 +159,22 @@ class FaultInjector(SupervisorCallback):
                 killed = view.newest(rank)
                 self.recoveries.append(WorkerRestart(rank, now, 0 if killed is None else killed.generation + 1))
             if fault.kind == "kill_again":
-                self._again[rank] = fault.for_s
+                self._pending_second_kills[rank] = fault.for_s
         if victims:
             self.events.append({"time": now, "event": fault.kind, "workers": victims})
 
     def _find_victim(self, workers: Sequence[WorkerProcess], preferred_rank: int, victims: list[int]) -> int | None:
         """Return the first rank, starting at `preferred_rank`, that is running and not already a victim."""
         ranks = [(preferred_rank + offset) % len(workers) for offset in range(len(workers))]
-        candidates = [rank for rank in ranks if workers[rank].pid and rank not in self._stopped and rank not in victims]
+        candidates = [
+            rank for rank in ranks if workers[rank].pid and rank not in self._suspended and rank not in victims
+        ]
         return candidates[0] if candidates else None
 
     def _end_faults(self, now: float, everything: bool = False) -> None:
-        for rank, (pid, until) in [*self._stopped.items()]:
+        for rank, (pid, until) in [*self._suspended.items()]:
             if everything or now >= until:
-                del self._stopped[rank]
+                del self._suspended[rank]
                 self._signal(pid, signal.SIGCONT)
                 self._end_downtime(rank, now)
                 self.events.append({"time": now, "event": "continue", "workers": [rank]})
@@ -186,7 +188,7 @@ class FaultInjector(SupervisorCallback):
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signum)
 
-    def _killed(self, rank: int) -> float:
+    def _last_kill_time(self, rank: int) -> float:
         return max(recovery.killed for recovery in self.recoveries if recovery.rank == rank)
 
     def _end_downtime(self, rank: int, now: float) -> None:
@@ -196,20 +198,20 @@ class FaultInjector(SupervisorCallback):
     def _record(self, view: JobView, workers: Sequence[WorkerProcess], now: float) -> None:
         for recovery in self.recoveries:
             if recovery.first_step is None:
-                self._follow(recovery, view, workers[recovery.rank], now)
+                self._update_recovery(recovery, view, workers[recovery.rank], now)
         if not self.snapshots or now - self.snapshots[-1].time >= _SNAPSHOT_PERIOD_S:
             steps = view.position()
             if self.snapshots and len(view.members()) < len(workers):  # during a full restart, some ranks are missing
                 steps = self.snapshots[-1].steps
             finished = sum(view.status(worker_id).finished for worker_id in view.members())
-            self.snapshots.append(JobState(now, steps, len(workers) - len(self._down_since), finished))
+            self.snapshots.append(ProgressSnapshot(now, steps, len(workers) - len(self._down_since), finished))
 
-    def _follow(self, recovery: WorkerRestart, view: JobView, worker: WorkerProcess, now: float) -> None:
+    def _update_recovery(self, recovery: WorkerRestart, view: JobView, worker: WorkerProcess, now: float) -> None:
         worker_id = view.newest(recovery.rank)
         if worker.began <= recovery.killed or worker_id is None or worker_id.generation < recovery.generation:
             return
         recovery.joined = recovery.joined or now
         if view.status(worker_id).process_steps:
             recovery.first_step = now
-            if recovery.killed == self._killed(recovery.rank):
+            if recovery.killed == self._last_kill_time(recovery.rank):
                 self._end_downtime(recovery.rank, now)

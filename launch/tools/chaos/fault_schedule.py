@@ -6,9 +6,9 @@ import random
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-Kind = Literal["kill", "kill_again", "kill_several", "stop", "partition"]
+FaultKind = Literal["kill", "kill_again", "kill_several", "stop", "partition"]
 _JITTER = 0.3
-_START_S = 0.2
+_WORKER_STARTUP_S = 0.2
 """Approximate time from the start of a worker process to its first step."""
 
 
@@ -23,7 +23,7 @@ class Fault(NamedTuple):
     """
 
     at_s: float
-    kind: Kind
+    kind: FaultKind
     victims: tuple[int, ...]
     for_s: float = 0.0
 
@@ -60,7 +60,7 @@ class FaultRates:
 
         for at_s in fault_times(self.kill_every):
             victim, kill_again = (generator.randrange(workers),), generator.random() < self.again
-            delay = generator.uniform(0, _START_S)
+            delay = generator.uniform(0, _WORKER_STARTUP_S)
             faults.append(Fault(at_s, "kill_again", victim, delay) if kill_again else Fault(at_s, "kill", victim))
         for at_s in fault_times(self.stop_every):
             faults.append(Fault(at_s, "stop", (generator.randrange(workers),), self.stop_for))

@@ -26,7 +26,7 @@ def draw(path: Path, undisturbed: JobRecord, disturbed: JobRecord, found: dict[s
         2, 1, figsize=(11, 6), sharex=True, height_ratios=[3, 1], constrained_layout=True
     )
     for record, color, name in ((undisturbed, "tab:gray", "undisturbed"), (disturbed, "tab:blue", "under faults")):
-        throughput_ax.plot(*_rates(record), color=color, label=name, linewidth=1.4, drawstyle="steps-post")
+        throughput_ax.plot(*_binned_throughput(record), color=color, label=name, linewidth=1.4, drawstyle="steps-post")
     seen: set[str] = set()
     for event in disturbed.events:
         if (kind := event["event"]) in _COLORS:
@@ -57,7 +57,7 @@ def draw(path: Path, undisturbed: JobRecord, disturbed: JobRecord, found: dict[s
     pyplot.close(figure)
 
 
-def _rates(record: JobRecord) -> tuple[list[float], list[float]]:
+def _binned_throughput(record: JobRecord) -> tuple[list[float], list[float]]:
     end = record.snapshots[-1].time - record.began
     width = end / _BINS
     steps = [record.steps_within(width * number) for number in range(_BINS + 1)]

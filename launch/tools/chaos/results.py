@@ -10,10 +10,10 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from gosgd.launch.output import figure_format, number, table
-from gosgd.launch.tools.chaos.fault_injector import FaultInjector, JobState, WorkerRestart
+from gosgd.launch.output import metric_format, number, table
+from gosgd.launch.tools.chaos.fault_injector import FaultInjector, ProgressSnapshot, WorkerRestart
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
-from gosgd.trainers.run_files.run_summary import task_figures
+from gosgd.trainers.run_files.run_summary import task_metrics
 
 _MARGIN_S = 0.5
 
@@ -32,7 +32,7 @@ class JobRecord:
 
     workers: int
     began: float
-    snapshots: list[JobState]
+    snapshots: list[ProgressSnapshot]
     events: list[dict[str, Any]]
     recoveries: list[WorkerRestart]
     down: list[tuple[int, float, float]]
@@ -100,7 +100,7 @@ class JobRecord:
         return max(healthy, default=0.0)
 
 
-def figures(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]:
+def compare_runs(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]:
     """Compare throughput, exchange latency, recovery time, push-sum mass and task metrics of the two runs.
 
     `kept` is the throughput relative to the fault-free run. `kept_without_downtime` is the same ratio, excluding the
@@ -126,10 +126,10 @@ def figures(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]:
         "longest_wait_undisturbed_ms": undisturbed.longest_wait(),
         "longest_pause_s": disturbed.longest_pause(),
         "longest_pause_undisturbed_s": undisturbed.longest_pause(),
-        "recovery_s": _spread(
+        "recovery_s": _median_and_max(
             restart.first_step - restart.killed for restart in restarts if restart.first_step is not None
         ),
-        "up_to_training_s": _spread(
+        "up_to_training_s": _median_and_max(
             restart.first_step - restart.joined
             for restart in restarts
             if restart.first_step is not None and restart.joined is not None
@@ -139,20 +139,20 @@ def figures(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]:
         "ledger_balanced": all(ledgers) if ledgers else None,
         "mass_total": disturbed.summary["mass_total"],
         "mass_lost": disturbed.summary["mass_lost"],
-        "figures": task_figures(disturbed.summary),
-        "figures_undisturbed": task_figures(undisturbed.summary),
+        "figures": task_metrics(disturbed.summary),
+        "figures_undisturbed": task_metrics(undisturbed.summary),
         "accuracy": disturbed.summary.get("accuracy"),
         "accuracy_undisturbed": undisturbed.summary.get("accuracy"),
         "consensus_error": disturbed.summary["consensus_error"],
     }
 
 
-def _spread(values: Iterable[float]) -> dict[str, float] | None:
+def _median_and_max(values: Iterable[float]) -> dict[str, float] | None:
     ordered: Sequence[float] = sorted(values)
     return {"median": statistics.median(ordered), "max": ordered[-1]} if ordered else None
 
 
-def report(found: dict[str, Any], folder: Path) -> str:
+def format_results(found: dict[str, Any], folder: Path) -> str:
 
     def format_times(seconds: dict[str, float] | None) -> str:
         return "-" if seconds is None else f"median {seconds['median']:.2f} s, longest {seconds['max']:.2f} s"
@@ -181,7 +181,7 @@ def report(found: dict[str, Any], folder: Path) -> str:
         ("not recovered", f"{found['not_recovered']} (killed at the end)"),
         *([("mass", mass)] if mass else []),
         *(
-            (name.replace("_", " "), ", undisturbed ".join(number(value, figure_format(name)) for value in pair))
+            (name.replace("_", " "), ", undisturbed ".join(number(value, metric_format(name)) for value in pair))
             for name, pair in pairs.items()
         ),
         ("files", str(folder)),

@@ -28,13 +28,13 @@ from gosgd.utils.installed_packages import installed_version
 from gosgd.utils.usable_memory import available_memory
 from gosgd.utils.usable_processors import usable_processors
 
-_EXTRAS = ("scikit-learn", "matplotlib", "pillow", "scipy", "nixl")
-_SMALL = 64 * 2**20
+_OPTIONAL_PACKAGES = ("scikit-learn", "matplotlib", "pillow", "scipy", "nixl")
+_DOCKER_DEFAULT_SHM_BYTES = 64 * 2**20
 """Default size of /dev/shm in Docker."""
-_FIRST_USER = 1000
+_MIN_REGULAR_UID = 1000
 """Lower UIDs belong to root and system services, whose shared memory systemd does not delete at logout."""
-_SYSTEMD_S = 5.0
-_SETTINGS = (
+_BUSCTL_TIMEOUT_S = 5.0
+_REPORTED_ENV_VARS = (
     "OMP_NUM_THREADS",
     "CUDA_VISIBLE_DEVICES",
     "PYTORCH_CUDA_ALLOC_CONF",
@@ -86,13 +86,13 @@ def versions() -> Iterator[CheckResult]:
     for line in importlib.metadata.requires("gosgd") or []:
         required = Requirement(line)
         if required.marker is None or required.marker.evaluate({"extra": ""}):
-            yield _version(required)
-    for name in _EXTRAS:
+            yield _check_version(required)
+    for name in _OPTIONAL_PACKAGES:
         installed = installed_version(name)
         yield CheckResult(name, installed or "not installed (optional)")
 
 
-def _version(required: Requirement) -> CheckResult:
+def _check_version(required: Requirement) -> CheckResult:
     installed = installed_version(required.name)
     if installed is None:
         return CheckResult(required.name, "not installed", True, f"pip install '{required}'")
@@ -115,7 +115,7 @@ def machine() -> Iterator[CheckResult]:
         yield CheckResult("memory fence", f"{platform.machine()}: in order")
     except ValueError as error:
         yield CheckResult("memory fence", str(error), True, "install libatomic1 (Debian) or libatomic (Fedora)")
-    settings = [f"{name}={os.environ[name]}" for name in _SETTINGS if name in os.environ]
+    settings = [f"{name}={os.environ[name]}" for name in _REPORTED_ENV_VARS if name in os.environ]
     settings += ["GOSGD_SECRET is set"] if "GOSGD_SECRET" in os.environ else []
     yield CheckResult("settings", ", ".join(settings) or "none in the environment")
 
@@ -153,10 +153,10 @@ def devices() -> Iterator[CheckResult]:
         yield CheckResult("NCCL", ".".join(map(str, version)))
     else:
         yield CheckResult("NCCL", "not in this build of torch", count > 0, "install torch for CUDA" * (count > 0))
-    yield _between_hosts()
+    yield _check_rdma()
 
 
-def _between_hosts() -> CheckResult:
+def _check_rdma() -> CheckResult:
     """Whether messages between hosts can use RDMA, which requires locked memory."""
     if not rdma():
         return CheckResult("RDMA", "no device is up: messages between hosts go over TCP")
@@ -171,14 +171,14 @@ def _between_hosts() -> CheckResult:
 def shared_memory() -> Iterator[CheckResult]:
     """Check the location, free space and file system of the shared-memory directory."""
     shm_root = root()
-    fs_type = _file_system(shm_root)
+    fs_type = _file_system_type(shm_root)
     if not shm_root.is_dir() or not os.access(shm_root, os.W_OK | os.X_OK):
         advice = "set GOSGD_SHM_DIR to a writable directory in memory"
         yield CheckResult("where", f"{shm_root}: not a writable directory", True, advice)
         return
     yield CheckResult("where", f"{shm_root} ({fs_type})")
     usage = shutil.disk_usage(shm_root)
-    is_small = usage.total <= _SMALL
+    is_small = usage.total <= _DOCKER_DEFAULT_SHM_BYTES
     advice = "docker run --shm-size=SIZE; a job that needs more reports the required SIZE" if is_small else ""
     yield CheckResult("size", f"{size(usage.free)} of {size(usage.total)} free", False, advice)
     if fs_type not in ("tmpfs", "ramfs", "hugetlbfs", "unknown"):
@@ -196,7 +196,7 @@ def shared_memory() -> Iterator[CheckResult]:
 
 def _removed_at_logout(shm_root: Path) -> bool:
     """Whether systemd deletes this user's files in shared memory at the end of the last login session."""
-    if shm_root != Path("/dev/shm") or os.getuid() < _FIRST_USER:
+    if shm_root != Path("/dev/shm") or os.getuid() < _MIN_REGULAR_UID:
         return False
     manager = ("org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager")
     # These errors occur without systemd, or in a container whose user has no passwd entry.
@@ -204,12 +204,12 @@ def _removed_at_logout(shm_root: Path) -> bool:
         if Path(f"/var/lib/systemd/linger/{getpass.getuser()}").exists():
             return False
         command = ["busctl", "get-property", *manager, "RemoveIPC"]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=_SYSTEMD_S)
+        result = subprocess.run(command, capture_output=True, text=True, timeout=_BUSCTL_TIMEOUT_S)
         return result.stdout.strip() == "b true"
     return False
 
 
-def _file_system(shm_root: Path) -> str:
+def _file_system_type(shm_root: Path) -> str:
     """Return the type of the file system that contains a directory, such as `tmpfs`."""
     try:
         mounts = [line.split()[1:3] for line in Path("/proc/mounts").read_text().splitlines()]

@@ -32,10 +32,10 @@ ADVICE = {
 }
 """The communication tests in execution order, each with the advice to show if it fails."""
 WORKERS = 2
-_SIDE = 300
+_LAYER_WIDTH = 300
 _STEPS = 300
 _PAUSE_S = 0.0005
-_NUMBERS = 1000
+_NIXL_NUMEL = 1000
 
 
 def run(timeout_s: float) -> Iterator[tuple[str, str, bool]]:
@@ -72,7 +72,7 @@ class ExchangeTester:
 
     def gossip(self) -> str:
         """Gossip at every step. All weights have the same value, so a torn message shows up as unequal elements."""
-        model = nn.Linear(_SIDE, _SIDE).to(self.jobs[0].device())
+        model = nn.Linear(_LAYER_WIDTH, _LAYER_WIDTH).to(self.jobs[0].device())
         with torch.no_grad():
             for parameter in model.parameters():
                 parameter.zero_()
@@ -106,7 +106,9 @@ class ExchangeTester:
 
     def collective(self) -> str:
         """Average the two workers' weights once with `torch.distributed`, and check the result."""
-        exchange = gossip.build("persyn", nn.Linear(_SIDE, _SIDE).to(self.jobs[1].device()), job=self.jobs[1], tau=1)
+        exchange = gossip.build(
+            "persyn", nn.Linear(_LAYER_WIDTH, _LAYER_WIDTH).to(self.jobs[1].device()), job=self.jobs[1], tau=1
+        )
         exchange.start()
         exchange.flat.vector.fill_(float(self.jobs[1].rank))
         start_time = time.perf_counter()
@@ -138,13 +140,13 @@ class ExchangeTester:
             return f"between hosts: nixl is not installed (optional), {install_command('cluster')}"
         rank, store = self.jobs[0].rank, self.jobs[0].store("nixl")
         agent = Agent(f"doctor-{rank}")
-        local, received = torch.full((_NUMBERS,), float(rank)), torch.full((_NUMBERS,), -1.0)
+        local, received = torch.full((_NIXL_NUMEL,), float(rank)), torch.full((_NIXL_NUMEL,), -1.0)
         agent.register(local, received)
         store.set(f"address/{rank}", str(local.data_ptr()))
         store.set(f"metadata/{rank}", agent.metadata().hex())
         name = agent.connect(bytes.fromhex(store.get(f"metadata/{1 - rank}").decode()))
         start_time = time.perf_counter()
-        handle: Any = agent.read(name, received, int(store.get(f"address/{1 - rank}")), 4 * _NUMBERS)
+        handle: Any = agent.read(name, received, int(store.get(f"address/{1 - rank}")), 4 * _NIXL_NUMEL)
         while not agent.finished(handle):
             time.sleep(0)
         seconds = time.perf_counter() - start_time
@@ -154,4 +156,4 @@ class ExchangeTester:
             agent.messages()  # keep polling, or UCX makes no progress on the peer's read
         if not bool((received == 1 - rank).all()):
             raise RuntimeError("the test tensor was corrupted in the transfer over NIXL")
-        return f"between hosts: read {size(4 * _NUMBERS)} over NIXL (UCX) in {1e3 * seconds:.1f} ms"
+        return f"between hosts: read {size(4 * _NIXL_NUMEL)} over NIXL (UCX) in {1e3 * seconds:.1f} ms"

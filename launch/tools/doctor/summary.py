@@ -12,13 +12,13 @@ from pathlib import Path
 from gosgd.launch.errors import DONE, FAILED
 from gosgd.launch.tools.doctor.checks import CheckResult, check_everything
 
-_WIDTH = 20
+_NAME_COLUMN_WIDTH = 20
 
 
 def run(timeout_s: float, as_json: bool) -> int:
     """Run all checks and print the results. Return exit code 1 if a problem was found."""
     findings = {
-        section: [check._replace(value=anonymous(check.value), advice=anonymous(check.advice)) for check in checks]
+        section: [check._replace(value=anonymize(check.value), advice=anonymize(check.advice)) for check in checks]
         for section, checks in check_everything(timeout_s).items()
     }
     broken = any(check.broken for checks in findings.values() for check in checks)
@@ -26,24 +26,24 @@ def run(timeout_s: float, as_json: bool) -> int:
         rows = [{"section": section, **check._asdict()} for section, checks in findings.items() for check in checks]
         print(json.dumps({"in_order": not broken, "findings": rows}, indent=2))
     else:
-        print(text(findings))
+        print(format_findings(findings))
     return FAILED if broken else DONE
 
 
-def text(findings: Mapping[str, Sequence[CheckResult]]) -> str:
+def format_findings(findings: Mapping[str, Sequence[CheckResult]]) -> str:
     lines = []
     for section, checks in findings.items():
         lines.append(section)
         for check in checks:
-            lines.append(f"{'!' if check.broken else ' '} {check.name:<{_WIDTH}} {check.value}".rstrip())
+            lines.append(f"{'!' if check.broken else ' '} {check.name:<{_NAME_COLUMN_WIDTH}} {check.value}".rstrip())
             if check.advice:
-                lines.append(f"  {'':<{_WIDTH}} -> {check.advice}")
+                lines.append(f"  {'':<{_NAME_COLUMN_WIDTH}} -> {check.advice}")
         lines.append("")
     broken = [f"{section}: {check.name}" for section, checks in findings.items() for check in checks if check.broken]
     return "\n".join([*lines, f"broken: {', '.join(broken)}" if broken else "no problems found"])
 
 
-def anonymous(text: str) -> str:
+def anonymize(text: str) -> str:
     """Replace the user name by USER, the host name by HOST and the home directory by ~."""
     for name, replacement in ((_home(), "~"), (_user(), "USER"), (socket.gethostname(), "HOST")):
         if name not in ("", "/", "root", "localhost"):

@@ -123,7 +123,7 @@ def _rank_row(state: RankState) -> RankRow:
     return row
 
 
-def clear_outdated_parts(status: JobStatus) -> None:
+def clear_stale_batch_sizes(status: JobStatus) -> None:
     """Set the local batch size of stalled workers to 0, because the other workers have taken over their samples."""
     workers = [worker for host in status.hosts for worker in host.workers if worker.part]
     step = min((worker.steps for worker in workers if worker.steps_per_second), default=0)
@@ -136,14 +136,14 @@ def running_host(name: str, before: HostStatus | None, after: HostStatus) -> Hos
     """Compute a host's status and rates from two heartbeats. Both use that host's clock, so clock skew is harmless."""
     earlier = {(worker.rank, worker.generation): worker for worker in before.workers} if before else {}
     seconds = after.time - before.time if before else 0.0
-    workers = [_worker(earlier.get((worker.rank, worker.generation)), worker, seconds) for worker in after.workers]
+    workers = [_worker_row(earlier.get((worker.rank, worker.generation)), worker, seconds) for worker in after.workers]
     if not any(worker.mass for worker in workers):  # the method does not use push-sum weights
         for worker in workers:
             worker.mass = None
     return Host(name=name, state="running", last_sign_s=0.0, workers=workers)
 
 
-def _worker(before: WorkerStatus | None, after: WorkerStatus, seconds: float) -> WorkerRow:
+def _worker_row(before: WorkerStatus | None, after: WorkerStatus, seconds: float) -> WorkerRow:
     state = "finished" if after.finished and after.state == "active" else after.state
     worker = WorkerRow(rank=after.rank, state=state, steps=after.steps, mass=after.mass, last_sign_s=after.quiet_s)
     if after.part is not None:

@@ -8,9 +8,9 @@ from gosgd.launch.rendezvous.address import Address
 from gosgd.launch.rendezvous.host_status import HostStatus
 from gosgd.launch.rendezvous.job_address import JobAddress
 from gosgd.launch.rendezvous.tcp_store import StoreClient
-from gosgd.launch.tools.status.job_status import Host, JobStatus, WorkerRow, clear_outdated_parts, running_host
+from gosgd.launch.tools.status.job_status import Host, JobStatus, WorkerRow, clear_stale_batch_sizes, running_host
 
-_SILENT_S = 5.0
+_HEARTBEAT_TIMEOUT_S = 5.0
 """A host is reported as silent after this many seconds without a heartbeat, which it sends every 0.5 to 2 s."""
 _POLL_S = 0.2
 
@@ -34,9 +34,9 @@ def status_of_address(address: Address, over_s: float, secret: str | None = None
     while host_table.hosts and not host_table.finished:
         time.sleep(pause)
         job, host_table, after = job_address.read_hosts()
-        if all(_is_new(before.get(host), after.get(host)) for host in host_table.hosts):
+        if all(_has_new_heartbeat(before.get(host), after.get(host)) for host in host_table.hosts):
             break
-        if time.monotonic() - start > _SILENT_S:
+        if time.monotonic() - start > _HEARTBEAT_TIMEOUT_S:
             break
         pause = _POLL_S
 
@@ -55,12 +55,12 @@ def status_of_address(address: Address, over_s: float, secret: str | None = None
         return status
     for host in sorted(host_table.hosts, key=host_table.ranks_of):
         name = host_table.hosts[host]
-        if _is_new(before.get(host), after.get(host)):
+        if _has_new_heartbeat(before.get(host), after.get(host)):
             status.hosts.append(running_host(name, before.get(host), after[host]))
             status.states += after[host].diagnosis.states
         else:
             status.hosts.append(_silent_host(name, after.get(host)))
-    clear_outdated_parts(status)
+    clear_stale_batch_sizes(status)
     status.steps = max((record.job_steps for record in after.values()), default=None)
     if all(host.state == "silent" for host in status.hosts):
         status.state = "silent"
@@ -72,7 +72,7 @@ def status_of_address(address: Address, over_s: float, secret: str | None = None
     return status
 
 
-def _is_new(before: HostStatus | None, after: HostStatus | None) -> bool:
+def _has_new_heartbeat(before: HostStatus | None, after: HostStatus | None) -> bool:
     return after is not None and (before is None or after.beat > before.beat)
 
 
@@ -80,7 +80,7 @@ def _silent_host(name: str, record: HostStatus | None) -> Host:
     """Build an unresponsive host's status from its last heartbeat. The reported age is subject to clock skew."""
     if record is None:
         return Host(name=name, state="silent")
-    age_s = max(_SILENT_S, time.time() - record.time)
+    age_s = max(_HEARTBEAT_TIMEOUT_S, time.time() - record.time)
     workers = [
         WorkerRow(
             rank=worker.rank,

@@ -10,15 +10,15 @@ from gosgd.gossip.communication.membership.host_members import JobMembers
 from gosgd.gossip.communication.membership.job_view import JobView
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.diagnosis.rank_state import DiagnosisFiles
-from gosgd.launch.output import figure_format
+from gosgd.launch.output import metric_format
 from gosgd.launch.rendezvous.address import Address
-from gosgd.launch.rendezvous.host_status import HostStatus, WorkerWatch
+from gosgd.launch.rendezvous.host_status import HostStatus, WorkerStatusTracker
 from gosgd.launch.rendezvous.tcp_store import StoreLostError
-from gosgd.launch.tools.status.job_status import Host, JobState, JobStatus, clear_outdated_parts, running_host
+from gosgd.launch.tools.status.job_status import Host, JobState, JobStatus, clear_stale_batch_sizes, running_host
 from gosgd.launch.tools.status.of_address import status_of_address
 from gosgd.launch.tools.status.recorded_workers import RecordedWorker, last_failure, recorded_workers
 from gosgd.trainers.run_files.run_directory import RunDirectory
-from gosgd.trainers.run_files.run_summary import task_figures
+from gosgd.trainers.run_files.run_summary import task_metrics
 from gosgd.utils.errors import UserError
 
 
@@ -46,11 +46,11 @@ def status_of_directory(directory: RunDirectory, over_s: float) -> JobStatus:
             note = f"The other hosts are unknown, because the address {address} cannot be read ({error})."
     if running is not None:
         with contextlib.suppress(FileNotFoundError):  # the job has just ended
-            status = _on_this_host(directory, running.job, over_s)
+            status = _status_from_shared_memory(directory, running.job, over_s)
             status.detail = note
             if directory.running() is not None:
                 return status
-    status = _from_files(directory)
+    status = _status_from_files(directory)
     if note and status.state in ("starting", "running"):
         status.detail = f"{status.detail} {note}"
     return status
@@ -63,10 +63,10 @@ def _stored_secret(directory: RunDirectory) -> str | None:
         return None
 
 
-def _on_this_host(directory: RunDirectory, job: ShmDirectory, over_s: float) -> JobStatus:
+def _status_from_shared_memory(directory: RunDirectory, job: ShmDirectory, over_s: float) -> JobStatus:
     members = JobMembers(job)
     view = JobView(members, job)
-    watch = WorkerWatch(members, view)
+    watch = WorkerStatusTracker(members, view)
 
     def read() -> HostStatus:
         return HostStatus(
@@ -95,14 +95,14 @@ def _on_this_host(directory: RunDirectory, job: ShmDirectory, over_s: float) -> 
             worker.last_sign_s = max(worker.last_sign_s, logged.worker.last_sign_s or 0.0) if logged else None
         if not is_gossip:
             worker.messages_per_second = None
-    status = _job_status(directory, "running")
+    status = _base_status(directory, "running")
     status.steps = steps
     status.hosts = [local_host]
     status.states = [state for entry in DiagnosisFiles(job).diagnoses().values() for state in entry.states]
     if recorded:  # the remaining workers run on other torchrun nodes that share the run directory
         status.hosts.append(Host(name=None, state="unknown", workers=[entry.worker for entry in recorded.values()]))
         status.steps = max(steps, _recorded_steps(directory, recorded))
-    clear_outdated_parts(status)
+    clear_stale_batch_sizes(status)
     if after.ending:
         status.state = "ending"
     elif not any(worker.steps for worker in local_host.workers):
@@ -117,7 +117,7 @@ def _completed_steps(view: JobView) -> int:
     return sum(view.status(worker_id).step for worker_id in view.members())  # no shared step counter
 
 
-def _job_status(directory: RunDirectory, state: JobState) -> JobStatus:
+def _base_status(directory: RunDirectory, state: JobState) -> JobStatus:
     """Return a status with only the initial worker count and the total step count filled in."""
     environment = directory.read_environment()
     total_steps = environment.get("workers", 0) * environment.get("steps", 0) or None
@@ -129,17 +129,17 @@ def _recorded_steps(directory: RunDirectory, recorded: dict[int, RecordedWorker]
     return global_step * int(directory.read_environment().get("workers", 0))
 
 
-def _from_files(directory: RunDirectory) -> JobStatus:
+def _status_from_files(directory: RunDirectory) -> JobStatus:
     """Build the status from log files, for a job that has ended or that runs under torchrun or on other hosts."""
     recorded = recorded_workers(directory)
     workers = [entry.worker for entry in recorded.values()]
-    status = _job_status(directory, "failed")
+    status = _base_status(directory, "failed")
     status.steps = _recorded_steps(directory, recorded)
     if directory.locked():
         status.state = "running" if workers else "starting"
         status.detail = "The values come from the workers' last logged metrics."
         status.hosts = [Host(name=None, state="unknown", workers=workers)] if workers else []
-        clear_outdated_parts(status)
+        clear_stale_batch_sizes(status)
         return status
     for worker in workers:
         worker.state = "ended"
@@ -147,11 +147,11 @@ def _from_files(directory: RunDirectory) -> JobStatus:
         worker.messages_per_second = None
         worker.mass = None  # the last logged mass has since been handed to a peer or lost
     status.hosts = [Host(name=None, state="ended", workers=workers)] if workers else []
-    _describe_end(status, directory)
+    _set_outcome(status, directory)
     return status
 
 
-def _describe_end(status: JobStatus, directory: RunDirectory) -> None:
+def _set_outcome(status: JobStatus, directory: RunDirectory) -> None:
     summary = directory.summary_of_last_job()
     status.steps = summary.get("steps_total", status.steps)
     if summary.get("diverged"):
@@ -162,8 +162,8 @@ def _describe_end(status: JobStatus, directory: RunDirectory) -> None:
     elif summary:
         status.state = "finished"
         metrics = [
-            f"{name.replace('_', ' ')} {value:{figure_format(name)}}"
-            for name, value in task_figures(summary).items()
+            f"{name.replace('_', ' ')} {value:{metric_format(name)}}"
+            for name, value in task_metrics(summary).items()
             if isinstance(value, int | float)
         ]
         status.detail = ", ".join([f"It took {summary['seconds']:.1f} s", *metrics]) + f"; see {directory.summary}."

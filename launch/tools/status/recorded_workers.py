@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from gosgd.launch.tools.status.job_status import WorkerRow
-from gosgd.trainers.run_files.run_directory import RunDirectory, timed_objects
+from gosgd.trainers.run_files.run_directory import RunDirectory, parse_timestamped_records
 
 _TAIL_BYTES = 1 << 16
-_LINES_MISSED = 3
-"""A worker is reported as silent after this many logging intervals without metrics, but not before `_PATIENCE_S`."""
-_PATIENCE_S = 60.0
+_MAX_MISSED_LOG_INTERVALS = 3
+"""A worker is reported as silent after this many logging intervals without metrics, but not before `_MIN_SILENCE_S`."""
+_MIN_SILENCE_S = 60.0
 """On a network file system, another host's writes can take this long to become visible."""
 
 
@@ -28,19 +28,19 @@ class RecordedWorker(NamedTuple):
 def recorded_workers(directory: RunDirectory) -> dict[int, RecordedWorker]:
     """Return, by rank, the workers that have logged metrics since the run was last started or resumed."""
     recorded = {}
-    start = _start_of_job(directory)
+    start = _job_start_time(directory)
     for path in directory.path.glob("workers/*/metrics.jsonl"):
         lines = [line for line in _last_lines(path, start) if "step" in line]
         if lines and path.parent.name.isdecimal():
             rank = int(path.parent.name)
-            worker = _worker(rank, lines, has_process=path.with_name("pid").exists())
+            worker = _worker_row(rank, lines, has_process=path.with_name("pid").exists())
             recorded[rank] = RecordedWorker(worker, lines[-1].get("job_step", 0))
     return dict(sorted(recorded.items()))
 
 
 def last_failure(directory: RunDirectory) -> str | None:
     """Describe the most recent process failure since the run was last started or resumed, if any."""
-    events = _last_lines(directory.path / "events.jsonl", _start_of_job(directory))
+    events = _last_lines(directory.path / "events.jsonl", _job_start_time(directory))
     for event in reversed(events):
         if event.get("event") == "failure":
             process = f"worker {event['worker']}" if "worker" in event else "the server"
@@ -49,7 +49,7 @@ def last_failure(directory: RunDirectory) -> str | None:
     return None
 
 
-def _worker(rank: int, lines: list[dict[str, Any]], has_process: bool) -> WorkerRow:
+def _worker_row(rank: int, lines: list[dict[str, Any]], has_process: bool) -> WorkerRow:
     last = lines[-1]
     exchange = last.get("exchange", {})
     age_s = max(0.0, time.time() - last["time"])
@@ -59,7 +59,7 @@ def _worker(rank: int, lines: list[dict[str, Any]], has_process: bool) -> Worker
         return worker
     before = lines[-2] if len(lines) > 1 else last
     seconds = last["time"] - before["time"]
-    if age_s > max(_PATIENCE_S, _LINES_MISSED * seconds):
+    if age_s > max(_MIN_SILENCE_S, _MAX_MISSED_LOG_INTERVALS * seconds):
         worker.state = "silent"
         return worker
     worker.state = "active"
@@ -71,7 +71,7 @@ def _worker(rank: int, lines: list[dict[str, Any]], has_process: bool) -> Worker
     return worker
 
 
-def _start_of_job(directory: RunDirectory) -> float:
+def _job_start_time(directory: RunDirectory) -> float:
     started = directory.read_environment().get("started")
     return datetime.strptime(started, "%Y-%m-%dT%H:%M:%S%z").timestamp() if started else 0.0
 
@@ -84,4 +84,4 @@ def _last_lines(path: Path, since: float) -> list[dict[str, Any]]:
             tail = file.read().decode(errors="replace")
     except FileNotFoundError:
         return []
-    return [line for line in timed_objects(tail) if line["time"] >= since]
+    return [line for line in parse_timestamped_records(tail) if line["time"] >= since]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from gosgd.launch.diagnosis.text import describe_places
+from gosgd.launch.diagnosis.text import describe_locations
 from gosgd.launch.output import number, table
 from gosgd.launch.tools.status.job_status import JobStatus, WorkerRow
 
@@ -19,16 +19,16 @@ def format_status(status: JobStatus) -> str:
     rows: list[dict[str, str]] = []
     for host in status.hosts:
         if host.name is not None:
-            rows.append({"host": host.name, "state": host.state, "last sign": _age(host.last_sign_s)})
-        rows += [{"host": "-" if host.name is None else "", **_cells(worker)} for worker in host.workers]
+            rows.append({"host": host.name, "state": host.state, "last sign": _format_age(host.last_sign_s)})
+        rows += [{"host": "-" if host.name is None else "", **_worker_cells(worker)} for worker in host.workers]
     if rows:
         lines += ["", table([header, *([row.get(column, "") for column in header] for row in rows)], left=3)]
     if status.states:
-        lines += ["", *describe_places(status.states, most=len(status.states))]
+        lines += ["", *describe_locations(status.states, most=len(status.states))]
     return "\n".join(lines)
 
 
-def _cells(worker: WorkerRow) -> dict[str, str]:
+def _worker_cells(worker: WorkerRow) -> dict[str, str]:
     return {
         "worker": str(worker.rank),
         "state": worker.state,
@@ -37,7 +37,7 @@ def _cells(worker: WorkerRow) -> dict[str, str]:
         "part": number(worker.part, ",d"),
         "mass": number(worker.mass, ".4f"),
         "messages/s": number(worker.messages_per_second, ",.2f"),
-        "last sign": _age(worker.last_sign_s),
+        "last sign": _format_age(worker.last_sign_s),
     }
 
 
@@ -51,13 +51,13 @@ def _progress(status: JobStatus) -> list[str]:
     if status.steps_per_second is not None:
         parts.append(f"{status.steps_per_second:,.2f} steps/s")
     if status.remaining_s is not None:
-        parts.append(f"{_duration(status.remaining_s)} remaining")
+        parts.append(f"{_format_duration(status.remaining_s)} remaining")
     return parts
 
 
-def _duration(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     return f"{seconds:.0f} s" if seconds < 100 else str(timedelta(seconds=round(seconds)))
 
 
-def _age(seconds: float | None) -> str:
-    return "-" if seconds is None else f"{_duration(seconds)} ago"
+def _format_age(seconds: float | None) -> str:
+    return "-" if seconds is None else f"{_format_duration(seconds)} ago"

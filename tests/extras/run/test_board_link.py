@@ -349,7 +349,7 @@ def test_one_address_in_a_relayed_store_connects_both_directions(job):
         hosts = Hosts(stores[rank], KEY, "job", (), (rank,), elastic=True, interface="lo")
         job.stack.callback(BoardLink(board, hosts, rank, 2, board.folder.name).close, 0)
         board.put(f"from-{rank}")
-    stores[0].deliver(stores[1].own_records())
+    stores[0].deliver(stores[1].local_records())
     until(lambda: job.a.has("from-1") and job.b.has("from-0"))
 
 

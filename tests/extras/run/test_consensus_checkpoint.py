@@ -27,7 +27,7 @@ def test_a_resumed_script_has_the_rule_of_its_checkpoint(tmp_path, method, optio
     if of_0_3_0:
         about, state = file_format.read(checkpoint.path)
         del state["decisions"]
-        file_format.to_file(about, state).write(checkpoint.path)
+        file_format.to_tensor_file(about, state).write(checkpoint.path)
     with gosgd.build("async_diloco", nn.Linear(2, 2)) as exchange:
         checkpoint.keep_decisions(exchange)
         assert exchange.options.orthogonalizes == orthogonal

@@ -11,11 +11,11 @@ import torch
 from torch.optim import Optimizer
 
 from gosgd.configs import load
-from gosgd.launch.jobs.memory_check import _optimizer_state
+from gosgd.launch.jobs.memory_check import _optimizer_state_bytes
 from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 from gosgd.utils.patches import warn_if_missing, when_imported, wrap
-from gosgd.utils.replaced_attributes import NOT_IN_ALL_VERSIONS, REPLACED
+from gosgd.utils.replaced_attributes import OPTIONAL_ATTRIBUTES, REPLACED
 
 HEALTH_CHECK = "_accelerator_graph_capture_health_check"
 HEALTH_CHECK_OF_TORCH_2_10 = "_cuda_graph_capture_health_check"
@@ -23,7 +23,7 @@ HEALTH_CHECK_OF_TORCH_2_10 = "_cuda_graph_capture_health_check"
 
 def memory_of_adam():
     run = load("digits", ["optimizer={name: adam}"], RunConfig).config
-    return _optimizer_state(run, [torch.zeros(10, requires_grad=True)])
+    return _optimizer_state_bytes(run, [torch.zeros(10, requires_grad=True)])
 
 
 def test_the_question_of_adam_to_the_gpu_is_also_replaced_under_its_name_in_torch_2_10(monkeypatch):
@@ -66,7 +66,7 @@ def print_missing_attributes(owners):
         module, _, kind = owner.partition(":")
         target = importlib.import_module(module)
         target = getattr(target, kind) if kind else target
-        for name in set(REPLACED[owner].split()) - NOT_IN_ALL_VERSIONS.keys():
+        for name in set(REPLACED[owner].split()) - OPTIONAL_ATTRIBUTES.keys():
             if not hasattr(target, name) and f"self.{name}" not in inspect.getsource(target):
                 print("missing:", owner, name)
     return 0

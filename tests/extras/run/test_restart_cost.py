@@ -33,7 +33,7 @@ def test_the_plain_entries_of_a_checkpoint_are_read_without_hashing_its_tensors(
         packages={},
     )
     path = tmp_path / "consensus.safetensors"
-    file_format.to_file(about, {"vector": torch.ones(4), "position": 15}).write(path)
+    file_format.to_tensor_file(about, {"vector": torch.ones(4), "position": 15}).write(path)
     path.write_bytes(path.read_bytes()[:-1] + b"x")
     assert file_format.read(path, verifies=False)[1]["position"] == 15
     with pytest.raises(UserError, match="checksum"):

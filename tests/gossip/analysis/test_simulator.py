@@ -17,7 +17,7 @@ from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.gossip.methods.downpour import DownpourConfig
 from gosgd.gossip.methods.easgd import EASGDConfig
 from gosgd.gossip.methods.fully_sync import FullySyncConfig
-from gosgd.gossip.methods.gosgd.consensus_simulation import Others
+from gosgd.gossip.methods.gosgd.consensus_simulation import PeerRanks
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.matrix.exchange import MatrixConfig
 from gosgd.gossip.methods.none import NoneConfig
@@ -179,7 +179,7 @@ def test_mass_accumulates_at_a_slow_worker_with_uniform_peers_only(clock):
 @given(st.integers(2, 30), st.data())
 def test_others_sequence_behaves_like_rank_list_without_own_rank(workers, data):
     one = data.draw(st.integers(0, workers - 1))
-    others, expected = Others(workers, one), [worker for worker in range(workers) if worker != one]
+    others, expected = PeerRanks(workers, one), [worker for worker in range(workers) if worker != one]
     assert list(others) == expected
     assert others[-1] == expected[-1] and others[1:] == expected[1:]
     assert all((worker in others) == (worker in expected) for worker in range(-1, 40))
@@ -282,5 +282,5 @@ def test_invalid_settings_are_rejected(make, says):
 def test_prefetching_updates_in_a_thread_does_not_change_results(monkeypatch):
     arguments = PerSynConfig(rho=0.3), ConsensusSimConfig(8, 500, 30, variance=2.0, repeats=3)
     expected = simulate(*arguments).errors
-    monkeypatch.setattr(simulator, "_BLOCK", 1)
+    monkeypatch.setattr(simulator, "_CHUNK_NUMEL", 1)
     np.testing.assert_allclose(simulate(*arguments).errors, expected, rtol=1e-6)

@@ -16,8 +16,8 @@ def test_pack_round_trips_and_leaves_flag_bit_clear(sequence, generation):
     assert not word & FLAG
     for kept in (word, word | FLAG):
         assert kept <= MASK
-        assert control_block.sequence_of(kept) == sequence
-        assert control_block.generation_of(kept) == generation
+        assert control_block.unpack_sequence(kept) == sequence
+        assert control_block.unpack_generation(kept) == generation
 
 
 @given(st.tuples(generations, sequences), st.tuples(generations, sequences))
@@ -27,21 +27,23 @@ def test_packed_values_sort_by_generation_then_sequence(one, other):
 
 @given(st.integers(1, 70))
 def test_field_offsets_do_not_overlap(capacity):
-    used = [*range(control_block.HEADER)]
+    used = [*range(control_block.HEADER_SIZE)]
     for rank in range(capacity):
-        used += [control_block.announcement(rank)]
-        blocks = {control_block.details(rank, sequence) for sequence in range(4)}
-        assert blocks == {control_block.details(rank, 0), control_block.details(rank, 1)}, "two blocks, used in turn"
+        used += [control_block.announcement_index(rank)]
+        blocks = {control_block.details_index(rank, sequence) for sequence in range(4)}
+        assert blocks == {control_block.details_index(rank, 0), control_block.details_index(rank, 1)}, (
+            "two blocks, used in turn"
+        )
         used += [block + word for block in blocks for word in range(control_block.DETAILS_SIZE)]
-        acknowledgement = control_block.acknowledgement(capacity, rank)
+        acknowledgement = control_block.acknowledgement_index(capacity, rank)
         used += [
             acknowledgement,
-            acknowledgement + control_block.RECEIVED,
-            acknowledgement + control_block.RECEIVED + 1,
+            acknowledgement + control_block.RECEIVED_MASS,
+            acknowledgement + control_block.RECEIVED_MASS + 1,
         ]
     assert len(used) == len(set(used))
     assert max(used) < control_block.size(capacity)
-    assert control_block.PUBLICATION + 4 <= control_block.HEADER
+    assert control_block.PUBLICATION + 4 <= control_block.HEADER_SIZE
 
 
 def test_worker_ids_sort_by_rank_and_states_by_lifecycle_order():

@@ -10,7 +10,7 @@ from torch import nn
 from gosgd.gossip.communication.queue.copying import WeightCopier
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.gossip.weights.int8_format import Int8Layout
-from gosgd.utils.compile_with_fallback import PAYS_OFF
+from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL
 
 
 def passed_on(model: nn.Module, dtype: torch.dtype, weight: float) -> None:
@@ -47,7 +47,7 @@ def test_float16_message_is_lossless_for_float16_model():
 
 
 @pytest.mark.filterwarnings("ignore:.torch.jit.script_method. is deprecated")  # torch's compiler imports it
-@pytest.mark.parametrize("compile_after", [PAYS_OFF, pytest.param(0, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("compile_after", [COMPILE_BREAK_EVEN_NUMEL, pytest.param(0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("wire_dtype", [torch.float32, torch.int8])
 @pytest.mark.in_ci("wire_dtype1-*")
 def test_write_and_measure_covers_all_block_parameters_but_no_buffers(wire_dtype, compile_after, caplog, monkeypatch):

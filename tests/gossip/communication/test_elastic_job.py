@@ -28,8 +28,8 @@ def prompt_updates(monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     for name in ("_UPDATE_S", "_TRAINING_UPDATE_S", "_DEATHS_S", "_HISTORY_S"):
         monkeypatch.setattr(f"{REMOTE}.network_thread.{name}", 0.05)
-    monkeypatch.setattr(f"{REMOTE}.multi_host.ABSENCE_S", 0.5)
-    monkeypatch.setattr(f"{REMOTE}.host_joining.ABSENCE_S", 0.5)
+    monkeypatch.setattr(f"{REMOTE}.multi_host.ABSENCE_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(f"{REMOTE}.host_joining.ABSENCE_TIMEOUT_S", 0.5)
 
 
 @pytest.mark.slow
@@ -135,7 +135,7 @@ def test_new_host_raises_if_no_peer_can_send_weights(monkeypatch):
 
 def test_join_raises_if_last_worker_with_weights_fails_meanwhile(monkeypatch):
     monkeypatch.setattr(f"{REMOTE}.network_thread.SILENCE_S", 0.2)
-    monkeypatch.setattr("gosgd.gossip.methods.peer_exchange._WAIT_TO_BEGIN_S", 0.1)
+    monkeypatch.setattr("gosgd.gossip.methods.peer_exchange._RESTART_TIMEOUT_S", 0.1)
     with elastic_job(founders=1, capacity=2) as job:
         (first,) = job.start("A", 0)
         second = job.build("B", 1)

@@ -14,7 +14,7 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.queue.mass import TOTAL
 from gosgd.gossip.communication.transports.base import SlotLostError
 from gosgd.gossip.communication.transports.cuda_driver import DriverError
-from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc, as_tensor, ipc_of
+from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc, as_tensor, get_cuda_ipc
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
@@ -253,9 +253,9 @@ def test_missing_cuda_driver_disables_ipc_and_warns(monkeypatch, caplog):
     with pytest.raises(DriverError, match="no CUDA driver"):
         CudaIpc(torch.device("cuda", 0))
     with caplog.at_level(logging.WARNING, "gosgd"):
-        assert ipc_of(type("Vector", (), {"device": torch.device("cuda", 0)})()) is None
+        assert get_cuda_ipc(type("Vector", (), {"device": torch.device("cuda", 0)})()) is None
     assert "go through host memory" in caplog.text
-    assert ipc_of(torch.zeros(1)) is None
+    assert get_cuda_ipc(torch.zeros(1)) is None
 
 
 class GpuOwner:

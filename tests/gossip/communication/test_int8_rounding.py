@@ -5,14 +5,14 @@ import math
 import pytest
 import torch
 
-from gosgd.gossip.communication.queue.int8_rounding import Int8Rounding
+from gosgd.gossip.communication.queue.int8_rounding import Int8Quantizer
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec, with_block
 from gosgd.gossip.weights.int8_format import GROUP, Int8Layout
 
 
 def received(weights, rounding=None):
     """What a receiver without mass makes of weights [groups, GROUP]."""
-    rounding = rounding or Int8Rounding(weights.flatten(), 0)
+    rounding = rounding or Int8Quantizer(weights.flatten(), 0)
     values, scales = torch.empty(weights.shape, dtype=torch.int8), torch.empty(len(weights), 1)
     rounding.round(weights, values, scales)
     theirs = torch.zeros_like(weights)
@@ -28,7 +28,7 @@ def test_quantization_is_unbiased_even_for_tiny_weights():
     weights = normal(2)
     weights[1, :32] = 1.0  # the weights of a norm, followed by biases of an eighth of a step
     weights[1, 32:] = 0.001
-    rounding, messages = Int8Rounding(weights.flatten(), 0), 2000
+    rounding, messages = Int8Quantizer(weights.flatten(), 0), 2000
     mean = torch.stack([received(weights, rounding) for _ in range(messages)]).double().mean(0)
     largest_deviation = weights.abs().amax(1, keepdim=True) / 126 / 2 / math.sqrt(messages)
     assert ((mean - weights).abs() < 4.5 * largest_deviation).all()
@@ -43,7 +43,7 @@ def test_error_is_bounded_by_per_group_quantization_step():
 
 def test_quantization_errors_are_uncorrelated_across_workers():
     weights = normal(100)
-    errors = [(received(weights, Int8Rounding(weights.flatten(), seed)) - weights).flatten() for seed in "ab"]
+    errors = [(received(weights, Int8Quantizer(weights.flatten(), seed)) - weights).flatten() for seed in "ab"]
     assert torch.corrcoef(torch.stack(errors))[0, 1].abs() < 0.06
 
 
@@ -71,7 +71,7 @@ def test_compiled_kernels_are_unbiased_and_match_eager_merge(dtype, caplog, monk
     weights[-3:, 5] = torch.tensor([math.inf, -math.inf, math.nan])
     layout = Int8Layout.of(range(weights.numel()), weights.numel(), dtype)
     values, scales, _, _ = layout.split_message(torch.empty(layout.nbytes, dtype=torch.int8))
-    compiled, messages = Int8Rounding(weights.flatten(), 0, compile_after=0), 400
+    compiled, messages = Int8Quantizer(weights.flatten(), 0, compile_after=0), 400
     exact = weights[2:-3].double()
     errors = []
     for _ in range(messages):
@@ -87,7 +87,7 @@ def test_compiled_kernels_are_unbiased_and_match_eager_merge(dtype, caplog, monk
     for weight in (1 / 3, 0.9):
         merged = [weights.flip(1), weights.flip(1)]
         compiled.merge(merged[0], values, scales, weight)
-        Int8Rounding(weights.flatten(), 0).merge(merged[1], values, scales, weight)
+        Int8Quantizer(weights.flatten(), 0).merge(merged[1], values, scales, weight)
         difference = (merged[0] - merged[1])[2:-3] / exact.abs().amax(1, keepdim=True)
         assert difference.abs().max() < 2 * torch.finfo(dtype).eps
     assert "not be compiled" not in caplog.text

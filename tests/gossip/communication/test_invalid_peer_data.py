@@ -22,7 +22,7 @@ from gosgd.gossip.communication.membership.published_weights import Publisher
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, remove_stale, root
 from gosgd.gossip.communication.parameter_server.server_protocol import SocketChannel
 from gosgd.gossip.communication.queue import first_weights
-from gosgd.gossip.communication.queue.mass import LIMIT, TOTAL, share_out
+from gosgd.gossip.communication.queue.mass import MAX_MASS, TOTAL, initial_masses
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
@@ -41,8 +41,10 @@ words = st.one_of(
 )
 about_b = st.one_of(
     st.integers(1, control_block.size(CAPACITY) - 1),
-    st.sampled_from([control_block.STATE, control_block.announcement(0), control_block.acknowledgement(CAPACITY, 0)]),
-    st.integers(control_block.announcement(0), control_block.announcement(1) - 1),
+    st.sampled_from(
+        [control_block.STATE, control_block.announcement_index(0), control_block.acknowledgement_index(CAPACITY, 0)]
+    ),
+    st.integers(control_block.announcement_index(0), control_block.announcement_index(1) - 1),
 )
 junk = st.dictionaries(about_b, words, max_size=12)
 
@@ -68,15 +70,15 @@ def live_on(queue: MessageQueue) -> None:
             queue.has_unread(peer)
             queue.push(peer, queue.mass // 2, step)
         first_weights.weights_are_lost(queue)
-        first_weights.must_begin(queue)
+        first_weights.must_restart_training(queue)
         queue.poll()
         queue.remove_dead()
         queue.mint()
-        assert 0 <= queue.mass <= LIMIT
+        assert 0 <= queue.mass <= MAX_MASS
 
 
 def found(transport, mass: int, merge: Merged) -> MessageQueue:
-    transport.words[control_block.INITIAL] = mass
+    transport.words[control_block.INITIAL_MASS] = mass
     transport.words[control_block.STATE] = State.ACTIVE
     transport.appear()
     return MessageQueue(transport, mass, lambda slot, message_id: None, merge)
@@ -85,12 +87,12 @@ def found(transport, mass: int, merge: Merged) -> MessageQueue:
 @pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(junk, min_size=1, max_size=3))
-@example([{control_block.STATE: State.GONE, control_block.announcement(0): control_block.pack(1, 1)}])
+@example([{control_block.STATE: State.GONE, control_block.announcement_index(0): control_block.pack(1, 1)}])
 def test_worker_survives_arbitrary_values_in_peer_control_block(changes):
     meeting, merge = Meeting(CAPACITY), Merged()
     mine, theirs = (InProcess(meeting, rank, DIMENSION) for rank in (0, 1))
-    queue = found(mine, share_out(2)[0], merge)
-    found(theirs, share_out(2)[1], merge)
+    queue = found(mine, initial_masses(2)[0], merge)
+    found(theirs, initial_masses(2)[1], merge)
     queue.discover()
     for change in changes:
         for index, value in change.items():
@@ -101,11 +103,11 @@ def test_worker_survives_arbitrary_values_in_peer_control_block(changes):
 
 
 def announce(theirs, shares: int, step: int, slot: int, sequence: int = 1) -> None:
-    block = control_block.details(0, sequence)
+    block = control_block.details_index(0, sequence)
     theirs.words[block + control_block.SLOT] = slot
     theirs.words[block + control_block.MASS] = shares
-    theirs.words[block + control_block.AT_STEP] = step
-    theirs.words[control_block.announcement(0)] = control_block.pack(sequence, 0)
+    theirs.words[block + control_block.SENDER_STEP] = step
+    theirs.words[control_block.announcement_index(0)] = control_block.pack(sequence, 0)
 
 
 @pytest.mark.parametrize(
@@ -123,8 +125,8 @@ def announce(theirs, shares: int, step: int, slot: int, sequence: int = 1) -> No
 def test_peer_with_invalid_message_header_is_excluded_and_logged_once(job, caplog, shares, step, slot, complaint):
     merge, mine = Merged(), SharedMemory(job, 0, VectorSpec(DIMENSION, slots=2))
     theirs = SharedMemory(job, 1, VectorSpec(DIMENSION, slots=2))
-    queue = found(mine, share_out(2)[0], merge)
-    found(theirs, share_out(2)[1], merge)
+    queue = found(mine, initial_masses(2)[0], merge)
+    found(theirs, initial_masses(2)[1], merge)
     os.truncate(theirs.file(B, "slot-1"), DIMENSION * 4 - 1)
     queue.discover()
     assert [peer.member for peer in queue.available(1)] == [B]
@@ -158,7 +160,7 @@ def test_arbitrary_shared_memory_file_contents_do_not_crash_readers(content, cou
     job = ShmDirectory.create(CAPACITY, 2)
     try:
         mine, merge = SharedMemory(job, 0, VectorSpec(DIMENSION, slots=1)), Merged()
-        queue = found(mine, share_out(2)[0], merge)
+        queue = found(mine, initial_masses(2)[0], merge)
         for name in ("1-0.lock", "1-0.slot-0", "1-0.published", "2-0.words"):
             (job.path / name).write_bytes(content[::-1])
         (job.path / "1-0.words").write_bytes(content)
@@ -237,7 +239,7 @@ def no_umask():
 def test_shm_files_are_owner_only_under_any_umask(no_umask):
     job = ShmDirectory.create(CAPACITY, 2)
     mine = SharedMemory(job, 0, VectorSpec(DIMENSION, slots=1))
-    found(mine, share_out(2)[0], Merged())
+    found(mine, initial_masses(2)[0], Merged())
     Publisher(mine).publish(torch.zeros(DIMENSION), 1)
     assert job.claim("started")
     server = ServerThread(job)

@@ -13,8 +13,8 @@ from gosgd.gossip.communication.membership.status import WorkerStatus
 
 
 def with_steps(steps):
-    words = [0] * control_block.HEADER
-    words[control_block.DONE] = steps
+    words = [0] * control_block.HEADER_SIZE
+    words[control_block.PROCESS_STEPS] = steps
     return WorkerStatus(words)
 
 

@@ -6,14 +6,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gosgd.gossip.communication.queue.mass import TOTAL, Ledger, merge_weight, share_out, split
+from gosgd.gossip.communication.queue.mass import TOTAL, MassLedger, initial_masses, merge_weight, split
 
 shares = st.integers(0, TOTAL)
 
 
 @given(st.integers(1, 5000))
 def test_initial_masses_sum_to_total_and_differ_by_at_most_one(workers):
-    parts = share_out(workers)
+    parts = initial_masses(workers)
     assert len(parts) == workers
     assert sum(parts) == TOTAL
     assert max(parts) - min(parts) <= 1
@@ -22,7 +22,7 @@ def test_initial_masses_sum_to_total_and_differ_by_at_most_one(workers):
 @pytest.mark.parametrize("workers", [0, -1])
 def test_non_positive_worker_count_is_rejected(workers):
     with pytest.raises(ValueError, match=f"got {workers} workers, expected at least 1"):
-        share_out(workers)
+        initial_masses(workers)
 
 
 @given(shares)
@@ -50,6 +50,6 @@ def test_merge_weight_is_one_when_receiver_has_no_mass(incoming):
 
 
 def test_ledger_is_balanced_only_if_all_mass_is_accounted_for():
-    assert Ledger({(0, 0): TOTAL - 5}, in_flight=3, lost=2, minted=0).balanced
-    assert Ledger({(0, 0): TOTAL}, in_flight=3, lost=2, minted=5).balanced
-    assert not Ledger({(0, 0): TOTAL - 5}, in_flight=3, lost=1, minted=0).balanced
+    assert MassLedger({(0, 0): TOTAL - 5}, in_flight=3, lost=2, minted=0).balanced
+    assert MassLedger({(0, 0): TOTAL}, in_flight=3, lost=2, minted=5).balanced
+    assert not MassLedger({(0, 0): TOTAL - 5}, in_flight=3, lost=1, minted=0).balanced

@@ -8,7 +8,7 @@ from support.in_process import InProcess, Meeting
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State
 from gosgd.gossip.communication.membership.member_table import MemberTable
-from gosgd.gossip.communication.queue.mass import MINT, SCANT, TOTAL, share_out
+from gosgd.gossip.communication.queue.mass import LOW_MASS_THRESHOLD, MASS_TOP_UP, TOTAL, initial_masses
 from gosgd.gossip.communication.queue.mass_audit import audit
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
@@ -25,14 +25,14 @@ class Job:
     def __init__(self, founders: int = CAPACITY, slots: int = 2) -> None:
         self.meeting, self.founders, self.slots = Meeting(CAPACITY), founders, slots
         self.queues: dict[int, MessageQueue] = {}
-        for rank, mass in enumerate(share_out(founders)):
+        for rank, mass in enumerate(initial_masses(founders)):
             self.start(rank, mass, State.ACTIVE)
         for queue in self.queues.values():
             queue.discover()
 
     def start(self, rank: int, mass: int, state: State) -> None:
         transport = InProcess(self.meeting, rank, 1, slots=self.slots)
-        transport.words[control_block.INITIAL] = mass
+        transport.words[control_block.INITIAL_MASS] = mass
         transport.words[control_block.STATE] = state
         transport.appear()
         self.queues[rank] = MessageQueue(transport, mass, lambda slot, message_id: None, ignore)
@@ -94,12 +94,12 @@ def test_ledger_balances_after_random_transfers_and_worker_failures(events, slot
 def test_mass_of_worker_that_never_started_counts_as_lost():
     meeting = Meeting(2)
     transport = InProcess(meeting, 0, 1)
-    transport.words[control_block.INITIAL] = share_out(2)[0]
+    transport.words[control_block.INITIAL_MASS] = initial_masses(2)[0]
     transport.words[control_block.STATE] = State.ACTIVE
     transport.appear()
     ledger = audit(meeting, 2)
     assert ledger.balanced
-    assert ledger.lost == share_out(2)[1]
+    assert ledger.lost == initial_masses(2)[1]
 
 
 def test_mass_of_worker_that_died_during_startup_counts_as_lost():
@@ -119,22 +119,22 @@ def test_survivor_reissues_mass_to_bootstrap_peers_after_many_failures():
         job.restart(1)
         survivor.discover()
         survivor.mint()
-        assert survivor.mass >= SCANT
+        assert survivor.mass >= LOW_MASS_THRESHOLD
         assert job.push(0, 1), "it was fed"
         job.queues[1].discover()
         assert job.queues[1].poll() == 1
         assert job.audit().balanced
-    assert job.audit().minted > 5 * MINT
+    assert job.audit().minted > 5 * MASS_TOP_UP
 
 
 def test_reissued_mass_is_negligible_next_to_late_initial_worker():
     job = Job(founders=2)
     job.meeting = Meeting(CAPACITY)
-    job.start(0, share_out(2)[0], State.ACTIVE)
+    job.start(0, initial_masses(2)[0], State.ACTIVE)
     job.restart(0)
     alone = job.queues[0]
     alone.mint()
-    job.start(1, share_out(2)[1], State.ACTIVE)
+    job.start(1, initial_masses(2)[1], State.ACTIVE)
     job.queues[1].discover()
     assert job.push(1, 0)
     alone.discover()
@@ -143,18 +143,18 @@ def test_reissued_mass_is_negligible_next_to_late_initial_worker():
     assert alone.poll() == 1
     assert weights == [pytest.approx(1, abs=1e-8)]
     ledger = job.audit()
-    assert (ledger.balanced, ledger.minted, ledger.lost) == (True, MINT, share_out(2)[0])
+    assert (ledger.balanced, ledger.minted, ledger.lost) == (True, MASS_TOP_UP, initial_masses(2)[0])
 
 
 def test_reissued_mass_is_capped_at_largest_peer_mass():
     job = Job()
     job.meeting = Meeting(CAPACITY)
-    for rank, mass in enumerate((SCANT // 2, 3 * SCANT, 4 * SCANT)):
+    for rank, mass in enumerate((LOW_MASS_THRESHOLD // 2, 3 * LOW_MASS_THRESHOLD, 4 * LOW_MASS_THRESHOLD)):
         job.start(rank, mass, State.ACTIVE)
     poorest = job.queues[0]
     poorest.discover()
     poorest.mint()
-    assert poorest.mass == SCANT // 2 + 4 * SCANT
+    assert poorest.mass == LOW_MASS_THRESHOLD // 2 + 4 * LOW_MASS_THRESHOLD
 
 
 class Interrupted(MemberTable):

@@ -22,13 +22,13 @@ from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.remote import multi_host, network_thread
 from gosgd.gossip.communication.transports.remote.connection import Connection
-from gosgd.gossip.communication.transports.remote.host_joining import HostJoining
+from gosgd.gossip.communication.transports.remote.host_joining import MultiHostJoinPolicy
 from gosgd.gossip.communication.transports.remote.nixl import LinkError
-from gosgd.gossip.communication.transports.remote.remote_member import RemoteMember, RemoteWords
-from gosgd.gossip.communication.transports.remote.state_updates import StateUpdate, words_for
+from gosgd.gossip.communication.transports.remote.remote_member import RemoteControlBlock, RemotePeer
+from gosgd.gossip.communication.transports.remote.state_updates import StateUpdate, control_words_for_peer
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.gossip.runtime.job import Job
-from gosgd.gossip.runtime.lifecycle.startup import agree_on_weights
+from gosgd.gossip.runtime.lifecycle.startup import broadcast_initial_weights
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 
@@ -85,7 +85,7 @@ def count_reads(member, monkeypatch):
 
 
 def test_large_message_is_read_in_chunks(hosts, monkeypatch):
-    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.connection._PIECE", 100)
+    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.connection._MAX_READ_BYTES", 100)
     here, there = hosts(0), hosts(1)
     meet(here, there)
     sizes = count_reads(here, monkeypatch)
@@ -173,7 +173,7 @@ def test_restarted_peer_reuses_receive_buffer_for_published_weights(hosts):
 
 
 def test_close_returns_once_peers_acknowledge_departure(hosts, monkeypatch):
-    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread._FINAL_S", 1e6)
+    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread._FINAL_ACK_TIMEOUT_S", 1e6)
     here, there = hosts(0), hosts(1)
     meet(here, there)
     here.close()
@@ -184,7 +184,7 @@ def test_close_returns_once_peers_acknowledge_departure(hosts, monkeypatch):
 
 def test_started_but_unreachable_peer_is_logged(hosts, monkeypatch, caplog):
     """Its host may be behind a firewall; here its thread for messages does not run."""
-    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread._FIRST_ANSWER_S", 0.05)
+    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread._FIRST_RESPONSE_TIMEOUT_S", 0.05)
     monkeypatch.setattr("gosgd.gossip.communication.transports.remote.network_thread.SILENCE_S", 0.1)
     here, there = hosts(0), hosts(1)
     here.appear()
@@ -204,10 +204,10 @@ def test_close_before_joining_releases_sockets(hosts):
 def test_departure_becomes_visible_only_after_final_acknowledgement():
     """Otherwise the sender gives up a message that it can take back."""
     me, mailboxes = WorkerId(0, 0), MailboxLayout(2, 1)
-    acknowledgement, last = control_block.acknowledgement(2, me.rank), control_block.pack(7, me.generation)
+    acknowledgement, last = control_block.acknowledgement_index(2, me.rank), control_block.pack(7, me.generation)
     seen = set()
 
-    class ObservedWords(RemoteWords):
+    class ObservedWords(RemoteControlBlock):
         """Reads the words after each store, as the training thread may do."""
 
         def __setitem__(self, index, value):
@@ -215,10 +215,10 @@ def test_departure_becomes_visible_only_after_final_acknowledgement():
             if remote.acknowledgements_known or self[control_block.STATE] == State.GONE:
                 seen.add((remote.acknowledgements_known, self[acknowledgement]))
 
-    remote = RemoteMember(WorkerId(1, 0), Connection(None), words=ObservedWords())
-    sent = RemoteWords({control_block.STATE: State.GONE, acknowledgement: last})
+    remote = RemotePeer(WorkerId(1, 0), Connection(None), words=ObservedWords())
+    sent = RemoteControlBlock({control_block.STATE: State.GONE, acknowledgement: last})
     assert remote.apply(
-        StateUpdate(remote.member, 1, 0, False, False, words_for(me.rank, sent, mailboxes)), me, mailboxes
+        StateUpdate(remote.member, 1, 0, False, False, control_words_for_peer(me.rank, sent, mailboxes)), me, mailboxes
     )
     assert seen == {(True, last)}
 
@@ -257,12 +257,12 @@ def test_the_initial_weights_are_read_from_one_worker_of_another_host(monkeypatc
         for member in offering:
             reader.add_member(member.address())
             member.add_member(reader.address())
-            HostJoining(member).offer_initial(torch.full((D,), 2.0))
+            MultiHostJoinPolicy(member).offer_initial(torch.full((D,), 2.0))
         for member in offering:
             until(lambda member=member: reader._remote(member.me) and reader.reachable(member.me))
             until(lambda member=member: reader._remote(member.me).address.initial)
         sizes, weights, arrived = count_reads(reader, monkeypatch), torch.zeros(D), threading.Event()
-        joining = HostJoining(reader)
+        joining = MultiHostJoinPolicy(reader)
         joining.fetch_initial(lambda: weights, arrived.set)
         assert arrived.wait(PATIENCE_S)
         assert weights.tolist() == [2.0] * D
@@ -274,7 +274,7 @@ def test_the_initial_weights_are_read_from_one_worker_of_another_host(monkeypatc
 def test_worker_keeps_local_initial_weights_when_remote_fetch_times_out(hosts):
     there, weights = hosts(1), torch.full((D,), 2.0)
     there.appear()
-    agree_on_weights(there, HostJoining(there), weights, False, time.monotonic() + 0.3, lambda: False)
+    broadcast_initial_weights(there, MultiHostJoinPolicy(there), weights, False, time.monotonic() + 0.3, lambda: False)
     assert weights.tolist() == [2.0] * D
     assert there._fetcher.wanted is None
     assert {path.name for path in there.directory.path.glob("*initial*")} == {"initial"}

@@ -13,7 +13,7 @@ from gosgd.gossip.communication.membership.control_block import ON_GPU, WorkerId
 from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.cuda_driver import DriverError
 from gosgd.gossip.communication.transports.remote.nixl import Agent, LinkError, rdma
-from gosgd.gossip.communication.transports.remote.state_updates import Codec, MemberAddress, StateUpdate
+from gosgd.gossip.communication.transports.remote.state_updates import Codec, StateUpdate, WorkerAddress
 
 pytestmark = pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
 
@@ -124,7 +124,7 @@ def test_workers_find_each_other_through_the_store(hosts, shared):
 
 def test_corrupt_address_in_store_does_not_stop_peer_discovery(hosts, monkeypatch, caplog):
     """Any client of the store can write to it."""
-    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.registrar._RECORD_S", 0.2)
+    monkeypatch.setattr("gosgd.gossip.communication.transports.remote.registrar._RECORD_TIMEOUT_S", 0.2)
     store = torch.distributed.HashStore()
     store.add("job/lives/0", 1)
     store.set("job/member/0", "nonsense")
@@ -143,7 +143,7 @@ def test_nixl_import_failure_suggests_matching_cuda_build(monkeypatch):
 
 def test_codec_round_trips_addresses_and_state_updates():
     codec = Codec(KEY)
-    address = MemberAddress(WorkerId(2, 1), b"\0how", 9, {0: 10, 1 | ON_GPU: 11}, 12, 13, 3, 4)
+    address = WorkerAddress(WorkerId(2, 1), b"\0how", 9, {0: 10, 1 | ON_GPU: 11}, 12, 13, 3, 4)
     update = StateUpdate(WorkerId(2, 1), 1 << 63, 5, True, False, {0: 1, 7: (1 << 64) - 1})
     assert codec.decode(codec.encode_address(address)) == address
     assert codec.decode(codec.encode_update(update)) == update

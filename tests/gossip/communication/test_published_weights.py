@@ -10,7 +10,7 @@ from support.remote_objects import in_new_process, reaped
 
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import WorkerId
-from gosgd.gossip.communication.membership.published_weights import Published, Publisher, consensus_of
+from gosgd.gossip.communication.membership.published_weights import PublishedWeights, Publisher, consensus_of
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
@@ -115,8 +115,8 @@ def test_read_returns_none_if_worker_never_published(reader):
     assert reader(4).read(WorkerId(0, 0)) is None
 
 
-def published(value: float, mass: int) -> Published:
-    return Published(WorkerId(0, 0), torch.full((3,), float(value)), 1, mass)
+def published(value: float, mass: int) -> PublishedWeights:
+    return PublishedWeights(WorkerId(0, 0), torch.full((3,), float(value)), 1, mass)
 
 
 def test_consensus_is_mass_weighted_mean_or_plain_mean_at_zero_mass():
@@ -128,6 +128,6 @@ def test_consensus_is_mass_weighted_mean_or_plain_mean_at_zero_mass():
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_averaging_identical_16_bit_weights_is_exact(dtype):
     weights = torch.linspace(-3, 3, 1000).to(dtype)
-    found = consensus_of([Published(WorkerId(rank, 0), weights, 1, 0) for rank in range(7)])
+    found = consensus_of([PublishedWeights(WorkerId(rank, 0), weights, 1, 0) for rank in range(7)])
     assert found.dtype == dtype
     assert torch.equal(found, weights)

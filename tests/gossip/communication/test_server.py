@@ -43,7 +43,7 @@ def test_uncommitted_update_leaves_central_weights_unchanged(tmp_path):
     """A server that is killed at any time before the commit of a move leaves w~ unchanged."""
     variable = created(tmp_path, [1.0, 2.0, 3.0])
     variable.flush(torch.ones(3), 0.5, rank=1, request=7)
-    variable._next.fill_(float("nan"))
+    variable._next_vector.fill_(float("nan"))
     variable = CentralVariable.open(tmp_path / "w.variable", ranks=3)
     assert variable.vector.tolist() == [2.0, 3.0, 4.0]
     assert (variable.moves, variable.last(1), variable.last(0)) == (1, (7, 1), (0, 0))
@@ -143,7 +143,7 @@ def test_workers_can_connect_again_after_the_server_had_too_many_open_files(job)
 
 
 def test_startup_wait_times_out_and_logs_missing_workers(caplog, monkeypatch):
-    monkeypatch.setattr("gosgd.gossip.communication.parameter_server.client._REPEAT_S", 0.1)
+    monkeypatch.setattr("gosgd.gossip.communication.parameter_server.client._LOG_INTERVAL_S", 0.1)
     job = ShmDirectory.create(2, 2)
     running = ServerThread(job, start_s=PATIENCE_S)
     client = client_of(job)
@@ -212,7 +212,7 @@ def test_newest_snapshot_is_kept_when_clock_goes_backwards(tmp_path):
             os.utime(path, (ahead, ahead))
         found = sorted(path.name for path in tmp_path.glob("*.safetensors"))
         assert found[-1] == f"version-{variable.version:012d}.safetensors"
-        assert len(found) <= snapshots.KEPT
+        assert len(found) <= snapshots.MAX_SNAPSHOTS
 
 
 def test_a_worker_can_join_while_a_snapshot_is_written(job, tmp_path, monkeypatch):

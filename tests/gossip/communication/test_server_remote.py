@@ -195,7 +195,7 @@ def test_garbage_and_stalled_requests_do_not_block_other_workers(cluster):
 
 def test_slow_handshake_times_out_so_workers_can_connect(cluster, monkeypatch, caplog):
     monkeypatch.setattr(protocol, "HANDSHAKE_S", 1.0)
-    monkeypatch.setattr(server, "_HANDSHAKES", 1)
+    monkeypatch.setattr(server, "_MAX_HANDSHAKES", 1)
     job = cluster(1)
     with socket.create_connection(("127.0.0.1", job.listener.getsockname()[1])) as stranger:
         assert stranger.recv(100), "the challenge"
@@ -218,12 +218,15 @@ def test_slow_handshake_times_out_so_workers_can_connect(cluster, monkeypatch, c
 def test_the_servers_host_sees_the_steps_and_weights_of_remote_workers(cluster):
     job = cluster(2)
     first, second = job.joined(1, 2)
-    first._transport.words[control_block.DONE] = first._transport.words[control_block.STEP] = 7
-    second._transport.words[control_block.DONE], second._transport.words[control_block.EARLIER] = 3, 20
+    first._transport.words[control_block.PROCESS_STEPS] = first._transport.words[control_block.STEP] = 7
+    second._transport.words[control_block.PROCESS_STEPS], second._transport.words[control_block.STEPS_BEFORE_RESUME] = (
+        3,
+        20,
+    )
     push(first, 1)
     push(second, 1)
     assert (second.total_steps(earlier=False), second.total_steps(earlier=True)) == (10, 30)
-    second._transport.words[control_block.DONE] = 5
+    second._transport.words[control_block.PROCESS_STEPS] = 5
     assert second.total_steps(earlier=False) == 12, "its own steps since the last request count"
     first.publish(torch.full((D,), 4.0), 7)
     push(first, 1)
@@ -257,16 +260,21 @@ def test_steps_of_a_remote_worker_are_counted_once_after_its_server_was_restarte
 
     def seen() -> tuple[int, int]:
         words = [here.open(member) for member in here.all_members()]
-        return sum(one[control_block.DONE] for one in words), sum(one[control_block.EARLIER] for one in words)
+        return sum(one[control_block.PROCESS_STEPS] for one in words), sum(
+            one[control_block.STEPS_BEFORE_RESUME] for one in words
+        )
 
     with reaped([in_new_process(start)]) as (dying,):
         dying.answer()
         (worker,) = job.joined(1)
-        worker._transport.words[control_block.DONE], worker._transport.words[control_block.EARLIER] = 7, 20
+        (
+            worker._transport.words[control_block.PROCESS_STEPS],
+            worker._transport.words[control_block.STEPS_BEFORE_RESUME],
+        ) = 7, 20
         push(worker, 1)
         assert seen() == (7, 20)
     with reaped([in_new_process(start)]):
-        worker._transport.words[control_block.DONE] = 10
+        worker._transport.words[control_block.PROCESS_STEPS] = 10
         push(worker, 1)
         assert seen() == (10, 20)
         assert not here.dead(here.members()[-1])
@@ -300,7 +308,7 @@ def test_worker_still_joining_at_startup_deadline_is_not_dropped(cluster):
 def test_restarted_worker_recovers_central_weights_and_step_count(cluster):
     job = cluster(2)
     first, second = job.joined(1, 2)
-    first._transport.words[control_block.STEP] = first._transport.words[control_block.DONE] = 40
+    first._transport.words[control_block.STEP] = first._transport.words[control_block.PROCESS_STEPS] = 40
     push(first, 1)
     again = job.worker(1, generation=1)
     assert again.join(torch.zeros(D), 0)
@@ -312,10 +320,10 @@ def test_restarted_worker_recovers_central_weights_and_step_count(cluster):
 
 
 def test_worker_logs_and_times_out_when_server_is_unreachable(cluster, caplog, monkeypatch):
-    monkeypatch.setattr(client_module, "_REPEAT_S", 0.1)
+    monkeypatch.setattr(client_module, "_LOG_INTERVAL_S", 0.1)
     job = cluster(1)
     (worker,) = job.joined(1)
-    monkeypatch.setattr(client_module, "PATIENCE_S", 1.0)
+    monkeypatch.setattr(client_module, "RENDEZVOUS_TIMEOUT_S", 1.0)
     job.link.close()
     with caplog.at_level(logging.WARNING), pytest.raises(ServerLostError, match="could not be reached for 1 s"):
         push(worker, 1)

@@ -30,7 +30,7 @@ LEGAL = {
 
 
 def words_in(state):
-    words = [0] * control_block.HEADER
+    words = [0] * control_block.HEADER_SIZE
     words[control_block.STATE] = state
     return words
 

@@ -10,7 +10,7 @@ from support.members import Cluster, Processes, Threads
 from support.remote_objects import PATIENCE_S, answers, ask_all, until
 
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
-from gosgd.gossip.communication.queue.mass import MINT, TOTAL, share_out
+from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, TOTAL, initial_masses
 
 ON_GPU = pytest.param(OnGpu, marks=pytest.mark.gpu)
 
@@ -200,7 +200,7 @@ def test_unread_message_returns_to_sender_when_receiver_dies(cluster):
     assert here.ask("counters")["returned"] == 1
     assert here.ask("read_messages") == [(0, 1)], "returned messages are merged like others"
     ledger = job.ledger()
-    assert (ledger.held, ledger.in_flight, ledger.lost) == ({WorkerId(0, 0): before}, 0, share_out(2)[1])
+    assert (ledger.held, ledger.in_flight, ledger.lost) == ({WorkerId(0, 0): before}, 0, initial_masses(2)[1])
 
 
 def test_dead_sender_buffers_are_freed_only_after_its_messages_are_read(cluster):
@@ -242,7 +242,7 @@ def test_restarted_worker_becomes_active_on_first_message(cluster):
     assert here.ask("push", 1)
     assert again.ask("poll") == 1
     assert again.ask("state") == State.ACTIVE
-    assert again.ask("mass") == share_out(2)[0] // 2
+    assert again.ask("mass") == initial_masses(2)[0] // 2
 
 
 def test_message_sent_before_receiver_restart_returns_to_sender(cluster):
@@ -336,6 +336,6 @@ def test_joining_worker_starts_alone_only_if_all_peers_with_weights_are_dead(clu
     job.kill(0)
     again.ask("remove_dead")
     assert again.ask("must_begin")
-    assert again.ask("mint") == MINT
+    assert again.ask("mint") == MASS_TOP_UP
     ledger = job.ledger()
-    assert (ledger.balanced, ledger.lost, ledger.minted) == (True, TOTAL, MINT)
+    assert (ledger.balanced, ledger.lost, ledger.minted) == (True, TOTAL, MASS_TOP_UP)

@@ -14,7 +14,7 @@ import gosgd
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.membership.host_members import JobMembers
-from gosgd.gossip.communication.queue.mass import MINT, TOTAL
+from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, TOTAL
 
 
 @pytest.fixture
@@ -231,9 +231,9 @@ def test_job_resumes_from_newest_published_weights_after_all_workers_die(team):
     until(lambda: job.workers[0].ask("steps", 1, 0.0) and job.workers[1].answered())
     assert job.workers[1].answer() is True
     assert job.workers[1].ask("steps", 1, 0.0) > 5
-    assert sum(stats["mass_reissued"] for stats in job.ask("stats")) * TOTAL == MINT
+    assert sum(stats["mass_reissued"] for stats in job.ask("stats")) * TOTAL == MASS_TOP_UP
     assert job.audit().balanced
-    assert job.last(job.ask("close")).ask("mass") == MINT
+    assert job.last(job.ask("close")).ask("mass") == MASS_TOP_UP
 
 
 def test_recovery_picks_most_recently_published_weights_not_highest_step(team):

@@ -12,7 +12,7 @@ from support.workers import make_model
 
 import gosgd
 from gosgd.launch.cli.parser import parser
-from gosgd.launch.consensus.cases import cases
+from gosgd.launch.consensus.cases import build_cases
 
 RECORDING = "exchange.rule=support.merge_rules:Recording"
 
@@ -126,7 +126,7 @@ def test_calling_mix_in_gradient_hook_raises_with_gosgd():
 def test_consensus_command_applies_options_only_to_supporting_methods():
     def compared(*options):
         words = ["consensus", "--methods=gosgd,ring,persyn", "--rhos=0.1", *(f"--option={one}" for one in options)]
-        return {case.method: case.code for case in cases(parser().parse_args(words))}
+        return {case.method: case.code for case in build_cases(parser().parse_args(words))}
 
     assert compared("rule=support.merge_rules:Deaf", "rule=gosgd:FedProx") == {
         "gosgd+support.merge_rules:Deaf": "the rule Deaf",

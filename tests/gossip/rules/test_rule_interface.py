@@ -11,7 +11,7 @@ from torch import nn
 import gosgd
 from gosgd.configs import dump, load
 from gosgd.gossip.methods.matrix.options import MatrixConfig
-from gosgd.trainers.config import RunConfig, method_options_of_run
+from gosgd.trainers.config import RunConfig, get_method_options
 
 
 def attach(model, optimizer, rule, **options):
@@ -170,7 +170,7 @@ def test_options_named_rule_or_local_reach_schedule_function_declaring_them(tmp_
         "digits", [f"exchange={{method: matrix, schedule: '{__name__}:released_schedule', {keys}}}"], RunConfig
     )
     (tmp_path / "stored.yaml").write_text(dump(given.config))
-    options = method_options_of_run(load(tmp_path / "stored.yaml", [], RunConfig).config)
+    options = get_method_options(load(tmp_path / "stored.yaml", [], RunConfig).config)
     options.matrix(0, 2)
     assert released_schedule.received == received
     assert not options.local_patterns() and (options.update_rule() is not None) == ("FedProx" in keys)

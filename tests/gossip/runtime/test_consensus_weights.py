@@ -32,9 +32,9 @@ class Large(Evaluator):
     """Worker under torchrun whose weights are not published before a request."""
 
     def __init__(self, *arguments, **options):
-        consensus_model._LOOK_S = 0.0
+        consensus_model._REQUEST_POLL_S = 0.0
         super().__init__(*arguments, **options)
-        self.exchange._consensus.schedule._on = False
+        self.exchange._consensus.schedule._enabled = False
 
 
 def in_turn(workers, rounds, lr=0.0):

@@ -155,7 +155,7 @@ def test_staggered_workers_rendezvous_without_launcher(environment, method):
 
 def impatient(log: str, *arguments: object) -> Worker:
     """A worker that soon writes to `log` what it waits for."""
-    job._SLOW_S = 0.05
+    job._SLOW_RENDEZVOUS_S = 0.05
     logging.getLogger("gosgd").addHandler(logging.FileHandler(log))
     return Worker(*arguments)
 
@@ -175,7 +175,7 @@ def test_worker_logs_while_waiting_for_rendezvous(environment, tmp_path):
 
 
 def start_impatiently() -> None:
-    job.PATIENCE_S = 0.3
+    job.RENDEZVOUS_TIMEOUT_S = 0.3
     Job.from_environment()
 
 

@@ -20,7 +20,7 @@ class Unstable(Worker):
     """Worker with Adam whose gradients or weights a test can spoil."""
 
     def __init__(self, *arguments, **options):
-        weight_request._ALL_LOST_S = 0.2
+        weight_request._NO_WEIGHTS_TIMEOUT_S = 0.2
         super().__init__(*arguments, **options)
         self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
         self.exchange.overlap(self.optimizer)
@@ -46,7 +46,7 @@ class Unstable(Worker):
         self.model[2].weight.data[1, 1] = value
 
     def set_patience(self, seconds):
-        first_weights.PATIENCE_S = seconds
+        first_weights.WEIGHT_REQUEST_TIMEOUT_S = seconds
 
     def warnings(self):
         return [record.getMessage() for record in self.records.buffer]

@@ -14,7 +14,7 @@ from gosgd.gossip.methods.matrix.options import MatrixConfig
 from gosgd.gossip.methods.persyn import PerSynConfig
 from gosgd.gossip.schedules import graphs
 from gosgd.gossip.schedules.matrix_files import read_matrices
-from gosgd.gossip.schedules.mixing import rate_of
+from gosgd.gossip.schedules.mixing import mixing_rate
 from gosgd.utils.errors import UserError
 
 
@@ -35,14 +35,14 @@ def exchanges(schedule, workers, **options):
 )
 def test_topologies_have_known_spectral_gaps(name, counts, gap):
     for workers in counts:
-        assert 1 - rate_of(exchanges(name, workers)).factor == pytest.approx(gap(workers), abs=1e-12)
+        assert 1 - mixing_rate(exchanges(name, workers)).factor == pytest.approx(gap(workers), abs=1e-12)
 
 
 def test_one_peer_exponential_is_exact_only_for_powers_of_two():
-    assert [rate_of(exchanges("one_peer_exponential", m)).exact_after for m in (2, 6, 8, 64)] == [1, None, 3, 6]
+    assert [mixing_rate(exchanges("one_peer_exponential", m)).exact_after for m in (2, 6, 8, 64)] == [1, None, 3, 6]
     product = np.linalg.multi_dot(graphs.one_peer_exponential(6))
     second = sorted(abs(np.linalg.eigvals(product)))[-2]
-    assert rate_of(exchanges("one_peer_exponential", 6)).factor == pytest.approx(second ** (1 / 3))
+    assert mixing_rate(exchanges("one_peer_exponential", 6)).factor == pytest.approx(second ** (1 / 3))
 
 
 def test_base_graph_averages_exactly_with_one_peer_per_round():
@@ -58,14 +58,14 @@ def test_base_graph_averages_exactly_with_one_peer_per_round():
 def test_random_matching_has_expected_mixing_rate_and_depends_on_seed():
     found = exchanges("random_matching", 16)
     assert not found.is_periodic
-    assert rate_of(found).factor ** 2 == pytest.approx(1 / 2 - 1 / 30, abs=0.01)
+    assert mixing_rate(found).factor ** 2 == pytest.approx(1 / 2 - 1 / 30, abs=0.01)
     config = MatrixConfig(schedule="random_matching")
     assert not np.array_equal(config.with_seed(1).matrix(0, 16), config.matrix(0, 16))
 
 
 def test_push_sum_mixing_rate_matches_second_eigenvalue():
     second = sorted(abs(np.linalg.eigvals(schedules.push(1, 6) @ schedules.push(0, 6))))[-2]
-    assert rate_of(exchanges(schedules.push, 6)).factor == pytest.approx(second**0.5)
+    assert mixing_rate(exchanges(schedules.push, 6)).factor == pytest.approx(second**0.5)
 
 
 @pytest.mark.parametrize(("period", "tau"), [(64, 1), (200, 1), (7, 30_000)])

@@ -14,9 +14,9 @@ from gosgd.gossip.simulation.central_all_reduce import central_all_reduce
 from gosgd.gossip.simulation.options import SimulateConfig
 from gosgd.gossip.simulation.step_times import StepTimes
 from gosgd.launch.cli.main import main
-from gosgd.launch.diagnosis.patience import HANG_S, Patience
+from gosgd.launch.diagnosis.patience import HANG_TIMEOUT_ENV, HangTimeouts
 from gosgd.launch.jobs import memory_check
-from gosgd.utils.usable_processors import CPUS, overload
+from gosgd.utils.usable_processors import CPUS, oversubscription_factor
 
 
 @pytest.fixture(autouse=True)
@@ -54,10 +54,14 @@ def test_job_exceeding_memory_is_rejected_with_suggested_worker_count(capsys, mo
 
 def test_the_default_hang_threshold_grows_only_on_an_overloaded_host(monkeypatch):
     monkeypatch.setenv(CPUS, "1")
-    monkeypatch.delenv(HANG_S, raising=False)
-    assert [Patience.from_environment(overload(workers)).seconds for workers in (2, 8, 64)] == [15, 15, 120]
-    monkeypatch.setenv(HANG_S, "3")
-    patience = Patience.from_environment(overload(64))
+    monkeypatch.delenv(HANG_TIMEOUT_ENV, raising=False)
+    assert [HangTimeouts.from_environment(oversubscription_factor(workers)).seconds for workers in (2, 8, 64)] == [
+        15,
+        15,
+        120,
+    ]
+    monkeypatch.setenv(HANG_TIMEOUT_ENV, "3")
+    patience = HangTimeouts.from_environment(oversubscription_factor(64))
     assert (patience.seconds, patience.period_s) == (3, 0.2)
 
 
@@ -65,7 +69,7 @@ def test_the_default_hang_threshold_grows_only_on_an_overloaded_host(monkeypatch
 def test_vectorized_step_times_match_per_worker_step_times(step_time):
     times = StepTimes(SimulateConfig(step_time=step_time, jitter=0.7), 64, seed=1)
     for step in range(250, 260):
-        assert times.of_all(step).tolist() == [times.of(rank, step) for rank in range(64)]
+        assert times.for_all_ranks(step).tolist() == [times.of(rank, step) for rank in range(64)]
 
 
 class GlooRank:
@@ -93,7 +97,7 @@ def test_the_central_all_reduce_is_bitwise_identical_to_that_of_gloo(tmp_path):
 
 
 def as_large_simulation(arguments):
-    job._FEW_WORKERS = 1
+    job._LARGE_SIMULATION_THRESHOLD = 1
     return commands.gosgd(arguments)
 
 

@@ -173,12 +173,12 @@ def test_resume_continues_simulated_time_and_is_noted_in_summary(method, capsys)
 
 
 def impatient(arguments):
-    turns.PAUSE_S = 0.5
+    turns.SUSPEND_TIMEOUT_S = 0.5
     return commands.gosgd(arguments)
 
 
 def patient(arguments):
-    turns.PAUSE_S = 600.0
+    turns.SUSPEND_TIMEOUT_S = 600.0
     return commands.gosgd(arguments)
 
 

@@ -8,7 +8,7 @@ from support.optional_software import need_program
 from docs.key_reference import keys
 from gosgd.configs.error_messages import key_paths
 from gosgd.launch.cli import main, parser
-from gosgd.launch.cli.completion import SHELLS, script
+from gosgd.launch.cli.completion import SHELLS, completion_script
 from gosgd.regularizers import Shade
 from gosgd.trainers.config import RunConfig, RunOptions, Train
 from gosgd.trainers.data.tables.table_dataset import TableConfig
@@ -38,7 +38,7 @@ def test_completion_script_has_valid_shell_syntax(shell, tmp_path, capsys):
 
 def test_bash_script_returns_expected_completions(tmp_path):
     need_program("bash")
-    (tmp_path / "script").write_text(script(parser.parser(), "bash"))
+    (tmp_path / "script").write_text(completion_script(parser.parser(), "bash"))
     (tmp_path / "runs").mkdir()
     cases = [*CASES, ("gosgd train digits run.dir = ru", "runs")]  # bash splits words at "="
     tries = "\n".join(f"try {line}" for line, _ in cases)
@@ -49,7 +49,7 @@ def test_bash_script_returns_expected_completions(tmp_path):
 
 def test_fish_script_returns_expected_completions(tmp_path):
     need_program("fish")
-    (tmp_path / "script").write_text(script(parser.parser(), "fish"))
+    (tmp_path / "script").write_text(completion_script(parser.parser(), "fish"))
     tries = "\n".join(f"echo (complete -C '{line}' | string replace -r '\\t.*' '' | sort)" for line, _ in CASES)
     done = subprocess.run(
         ["fish", "--no-config", "-c", f"source ./script\n{tries}"],

@@ -145,7 +145,7 @@ def test_a_plan_without_memory_for_the_weights_has_the_right_sizes(recipe, monke
     run = load(recipe, [], RunConfig).config
     samples = data.build(run.data)
     planned, _ = exchanged_weights(run, samples)
-    monkeypatch.setattr("gosgd.launch.jobs.load_config.needs_check", lambda run: True)
+    monkeypatch.setattr("gosgd.launch.jobs.load_config.needs_forward_check", lambda run: True)
     real, _ = exchanged_weights(run, samples)
     assert planned.vector.is_meta and not real.vector.is_meta
     assert (planned.dimension, planned.parameter_size) == (real.dimension, real.parameter_size)
@@ -184,7 +184,7 @@ def test_messages_in_gpu_memory_need_no_shared_memory_in_a_job_of_torchrun(job, 
 
 def test_the_central_variable_of_synchronous_easgd_has_to_fit_into_the_gpus(job, monkeypatch):
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 2)
-    monkeypatch.setattr(memory_check, "_largest_gpu", lambda: 7 * 1216 * 4 // 2)  # 3.5 vectors
+    monkeypatch.setattr(memory_check, "_largest_gpu_bytes", lambda: 7 * 1216 * 4 // 2)  # 3.5 vectors
     make_plan(load("small.yaml", ["exchange={method: persyn, tau: 5}"], RunConfig), "never")
     with pytest.raises(ValueError, match=r"got 2 workers that need .* of GPU memory each"):
         make_plan(load("small.yaml", ["exchange={method: easgd, tau: 5}"], RunConfig), "never")
@@ -202,14 +202,14 @@ def test_the_memory_limit_of_a_container_a_slurm_job_or_a_service_is_found(tmp_p
     (tmp_path / "cgroup").write_text(groups + "\n")
     (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / file).write_text("1000000\n")
-    monkeypatch.setattr(usable_memory, "_GROUPS", tmp_path)
-    monkeypatch.setattr(usable_memory, "_OWN_GROUPS", tmp_path / "cgroup")
+    monkeypatch.setattr(usable_memory, "_CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(usable_memory, "_PROC_CGROUP_FILE", tmp_path / "cgroup")
     assert usable_memory.available_memory() == 1_000_000
 
 
 def test_workers_to_which_torchrun_shows_one_gpu_each_are_not_taken_to_share_it(job, monkeypatch):
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 1)
-    monkeypatch.setattr(memory_check, "_largest_gpu", lambda: 15_000)  # the size of one worker and a half
+    monkeypatch.setattr(memory_check, "_largest_gpu_bytes", lambda: 15_000)  # the size of one worker and a half
     with pytest.raises(ValueError, match=r"they do not fit on .*, so use --workers 1"):
         make_plan(load("small.yaml", [], RunConfig), "never")
     variables = {"TORCHELASTIC_RUN_ID": "a", "LOCAL_WORLD_SIZE": "2", "LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": "0"}

@@ -18,7 +18,7 @@ from support.run_files import lines
 from gosgd import configs
 from gosgd.launch.jobs.load_config import read, run_folder
 from gosgd.launch.jobs.yaml_plan import make_plan
-from gosgd.launch.report.page import render
+from gosgd.launch.report.page import render_html
 from gosgd.launch.report.run_reader import read_all
 from gosgd.launch.supervisor.progress import format_evaluation, format_summary
 from gosgd.trainers.config import RunConfig
@@ -287,7 +287,7 @@ def test_infinite_loss_is_shown_in_summary_progress_bar_and_report(job, capsys):
     assert re.fullmatch(
         r"test accuracy \d+\.\d\d%, loss not finite", format_evaluation(lines(where / "metrics.jsonl")[-1])
     )
-    assert "run (diverged)" in render(read_all([where]), [])
+    assert "run (diverged)" in render_html(read_all([where]), [])
 
 
 def test_diverged_run_fails_without_restarting_or_saving_a_model(job, capsys):

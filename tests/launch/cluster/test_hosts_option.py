@@ -15,7 +15,7 @@ from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import create_
 from torch.distributed.run import config_from_args, get_args_parser
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.cluster.host_list import parse, this_host
+from gosgd.launch.cluster.host_list import find_node_rank, parse
 
 
 def lines(capsys, *arguments):
@@ -87,12 +87,12 @@ def test_run_flag_execs_torchrun_command_of_local_host(job):
 
 
 def test_local_host_is_identified_by_hostname_or_ip_address():
-    assert this_host(["no-such-host.invalid", socket.gethostname()]) == 1
-    assert this_host(["127.0.0.1", "198.51.100.1"]) == 0
+    assert find_node_rank(["no-such-host.invalid", socket.gethostname()]) == 1
+    assert find_node_rank(["127.0.0.1", "198.51.100.1"]) == 0
     with pytest.raises(ValueError, match=r"matches none of --hosts 198\.51\.100\.1, expected exactly one"):
-        this_host(["198.51.100.1"])
+        find_node_rank(["198.51.100.1"])
     with pytest.raises(ValueError, match=r"matches 127\.0\.0\.1 and localhost of"):
-        this_host(["127.0.0.1", "localhost"])
+        find_node_rank(["127.0.0.1", "localhost"])
 
 
 def test_first_host_rejects_port_in_use(job, capsys):

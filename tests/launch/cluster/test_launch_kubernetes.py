@@ -18,7 +18,7 @@ from support.commands import ROOT
 from gosgd import configs
 from gosgd.gossip.runtime.lifecycle.shared_memory_space import shared_memory
 from gosgd.launch.cli.main import main
-from gosgd.launch.cluster.kubernetes import name_of, size
+from gosgd.launch.cluster.kubernetes import kubernetes_name, parse_quantity
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.trainers.config import RunConfig
 from gosgd.utils.atomic_files import write_atomically
@@ -128,7 +128,7 @@ def test_generated_manifests_share_name_and_namespace(job, capsys, kind):
         assert container["workingDir"] == "/storage"
         assert container["image"] == "lab/train:1"
         assert container["resources"]["limits"] == {"cpu": "2"}
-        assert size("", container["resources"]["requests"]["memory"]) >= 1 << 30
+        assert parse_quantity("", container["resources"]["requests"]["memory"]) >= 1 << 30
         assert pod["terminationGracePeriodSeconds"] > run.grace_s == 30
         env = {entry["name"]: entry for entry in container["env"]}
         assert env["GOSGD_SECRET"]["valueFrom"]["secretKeyRef"] == {"name": "small-secret", "key": "secret"}
@@ -207,7 +207,7 @@ def test_pytorchjob_has_one_master_and_remaining_nodes_as_workers(job):
 def test_shared_memory_size_scales_with_model_and_includes_headroom(job):
     def shared(*arguments):
         (pod,) = pods(write(job, "small.yaml", *arguments))
-        return size("", pod["volumes"][0]["emptyDir"]["sizeLimit"])
+        return parse_quantity("", pod["volumes"][0]["emptyDir"]["sizeLimit"])
 
     small = shared()
     assert shared_memory(2, 64, 1216 * 4, slots=4) < small <= 128 << 20
@@ -269,10 +269,10 @@ def test_docker_build_context_includes_all_package_directories():
 
 
 def test_names_are_converted_to_valid_kubernetes_names():
-    assert name_of("My_run.v2") == "my-run-v2"
-    assert name_of("2fast") == "job-2fast"
-    assert name_of("...") == "job"
-    assert len(name_of("x" * 90)) == 40
+    assert kubernetes_name("My_run.v2") == "my-run-v2"
+    assert kubernetes_name("2fast") == "job-2fast"
+    assert kubernetes_name("...") == "job"
+    assert len(kubernetes_name("x" * 90)) == 40
 
 
 def test_a_host_needs_shared_memory_for_its_own_workers_only(job):

@@ -15,7 +15,7 @@ from support.launching import environment, job_directories, processes, steps_mad
 
 from gosgd import configs
 from gosgd.launch.cli.main import main
-from gosgd.launch.cluster.slurm import seconds
+from gosgd.launch.cluster.slurm import parse_time_limit
 from gosgd.launch.cluster.yaml_job import check_job
 from gosgd.launch.jobs.load_config import read
 from gosgd.trainers.config import RunConfig
@@ -406,8 +406,8 @@ def test_invalid_options_are_rejected_with_one_line_message_and_nothing_is_writt
 
 def test_time_limits_are_parsed_like_sbatch():
     given = {"90": 5400, "90:30": 5430, "1:00:30": 3630, "2-3": 183600, "2-3:04": 183840, "2-3:04:05": 183845}
-    assert {text: seconds(text) for text in given} == given
-    assert seconds("1:2:3:4") is seconds("1h") is None
+    assert {text: parse_time_limit(text) for text in given} == given
+    assert parse_time_limit("1:2:3:4") is parse_time_limit("1h") is None
 
 
 def test_sbatch_options_become_script_directives(slurm, capsys):

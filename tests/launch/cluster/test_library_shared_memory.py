@@ -12,7 +12,7 @@ from support.launching import started
 from test_launch_kubernetes import pods, write
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.cluster.kubernetes import size
+from gosgd.launch.cluster.kubernetes import parse_quantity
 
 MIB = 1 << 20
 CLONE_NEWNS = 0x20000
@@ -53,7 +53,7 @@ def images(job):
 
 
 def shared_memory_of(manifests):
-    return size("", pods(manifests)[0]["volumes"][0]["emptyDir"]["sizeLimit"])
+    return parse_quantity("", pods(manifests)[0]["volumes"][0]["emptyDir"]["sizeLimit"])
 
 
 def gosgd_on_tmpfs(arguments):

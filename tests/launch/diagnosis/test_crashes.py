@@ -71,7 +71,7 @@ def test_repeated_exception_fails_yaml_job(tmp_path):
 
 def in_control_group(arguments):
     """Run `gosgd` as if the folder `group` were its control group."""
-    usable_memory._GROUPS, usable_memory._OWN_GROUPS = Path("group"), Path("group/own")
+    usable_memory._CGROUP_ROOT, usable_memory._PROC_CGROUP_FILE = Path("group"), Path("group/own")
     return gosgd(arguments)
 
 

@@ -7,7 +7,7 @@ from troubled_jobs import line, troubled
 from gosgd.extras.run.ranks.status import Position
 from gosgd.launch.diagnosis.deadlocks import is_deadlock
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
-from gosgd.launch.diagnosis.waits import Waits
+from gosgd.launch.diagnosis.waits import WaitTracker
 
 BOTH = (0, 1)
 STEP, LATER = Position(1, 0, 5), Position(1, 0, 7)
@@ -83,7 +83,7 @@ def states(*waits_and_operations, **facts):
 
 
 def test_slow_broadcast_receiver_is_not_a_deadlock():
-    slow, fast = Waits(), Waits()
+    slow, fast = WaitTracker(), WaitTracker()
     receiving = slow.begin("broadcast", BOTH, "0", STEP)
     fast.begin("broadcast", BOTH, "0", STEP)
     assert not is_deadlock(states((slow, receiving), (fast, fast.begin_sum(BOTH, 2))))
@@ -91,7 +91,7 @@ def test_slow_broadcast_receiver_is_not_a_deadlock():
 
 def test_collectives_are_matched_by_call_order_or_by_training_position():
     for earlier_operations, position in ((0, LATER), (3, STEP)):
-        slow, fast = Waits(), Waits()
+        slow, fast = WaitTracker(), WaitTracker()
         for _ in range(earlier_operations):
             slow.begin("barrier", BOTH, "0", Position())
         receiving = slow.begin("broadcast", BOTH, "0", position)
@@ -100,7 +100,7 @@ def test_collectives_are_matched_by_call_order_or_by_training_position():
 
 
 def test_send_to_any_source_receiver_is_not_a_deadlock():
-    sender, receiver = Waits(), Waits()
+    sender, receiver = WaitTracker(), WaitTracker()
     sending = sender.begin_message("send", 0, 1, STEP)
     summing = receiver.begin_sum(BOTH, 2)
     assert is_deadlock(states((sender, sending), (receiver, summing)))
@@ -109,9 +109,9 @@ def test_send_to_any_source_receiver_is_not_a_deadlock():
 
 
 def test_no_deadlock_is_reported_while_a_rank_is_busy_catching_up_or_unknown():
-    first, second = Waits(), Waits()
+    first, second = WaitTracker(), WaitTracker()
     blocked = (first, first.begin("barrier", BOTH, "0", STEP)), (second, second.begin_sum(BOTH, 2))
     assert is_deadlock(states(*blocked))
     assert not is_deadlock(states(*blocked, catches_up=True))
-    assert not is_deadlock(states(*blocked, (Waits(), None)))
+    assert not is_deadlock(states(*blocked, (WaitTracker(), None)))
     assert not is_deadlock(states(*blocked)[:1])

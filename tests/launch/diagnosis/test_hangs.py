@@ -19,7 +19,7 @@ from troubled_jobs import launched, line, troubled
 from gosgd.gossip.communication.membership.shm_directory import root
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
 from gosgd.launch.diagnosis.stacks import SourceLocation
-from gosgd.launch.diagnosis.text import describe_places
+from gosgd.launch.diagnosis.text import describe_locations
 from gosgd.launch.diagnosis.waits import Wait
 
 IN_BACKWARD = f"rank 0 waits in the all-reduce of the gradients at {line('backward')}: scaler.scale(loss).backward()"
@@ -196,14 +196,14 @@ def test_hang_report_groups_ranks_by_source_line_with_outlier_first():
     odd = RankState(
         rank=17, pid=5, activity=Activity.STANDS, place=SourceLocation("data.py:3", "read()"), host="b (10.0.0.2)"
     )
-    assert describe_places([odd if rank == 17 else waiting(rank) for rank in range(64)]) == [
+    assert describe_locations([odd if rank == 17 else waiting(rank) for rank in range(64)]) == [
         "rank 17 on b (10.0.0.2) (process 5) stands still at data.py:3: read()",
         "ranks 0-16, 18-63 wait in all_reduce at train.py:20: loss.backward()",
     ]
 
 
 def test_hang_report_for_64_ranks_is_truncated():
-    lines = describe_places([waiting(rank, rank) for rank in range(64)])
+    lines = describe_locations([waiting(rank, rank) for rank in range(64)])
     assert (len(lines), lines[-1]) == (9, "56 more ranks are at other lines")
 
 

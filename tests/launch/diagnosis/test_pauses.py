@@ -2,14 +2,14 @@
 
 from types import SimpleNamespace
 
-from gosgd.launch.diagnosis.patience import Patience
-from gosgd.launch.diagnosis.pauses import News, Pauses
+from gosgd.launch.diagnosis.patience import HangTimeouts
+from gosgd.launch.diagnosis.pauses import StallDetector, StallEvent
 from gosgd.launch.diagnosis.rank_state import Activity, RankState
 from gosgd.launch.diagnosis.stacks import SourceLocation
 
 
 def test_long_computation_is_reported_once_per_source_line():
-    pauses = Pauses(Patience(0.0))
+    pauses = StallDetector(HangTimeouts(0.0))
 
     def pause(step, line, of_rank_1):
         places = (
@@ -22,15 +22,15 @@ def test_long_computation_is_reported_once_per_source_line():
         ]
         return [pauses.look(states, step, ()) for _ in range(3)]
 
-    assert pause(10, 7, Activity.WAITS) == [None, News.LONG_WORK, None]
+    assert pause(10, 7, Activity.WAITS) == [None, StallEvent.LONG_WORK, None]
     assert pause(20, 7, Activity.WORKS) == [None, None, None]
-    assert pause(30, 9, Activity.WAITS) == [None, News.LONG_WORK, None]
+    assert pause(30, 9, Activity.WAITS) == [None, StallEvent.LONG_WORK, None]
 
 
 def test_compilation_is_announced_and_counts_as_stall_only_after_timeout(monkeypatch):
     clock = SimpleNamespace(monotonic=lambda: 0.0)
     monkeypatch.setattr("gosgd.launch.diagnosis.pauses.time", clock)
-    pauses = Pauses(Patience(15.0))
+    pauses = StallDetector(HangTimeouts(15.0))
 
     def look(seconds, step, *activities):
         clock.monotonic = lambda: seconds
@@ -38,8 +38,12 @@ def test_compilation_is_announced_and_counts_as_stall_only_after_timeout(monkeyp
 
     compiling = Activity.COMPILES, Activity.WAITS
     assert look(0, 0, Activity.WORKS) is None
-    assert [look(seconds, 0, *compiling) for seconds in (1, 20, 100)] == [News.COMPILATION, None, None]
+    assert [look(seconds, 0, *compiling) for seconds in (1, 20, 100)] == [StallEvent.COMPILATION, None, None]
     assert look(105, 0, Activity.WORKS) is None
     assert look(106, 9, Activity.WORKS) is None
-    assert [look(seconds, 9, *compiling) for seconds in (107, 125, 500)] == [None, News.COMPILATION, News.LONG_WORK]
-    assert look(501, 9, Activity.COMPILES, Activity.STANDS) is News.HANG
+    assert [look(seconds, 9, *compiling) for seconds in (107, 125, 500)] == [
+        None,
+        StallEvent.COMPILATION,
+        StallEvent.LONG_WORK,
+    ]
+    assert look(501, 9, Activity.COMPILES, Activity.STANDS) is StallEvent.HANG

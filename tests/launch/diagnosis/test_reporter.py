@@ -9,9 +9,9 @@ import torch
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.diagnosis.hang_watch import HangWatch
+from gosgd.launch.diagnosis.hang_watch import HangDetector
 from gosgd.launch.diagnosis.local_ranks import StackFiles
-from gosgd.launch.diagnosis.patience import Patience
+from gosgd.launch.diagnosis.patience import HangTimeouts
 from gosgd.launch.diagnosis.rank_state import Activity
 from gosgd.launch.diagnosis.reporter import Reporter
 from gosgd.launch.diagnosis.waits import Wait
@@ -83,5 +83,5 @@ def test_supervisor_continues_if_rank_report_is_unreadable(tmp_path, request):
     directory = ShmDirectory.create(1, 1)
     request.addfinalizer(directory.remove)
     (directory.path / "report-0.json").write_text("{")
-    watch = HangWatch(directory, StackFiles(tmp_path), Patience.from_environment())
+    watch = HangDetector(directory, StackFiles(tmp_path), HangTimeouts.from_environment())
     assert "hang detection has failed" in watch.poll({0: None}, [])[0] and not watch.warnings()

@@ -7,7 +7,7 @@ import signal
 from support.launching import job_directories, pid_of, started, steps_made, until
 
 from gosgd.launch.cli.main import main
-from gosgd.launch.report.charts import pictures
+from gosgd.launch.report.charts import render_charts
 from gosgd.launch.report.run_reader import read_all
 from gosgd.trainers.run_files.run_directory import read_lines
 
@@ -38,5 +38,5 @@ def test_job_survives_worker_kill_and_resumes_after_graceful_shutdown(job, capsy
     found = json.loads(summary.read_text())
     assert (found["method"], found["steps"], found["interrupted"]) == ("async_diloco", steps, False)
     assert found["accuracy"] > 0.9
-    assert "period" in dict(pictures(read_all([job / "runs/own"])))
+    assert "period" in dict(render_charts(read_all([job / "runs/own"])))
     assert job_directories() == []

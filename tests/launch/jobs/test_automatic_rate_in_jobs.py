@@ -7,7 +7,7 @@ import pytest
 from support.commands import main
 from support.run_files import lines
 
-from gosgd.launch.report.charts import pictures
+from gosgd.launch.report.charts import render_charts
 from gosgd.launch.report.run_reader import read_all
 
 LINE = r"rho auto: \S+ messages per step, limited by the (cost of a message|number of peers); a step takes \S+ m?s"
@@ -25,7 +25,7 @@ def test_auto_rho_is_recorded_and_its_bottleneck_is_logged_once(job, capsys, sha
     assert all(0 < rho <= 1 for rho in rates)
     assert json.loads((job / "run/final/summary.json").read_text())["mass_total"] == 1
     if shard == 1:
-        assert "rate" in dict(pictures(read_all([job / "run"])))
+        assert "rate" in dict(render_charts(read_all([job / "run"])))
 
 
 @pytest.mark.slow

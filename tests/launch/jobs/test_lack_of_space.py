@@ -12,7 +12,7 @@ from support.interpreters import python, torchrun, unshare_mounts
 from support.launching import environment
 from support.small_disk import disk
 
-from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, enough_for
+from gosgd.gossip.communication.membership.shm_directory import ShmDirectory, suggest_shm_size
 from gosgd.gossip.communication.parameter_server.remote_workers import RemoteWorker
 
 SCRIPT = """
@@ -93,7 +93,7 @@ def test_weights_that_do_not_fit_into_dev_shm_go_to_the_temporary_directory(job,
 
 
 def test_suggested_shm_size_scales_with_required_bytes():
-    assert [enough_for(gibibytes << 30) for gibibytes in (1, 8, 100)] == ["2g", "12g", "150g"]
+    assert [suggest_shm_size(gibibytes << 30) for gibibytes in (1, 8, 100)] == ["2g", "12g", "150g"]
 
 
 def test_script_with_insufficient_shared_memory_is_rejected_before_first_step(job):

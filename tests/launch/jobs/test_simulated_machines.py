@@ -133,7 +133,7 @@ def test_gpu_memory_check_suggests_settings_that_fit(tmp_path, monkeypatch, work
 
 
 def test_gpu_memory_check_suggests_sharding_for_oversized_model(tmp_path, monkeypatch):
-    monkeypatch.setattr("gosgd.launch.jobs.memory_check._largest_gpu", lambda: 24 << 30)
+    monkeypatch.setattr("gosgd.launch.jobs.memory_check._largest_gpu_bytes", lambda: 24 << 30)
     with pytest.raises(ValueError, match=r"they do not fit on .*, so use --workers 4 train\.shard=2$"):
         check_gpu_memory({"weights": 40 << 30}, 8, 1, 8)
     with pytest.raises(ValueError, match=r"they do not fit on .*, so use a smaller model$"):

@@ -97,7 +97,7 @@ def test_replicated_job_with_killed_process_matches_unreplicated_job(case, monke
 
 def test_explain_models_bucket_overlap_in_ddp_baseline():
     run = load("job.yaml", [RESNET, "exchange={method: persyn, tau: 1}", "run.workers=32"], RunConfig).config
-    cluster = cluster_view.figures_of(run, run.exchange, run.simulate, None)
+    cluster = cluster_view.estimate_costs(run, run.exchange, run.simulate, None)
     ring = 2 * 31 / 32 * 102e6
     assert cluster["ddp"]["inter_node_bytes"] == cluster["this"]["inter_node_bytes"] == pytest.approx(ring)
     assert cluster["this"]["step_s"] == pytest.approx(0.1 + ring / 3.125e9)

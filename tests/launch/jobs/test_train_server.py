@@ -182,7 +182,7 @@ def test_supervisor_waits_for_slow_final_server_snapshot(job, monkeypatch):
         write(*arguments)
 
     monkeypatch.setattr(snapshots, "write", slowly)  # also in the processes, which are forks of this one
-    monkeypatch.setattr(supervisor, "_STOP_S", 0.0)
+    monkeypatch.setattr(supervisor, "_STOP_TIMEOUT_S", 0.0)
     plan = make_plan(read("small.yaml", [DOWNPOUR, "train.steps=5", f"run.dir={job}/run"]), "never")
     with fork_server.ForkServer() as server:
         assert supervisor.Supervisor(plan, server).run() == 0

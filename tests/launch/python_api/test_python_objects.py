@@ -17,8 +17,8 @@ import gosgd
 from gosgd.configs import import_object, load, stored_objects
 from gosgd.launch.cli.main import main
 from gosgd.launch.python_api.object_store import ObjectStore, digest
-from gosgd.launch.python_api.plain_config import plain, plain_overrides
-from gosgd.launch.report.page import render
+from gosgd.launch.python_api.plain_config import serialize_overrides, to_yaml_value
+from gosgd.launch.report.page import render_html
 from gosgd.launch.report.run_reader import read_all
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -46,7 +46,7 @@ class Penalty(Regularizer):
 
 @pytest.fixture
 def store(tmp_path, monkeypatch):
-    monkeypatch.setattr(stored_objects, "searched", [tmp_path])
+    monkeypatch.setattr(stored_objects, "search_path", [tmp_path])
     yield ObjectStore(tmp_path)
     stored_objects.load.cache_clear()
 
@@ -95,7 +95,7 @@ def test_python_objects_are_converted_to_yaml_config_values(store):
         "model": lambda shape: shape,
         "exchange": {"method": "matrix", "schedule": torch.eye(4)},
     }
-    run = load("digits", plain_overrides(overrides, store), RunConfig).config
+    run = load("digits", serialize_overrides(overrides, store), RunConfig).config
     assert (run.optimizer.name, run.optimizer.lr, run.seed, run.run.dir) == ("torch.optim.adam:Adam", 1e-5, 3, "1e3")
     assert import_object(run.model.name)(7) == 7
     assert import_object(run.exchange.schedule).tolist() == np.eye(4).tolist()
@@ -103,7 +103,7 @@ def test_python_objects_are_converted_to_yaml_config_values(store):
 
 def test_string_override_can_reference_function_in_main_module(store, monkeypatch):
     monkeypatch.setattr(sys.modules["__main__"], "helper", run_cell(CELL)["helper"], raising=False)
-    (text,) = plain_overrides(["exchange.schedule=__main__:helper"], store)
+    (text,) = serialize_overrides(["exchange.schedule=__main__:helper"], store)
     assert text.startswith("exchange.schedule=gosgd.objects:helper_")
     assert import_object(text.partition("=")[2])("a") == 4
 
@@ -119,12 +119,12 @@ def test_string_override_can_reference_function_in_main_module(store, monkeypatc
 )
 def test_unserializable_value_is_rejected_with_its_config_key(store, config, said):
     with pytest.raises(ValueError, match=said):
-        plain(config, "", store)
+        to_yaml_value(config, "", store)
 
 
 def test_run_stores_pickled_objects_and_reports_unloadable_files(store, tmp_path):
     directory = RunDirectory(tmp_path / "run")
-    directory.prepare(load("digits", plain_overrides({"model": lambda: 5}, store), RunConfig), workers=1)
+    directory.prepare(load("digits", serialize_overrides({"model": lambda: 5}, store), RunConfig), workers=1)
     directory.release()
     shutil.rmtree(tmp_path / "objects")
     moved = directory.path.rename(tmp_path / "moved")
@@ -156,7 +156,7 @@ def test_reading_and_reporting_a_run_unpickles_nothing(store, tmp_path):
     (tmp_path / "config.resolved.yaml").write_text(json.dumps(config))
     run = gosgd.open_run(tmp_path)
     assert run.summary and run.metrics
-    assert path in render(read_all([tmp_path]), [])
+    assert path in render_html(read_all([tmp_path]), [])
     assert main(["status", str(tmp_path)]) == 0
     assert not (tmp_path / "unpickled").exists()
     import_object(path)

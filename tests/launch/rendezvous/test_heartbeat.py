@@ -12,7 +12,7 @@ from gosgd.launch.rendezvous import heartbeat
 
 @pytest.fixture
 def hosts(monkeypatch):
-    monkeypatch.setattr(heartbeat, "_BEAT_S", 0.01)
+    monkeypatch.setattr(heartbeat, "_HEARTBEAT_INTERVAL_S", 0.01)
     return Hosts(HashStore(), b"key", "job", [[0], [1]], [0])
 
 
@@ -23,15 +23,15 @@ def test_a_busy_rank_is_awaited_beyond_the_timeout(hosts, monkeypatch, capsys):
             time.sleep(3)
             hosts.put("proposal", "ready")
 
-    monkeypatch.setattr(heartbeat, "PATIENCE_S", 2.0)
-    monkeypatch.setattr(heartbeat, "_NOTICE_S", 0.0)
+    monkeypatch.setattr(heartbeat, "RENDEZVOUS_TIMEOUT_S", 2.0)
+    monkeypatch.setattr(heartbeat, "_WAIT_NOTICE_DELAY_S", 0.0)
     with meanwhile(download):
         assert heartbeat.get_while_alive(hosts, "proposal", writer=0) == "ready"
     assert capsys.readouterr().err.count("waiting for worker 0's host") == 1
 
 
 def test_waiting_for_rank_times_out_when_its_heartbeat_stops(hosts, monkeypatch):
-    monkeypatch.setattr(heartbeat, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(heartbeat, "RENDEZVOUS_TIMEOUT_S", 0.2)
     with heartbeat.heartbeat(hosts, 0):
         hosts.get("heartbeat/0", 60)
     with pytest.raises(TimeoutError, match="worker 0's host has not answered"):

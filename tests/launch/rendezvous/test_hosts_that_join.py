@@ -157,7 +157,7 @@ def test_incompatible_host_is_rejected_and_job_continues(host, address, monkeypa
     assert of_data.startswith("gosgd: the job: data: ") and "the job: model: " in of_model
 
     monkeypatch.setenv("GOSGD_SECRET", SECRET)
-    monkeypatch.setattr(join_handshake, "own_versions", lambda: {"gosgd": "9.9.9"})
+    monkeypatch.setattr(join_handshake, "local_versions", lambda: {"gosgd": "9.9.9"})
     assert in_this_process(["train", "--join", address]) == 2
     assert capsys.readouterr().err.startswith("gosgd: got gosgd 9.9.9 on this host and ")
 

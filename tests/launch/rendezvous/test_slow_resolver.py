@@ -32,7 +32,7 @@ def use_a_store(arguments):
     resolver = socket.socket(type=socket.SOCK_DGRAM)
     resolver.bind(("127.0.0.1", 53))
     threading.Thread(target=answer_slowly, args=[resolver], daemon=True).start()
-    tcp_store._ANSWER_S = 1.0
+    tcp_store._RESPONSE_TIMEOUT_S = 1.0
     address = Address(arguments[0], 29400)
     with tcp_store.serve(address):
         print(tcp_store.StoreClient(address).use(lambda store: store.add("count", 7)))

@@ -17,7 +17,7 @@ from support.launching import PARTS, in_step, started
 from gosgd.configs.loader import flatten
 from gosgd.launch.cli.main import main as command_line
 from gosgd.launch.report.groups import differing_keys, group_runs
-from gosgd.launch.report.page import render
+from gosgd.launch.report.page import render_html
 from gosgd.launch.report.run_reader import read_all
 from gosgd.trainers.run_files.run_directory import RunDirectory, read_lines
 
@@ -130,9 +130,9 @@ def test_unfinished_run_gets_partial_report(finished, tmp_path):
 
 def test_resumed_run_is_shown_as_unfinished_despite_earlier_summary(finished, tmp_path):
     shutil.copytree(finished[0], tmp_path / "longer", ignore=shutil.ignore_patterns("report*"))
-    assert "(not ended)" not in render(read_all([tmp_path / "longer"]), [])
+    assert "(not ended)" not in render_html(read_all([tmp_path / "longer"]), [])
     RunDirectory(tmp_path / "longer").add_to_environment(job=1)
-    assert "longer (not ended)" in render(read_all([tmp_path / "longer"]), [])
+    assert "longer (not ended)" in render_html(read_all([tmp_path / "longer"]), [])
 
 
 def test_fault_plot_includes_worker_that_failed_before_logging_metrics(finished, tmp_path):
@@ -140,7 +140,7 @@ def test_fault_plot_includes_worker_that_failed_before_logging_metrics(finished,
 
     shutil.copytree(finished[1], tmp_path / "early")
     (tmp_path / "early/workers/1/metrics.jsonl").unlink()
-    (figure,) = charts.figures("faults", group_runs(read_all([tmp_path / "early"])))
+    (figure,) = charts.draw_chart("faults", group_runs(read_all([tmp_path / "early"])))
     assert [label.get_text() for label in figure.axes[0].get_yticklabels()] == ["worker 0", "worker 1"]
 
 
@@ -159,12 +159,12 @@ def test_report_does_not_write_through_symlinks(finished, tmp_path, capsys, name
 @pytest.mark.slow
 def test_single_metrics_record_is_plotted_as_visible_point(finished, tmp_path):
     pyplot = pytest.importorskip("matplotlib.pyplot")
-    from gosgd.launch.report.charts import pictures
+    from gosgd.launch.report.charts import render_charts
 
     shutil.copytree(finished[0], tmp_path / "short")
     for told in (tmp_path / "short/workers").glob("*/metrics.jsonl"):
         told.write_text(told.read_text().splitlines(keepends=True)[0])
-    drawn = {name: pyplot.imread(io.BytesIO(one.png)) for name, (one,) in pictures(read_all([tmp_path / "short"]))}
+    drawn = {name: pyplot.imread(io.BytesIO(one.png)) for name, (one,) in render_charts(read_all([tmp_path / "short"]))}
     plotted = drawn["pace"][:, 100 : drawn["pace"].shape[1] * 4 // 5, :3]  # left of the legend
     assert (plotted.max(2) - plotted.min(2) > 0.3).sum() > 5, "coloured points"
 
@@ -232,8 +232,8 @@ def test_batch_split_plot_includes_worker_without_samples(job):
     assert run.summary["samples_per_second"] * run.summary["seconds"] == pytest.approx(60 * 10)
     lines = run.workers[0]
     assert run.elapsed == pytest.approx(sum(10 * 9 / line["samples_per_second"] for line in lines), rel=0.3)
-    pictures = dict(charts.pictures([run]))
+    pictures = dict(charts.render_charts([run]))
     assert {*pictures} == {"consensus-model", "losses", "training", "consensus-error", "split", "pace"}
-    assert "Split of the batch" in Page(render([run], pictures.items())).text
-    (figure,) = charts.figures("split", group_runs([run]))
+    assert "Split of the batch" in Page(render_html([run], pictures.items())).text
+    (figure,) = charts.draw_chart("split", group_runs([run]))
     assert [area.get_paths()[0].vertices[:, 1].max() for area in figure.axes[0].collections] == [9, 10, 10]

@@ -9,12 +9,12 @@ import pytest
 import yaml
 
 from gosgd.launch.report import tables
-from gosgd.launch.report.colors import color_of
-from gosgd.launch.report.curves import band_of, evaluation_curve
+from gosgd.launch.report.colors import group_color
+from gosgd.launch.report.curves import average_curves, evaluation_curve
 from gosgd.launch.report.groups import group_runs
 from gosgd.launch.report.latex_table import latex_table
-from gosgd.launch.report.page import render, write_comparison
-from gosgd.launch.report.run_reader import PlannedRun, read_all, read_planned
+from gosgd.launch.report.page import render_html, write_comparison
+from gosgd.launch.report.run_reader import PlannedRun, read_all, read_sweep_runs
 from gosgd.launch.report.target import Target
 from gosgd.launch.sweep.comparison import read_runs
 
@@ -53,7 +53,7 @@ def figures(name, folder):
     pytest.importorskip("matplotlib")
     from gosgd.launch.report import charts
 
-    return charts.figures(name, group_runs(read_all([folder])))
+    return charts.draw_chart(name, group_runs(read_all([folder])))
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,9 @@ def test_group_mean_excludes_and_counts_runs_without_results(tmp_path):
 def test_mean_curve_ends_at_final_results_when_run_lengths_differ(tmp_path):
     write_run(tmp_path / "a", 1.0)
     write_run(tmp_path / "b", 3.0, steps=(10, 20, 32), times=(1, 4, 7), seed=1)
-    mean, deviation = band_of([evaluation_curve(run, "test_loss") for run in read_all([tmp_path])], are_complete=True)
+    mean, deviation = average_curves(
+        [evaluation_curve(run, "test_loss") for run in read_all([tmp_path])], are_complete=True
+    )
     assert np.array(mean).tolist() == [[10, 20, 31], [1, 3, 5], [200, 400, 600], [6, 4, 2]]
     assert deviation == pytest.approx(np.std([[3, 2, 1], [9, 6, 3]], axis=0, ddof=1))
 
@@ -118,7 +120,7 @@ def test_elapsed_time_includes_gap_between_jobs_only_for_restarts(tmp_path, even
     write_lines(tmp_path / "events.jsonl", [{"time": 1002.5, "event": event, "worker": 0}])
     (run,) = read_all([tmp_path])
     assert evaluation_curve(run, "test_loss").seconds.tolist() == [1, 2, seconds]
-    assert tables.results(run)["seconds_of_all_jobs"] == seconds
+    assert tables.run_results(run)["seconds_of_all_jobs"] == seconds
 
 
 def test_sent_bytes_are_unknown_for_legacy_run(tmp_path):
@@ -137,7 +139,7 @@ def test_user_strings_are_escaped_in_csv_and_html(tmp_path):
     first, second = rows_of(tables.runs_csv(runs))
     assert [first[key] for key in ("run", "data.path", "loss", "'+own")] == ["'=1+1", "'@SUM(1,2)", "-2.0", "1"]
     assert (second["run"], second["data.path"]) == ("größer", '<script>"')
-    assert "<script" not in render(runs, [])
+    assert "<script" not in render_html(runs, [])
 
 
 def test_a_sweep_has_rows_for_runs_that_never_started_and_needs_no_matplotlib(tmp_path, monkeypatch):
@@ -147,7 +149,7 @@ def test_a_sweep_has_rows_for_runs_that_never_started_and_needs_no_matplotlib(tm
         PlannedRun(tmp_path / "1", config | {"seed": 1}, {"seed": 1}, "mine", "failed"),
         PlannedRun(tmp_path / "0", config, {"seed": 0}, "mine"),
     ]
-    assert "1 of 2 (1 failed)" in write_comparison(read_planned(planned), tmp_path)
+    assert "1 of 2 (1 failed)" in write_comparison(read_sweep_runs(planned), tmp_path)
     rows = rows_of((tmp_path / "runs.csv").read_bytes())
     assert [(row["variant"], row["seed"], row["state"], row["loss"]) for row in rows] == [
         ("mine", "1", "failed", ""),
@@ -196,7 +198,7 @@ def test_local_metrics_are_averaged_only_if_all_workers_have_evaluated(tmp_path)
     runs = read_runs([tmp_path], Target.parse("local_loss=3"))
     curve = [(row["step"], row["seconds"], row["loss"], row["local_loss"]) for row in rows_of(tables.curves_csv(runs))]
     assert curve == [("10", "1.0", "3.0", ""), ("20", "2.0", "2.0", "3.0"), ("30", "3.0", "1.0", "3.0")]
-    assert tables.results(runs[0])["seconds_to_target"] == 3.0  # when the slower worker got there
+    assert tables.run_results(runs[0])["seconds_to_target"] == 3.0  # when the slower worker got there
     assert "lack a worker: 1 in a" in tables.terminal_table(group_runs(runs))
 
 
@@ -218,7 +220,7 @@ def test_comparison_plots_are_saved_as_column_width_pdfs(tmp_path):
 
 
 def test_plot_colors_are_unique():
-    assert len(set(map(color_of, range(300)))) == 300
+    assert len(set(map(group_color, range(300)))) == 300
 
 
 @pytest.mark.slow
@@ -227,7 +229,7 @@ def test_legends_match_curve_colors_and_do_not_overlap_axes(tmp_path):
     for name, error in errors.items():
         write_run(tmp_path / name, error=error)
     write_run(tmp_path / "_run0-unmeasured", error=None)
-    colors = {group.label: color_of(group.number) for group in group_runs(read_all([tmp_path]))}
+    colors = {group.label: group_color(group.number) for group in group_runs(read_all([tmp_path]))}
     seen = {}
     for figure in figures("consensus-error", tmp_path):
         figure.draw_without_rendering()
@@ -284,4 +286,4 @@ def test_a_run_that_stopped_early_is_ranked_by_its_best_model(tmp_path):
     assert lines[-1] == "lowest mean test loss: a (0.2500, best model), b (2.5000, local models)"
     assert [row["best_loss"] for row in rows_of(tables.runs_csv(runs))] == ["0.25", ""]
     assert rows_of(tables.groups_csv(group_runs(runs)))[0]["best_loss_mean"] == "0.25"
-    assert all(text in render(runs[:1], []) for text in ("a (stopped early)", "0.2500"))
+    assert all(text in render_html(runs[:1], []) for text in ("a (stopped early)", "0.2500"))

@@ -26,7 +26,7 @@ from support.run_files import lines
 
 from gosgd.launch.process_setup import add_working_directory_to_path
 from gosgd.launch.supervisor import fork_server as fork_server_module
-from gosgd.launch.supervisor.fork_server import METHOD, ForkServer, ProcessSpec
+from gosgd.launch.supervisor.fork_server import START_METHOD_ENV, ForkServer, ProcessSpec
 
 CRAFT = '''\
 """Says what it is like here, and ends as it is told."""
@@ -92,7 +92,7 @@ while not Path(__file__).with_name("open").exists():
 
 @pytest.fixture(params=["fork", "spawn"])
 def server(request, tmp_path, monkeypatch):
-    monkeypatch.setenv(METHOD, request.param)
+    monkeypatch.setenv(START_METHOD_ENV, request.param)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.syspath_prepend(str(tmp_path))
     (tmp_path / "craft.py").write_text(CRAFT)
@@ -117,7 +117,7 @@ def test_process_limit_failure_suggests_raising_pids_limit(tmp_path, monkeypatch
     def full(*arguments, **options):
         raise BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable")
 
-    monkeypatch.setenv(METHOD, "spawn")
+    monkeypatch.setenv(START_METHOD_ENV, "spawn")
     monkeypatch.setattr(os, "posix_spawn", full)
     with (
         ForkServer() as server,
@@ -165,7 +165,7 @@ def test_exit_code_reflects_return_value_exception_or_signal(server, tmp_path):
 @pytest.mark.slow
 def test_processes_are_forked_without_a_new_interpreter_and_start_in_the_same_state(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(str(tmp_path))
-    monkeypatch.setattr(fork_server_module, "_IMPORTS", (*fork_server_module._IMPORTS, "gate"))
+    monkeypatch.setattr(fork_server_module, "_PRELOADED_MODULES", (*fork_server_module._PRELOADED_MODULES, "gate"))
     (tmp_path / "craft.py").write_text(CRAFT)
     (tmp_path / "gate.py").write_text(GATE)
     with ForkServer() as server:
@@ -219,14 +219,14 @@ def test_exactly_one_process_starts_if_fork_server_fails_mid_request(tmp_path, m
 
 
 def test_exactly_one_process_starts_if_fork_request_times_out(tmp_path, monkeypatch):
-    live = fork_server_module._run
+    live = fork_server_module._run_forked_process
 
     def late(*arguments):
         time.sleep(1.0)
         live(*arguments)
 
-    monkeypatch.setattr("gosgd.launch.supervisor.fork_server._run", late)
-    monkeypatch.setattr("gosgd.launch.supervisor.fork_server._ANSWER_S", 0.5)
+    monkeypatch.setattr("gosgd.launch.supervisor.fork_server._run_forked_process", late)
+    monkeypatch.setattr("gosgd.launch.supervisor.fork_server._RESPONSE_TIMEOUT_S", 0.5)
     assert count_started(tmp_path, monkeypatch, 1.5) == 1
 
 
@@ -246,7 +246,7 @@ def count_started(folder, monkeypatch, patience_s: float = 0.0) -> int:
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
 def test_processes_still_start_after_fork_server_is_killed_or_hangs(tmp_path, monkeypatch, number):
     monkeypatch.syspath_prepend(str(tmp_path))
-    monkeypatch.setattr("gosgd.launch.supervisor.fork_server._ANSWER_S", 0.5)
+    monkeypatch.setattr("gosgd.launch.supervisor.fork_server._RESPONSE_TIMEOUT_S", 0.5)
     (tmp_path / "craft.py").write_text(CRAFT)
     with ForkServer() as server:
         until(lambda: server.ready)
@@ -317,7 +317,7 @@ def points():
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 @pytest.mark.in_ci("fork")
 def test_user_subprocesses_inherit_original_pythonpath(job, monkeypatch, method):
-    monkeypatch.setenv(METHOD, method)
+    monkeypatch.setenv(START_METHOD_ENV, method)
     (job / "parts.py").write_text(PARTS + SETTINGS)
     with started(job, "train", "own.yaml", "train.steps=5", "--workers=1", f"run.dir={job}/run") as process:
         _, err = process.communicate()

@@ -17,7 +17,7 @@ from gosgd.trainers.run_files.loggers import Metrics
 
 
 def test_progress_line_shows_mean_training_loss_of_current_job(job, capsys, monkeypatch):
-    monkeypatch.setattr(progress, "_LINE_PERIOD_S", 0.0)
+    monkeypatch.setattr(progress, "_STATUS_LINE_INTERVAL_S", 0.0)
     plan = make_plan(read("small.yaml", []), "never")
 
     def write(rank, loss):
@@ -99,8 +99,8 @@ def test_progress_bar_keeps_minimum_width_and_drops_overflowing_metrics(columns,
 
 
 def test_an_earlier_evaluation_is_not_shown_as_the_current_one(job, capsys, monkeypatch):
-    monkeypatch.setattr(progress, "_LINE_PERIOD_S", 0.0)
-    monkeypatch.setattr(progress, "_PERIOD_S", 0.0)
+    monkeypatch.setattr(progress, "_STATUS_LINE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(progress, "_REFRESH_INTERVAL_S", 0.0)
     plan = make_plan(read("small.yaml", []), "never")
     plan.directory.path.mkdir(parents=True)
 

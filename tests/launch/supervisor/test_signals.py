@@ -94,11 +94,11 @@ def test_second_sigterm_force_kills_workers_only_after_debounce_interval(job, mo
             enough = len(polls) + 5  # the launcher has handled the signal and still waits for the worker
             until(lambda enough=enough: len(polls) > enough or process_state(worker) in ("", "Z"))
             assert process_state(worker) not in ("", "Z")
-        monkeypatch.setattr(interruption, "_PAIR_S", 0.0)
+        monkeypatch.setattr(interruption, "_SIGNAL_DEBOUNCE_S", 0.0)
         os.kill(os.getpid(), signal.SIGTERM)
 
     monkeypatch.setattr(supervisor.WorkerProcess, "poll", counted)
-    monkeypatch.setattr(interruption, "_PAIR_S", 600.0)
+    monkeypatch.setattr(interruption, "_SIGNAL_DEBOUNCE_S", 600.0)
     plan = make_plan(read("own.yaml", ["run.workers=1", "run.grace_s=600", f"run.dir={job}/run"]), "never")
     (job / "slowly").touch()
     with fork_server.ForkServer() as server, meanwhile(signal_the_launcher):
@@ -130,7 +130,7 @@ def test_signal_to_one_worker_shuts_down_collective_job_gracefully(job):
 
 @pytest.mark.slow
 def test_job_completes_if_worker_is_terminated_during_startup(job, monkeypatch):
-    monkeypatch.setenv(fork_server.METHOD, "spawn")  # forked workers start too quickly for this test
+    monkeypatch.setenv(fork_server.START_METHOD_ENV, "spawn")  # forked workers start too quickly for this test
     given = ["exchange={method: easgd, mode: async}", "train.steps=100", f"run.dir={job}/run"]
     with started(job, "train", "own.yaml", *given) as process:
         second = until(lambda: (job / "run" / "workers" / "1" / "pid").exists() and pid_of(job, 1))

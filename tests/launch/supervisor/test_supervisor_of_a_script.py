@@ -62,8 +62,8 @@ class JobOfScript(JobSpec):
     def prepare_directory(self):
         self.directory.path.mkdir()
 
-    def worker_command(self, further_arguments):
-        return Command("users_script", [str(self.directory.path), self.fault, *further_arguments])
+    def worker_command(self, extra_arguments):
+        return Command("users_script", [str(self.directory.path), self.fault, *extra_arguments])
 
 
 def supervise(folder: Path, fault: str, monkeypatch) -> int:

@@ -17,4 +17,4 @@ from gosgd.launch.sweep.scheduler import Machine
     ],
 )
 def test_cpus_are_divided_among_concurrent_runs(needs, most_runs, share):
-    assert Machine(cpus=64, memory=100, gpus=list("01234567")).cpu_share(needs, most_runs) == share
+    assert Machine(cpus=64, memory=100, gpus=list("01234567")).cpus_per_run(needs, most_runs) == share

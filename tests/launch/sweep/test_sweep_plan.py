@@ -8,7 +8,7 @@ from support.launching import CONFIG
 
 from gosgd.launch.cli.main import main
 from gosgd.launch.jobs.resources import Resources
-from gosgd.launch.sweep.combinations import combinations, merged
+from gosgd.launch.sweep.combinations import combinations, merge_settings
 from gosgd.launch.sweep.folder import SweepFolder
 from gosgd.launch.sweep.scheduler import Machine
 from gosgd.launch.sweep.values import parse_axis
@@ -78,9 +78,9 @@ def test_job_config_can_contain_sweep_section(job):
 
 def test_merge_replaces_config_section_only_if_its_name_changes():
     base = {"model": {"name": "cnn", "width": 2.0}, "train": {"epochs": 3, "clip": 1.0}, "seed": 0}
-    other = merged(base, {"model": {"name": "mlp"}, "train": {"steps": 5}})
+    other = merge_settings(base, {"model": {"name": "mlp"}, "train": {"steps": 5}})
     assert other == {"model": {"name": "mlp"}, "train": {"steps": 5, "clip": 1.0}, "seed": 0}
-    assert merged(base, {"model": {"dropout": 0.5}})["model"] == {"name": "cnn", "width": 2.0, "dropout": 0.5}
+    assert merge_settings(base, {"model": {"dropout": 0.5}})["model"] == {"name": "cnn", "width": 2.0, "dropout": 0.5}
     assert base["train"] == {"epochs": 3, "clip": 1.0}
 
 

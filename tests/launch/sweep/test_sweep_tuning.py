@@ -13,7 +13,7 @@ from gosgd.launch.cli.main import main
 from gosgd.launch.report.run_reader import PlannedRun, RunData
 from gosgd.launch.sweep.combinations import combinations
 from gosgd.launch.sweep.folder import SweepFolder
-from gosgd.launch.sweep.tuning import select, trials_of
+from gosgd.launch.sweep.tuning import apply_best_candidates, tuning_trials
 from gosgd.utils.errors import UserError
 
 pytestmark = pytest.mark.usefixtures("job")
@@ -40,13 +40,13 @@ def selected(text, *outcomes):
     """Select among trials that are given by their accuracy in each second, or by their state."""
     wanted = planned(text)
     results = []
-    for trial, outcome in zip(trials_of(wanted), outcomes, strict=True):
+    for trial, outcome in zip(tuning_trials(wanted), outcomes, strict=True):
         state, curve = (outcome, [1.0]) if isinstance(outcome, str) else (None, outcome)
         lines = [{"step": at, "time": at, "test_accuracy": value} for at, value in enumerate(curve, start=1)]
         final = {"accuracy": curve[-1], "loss": 1.0, "best": {"metrics": {"loss": 1 - max(curve)}}}
         plan = PlannedRun(Path(), {}, {}, state=state)
         results.append(RunData(trial.name, {}, evaluations=lines, summary=final, planned=plan, target=trial.target))
-    return select(wanted, results)
+    return apply_best_candidates(wanted, results)
 
 
 def write_table(name, seed, labels=("no", "yes")):
@@ -57,13 +57,13 @@ def write_table(name, seed, labels=("no", "yes")):
 @pytest.mark.parametrize(("metric", "in_trials"), [("accuracy", None), ("local_accuracy", True)])
 def test_trials_evaluate_local_models_only_for_a_local_target(metric, in_trials):
     wanted = planned(f"{RATES}target: {metric}=0.9\nrun.eval_local: true")
-    assert {trial.loaded.config.run.eval_local for trial in trials_of(wanted)} == {in_trials}
+    assert {trial.loaded.config.run.eval_local for trial in tuning_trials(wanted)} == {in_trials}
     assert wanted[0].loaded.config.run.eval_local
 
 
 def test_tuning_trials_are_shared_across_seeds_but_not_other_sweep_axes():
     wanted = planned(RATES + "data.held_out: validation", "seed=0,1", "run.workers=2,4")
-    trials = [trial.loaded.config for trial in trials_of(wanted)]
+    trials = [trial.loaded.config for trial in tuning_trials(wanted)]
     found = [(run.run.workers, run.optimizer.lr, run.seed, run.data.held_out) for run in trials]
     assert found == [(workers, lr, 3, "validation") for workers in (2, 4) for lr in (0.1, 0.2, 0.4)]
     assert {loaded.config.data.held_out for one in wanted for loaded in one.alternatives} == {"test"}
@@ -71,8 +71,8 @@ def test_tuning_trials_are_shared_across_seeds_but_not_other_sweep_axes():
 
 def test_variants_and_cli_overrides_modify_tuning_grid():
     text = RATES + "variants: {a: {tune: {exchange.rho: [0.1, 1]}}, b: {tune: {optimizer.lr: null}}}"
-    assert [trial.variant for trial in trials_of(planned(text))] == ["a"] * 6
-    assert [trial.loaded.config.optimizer.lr for trial in trials_of(planned(text, "optimizer.lr=0.7"))] == [0.7] * 2
+    assert [trial.variant for trial in tuning_trials(planned(text))] == ["a"] * 6
+    assert [trial.loaded.config.optimizer.lr for trial in tuning_trials(planned(text, "optimizer.lr=0.7"))] == [0.7] * 2
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,9 @@ from gosgd.configs import dump, load
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 from gosgd.launch.tools.layer_analysis import binary_accuracies
 from gosgd.trainers import data as datasets
-from gosgd.trainers.checkpoints.file_format import CheckpointMetadata, to_file
+from gosgd.trainers.checkpoints.file_format import CheckpointMetadata, to_tensor_file
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.evaluation.completed_run import earlier_weights, load_completed_run
+from gosgd.trainers.evaluation.completed_run import load_completed_run, load_weight_history
 from gosgd.trainers.local_step import regularizer_setup
 from gosgd.trainers.local_step.train_step import initial_model
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -45,7 +45,9 @@ def finished(tmp_path):
     flat = FlatParameters(regularizer_setup.exchanged_modules(run, model, regularizer_setup.build(run, model, data)))
     folder = directory.checkpoints / "worker-0"
     about = CheckpointMetadata(90, 0, 1, 0, 0, "gosgd", "sgd", flat.fingerprint, flat.dimension, {})
-    to_file(about, {"vector": flat.vector, "exchange": {"job_step": 30}}).write(folder / "step-000000090.safetensors")
+    to_tensor_file(about, {"vector": flat.vector, "exchange": {"job_step": 30}}).write(
+        folder / "step-000000090.safetensors"
+    )
     (folder / "step-000000040.safetensors").write_bytes(b"rubbish")
     with torch.no_grad():
         model.head.hidden1.layer.weight += 0.1
@@ -144,7 +146,7 @@ def test_initial_weights_load_into_model_with_extra_state(finished, tmp_path):
     path = tmp_path / "extra.yaml"
     path.write_text(CONFIG.replace("mlp, hidden: [16, 8]", f"'{__name__}:SharedRelu'").replace("{name: vcl}", ""))
     completed.run = load(path, [], RunConfig).config
-    ((step, state),) = earlier_weights(completed, RunDirectory(tmp_path))
+    ((step, state),) = load_weight_history(completed, RunDirectory(tmp_path))
     SharedRelu().load_state_dict(state)
     assert step == 0
 

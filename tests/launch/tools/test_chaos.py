@@ -23,10 +23,10 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.launch.jobs.yaml_plan import make_plan
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.supervisor import Supervisor
-from gosgd.launch.tools.chaos.comparison import changed
-from gosgd.launch.tools.chaos.fault_injector import FaultInjector, JobState, WorkerRestart
+from gosgd.launch.tools.chaos.comparison import with_run_overrides
+from gosgd.launch.tools.chaos.fault_injector import FaultInjector, ProgressSnapshot, WorkerRestart
 from gosgd.launch.tools.chaos.fault_schedule import Fault, FaultRates
-from gosgd.launch.tools.chaos.results import JobRecord, figures
+from gosgd.launch.tools.chaos.results import JobRecord, compare_runs
 from gosgd.trainers.config import RunConfig
 
 SLEEPY = """\
@@ -52,7 +52,9 @@ def test_eight_workers_survive_fifteen_faults_and_conserve_push_sum_mass(tmp_pat
     assert len(schedule) == 15
     assert {fault.kind for fault in schedule} == {"kill", "kill_again", "stop"}
     assert 0 in {victim for fault in schedule if fault.kind != "stop" for victim in fault.victims}
-    plan = make_plan(changed(load(str(tmp_path / "sleepy.yaml"), [], RunConfig), 300, tmp_path / "run"), "never")
+    plan = make_plan(
+        with_run_overrides(load(str(tmp_path / "sleepy.yaml"), [], RunConfig), 300, tmp_path / "run"), "never"
+    )
     injector = FaultInjector(schedule, prompt=True, last=True)
     with ForkServer() as fork_server:
         assert Supervisor(plan, fork_server, injector).run() == 0
@@ -192,7 +194,9 @@ def test_fault_schedule_is_sorted_within_duration_and_deterministic(workers, sec
 
 
 def told(steps, down=(), waits=(), recoveries=(), workers=2) -> JobRecord:
-    snapshots = [JobState(100.0 + second, made, workers, second == len(steps) - 1) for second, made in enumerate(steps)]
+    snapshots = [
+        ProgressSnapshot(100.0 + second, made, workers, second == len(steps) - 1) for second, made in enumerate(steps)
+    ]
     summary = {"mass_total": 1.0, "mass_lost": 0.0, "accuracy": 0.9, "consensus_error": 0.0}
     return JobRecord(workers, 100.0, snapshots, [], list(recoveries), list(down), list(waits), [True], summary)
 
@@ -203,7 +207,7 @@ def test_the_metrics_of_a_comparison_equal_those_computed_by_hand():
     steps = [0, 20, 40, 50, 60, 70, 80, 100, 120, 140, 160]
     waits = [(1, 101.0, 103.0, 9000.0), (0, 103.0, 104.0, 4.0), (1, 108.0, 109.0, 5.0)]
     recoveries = [WorkerRestart(1, 102.0, 1, 105.0, 106.0), WorkerRestart(1, 109.0, 2, killed_again=True)]
-    found = figures(undisturbed, told(steps, [(1, 102.0, 106.0)], waits, recoveries))
+    found = compare_runs(undisturbed, told(steps, [(1, 102.0, 106.0)], waits, recoveries))
     assert (found["seconds"], found["steps"], found["steps_undisturbed"]) == (10.0, 160.0, 200.0)
     assert found["kept"] == pytest.approx(0.8)
     assert found["kept_without_downtime"] == pytest.approx(1.0)
@@ -224,7 +228,7 @@ def test_job_failing_in_first_step_aborts_chaos_and_prints_worker_log(job, capsy
 
 
 def test_the_longest_time_without_a_step_is_reported():
-    found = figures(told([0, 2, 4, 6, 8, 10, 12, 14]), told([0, 2, 2, 4, 4, 4, 4, 6]))
+    found = compare_runs(told([0, 2, 4, 6, 8, 10, 12, 14]), told([0, 2, 2, 4, 4, 4, 4, 6]))
     assert (found["longest_pause_s"], found["longest_pause_undisturbed_s"]) == (3.0, 0.0)
 
 

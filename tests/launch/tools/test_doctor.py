@@ -126,11 +126,11 @@ def test_anonymization_replaces_only_exact_home_directory(monkeypatch, home):
         monkeypatch.setenv("HOME", home)
     monkeypatch.setattr(getpass, "getuser", lambda: "")
     hidden = "~/x" if home == "/home/al" else "/home/al/x"
-    assert summary.anonymous("/home/al/x /home/alice /dev/shm") == f"{hidden} /home/alice /dev/shm"
+    assert summary.anonymize("/home/al/x /home/alice /dev/shm") == f"{hidden} /home/alice /dev/shm"
 
 
 def test_failed_checks_are_marked_and_show_suggested_fix():
-    text = summary.text({"a": [CheckResult("one", "fine"), CheckResult("two", "bad", True, "mend it")]})
+    text = summary.format_findings({"a": [CheckResult("one", "fine"), CheckResult("two", "bad", True, "mend it")]})
     assert text.splitlines() == [
         "a",
         "  one                  fine",

@@ -73,7 +73,7 @@ def test_text_preview_starts_at_beginning_and_escapes_control_characters(capsys)
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["chats", "documents", "one document"])
 def test_only_the_beginning_of_a_large_corpus_is_read(kind, tokenizer, capsys, monkeypatch):
-    monkeypatch.setattr(beginning, "_MOST_CHARACTERS", 2000)
+    monkeypatch.setattr(beginning, "_MAX_CHARACTERS", 2000)
     rows = {
         "chats": list(map(chat, range(100))),
         "documents": [{"text": f"Café {number}."} for number in range(1000)],
@@ -94,7 +94,7 @@ def test_only_the_beginning_of_a_large_corpus_is_read(kind, tokenizer, capsys, m
 
 
 def test_the_training_gets_the_whole_corpus_after_a_preview(tokenizer, capsys, monkeypatch):
-    monkeypatch.setattr(beginning, "_MOST_CONVERSATIONS", 4)
+    monkeypatch.setattr(beginning, "_MAX_CONVERSATIONS", 4)
     assert "chat.jsonl: 4 conversations at the beginning" in page(capsys, *CHATS).out
     assert datasets.build(load("finetune", CHATS[1:], RunConfig).config.data).sizes == (9, 1)
 

@@ -178,7 +178,7 @@ def test_status_by_address_works_until_host_becomes_unresponsive(job, status, ad
                 (job / "runs/own/secret").write_text("the secret of this job\n")  # of `gosgd launch slurm`
                 assert status("runs/own")["job"] == str(address)
 
-            monkeypatch.setattr(of_address, "_SILENT_S", 0.1)
+            monkeypatch.setattr(of_address, "_HEARTBEAT_TIMEOUT_S", 0.1)
             command.send_signal(signal.SIGSTOP)
             found = status(str(address), lambda found: found["state"] == "silent")
             assert [one["state"] for one in workers(found)] == ["unknown", "unknown"]

@@ -14,7 +14,7 @@ from safetensors import safe_open
 from support.small_checkpoints import ABOUT, state
 from torch import nn
 
-from gosgd.trainers.checkpoints.file_format import peek, read, to_file
+from gosgd.trainers.checkpoints.file_format import read, read_metadata, to_tensor_file
 
 NAMES = (
     "float64 float32 float16 bfloat16 float8_e4m3fn float8_e5m2 int64 int32 int16 int8 uint8 uint16 uint32 uint64 bool"
@@ -41,7 +41,7 @@ def same(one, other) -> bool:
 
 
 def through_a_file(folder, what):
-    to_file(ABOUT, state() | {"what": what}).write(folder / "one.safetensors")
+    to_tensor_file(ABOUT, state() | {"what": what}).write(folder / "one.safetensors")
     about, got = read(folder / "one.safetensors")
     assert about == ABOUT
     return got["what"]
@@ -117,7 +117,7 @@ def test_optimizer_module_and_rng_state_round_trip(tmp_path):
 
 def test_checkpoint_is_safetensors_file_with_metadata_and_checksum(tmp_path):
     path = tmp_path / "worker-0" / "one.safetensors"
-    to_file(ABOUT, {"vector": torch.arange(64.0), "local": {"optimizer": {0: torch.ones(2)}}}).write(path)
+    to_tensor_file(ABOUT, {"vector": torch.arange(64.0), "local": {"optimizer": {0: torch.ones(2)}}}).write(path)
     with safe_open(path, "pt") as file:
         told = file.metadata()
         assert set(file.keys()) == {"vector", "local.optimizer.0"}
@@ -126,7 +126,7 @@ def test_checkpoint_is_safetensors_file_with_metadata_and_checksum(tmp_path):
     content = path.read_bytes()
     assert told["sha256"] == hashlib.sha256(content.replace(told["sha256"].encode(), b"0" * 64)).hexdigest()
     assert json.loads(told["packages"])["torch"] == torch.__version__
-    assert read(path)[0] == peek(path) == ABOUT
+    assert read(path)[0] == read_metadata(path) == ABOUT
     assert (path.stat().st_mode & 0o777, path.parent.stat().st_mode & 0o777) == (0o600, 0o700)
 
 
@@ -134,7 +134,9 @@ def test_checkpoint_is_safetensors_file_with_metadata_and_checksum(tmp_path):
 def whole(tmp_path_factory) -> bytes:
     path = tmp_path_factory.mktemp("whole") / "one.safetensors"
     optimizer = {"state": {0: {"momentum_buffer": torch.randn(8, dtype=torch.bfloat16)}}, "betas": (0.9, 0.999)}
-    to_file(ABOUT, state(1) | {"local": optimizer, "complex": torch.randn(3, dtype=torch.complex128)}).write(path)
+    to_tensor_file(ABOUT, state(1) | {"local": optimizer, "complex": torch.randn(3, dtype=torch.complex128)}).write(
+        path
+    )
     return path.read_bytes()
 
 

@@ -11,8 +11,14 @@ from support.interpreters import python
 from support.small_checkpoints import ABOUT, path_of, save, state, steps
 
 from gosgd.trainers.checkpoints import selection
-from gosgd.trainers.checkpoints.file_format import to_file
-from gosgd.trainers.checkpoints.selection import KEPT, Checkpoints, CommonStep, check_size, find_common_step
+from gosgd.trainers.checkpoints.file_format import to_tensor_file
+from gosgd.trainers.checkpoints.selection import (
+    CHECKPOINTS_TO_KEEP,
+    Checkpoints,
+    CommonStep,
+    check_size,
+    find_common_step,
+)
 from gosgd.trainers.checkpoints.tensor_file import TensorFile
 
 
@@ -62,7 +68,7 @@ def test_concurrently_deleted_checkpoint_is_not_reported_as_corrupt(tmp_path, mo
     """`gosgd train --join` reads the checkpoints of a running job."""
     save(tmp_path, 0, 2)
     listed = [(step, path_of(tmp_path, 0, step)) for step in (1, 2)]
-    monkeypatch.setattr(selection, "_saved", lambda *_: listed)
+    monkeypatch.setattr(selection, "_list_checkpoints", lambda *_: listed)
     check_size(tmp_path, ABOUT.dimension)
     assert not caplog.text
 
@@ -73,7 +79,7 @@ def test_retention_keeps_newest_checkpoints_and_removes_stale_temp_files(tmp_pat
     (tmp_path / "worker-1" / ".step-000000110.safetensors.77").write_bytes(b"half")
     checkpoints = Checkpoints(tmp_path, 1)
     assert steps(tmp_path, 1) == [20, 100]
-    assert len(steps(tmp_path, 1)) == KEPT
+    assert len(steps(tmp_path, 1)) == CHECKPOINTS_TO_KEEP
     found = checkpoints.newest()
     assert found is not None
     assert found[0].step == 100
@@ -150,7 +156,7 @@ def test_common_step_requires_checkpoints_from_same_job(tmp_path):
     """Worker 0 has a checkpoint of step 30 from an earlier job that was resumed from step 20."""
     for worker, step, job in ((0, 30, 0), (0, 20, 1), (1, 20, 1), (1, 30, 1)):
         about = replace(ABOUT, worker=worker, step=step, job=job, workers=2)
-        to_file(about, state()).write(path_of(tmp_path, worker, step))
+        to_tensor_file(about, state()).write(path_of(tmp_path, worker, step))
     assert find_common_step(tmp_path, 2) == CommonStep(20, (0, 1))
 
 
@@ -218,7 +224,7 @@ def test_async_save_snapshots_state_and_logs_delay_of_next_save(tmp_path, caplog
         finish(self)
 
     monkeypatch.setattr(Checkpoints, "finish", open_the_gate_and_finish)
-    monkeypatch.setattr("gosgd.trainers.checkpoints.selection._DELAY_S", 0.05)
+    monkeypatch.setattr("gosgd.trainers.checkpoints.selection._SLOW_WRITE_WARNING_S", 0.05)
     assert checkpoints.save(replace(ABOUT, step=2), {"vector": vector})
     assert "the checkpoint of step 2 was delayed by" in caplog.text
     assert [float(checkpoints.read(step, 0)[1]["vector"][0]) for step in (1, 2)] == [1, 2]

@@ -10,9 +10,9 @@ from torch.utils.data import DataLoader, Dataset
 
 from gosgd.trainers import tasks
 from gosgd.trainers.data import DATA, build
-from gosgd.trainers.data.batch import pinned_for
+from gosgd.trainers.data.batch import supports_pinned_memory
 from gosgd.trainers.data.custom.custom_dataloader import copy_loader
-from gosgd.trainers.data.map_style_dataset import load
+from gosgd.trainers.data.map_style_dataset import load_batches
 from gosgd.trainers.data.sampling.samples import as_batch
 
 pytestmark = [
@@ -264,7 +264,7 @@ def test_iterable_dataset_sharding_is_logged_once(caplog):
 @pytest.mark.parametrize("loader_workers", [0, 2])
 def test_batches_for_a_gpu_go_through_pinned_memory(loader_workers):
     with pytest.warns(UserWarning, match="'pin_memory' argument is set as true but no accelerator is found"):
-        next(load(torch.arange(6), range(6), loader_workers, pinned_for(torch.device("cuda"))))
+        next(load_batches(torch.arange(6), range(6), loader_workers, supports_pinned_memory(torch.device("cuda"))))
 
 
 def test_pin_memory_is_disabled_without_gpu():
@@ -358,6 +358,6 @@ def test_dataloader_workers_use_fork_regardless_of_default_start_method(monkeypa
     if lock:
         multiprocessing.RLock()  # tqdm creates one, too; this selects the default for the whole process
     source = Local()
-    assert next(load(source, [3], 1, pin_memory=False))[0].tolist() == [6.0]
+    assert next(load_batches(source, [3], 1, pin_memory=False))[0].tolist() == [6.0]
     loader = copy_loader(DataLoader(source, 4, num_workers=1))
     assert next(iter(loader))[0].flatten().tolist() == [0.0, 2.0, 4.0, 6.0]

@@ -89,7 +89,7 @@ def test_missing_pillow_reports_install_command(tmp_path, monkeypatch):
         built(name="image_folder", root=str(tmp_path))
 
 
-@pytest.mark.parametrize(("limit", "value"), [("_MOST_IMAGES_IN_MEMORY", 10), ("_MOST_BYTES_IN_MEMORY", 10 * 3 * 16)])
+@pytest.mark.parametrize(("limit", "value"), [("_MAX_IMAGES_IN_MEMORY", 10), ("_MAX_BYTES_IN_MEMORY", 10 * 3 * 16)])
 def test_large_image_folder_is_loaded_lazily_by_dataloader_workers(tmp_path, monkeypatch, limit, value):
     monkeypatch.setattr(image_folder, limit, value)
     options = {"name": "image_folder", "root": str(tmp_path), "size": 4}
@@ -152,4 +152,4 @@ def test_dataloader_worker_count_scales_with_cpus_per_process(tmp_path, monkeypa
     folder(tmp_path, {"a": 3, "b": 3})
     monkeypatch.setattr(run_data, "usable_processors", lambda: cpus)
     run = load("digits", [f"data={{name: image_folder, root: {tmp_path}, in_memory: false}}"], RunConfig).config
-    assert run_data.data_of_run(run, processes=processes).loader_workers == expected
+    assert run_data.load_run_data(run, processes=processes).loader_workers == expected

@@ -189,7 +189,7 @@ def test_a_corrupt_image_is_skipped_with_a_warning(tmp_path, cause, in_memory):
 
 def test_corrupt_images_are_replaced_during_training_up_to_a_limit(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(image_folder, "_IMAGES_INSPECTED", 1)
-    monkeypatch.setattr(image_dataset, "_MOST_REPLACEMENTS", 1)
+    monkeypatch.setattr(image_dataset, "_MAX_CORRUPT_IMAGES", 1)
     folder(tmp_path / "train", PETS)
     folder(tmp_path / "test", PETS)
     cut_jpeg(tmp_path / "train/cat/1.png")

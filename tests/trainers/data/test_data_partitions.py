@@ -12,8 +12,8 @@ from gosgd.configs import load
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.trainers import data as datasets
 from gosgd.trainers.config import RunConfig
-from gosgd.trainers.data.sampling.partitions import ClassesConfig, DirichletConfig, IidConfig, divide
-from gosgd.trainers.data.sampling.sample_order import Reader
+from gosgd.trainers.data.sampling.partitions import ClassesConfig, DirichletConfig, IidConfig, partition_indices
+from gosgd.trainers.data.sampling.sample_order import SamplerSpec
 from gosgd.trainers.data.shards import shard_batches
 from gosgd.trainers.data.text.conversations import ConversationData, Conversations
 from gosgd.trainers.local_step.train_step import step_count, training_batches
@@ -22,7 +22,7 @@ LABELS = np.arange(2000) % 10
 
 
 def class_counts(config, workers, labels=LABELS, seed=0):
-    shards = divide(config, len(labels), labels, workers, seed)
+    shards = partition_indices(config, len(labels), labels, workers, seed)
     assert sorted(np.concatenate(shards)) == list(range(len(labels)))
     return np.array([np.bincount(labels[shard], minlength=labels.max() + 1) for shard in shards])
 
@@ -126,7 +126,7 @@ def test_each_conversation_belongs_to_one_worker():
     index = np.array([[9 * number, 9, 1] for number in range(12)])
     chats = Conversations(np.arange(108) // 9, np.ones(108, bool), index)
     data = ConversationData(chats, chats, context=8, vocab_size=12, batch_size=2, test_tokens=8)
-    shards = [seen(shard_batches(data, IidConfig(), Reader(rank, 3, 0))) for rank in range(3)]
+    shards = [seen(shard_batches(data, IidConfig(), SamplerSpec(rank, 3, 0))) for rank in range(3)]
     assert sorted(number for shard in shards for number in shard) == list(range(12))
 
 

@@ -11,9 +11,9 @@ import pyarrow.parquet
 import pytest
 from test_data_build import built
 
-from gosgd.trainers.data.files.data_file import BLOCK, DataFile
+from gosgd.trainers.data.files.data_file import READ_BLOCK_SIZE, DataFile
 from gosgd.trainers.data.files.json_records import json_records
-from gosgd.trainers.data.files.record_limits import DEEPEST_NESTING, LARGEST_RECORD
+from gosgd.trainers.data.files.record_limits import MAX_NESTING_DEPTH, MAX_RECORD_SIZE
 from gosgd.trainers.data.files.text_file import TextFile
 from gosgd.utils.errors import UserError
 
@@ -59,7 +59,7 @@ def test_a_record_of_3_gb_is_rejected_before_it_is_read(data, name, start, repea
         with pytest.raises(UserError, match=r"line 2.*: got a record of more than 32,000,000 characters"):
             built(name=data, path=name)
 
-    assert peak_of(refused) < 8 * LARGEST_RECORD
+    assert peak_of(refused) < 8 * MAX_RECORD_SIZE
 
 
 @pytest.mark.slow
@@ -69,12 +69,12 @@ def test_a_record_of_3_gb_is_rejected_before_it_is_read(data, name, start, repea
 )
 def test_a_large_row_of_a_columnar_file_is_rejected(name, small_rows, place):
     write = pyarrow.parquet.write_table if name == "a.parquet" else pyarrow.feather.write_feather
-    write(pa.table({"text": ["a"] * small_rows + ["a" * (LARGEST_RECORD + 1)]}), name)
+    write(pa.table({"text": ["a"] * small_rows + ["a" * (MAX_RECORD_SIZE + 1)]}), name)
     with pytest.raises(UserError, match=f"{name}, {place}: got a record of more than 32,000,000 bytes"):
         built(name="text", path=name)
 
 
-@pytest.mark.parametrize("levels", [DEEPEST_NESTING, 200_000])
+@pytest.mark.parametrize("levels", [MAX_NESTING_DEPTH, 200_000])
 def test_deep_nesting_is_rejected(levels):
     Path("a.jsonl").write_text('{"text": "a"}\n{"text": "a", "more": ' + "[" * levels + "]" * levels + "}")
     with pytest.raises(UserError, match="line 2: got a record that is nested more than 100 levels deep"):
@@ -83,8 +83,8 @@ def test_deep_nesting_is_rejected(levels):
 
 @pytest.mark.slow
 def test_records_at_the_limits_are_read():
-    assert len(list(records_in('{"a": ' * DEEPEST_NESTING + "1" + "}" * DEEPEST_NESTING))) == 1
-    text = "a" * (LARGEST_RECORD - 2)
+    assert len(list(records_in('{"a": ' * MAX_NESTING_DEPTH + "1" + "}" * MAX_NESTING_DEPTH))) == 1
+    text = "a" * (MAX_RECORD_SIZE - 2)
     assert [value for _, value in records_in(f'"{text}"\n"{text[:99]}"')] == [text, text[:99]]
     with pytest.raises(UserError, match="line 1: got a record of more than"):
         list(records_in(f'"{text}a"'))
@@ -94,7 +94,7 @@ def test_records_at_the_limits_are_read():
 def test_large_single_line_json_array_is_streamed():
     records = records_in(json.dumps([{"text": "a" * 10_000}] * 4000))
     places = []
-    assert peak_of(lambda: places.extend(place for place, _ in records)) < LARGEST_RECORD / 10
+    assert peak_of(lambda: places.extend(place for place, _ in records)) < MAX_RECORD_SIZE / 10
     assert places[-1] == "a.json, line 1, entry 4000"
 
 
@@ -102,7 +102,7 @@ def test_json_values_parse_across_read_buffer_boundaries():
     values = [-1.5e-10, {"a": ['😀"\\', True, None, -float("inf"), {}]}, "text", 12345]
     for text in (json.dumps(values, indent=1), "\n".join(map(json.dumps, values))):
         for inside in range(len(text) + 1):
-            assert [value for _, value in records_in(" " * (BLOCK - inside) + text)] == values
+            assert [value for _, value in records_in(" " * (READ_BLOCK_SIZE - inside) + text)] == values
 
 
 @pytest.mark.parametrize(

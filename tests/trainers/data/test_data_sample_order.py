@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gosgd.trainers.data.sampling.sample_order import Order, Reader, stream
+from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec, make_rng
 from gosgd.trainers.data.sampling.stratified_split import stratified_order, stratified_split
 
 labels = st.lists(st.integers(0, 4), min_size=1, max_size=80)
@@ -19,7 +19,9 @@ def test_epoch_shards_are_disjoint_equal_sized_and_drop_only_remainder(world, sh
     batch = min(batch, share)
     size = world * share + seed % world
     shares = [
-        Order(size, batch, Reader(rank=rank, world_size=world, seed=seed, sampling="sharded")).permutation(epoch)
+        SampleOrder(size, batch, SamplerSpec(rank=rank, world_size=world, seed=seed, sampling="sharded")).permutation(
+            epoch
+        )
         for rank in range(world)
     ]
     drawn = np.concatenate(shares)
@@ -29,12 +31,15 @@ def test_epoch_shards_are_disjoint_equal_sized_and_drop_only_remainder(world, sh
 
 
 def test_shards_cover_dataset_when_evenly_divisible():
-    shares = [Order(24, 3, Reader(rank=r, world_size=4, seed=5, sampling="sharded")).permutation(2) for r in range(4)]
+    shares = [
+        SampleOrder(24, 3, SamplerSpec(rank=r, world_size=4, seed=5, sampling="sharded")).permutation(2)
+        for r in range(4)
+    ]
     assert sorted(np.concatenate(shares).tolist()) == list(range(24))
 
 
 def test_shards_are_reshuffled_every_epoch():
-    order = Order(24, 3, Reader(rank=1, world_size=4, seed=5, sampling="sharded"))
+    order = SampleOrder(24, 3, SamplerSpec(rank=1, world_size=4, seed=5, sampling="sharded"))
     assert set(order.permutation(0).tolist()) != set(order.permutation(1).tolist())
 
 
@@ -42,7 +47,7 @@ def test_shards_are_reshuffled_every_epoch():
 def test_workers_of_unequal_speed_use_all_parts_of_a_sharded_set_equally_often(epochs):
     used = np.zeros(240, int)
     for rank, passes in enumerate(epochs):
-        order = Order(240, 4, Reader(rank=rank, world_size=len(epochs), seed=0, sampling="sharded"))
+        order = SampleOrder(240, 4, SamplerSpec(rank=rank, world_size=len(epochs), seed=0, sampling="sharded"))
         for epoch in range(passes):
             used[order.permutation(epoch)] += 1
     assert used.sum() == sum(epochs) * 240 // len(epochs)
@@ -50,7 +55,9 @@ def test_workers_of_unequal_speed_use_all_parts_of_a_sharded_set_equally_often(e
 
 
 def test_restarted_workers_do_not_begin_with_the_same_samples_of_a_sharded_set():
-    lives = [Order(2400, 4, Reader(0, 2, seed=0, incarnation=life, sampling="sharded")) for life in range(10)]
+    lives = [
+        SampleOrder(2400, 4, SamplerSpec(0, 2, seed=0, incarnation=life, sampling="sharded")) for life in range(10)
+    ]
     assert len(set(np.concatenate([order.permutation(0)[:100] for order in lives]).tolist())) > 500
 
 
@@ -58,7 +65,7 @@ def test_restarted_workers_do_not_begin_with_the_same_samples_of_a_sharded_set()
 @given(st.integers(1, 60), st.integers(1, 10), st.integers(0, 2**40), st.integers(0, 5))
 def test_independent_sampling_epoch_has_no_duplicate_samples(size, batch, seed, epoch):
     batch = min(batch, size)
-    order = Order(size, batch, Reader(rank=1, world_size=3, seed=seed))
+    order = SampleOrder(size, batch, SamplerSpec(rank=1, world_size=3, seed=seed))
     drawn = order.permutation(epoch).tolist()
     assert len(set(drawn)) == len(drawn) == order.steps * batch > size - batch
 
@@ -67,7 +74,7 @@ def test_independent_sampling_epoch_has_no_duplicate_samples(size, batch, seed, 
 def test_balanced_batches_have_the_class_proportions_of_the_set(sampling):
     labels = np.repeat([0, 1, 2, 3], [100, 100, 100, 300])
     orders = [
-        Order(600, 12, Reader(rank=0, world_size=2, seed=3, sampling=sampling), given).permutation(1)
+        SampleOrder(600, 12, SamplerSpec(rank=0, world_size=2, seed=3, sampling=sampling), given).permutation(1)
         for given in (labels, None)
     ]
     assert sorted(orders[0]) == sorted(orders[1]) and not np.array_equal(*orders)
@@ -77,7 +84,11 @@ def test_balanced_batches_have_the_class_proportions_of_the_set(sampling):
 
 def test_shuffle_order_differs_per_rank_restart_epoch_and_seed():
     permutations = {
-        tuple(Order(50, 5, Reader(rank=rank, world_size=4, seed=seed, incarnation=life)).permutation(epoch).tolist())
+        tuple(
+            SampleOrder(50, 5, SamplerSpec(rank=rank, world_size=4, seed=seed, incarnation=life))
+            .permutation(epoch)
+            .tolist()
+        )
         for seed in range(3)
         for rank in range(4)
         for life in range(3)
@@ -87,12 +98,12 @@ def test_shuffle_order_differs_per_rank_restart_epoch_and_seed():
 
 
 def test_augmentation_and_shuffling_use_separate_rng_streams():
-    order = Order(50, 5, Reader(rank=0, world_size=1, seed=0))
-    assert order.augmentation(0).integers(2**60) != order.loading_seed(0, 0) != stream(0, 0).integers(2**60)
+    order = SampleOrder(50, 5, SamplerSpec(rank=0, world_size=1, seed=0))
+    assert order.augmentation(0).integers(2**60) != order.loading_seed(0, 0) != make_rng(0, 0).integers(2**60)
 
 
 def test_batch_positions_roll_over_to_next_epoch():
-    order = Order(11, 3, Reader(rank=0, world_size=1, seed=7))
+    order = SampleOrder(11, 3, SamplerSpec(rank=0, world_size=1, seed=7))
     assert list(islice(order.positions(0, 2), 3)) == [(0, 2), (1, 0), (1, 1)]
 
 
@@ -107,7 +118,7 @@ def test_batch_positions_roll_over_to_next_epoch():
 )
 def test_too_small_dataset_is_rejected_with_sizes_in_message(size, batch, world, sampling, parts):
     with pytest.raises(ValueError) as caught:
-        Order(size, batch, Reader(rank=0, world_size=world, seed=0, sampling=sampling))
+        SampleOrder(size, batch, SamplerSpec(rank=0, world_size=world, seed=0, sampling=sampling))
     assert all(part in str(caught.value) for part in parts)
 
 

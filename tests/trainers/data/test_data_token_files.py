@@ -72,7 +72,7 @@ def test_token_format_is_detected_regardless_of_file_name(write, says, name):
 
 @pytest.mark.parametrize("path", ["shards", "shards/part_*"])
 def test_shards_are_concatenated_with_bounded_open_file_count(path, monkeypatch):
-    monkeypatch.setattr(token_files, "_MOST_MAPPED", 3)
+    monkeypatch.setattr(token_files, "_MAX_MAPPED_FILES", 3)
     raw("plain")
     expected = batches(read("plain"))
     for number, part in enumerate(np.array_split(IDS, 30)):

@@ -14,7 +14,7 @@ from gosgd.configs import load
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.data.shared_dataset import SharedDataset, map_shared_dataset
-from gosgd.trainers.run_data import data_of_run
+from gosgd.trainers.run_data import load_run_data
 
 TABLE = "data={name: table, path: table.csv, target: y}"
 CASES = {
@@ -35,7 +35,7 @@ def files(tmp_path, monkeypatch):
 
 
 def mapped_twice(run, monkeypatch):
-    with SharedDataset(run.data, data_of_run(run)).serve() as environment:
+    with SharedDataset(run.data, load_run_data(run)).serve() as environment:
         for name, value in environment.items():
             monkeypatch.setenv(name, value)
         return map_shared_dataset(), map_shared_dataset()
@@ -52,7 +52,7 @@ def test_memory_mapped_dataset_matches_loaded_one_and_isolates_writes(case, monk
     for inputs, targets in of_other_worker.test_batches():
         inputs.zero_()
         targets.zero_()
-    loaded = data_of_run(run, Encoding.from_json(shared.encoding().to_json()))
+    loaded = load_run_data(run, Encoding.from_json(shared.encoding().to_json()))
     assert shared.encoding() == loaded.encoding()
     torch.testing.assert_close(batches_of(shared), batches_of(loaded), rtol=0, atol=0)
 

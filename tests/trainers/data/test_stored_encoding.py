@@ -16,7 +16,7 @@ from gosgd.launch.cli.main import main
 from gosgd.launch.jobs.config_on_join import plan_with_host_settings
 from gosgd.launch.jobs.load_config import read
 from gosgd.launch.jobs.yaml_plan import make_plan
-from gosgd.launch.rendezvous.open_job import _record
+from gosgd.launch.rendezvous.open_job import _make_job_description
 from gosgd.trainers.data import build
 from gosgd.trainers.data.base import CustomData
 from gosgd.trainers.trainer import Worker
@@ -91,7 +91,7 @@ def test_warm_start_reports_class_mismatch(capsys):
 def test_joining_host_receives_feature_encoding_of_job():
     first = make_plan(read("job.yaml", []), "never")
     ROWS.assign(age=ROWS.age + 5).replace("Lyon", "Nice").to_csv("other.csv", index=False)
-    joined = plan_with_host_settings(_record(first, "train"), ["data.path=other.csv"], 1, None)
+    joined = plan_with_host_settings(_make_job_description(first, "train"), ["data.path=other.csv"], 1, None)
     assert joined.encoding == first.encoding
 
 

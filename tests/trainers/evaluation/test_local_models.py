@@ -11,7 +11,7 @@ import gosgd
 from gosgd.launch.supervisor.progress import format_summary
 from gosgd.launch.supervisor.shard_results import format_shards
 from gosgd.trainers.data.shards import ShardContents
-from gosgd.trainers.evaluation.local_results import local_means
+from gosgd.trainers.evaluation.local_results import average_local_metrics
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.run_summary import empty_summary
 from gosgd.trainers.run_files.shard_records import write_shards
@@ -94,7 +94,7 @@ def test_differing_test_sets_without_per_worker_partition_warn():
 
 def test_diverged_local_model_makes_mean_loss_nan():
     records = [{"test_loss": loss, "eval_count": 5} for loss in (1.0, None)]
-    assert math.isnan(local_means(records)["local_loss"])
+    assert math.isnan(average_local_metrics(records)["local_loss"])
 
 
 def test_summary_reports_missing_workers_and_lost_push_sum_mass(tmp_path):

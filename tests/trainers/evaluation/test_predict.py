@@ -47,7 +47,7 @@ def test_predictions_match_run_metrics_and_confusion_matrix(capsys):
     assert main(["evaluate", "run", "--confusion", "matrix.csv"]) == 0
     assert pd.read_csv("matrix.csv").filter(like="predicted_").to_numpy().tolist() == expected.tolist()
     of_b = f"b 12 {expected[1, 1] / 12:.2%} {' '.join(map(str, expected[1]))}"
-    report = re.sub("<.*?>", " ", page.render(read_all([run.path]), []))
+    report = re.sub("<.*?>", " ", page.render_html(read_all([run.path]), []))
     assert of_b in " ".join(capsys.readouterr().out.split()) and of_b in " ".join(report.split())
 
 
@@ -59,7 +59,7 @@ def test_per_class_table_lists_only_worst_classes_when_there_are_many():
 
 def test_training_and_held_out_loss_are_plotted_on_same_axes():
     run = train("digits", *TABLE, "run.eval_every=1", "run.log_every=1")
-    (figure,) = charts.figures("losses", group_runs(read_all([run.path])))
+    (figure,) = charts.draw_chart("losses", group_runs(read_all([run.path])))
     curves = [list(line.get_ydata()) for line in figure.axes[0].get_lines()]
     assert [line["test_loss"] for line in run.metrics] in curves
     assert [line["loss"] for line in run.worker_metrics[0]] in curves

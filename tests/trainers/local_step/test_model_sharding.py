@@ -6,7 +6,7 @@ from support.remote_objects import answers, ask_all, in_new_process, reaped
 from support.sharded_groups import SHARDS, Process
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.gossip.runtime.job import JOB, SILENCE_S
+from gosgd.gossip.runtime.job import COLLECTIVE_TIMEOUT_S, JOB
 
 
 @contextlib.contextmanager
@@ -29,7 +29,7 @@ def test_all_process_groups_inherit_collective_timeout():
         ask_all(processes, "build", True)
         found = ask_all(processes, "ranks_and_time_limits")
     expected = [([0, 1], [0, 2]), ([0, 1], [1, 3]), ([2, 3], [0, 2]), ([2, 3], [1, 3])]
-    assert found == [[(worker, SILENCE_S), (shard, SILENCE_S)] for worker, shard in expected]
+    assert found == [[(worker, COLLECTIVE_TIMEOUT_S), (shard, COLLECTIVE_TIMEOUT_S)] for worker, shard in expected]
 
 
 def test_worker_spanning_all_ranks_reuses_default_process_group():

@@ -159,11 +159,11 @@ def test_rng_state_is_restored_on_non_cuda_accelerators(monkeypatch):
     )
     first, second = torch.device("xpu:0"), torch.device("xpu:1")
     states[first] = torch.tensor([1, 2], dtype=torch.uint8)
-    saved = rng_state.state_of_all(first)
-    rng_state.restore_all(saved, second)
+    saved = rng_state.get_rng_states(first)
+    rng_state.set_rng_states(saved, second)
     assert torch.equal(states[second], states[first])
-    rng_state.restore_all(saved, torch.device("mps"))  # another device type: its generator keeps its state
-    rng_state.restore_all({**saved, "device_generator": None}, torch.device("cpu"))
+    rng_state.set_rng_states(saved, torch.device("mps"))  # another device type: its generator keeps its state
+    rng_state.set_rng_states({**saved, "device_generator": None}, torch.device("cpu"))
     assert set(states) == {first, second}
 
 

@@ -107,7 +107,7 @@ def test_stored_config_preserves_hook_point_of_custom_regularizer(tmp_path):
     file.write_text(RUN + f"regularizers: [{{name: '{__name__}:Own'}}]")  # as earlier releases stored it
     for _ in range(2):
         run = load(file, [], RunConfig).config
-        places.append(regularizer_setup.with_earlier_values(run).regularizers[0].at)
+        places.append(regularizer_setup.with_legacy_defaults(run).regularizers[0].at)
         file.write_text(dump(run))
     assert places == ["layer", "activation"]
 

@@ -15,7 +15,7 @@ from gosgd.trainers.config import RunConfig
 from gosgd.trainers.data.text.text_dataset import TextConfig
 from gosgd.trainers.local_step.train_step import LocalTrainer, build_model, initial_model
 from gosgd.trainers.tasks import Classification, LanguageModel
-from gosgd.trainers.tasks.base import IGNORED
+from gosgd.trainers.tasks.base import IGNORE_INDEX
 from gosgd.trainers.tasks.classification import ClassificationConfig
 from gosgd.trainers.tasks.language_model import LanguageModelConfig
 
@@ -28,7 +28,7 @@ exchange: {method: none}
 train: {steps: 1}
 """
 RARE = torch.tensor([0, 0, 0, 1, 2, 2, 1, 1])
-SHORT = torch.full((4, 6), IGNORED).index_put((torch.tensor([0, 2, 2, 2, 3]), torch.arange(5)), torch.arange(5))
+SHORT = torch.full((4, 6), IGNORE_INDEX).index_put((torch.tensor([0, 2, 2, 2, 3]), torch.arange(5)), torch.arange(5))
 
 
 class Given:
@@ -42,7 +42,7 @@ class Given:
     def __next__(self):
         return next(self._batches)
 
-    def restrict_to_part(self, index, count):
+    def restrict_to_slice(self, index, count):
         return False
 
 

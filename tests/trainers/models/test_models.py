@@ -16,7 +16,7 @@ from torch.nn import functional
 from gosgd.configs.component_registry import Custom
 from gosgd.trainers.models import MODELS, build, parameter_count
 from gosgd.trainers.models.base import Activation, Normalization
-from gosgd.trainers.models.layers import groups
+from gosgd.trainers.models.layers import group_norm_groups
 from gosgd.trainers.tasks import Classification
 from gosgd.trainers.tasks.base import check_model
 
@@ -194,7 +194,7 @@ def test_layers_followed_by_normalization_have_no_bias():
 
 @pytest.mark.parametrize(("channels", "expected"), [(1, 1), (7, 1), (8, 2), (23, 1), (64, 16), (256, 32), (320, 32)])
 def test_group_norm_group_count_divides_channels(channels, expected):
-    assert groups(channels) == expected
+    assert group_norm_groups(channels) == expected
 
 
 def test_initial_loss_is_near_chance_level():

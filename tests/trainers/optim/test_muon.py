@@ -13,11 +13,11 @@ from gosgd import MuonAdamW
 from gosgd.configs import load
 from gosgd.gossip.weights import orthogonalization
 from gosgd.gossip.weights.hidden_matrices import hidden_matrices
-from gosgd.launch.jobs.memory_check import _optimizer_state
+from gosgd.launch.jobs.memory_check import _optimizer_state_bytes
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.models.gpt import Gpt, GptConfig
 from gosgd.trainers.optim.muon import MuonConfig
-from gosgd.trainers.optim.optimizers import AdamWConfig, build, options_of, restore
+from gosgd.trainers.optim.optimizers import AdamWConfig, build, param_group_options, restore
 from gosgd.utils.errors import UserError
 
 BLOCK = ["attention.input", "attention.output", "mlp.input", "mlp.output"]
@@ -196,8 +196,8 @@ def test_optimizer_state_is_not_restored_if_excluded_matrices_change():
     model = small_gpt()
     first, same, other = (MuonAdamW(model, exclude=[f"blocks.0.mlp.{name}"]) for name in ("input", "input", "output"))
     train(model, first)
-    assert restore(same, first.state_dict(), options_of(first), options_of(same))
-    assert not restore(other, first.state_dict(), options_of(first), options_of(other))
+    assert restore(same, first.state_dict(), param_group_options(first), param_group_options(same))
+    assert not restore(other, first.state_dict(), param_group_options(first), param_group_options(other))
 
 
 RECIPE = """
@@ -228,5 +228,5 @@ def test_the_memory_estimate_equals_the_state_after_a_step(tmp_path):
     optimizer = build(run.optimizer, model.parameters(), model)
     train(model, optimizer)
     used = sum(value.nbytes for state in optimizer.state.values() for value in state.values())
-    assert _optimizer_state(run, model.parameters(), model) == used
-    assert _optimizer_state(run, model.parameters()) > used
+    assert _optimizer_state_bytes(run, model.parameters(), model) == used
+    assert _optimizer_state_bytes(run, model.parameters()) > used

@@ -16,7 +16,7 @@ from gosgd.trainers.config import RunConfig
 from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model
 from gosgd.trainers.optim import QHM
 from gosgd.trainers.optim.learning_rate_schedule import CosineConfig, LearningRate
-from gosgd.trainers.optim.optimizers import OPTIMIZERS, build, options_of, restore
+from gosgd.trainers.optim.optimizers import OPTIMIZERS, build, param_group_options, restore
 from gosgd.trainers.torch_settings.precision import Precision
 
 ADAPTER = TypeAdapter(OPTIMIZERS.field())
@@ -288,12 +288,12 @@ class Counting(torch.optim.SGD):
 def test_restore_keeps_new_hyperparameters_and_saved_counters():
     model = network()
     first = Counting(model.parameters(), lr=0.1, momentum=0.9)
-    then = options_of(first)
+    then = param_group_options(first)
     LearningRate(first, lambda step, total: 0.5, 10).set(0)
     trained(model, first)
     for lr in (0.1, 0.02):
         second = Counting(model.parameters(), lr=lr, momentum=0.8)
-        assert restore(second, first.state_dict(), then, options_of(second))
+        assert restore(second, first.state_dict(), then, param_group_options(second))
         LearningRate(second, lambda step, total: 0.5, 10).set(0)
         (group,) = second.param_groups
         assert (group["lr"], group["momentum"], group["count"]) == (0.5 * lr, 0.8, 5)
@@ -314,7 +314,7 @@ def test_restore_supports_custom_state_dict_format():
     model = network()
     first, second = (Wrapped(model.parameters(), lr=0.1, momentum=0.9) for _ in range(2))
     trained(model, first)
-    assert restore(second, first.state_dict(), options_of(first), options_of(second))
+    assert restore(second, first.state_dict(), param_group_options(first), param_group_options(second))
     assert len(second.state) == 6
 
 
@@ -325,7 +325,7 @@ def test_restore_skips_state_with_different_parameter_groups():
         for decay in ("all", "weights")
     ]
     trained(model, optimizers[0])
-    assert not restore(optimizers[1], optimizers[0].state_dict(), *map(options_of, optimizers))
+    assert not restore(optimizers[1], optimizers[0].state_dict(), *map(param_group_options, optimizers))
     assert not optimizers[1].state
 
 
@@ -335,7 +335,7 @@ def test_a_restored_state_is_on_the_device_and_shares_no_memory_with_the_saved_o
     model = network()
     optimizers = [torch.optim.Adam(one.parameters()) for one in (model, network().to(device))]
     trained(model, optimizers[0])
-    assert restore(optimizers[1], optimizers[0].state_dict(), *map(options_of, optimizers))
+    assert restore(optimizers[1], optimizers[0].state_dict(), *map(param_group_options, optimizers))
     for saved, restored in zip(*(optimizer.state.values() for optimizer in optimizers), strict=True):
         assert (restored["exp_avg"].device.type, restored["step"].device.type) == (device, "cpu")
         assert all(restored[name].data_ptr() != saved[name].data_ptr() for name in saved)

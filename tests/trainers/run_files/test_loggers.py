@@ -67,7 +67,7 @@ def test_loggers_receive_every_record_and_logger_failure_is_reported_once(tmp_pa
 
 def test_slow_logger_drops_records_instead_of_blocking(tmp_path, monkeypatch):
     CALLS.clear()
-    monkeypatch.setattr(loggers, "_MOST_WAITING", 3)
+    monkeypatch.setattr(loggers, "_MAX_QUEUED_RECORDS", 3)
     began = time.monotonic()
     write(tmp_path, range(1, 100), f"{__name__}:record_slowly")
     assert CALLS[0] == 1 and len(CALLS) < 99

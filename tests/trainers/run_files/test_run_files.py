@@ -15,7 +15,7 @@ from support.remote_objects import RemoteError, in_new_process, reaped
 from gosgd.configs import load
 from gosgd.trainers.config import RunConfig
 from gosgd.trainers.run_files import loggers
-from gosgd.trainers.run_files.loggers import Metrics, numbers
+from gosgd.trainers.run_files.loggers import Metrics, flatten_scalars
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import write_atomically
 
@@ -40,7 +40,7 @@ def test_metrics_are_json_lines(tmp_path):
     metrics.close()
     (line,) = [json.loads(text) for text in (tmp_path / "metrics.jsonl").read_text().splitlines()]
     assert (line["step"], line["loss"], line["exchange"]["staleness_mean"]) == (3, 0.5, None)
-    assert numbers({"exchange": line["exchange"]}) == {"exchange/mass": 0.25}
+    assert flatten_scalars({"exchange": line["exchange"]}) == {"exchange/mass": 0.25}
 
 
 def test_metrics_file_is_reopened_after_descriptor_becomes_invalid(tmp_path, caplog):

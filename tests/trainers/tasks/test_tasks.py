@@ -25,7 +25,7 @@ from gosgd.trainers.evaluation.held_out_metrics import evaluate
 from gosgd.trainers.local_step.train_step import LocalTrainer, initial_model, worker_batches
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.tasks import Classification, Task
-from gosgd.trainers.tasks.base import IGNORED
+from gosgd.trainers.tasks.base import IGNORE_INDEX
 from gosgd.trainers.tasks.classification import ClassificationConfig
 from gosgd.trainers.tasks.language_model import LanguageModel, LanguageModelConfig
 from gosgd.trainers.trainer import Worker
@@ -329,7 +329,7 @@ def test_incompatible_task_model_and_data_are_rejected(override, says, capsys):
 
 def test_a_batch_without_labels_does_not_count_in_the_loss_of_a_language_model():
     task = LanguageModel(LanguageModelConfig(), SimpleNamespace(classes=20, bytes_per_token=None))
-    masked = {"input_ids": torch.zeros(2, 4, dtype=torch.long), "labels": torch.full((2, 4), IGNORED)}
+    masked = {"input_ids": torch.zeros(2, 4, dtype=torch.long), "labels": torch.full((2, 4), IGNORE_INDEX)}
     outputs = SimpleNamespace(loss=torch.tensor(math.nan))  # as transformers returns for it
     assert (float(task.test_loss(outputs, masked)), int(task.count(masked))) == (0.0, 0)
 

@@ -9,11 +9,11 @@ import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, DataLoader, Subset
 
-from gosgd.trainers.data.summary_line import listed
+from gosgd.trainers.data.summary_line import name_list
 from gosgd.utils.errors import UserError, suggestion
 
 
-def class_numbers(dataset: Any) -> dict[str, int]:
+def get_class_to_idx(dataset: Any) -> dict[str, int]:
     """Return the class-name-to-label mapping of a dataset or loader; empty if the names are unknown.
 
     Raises:
@@ -29,16 +29,16 @@ def class_numbers(dataset: Any) -> dict[str, int]:
         label_by_name = {str(name): label for label, name in enumerate(names)}
         return label_by_name if len(label_by_name) == len(names) else {}
     if isinstance(dataset, Subset | DataLoader):
-        return class_numbers(dataset.dataset)
+        return get_class_to_idx(dataset.dataset)
     if not isinstance(dataset, ConcatDataset):
         return {}
-    parts = [class_numbers(part) for part in dataset.datasets]
+    parts = [get_class_to_idx(part) for part in dataset.datasets]
     largest = max(parts, key=len)
     for part in parts:
         if not part.items() <= largest.items():
             raise UserError(
-                f"got a ConcatDataset whose parts have the classes [{listed(list(largest))}] and"
-                f" [{listed(list(part))}], expected the same classes in each part; add the missing class folders, or"
+                f"got a ConcatDataset whose parts have the classes [{name_list(list(largest))}] and"
+                f" [{name_list(list(part))}], expected the same classes in each part; add the missing class folders, or"
                 " renumber the labels with a target_transform"
             )
     return largest if all(parts) else {}
@@ -46,7 +46,7 @@ def class_numbers(dataset: Any) -> dict[str, int]:
 
 def class_names(dataset: Any) -> list[str]:
     """Return the class names in label order, or an empty list if they are unknown."""
-    class_to_idx = class_numbers(dataset)
+    class_to_idx = get_class_to_idx(dataset)
     return (
         sorted(class_to_idx, key=class_to_idx.__getitem__)
         if set(class_to_idx.values()) == set(range(len(class_to_idx)))
@@ -60,7 +60,7 @@ def label_mapping(dataset: Any, names: Sequence[str], origin: str) -> Tensor | N
     Raises:
         UserError: the dataset has a class that is not in `names`.
     """
-    dataset_labels = class_numbers(dataset)
+    dataset_labels = get_class_to_idx(dataset)
     model_labels = {name: label for label, name in enumerate(names)}
     # Extra trailing classes need no remapping: the per-batch range check rejects their labels if they ever occur.
     if dataset_labels.items() <= model_labels.items() or model_labels.items() <= dataset_labels.items():
@@ -70,7 +70,7 @@ def label_mapping(dataset: Any, names: Sequence[str], origin: str) -> Tensor | N
         if name not in model_labels:
             raise UserError(
                 f"{origin}: got the class {name!r}, expected one of the model's classes:"
-                f" {listed(names)}{suggestion(name, names)}"
+                f" {name_list(names)}{suggestion(name, names)}"
             )
         mapping[label] = model_labels[name]
     return mapping

@@ -18,34 +18,34 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from gosgd.trainers.data.base import Batches, CustomData, Data, LocatedBatch
+from gosgd.trainers.data.base import Batches, BatchWithPosition, CustomData, Data
 from gosgd.trainers.data.batch import (
     Batch,
     default_task,
+    get_targets,
     input_shape,
     is_on_cpu,
-    map_numbers,
-    pinned_for,
-    start_method,
-    targets_of,
+    loader_start_method,
+    map_input_tensor,
+    supports_pinned_memory,
     to_device,
 )
 from gosgd.trainers.data.custom.class_matching import class_names, label_mapping
-from gosgd.trainers.data.custom.iterable_dataset import StreamShare
+from gosgd.trainers.data.custom.iterable_dataset import ShardedIterableDataset
 from gosgd.trainers.data.loader_memory import LoaderQueue, bytes_per_sample, collate_and_share
-from gosgd.trainers.data.normalization import SAMPLES_FOR_MOMENTS, eight_bit, fit_target_scale
+from gosgd.trainers.data.normalization import SAMPLES_FOR_MOMENTS, fit_target_scale, uint8_scaling
 from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
 from gosgd.trainers.data.sampling.loader_process import init_worker
-from gosgd.trainers.data.sampling.sample_order import Reader, stream
+from gosgd.trainers.data.sampling.sample_order import SamplerSpec, make_rng
 from gosgd.trainers.data.sampling.samples import as_batch
-from gosgd.trainers.data.summary_line import listed
+from gosgd.trainers.data.summary_line import name_list
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 
 
-def is_plain(loader: DataLoader[Any]) -> bool:
+def has_standard_sampler(loader: DataLoader[Any]) -> bool:
     """Whether a loader has only standard samplers, so that `train.sampling` can determine the order instead."""
     sampler = getattr(loader.batch_sampler, "sampler", None)  # with `batch_sampler=`, loader.sampler is not used
     return (
@@ -94,7 +94,7 @@ class LoaderData(Data):
 
         self._train = loader(train, config.batch_size, shuffle=True)
         self._test = loader(test, config.eval_batch_size or config.batch_size, shuffle=False)
-        first_batch = next(_converted(copy_loader(self._test), classes, None), None)
+        first_batch = next(_iter_converted_batches(copy_loader(self._test), classes, None), None)
         if first_batch is None:
             raise UserError(
                 f"{path}: the test loader has no batches; check whether its data set is empty, or smaller than one"
@@ -106,7 +106,7 @@ class LoaderData(Data):
         self.task, self._shard = default_task(first_batch), config.shard
         if regression:
             scale = None if encoding is None else encoding.preprocessing.target_scale
-            targets = map(targets_of, self._evaluation(self._train, SAMPLES_FOR_MOMENTS))
+            targets = map(get_targets, self._evaluation(self._train, SAMPLES_FOR_MOMENTS))
             self._use_for_regression(scale or fit_target_scale(targets))
         elif self.task == "classification":
             self._check_classes(path, encoding)
@@ -121,7 +121,7 @@ class LoaderData(Data):
         for loader, origin in ((self._train, "the training set"), (self._test, "the test set")):
             if names and label_mapping(loader, names, origin) is not None:
                 raise UserError(
-                    f"{origin}: got the classes {listed(class_names(loader))}, expected {listed(names)}; add the"
+                    f"{origin}: got the classes {name_list(class_names(loader))}, expected {name_list(names)}; add the"
                     " missing classes, or renumber the labels with a target_transform"
                 )
         if len(names) == self.classes:
@@ -133,10 +133,10 @@ class LoaderData(Data):
             samples = batches and batches * size
             return LoaderQueue(loader.num_workers, size, self._sample_bytes, samples, loader.prefetch_factor or 0)
 
-        return queue(self._train, None), queue(self._test, _length(self._test))
+        return queue(self._train, None), queue(self._test, _num_batches(self._test))
 
     def _pins_memory(self) -> bool:
-        return self._is_on_cpu and pinned_for(self.device)
+        return self._is_on_cpu and supports_pinned_memory(self.device)
 
     def with_batch_size(self, samples: int) -> Data:
         """Return a shallow copy whose training loader uses a different batch size."""
@@ -154,7 +154,7 @@ class LoaderData(Data):
         vars(data._train).update(batch_size=samples, batch_sampler=batch_sampler)  # bypass DataLoader.__setattr__
         return data
 
-    def _batches(self, reader: Reader) -> Batches:
+    def _batches(self, reader: SamplerSpec) -> Batches:
         iterable, workers = isinstance(self._train.dataset, IterableDataset), reader.world_size
         if reader.sampling == "sharded" and workers > 1 and not iterable:
             raise UserError(
@@ -168,10 +168,12 @@ class LoaderData(Data):
                 " epochs (set data.shard=false if it already shards itself by rank)",
                 *(type(self._train.dataset).__name__, workers, workers),
             )
-        steps = _length(copy_loader(self._train, (shard[1] - 1, shard[1])))  # all workers use the smallest shard
-        return Batches(partial(self._training, shard), reader, steps, self.batch_size, shard[1])
+        steps = _num_batches(copy_loader(self._train, (shard[1] - 1, shard[1])))  # all workers use the smallest shard
+        return Batches(partial(self._iter_training_batches, shard), reader, steps, self.batch_size, shard[1])
 
-    def _training(self, shard: tuple[int, int], reader: Reader, epoch: int, position: int) -> Iterator[LocatedBatch]:
+    def _iter_training_batches(
+        self, shard: tuple[int, int], reader: SamplerSpec, epoch: int, position: int
+    ) -> Iterator[BatchWithPosition]:
         """Iterate over the loader repeatedly, and seed all its generators before each pass.
 
         Resuming replays the epoch and discards the batches before `position`. This is exact if all of the loader's
@@ -182,10 +184,10 @@ class LoaderData(Data):
         while True:
             if loader is None or rotate_shards:  # rotate shards every epoch, so that a fast worker's is not oversampled
                 loader = copy_loader(self._train, ((index + epoch) % shards, shards), pin_memory=self._pins_memory())
-            generator = stream(reader.seed, reader.rank, reader.incarnation, epoch)
+            generator = make_rng(reader.seed, reader.rank, reader.incarnation, epoch)
             _reseed(loader, int(generator.integers(2**63)), epoch)
             count = 0
-            for batch in _converted(loader, self._checked_classes, self.device):
+            for batch in _iter_converted_batches(loader, self._checked_classes, self.device):
                 count += 1
                 if count > position:
                     yield (epoch, count - 1), batch
@@ -211,9 +213,9 @@ class LoaderData(Data):
             sampler: Any = loader_copy.batch_sampler
             batches = list(sampler)[: None if most is None else math.ceil(most / sampler.batch_size)]
             vars(loader_copy)["batch_sampler"] = batches[shard.of(len(batches))]
-        for batch in _converted(loader_copy, self._checked_classes, self.device):
+        for batch in _iter_converted_batches(loader_copy, self._checked_classes, self.device):
             yield batch
-            count += len(targets_of(batch))
+            count += len(get_targets(batch))
             if most is not None and count >= most:
                 return
 
@@ -242,8 +244,10 @@ def copy_loader(
     attributes["collate_fn"] = partial(collate_and_share, loader.collate_fn)
     attributes["worker_init_fn"] = partial(init_worker, loader.worker_init_fn, loader.dataset)
     if isinstance(loader.dataset, IterableDataset):
-        attributes["dataset"] = StreamShare(loader.dataset, *shard, has_init_fn=loader.worker_init_fn is not None)
-    if loader.multiprocessing_context is None and (method := start_method(loader.num_workers)):
+        attributes["dataset"] = ShardedIterableDataset(
+            loader.dataset, *shard, has_init_fn=loader.worker_init_fn is not None
+        )
+    if loader.multiprocessing_context is None and (method := loader_start_method(loader.num_workers)):
         loader_copy.multiprocessing_context = method
     return loader_copy
 
@@ -256,13 +260,13 @@ def _reseed(loader: DataLoader[Any], seed: int, epoch: int) -> None:
     for component in samplers:
         if hasattr(component, "generator"):
             component.generator = generator
-    dataset: Any = loader.dataset.dataset if isinstance(loader.dataset, StreamShare) else loader.dataset
+    dataset: Any = loader.dataset.dataset if isinstance(loader.dataset, ShardedIterableDataset) else loader.dataset
     for component in (*samplers, dataset):
         if hasattr(component, "set_epoch"):
             component.set_epoch(epoch)
 
 
-def _length(loader: DataLoader[Any]) -> int | None:
+def _num_batches(loader: DataLoader[Any]) -> int | None:
     """Number of batches in one pass; None if unknown."""
     try:
         return len(loader)
@@ -270,11 +274,11 @@ def _length(loader: DataLoader[Any]) -> int | None:
         return None
 
 
-def _converted(loader: DataLoader[Any], classes: int, device: torch.device | None) -> Iterator[Batch]:
+def _iter_converted_batches(loader: DataLoader[Any], classes: int, device: torch.device | None) -> Iterator[Batch]:
     """Yield one pass of validated, dtype-converted batches, moved to `device` unless it is None."""
-    dataset = loader.dataset.dataset if isinstance(loader.dataset, StreamShare) else loader.dataset
+    dataset = loader.dataset.dataset if isinstance(loader.dataset, ShardedIterableDataset) else loader.dataset
     for raw_batch in loader:
         batch = as_batch(raw_batch, type(dataset).__name__, classes)
         if device is not None:
             batch = to_device(batch, device)
-        yield map_numbers(lambda x: eight_bit(x)(x), batch)
+        yield map_input_tensor(lambda x: uint8_scaling(x)(x), batch)

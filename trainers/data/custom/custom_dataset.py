@@ -15,24 +15,24 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, Tenso
 
 from gosgd.configs.user_components import import_object
 from gosgd.trainers.data.base import DATA, CustomData, Data, DataConfig, split_options
-from gosgd.trainers.data.batch import default_task, reads_token_ids, targets_of
+from gosgd.trainers.data.batch import default_task, get_targets, has_token_ids
 from gosgd.trainers.data.custom.class_matching import class_names, label_mapping
-from gosgd.trainers.data.custom.custom_dataloader import LoaderData, is_plain
+from gosgd.trainers.data.custom.custom_dataloader import LoaderData, has_standard_sampler
 from gosgd.trainers.data.files import split_names
 from gosgd.trainers.data.map_style_dataset import MapStyleData
 from gosgd.trainers.data.preprocessing import Encoding
 from gosgd.trainers.data.sampling.partitions import OwnConfig
 from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, check_classes
 from gosgd.trainers.data.sampling.stratified_split import split_off
-from gosgd.trainers.data.summary_line import listed
+from gosgd.trainers.data.summary_line import name_list
 from gosgd.trainers.torch_settings.rng_state import seed_all
 from gosgd.utils.errors import UserError
 
 # Datasets up to this size may be scanned in full to collect their labels.
-_MOST_SAMPLES_READ = 10_000
+_MAX_SAMPLES_SCANNED = 10_000
 
 
-def build_own_shard(
+def build_worker_shard(
     config: CustomData, rank: int, workers: int, encoding: Encoding | None = None, regression: bool = False
 ) -> Data:
     """Load the `data.partition=own` shard of worker `rank` from outside that worker, for example in the launcher."""
@@ -47,14 +47,14 @@ def build_own_shard(
         os.environ.update(saved_env)
 
 
-def reload_own_shard(config: CustomData, rank: int, workers: int, encoding: Encoding | None = None) -> Data:
-    """Like `build_own_shard`, but import the user's module again, because it may read the rank at its top level."""
+def reload_worker_shard(config: CustomData, rank: int, workers: int, encoding: Encoding | None = None) -> Data:
+    """Like `build_worker_shard`, but import the user's module again, because it may read the rank at its top level."""
     name = config.path.partition(":")[0]
     can_reimport = getattr(sys.modules.get(name), "__spec__", None) is not None
     saved_modules = {name: sys.modules.pop(name)} if can_reimport else {}
     regression = encoding is not None and encoding.preprocessing.target_scale is not None
     try:
-        return build_own_shard(config, rank, workers, encoding, regression)
+        return build_worker_shard(config, rank, workers, encoding, regression)
     finally:
         sys.modules.update(saved_modules)
 
@@ -84,7 +84,7 @@ def build_custom(config: CustomData, encoding: Encoding | None = None, regressio
     needs_validation = split_options(config).held_out == "validation"
     if isinstance(loaded, Data):
         if needs_validation:
-            raise _without_validation_split(path, "it does its own batching")
+            raise _no_validation_split_error(path, "it does its own batching")
         return loaded
     if encoding is not None and (encoding.preprocessing.table or encoding.preprocessing.images):
         raise UserError(
@@ -107,7 +107,7 @@ def build_custom(config: CustomData, encoding: Encoding | None = None, regressio
         if test is None:
             raise UserError(f"{path}: got a single data set with data.partition=own, expected a pair (train, test)")
         if needs_validation:
-            raise _without_validation_split(path, "each worker has only its own shard")
+            raise _no_validation_split_error(path, "each worker has only its own shard")
         config = config.model_copy(update={"shard": False})
     loader_batch_size = getattr(train.batch_sampler, "batch_size", None) if isinstance(train, DataLoader) else None
     if loader_batch_size is not None and config.batch_size not in (None, loader_batch_size):
@@ -124,11 +124,11 @@ def build_custom(config: CustomData, encoding: Encoding | None = None, regressio
     if _has_random_access(train) and (test is None or _has_random_access(test)):
         return _from_datasets(train, test, config, needs_validation, encoding, regression)
     if needs_validation:
-        raise _without_validation_split(path, "it has no random access")
+        raise _no_validation_split_error(path, "it has no random access")
     return LoaderData(train, test, config, encoding, regression)
 
 
-def _without_validation_split(path: str, reason: str) -> UserError:
+def _no_validation_split_error(path: str, reason: str) -> UserError:
     return UserError(
         f"{path}: data.held_out cannot take a validation split from this data set, because {reason}; return a"
         " dictionary with the keys train, validation and test, or give the function a parameter held_out and make the"
@@ -142,13 +142,13 @@ def _is_map_style(split: Any) -> bool:
 
 
 def _has_random_access(split: Any) -> bool:
-    return is_plain(split) if isinstance(split, DataLoader) else not isinstance(split, IterableDataset)
+    return has_standard_sampler(split) if isinstance(split, DataLoader) else not isinstance(split, IterableDataset)
 
 
 def _from_datasets(
     train: Any, test: Any, config: CustomData, needs_validation: bool, encoding: Encoding | None, regression: bool
 ) -> MapStyleData:
-    path, train_source = config.path, _source(train, config.path)
+    path, train_source = config.path, _make_source(train, config.path)
     if test is None:
         order = torch.from_numpy(np.random.RandomState(0).permutation(len(train_source)))
         count = max(1, round(config.test_fraction * len(order)))
@@ -159,20 +159,20 @@ def _from_datasets(
             )
         test_source, train_source = (train_source.subset(ids.sort().values) for ids in (order[:count], order[count:]))
     else:
-        test_source = _source(test, path)
+        test_source = _make_source(test, path)
     if needs_validation:  # split first: other options may load the labels, which would change the stratification
         remaining, validation = split_off(train_source, split_options(config).validation_size(len(train_source)))
         assert isinstance(remaining, DatasetSource) and isinstance(validation, DatasetSource)
         train_source, test_source = remaining, validation
     if regression:
-        raw = RawData(_with_quantities(train_source), _with_quantities(test_source), 0)
+        raw = RawData(_without_class_labels(train_source), _without_class_labels(test_source), 0)
     else:
-        raw = _with_classes(train_source, test_source, config, encoding)
+        raw = _classification_data(train_source, test_source, config, encoding)
     workers = config.loader_workers
     if workers is None:
         workers = train.num_workers if isinstance(train, DataLoader) else 0
     batch_size = config.batch_size or 1
-    has_token_inputs = reads_token_ids(train_source[:1])
+    has_token_inputs = has_token_ids(train_source[:1])
     options = DataConfig(
         batch_size=batch_size,
         eval_batch_size=config.eval_batch_size or (batch_size if has_token_inputs else 1000),
@@ -183,25 +183,27 @@ def _from_datasets(
     return MapStyleData(raw, options, None if encoding is None else encoding.preprocessing, regression)
 
 
-def _with_quantities(source: DatasetSource) -> DatasetSource:
+def _without_class_labels(source: DatasetSource) -> DatasetSource:
     """Drop the cached labels, so that integer regression targets are not treated as classes."""
     return replace(source, labels=None)
 
 
-def _with_classes(train: DatasetSource, test: DatasetSource, config: CustomData, encoding: Encoding | None) -> RawData:
+def _classification_data(
+    train: DatasetSource, test: DatasetSource, config: CustomData, encoding: Encoding | None
+) -> RawData:
     """Determine the number of classes, and align the class indices of the training and test sets."""
     partition = split_options(config).partition
     has_classes = default_task(train[:1]) == "classification"
     needs_labels = config.classes is None or config.train_samples is not None
-    labels_for_shards = partition is not None and len(train) <= _MOST_SAMPLES_READ
+    labels_for_shards = partition is not None and len(train) <= _MAX_SAMPLES_SCANNED
     if has_classes and train.labels is None and (needs_labels or labels_for_shards):
-        if len(train) > _MOST_SAMPLES_READ:
+        if len(train) > _MAX_SAMPLES_SCANNED:
             raise UserError(
                 f"{config.path}: cannot determine the classes of {len(train)} samples without reading them all; set"
                 " data.classes, and if you use data.train_samples, give the Dataset an attribute `targets` (one class"
                 " per sample)"
             )
-        train.labels = torch.cat([targets_of(train[index : index + 1]) for index in range(len(train))]).cpu()
+        train.labels = torch.cat([get_targets(train[index : index + 1]) for index in range(len(train))]).cpu()
 
     # A worker's own shard may lack classes, whereas the test set usually has all of them.
     reference_split = test if isinstance(partition, OwnConfig) and class_names(test.dataset) else train
@@ -214,7 +216,7 @@ def _with_classes(train: DatasetSource, test: DatasetSource, config: CustomData,
         classes = config.classes or encoding.classes
     warnings = []
     if has_classes and names:
-        train, test = _matched(train, names, "the training set"), _matched(test, names, "the test set")
+        train, test = _remap_labels(train, names, "the training set"), _remap_labels(test, names, "the test set")
     elif (
         has_classes
         and declared_names
@@ -230,11 +232,11 @@ def _with_classes(train: DatasetSource, test: DatasetSource, config: CustomData,
     if has_classes and len(names or declared_names) == classes:
         raw.class_names = names or declared_names
     if train.mapping is not None or test.mapping is not None:
-        raw.summary = f"{config.path}: the class lists differ, and were matched by name to {listed(names)}"
+        raw.summary = f"{config.path}: the class lists differ, and were matched by name to {name_list(names)}"
     return raw
 
 
-def _matched(source: DatasetSource, names: list[str], origin: str) -> DatasetSource:
+def _remap_labels(source: DatasetSource, names: list[str], origin: str) -> DatasetSource:
     mapping = label_mapping(source.dataset, names, origin)
     if mapping is None:
         return source
@@ -244,21 +246,21 @@ def _matched(source: DatasetSource, names: list[str], origin: str) -> DatasetSou
     return replace(source, labels=mapping[source.labels], mapping=mapping)
 
 
-def _source(split: Any, path: str) -> DatasetSource:
+def _make_source(split: Any, path: str) -> DatasetSource:
     dataset = split.dataset if isinstance(split, DataLoader) else split
     if not hasattr(dataset, "__len__") or not len(dataset):
         raise UserError(f"{path}: got a {type(dataset).__name__} without samples or without __len__")
-    source = DatasetSource(dataset, labels_of(dataset))
+    source = DatasetSource(dataset, dataset_labels(dataset))
     if isinstance(split, DataLoader):
         source.collate, source.worker_init_fn = split.collate_fn, split.worker_init_fn
     source[:1]  # raises an error if the samples have an invalid structure
     return source
 
 
-def labels_of(dataset: Any) -> Tensor | None:
+def dataset_labels(dataset: Any) -> Tensor | None:
     """Return the class labels from `targets`, `labels` or a TensorDataset's last tensor; None if unavailable."""
     if isinstance(dataset, Subset):
-        parent_labels = labels_of(dataset.dataset)
+        parent_labels = dataset_labels(dataset.dataset)
         return None if parent_labels is None else parent_labels[torch.as_tensor(list(dataset.indices))]
     if isinstance(dataset, TensorDataset):
         raw_labels: Any = dataset.tensors[-1]

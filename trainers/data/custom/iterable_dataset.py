@@ -11,7 +11,7 @@ from typing import Any
 from torch.utils.data import IterableDataset, get_worker_info
 
 
-class StreamShare(IterableDataset[Any]):
+class ShardedIterableDataset(IterableDataset[Any]):
     """Every `count`-th sample of an iterable data set, starting with number `index`.
 
     The samples are also split among the DataLoader workers, unless the dataset does this itself as PyTorch recommends:
@@ -28,13 +28,13 @@ class StreamShare(IterableDataset[Any]):
         index, count, info = self._index, self._count, get_worker_info()
         if info is None or self._has_init_fn:
             return islice(self.dataset, index, None, count)
-        samples, splits_itself = _begin(self.dataset)
+        samples, splits_itself = _iter_and_detect_sharding(self.dataset)
         if not splits_itself:
             index, count = index * info.num_workers + info.id, count * info.num_workers
         return islice(samples, index, None, count)
 
 
-def _begin(dataset: IterableDataset[Any]) -> tuple[Iterator[Any], bool]:
+def _iter_and_detect_sharding(dataset: IterableDataset[Any]) -> tuple[Iterator[Any], bool]:
     """Start iterating over a data set; also returns whether it called `get_worker_info()` before the first sample."""
     called_worker_info = False
 

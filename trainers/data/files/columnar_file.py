@@ -10,9 +10,9 @@ from typing import IO, Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from gosgd.trainers.data.files.data_file import BLOCK, DataFile
-from gosgd.trainers.data.files.read_errors import unreadable
-from gosgd.trainers.data.files.record_limits import LARGEST_RECORD, too_large
+from gosgd.trainers.data.files.data_file import READ_BLOCK_SIZE, DataFile
+from gosgd.trainers.data.files.read_errors import unreadable_file_error
+from gosgd.trainers.data.files.record_limits import MAX_RECORD_SIZE, record_too_large_error
 
 
 class ColumnarFile:
@@ -24,11 +24,11 @@ class ColumnarFile:
     def __init__(self, file: DataFile, *, is_parquet: bool) -> None:
         self._file = file
         self._is_parquet = is_parquet
-        with self._reader() as reader:
+        with self._open_reader() as reader:
             self.schema: pa.Schema = reader.schema_arrow if is_parquet else reader.schema
 
     def count_rows(self) -> int:
-        with self._reader() as reader:
+        with self._open_reader() as reader:
             if self._is_parquet:
                 return int(reader.metadata.num_rows)
             return sum(batch.num_rows for batch in _arrow_batches(reader))
@@ -38,12 +38,12 @@ class ColumnarFile:
         row_offset = 0
         for batch in self._batches(rows, columns):
             if (row := _first_large_row(batch)) is not None:
-                raise too_large(f"{self._file.path}, row {row_offset + row + 1}", "bytes")
+                raise record_too_large_error(f"{self._file.path}, row {row_offset + row + 1}", "bytes")
             yield batch
             row_offset += batch.num_rows
 
     def _batches(self, rows: int, columns: Sequence[str] | None) -> Iterator[pa.RecordBatch]:
-        with self._reader() as reader:
+        with self._open_reader() as reader:
             if self._is_parquet:
                 self._check_row_groups(reader.metadata, columns)
                 yield from reader.iter_batches(rows, columns=columns, use_threads=False)
@@ -63,33 +63,35 @@ class ColumnarFile:
                 for column_chunk in chunks
                 if columns is None or column_chunk.path_in_schema.partition(".")[0] in columns
             ]
-            if sum(chunk.total_uncompressed_size for chunk in selected) > LARGEST_RECORD * max(1, group.num_rows):
-                raise too_large(f"{self._file.path}, rows {row_offset + 1} to {row_offset + group.num_rows}", "bytes")
+            if sum(chunk.total_uncompressed_size for chunk in selected) > MAX_RECORD_SIZE * max(1, group.num_rows):
+                raise record_too_large_error(
+                    f"{self._file.path}, rows {row_offset + 1} to {row_offset + group.num_rows}", "bytes"
+                )
             row_offset += group.num_rows
 
     @contextmanager
-    def _reader(self) -> Iterator[Any]:
+    def _open_reader(self) -> Iterator[Any]:
         with self._file.open() as stream:
             # Both formats store their index in a footer, and a decompression stream cannot seek to it.
             source = stream if self._file.compression is None else io.BytesIO(stream.read())
             try:
-                yield self._reader_of(source)
+                yield self._make_reader(source)
             except MemoryError:
                 raise
             except pa.ArrowException as error:
-                raise unreadable(self._file.path, error) from error
+                raise unreadable_file_error(self._file.path, error) from error
 
-    def _reader_of(self, source: IO[bytes]) -> Any:
+    def _make_reader(self, source: IO[bytes]) -> Any:
         if self._is_parquet:
             # With a buffer, pyarrow reads pages instead of whole row groups, which may have gigabytes.
-            return pq.ParquetFile(source, buffer_size=BLOCK, pre_buffer=False)
+            return pq.ParquetFile(source, buffer_size=READ_BLOCK_SIZE, pre_buffer=False)
         if self._file.head.startswith(b"ARROW1"):
             return pa.ipc.open_file(source)
         return pa.ipc.open_stream(source)
 
 
 def _first_large_row(batch: pa.RecordBatch) -> int | None:
-    if batch.nbytes <= LARGEST_RECORD:
+    if batch.nbytes <= MAX_RECORD_SIZE:
         return None
     # Exclude dictionary-encoded columns, because the size of every slice would include the whole shared dictionary.
     batch = batch.select([index for index, field in enumerate(batch.schema) if not pa.types.is_dictionary(field.type)])
@@ -97,7 +99,7 @@ def _first_large_row(batch: pa.RecordBatch) -> int | None:
     pending_ranges = [(0, batch.num_rows)]
     while pending_ranges:
         start, count = pending_ranges.pop()
-        if batch.slice(start, count).nbytes > LARGEST_RECORD:
+        if batch.slice(start, count).nbytes > MAX_RECORD_SIZE:
             if count == 1:
                 return start
             half = count // 2

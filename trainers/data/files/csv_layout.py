@@ -14,33 +14,33 @@ from typing import NamedTuple
 
 from gosgd.trainers.data.files.column_names import TARGET_NAMES, normalize_name
 from gosgd.trainers.data.files.csv_rows import Cells, CsvRow
-from gosgd.trainers.data.files.numbers import is_missing, is_number, is_whole
+from gosgd.trainers.data.files.numbers import is_integer_literal, is_missing, is_number
 from gosgd.trainers.data.files.text_file import TextFile
 
 # The comma comes last so that it loses ties: `0,5;a` must split into `0,5` and `a`, not into `0` and `5;a`.
 _DELIMITERS = (";", "\t", "|", ",")
 # Minimum number of data rows needed to judge whether the first row is atypical, and thus a header.
-_ROWS_TO_COMPARE = 5
-_LONGEST_TITLE = 20
+_MIN_ROWS_TO_COMPARE = 5
+_MAX_TITLE_ROWS = 20
 """Maximum number of leading rows to search for the start of a table that has no numeric cells."""
 
 
 @dataclass
-class Layout:
+class CsvLayout:
     """The detected delimiter, header and first data rows of a CSV file.
 
     Attributes:
         body: the first data rows; empty if the header was found by its column names.
-        doubtful: whether the first row could be either a header or data.
+        is_ambiguous: whether the first row could be either a header or data.
     """
 
     delimiter: str
     header: CsvRow | None
     body: list[CsvRow]
-    doubtful: bool = False
+    is_ambiguous: bool = False
 
 
-class _Score(NamedTuple):
+class _DelimiterScore(NamedTuple):
     """Score of a candidate delimiter, counted over the rows that have the most common width and contain a number."""
 
     rows: int
@@ -48,10 +48,10 @@ class _Score(NamedTuple):
     numbers: int
 
 
-def layout_by_names(file: TextFile, is_header: Callable[[Cells], bool]) -> Layout:
+def layout_by_names(file: TextFile, is_header: Callable[[Cells], bool]) -> CsvLayout:
     """Find the line that `is_header` accepts. If there is none, the first line is the header."""
-    lines = list(islice(file.lines(), _LONGEST_TITLE))
-    fallback = Layout(",", None, [])
+    lines = list(islice(file.lines(), _MAX_TITLE_ROWS))
+    fallback = CsvLayout(",", None, [])
     for line_number, line in enumerate(lines, start=1):
         splits = {delimiter: _split(line, delimiter) for delimiter in _DELIMITERS}
         widest_first = sorted(splits, key=lambda delimiter: (-len(splits[delimiter]), delimiter != ","))
@@ -59,10 +59,10 @@ def layout_by_names(file: TextFile, is_header: Callable[[Cells], bool]) -> Layou
             names = splits[delimiter]
             if is_header(names):
                 has_tabs = len(names) == 1 and ".tsv" in file.path.suffixes
-                return Layout("\t" if has_tabs else delimiter, CsvRow(line_number, names), [])
+                return CsvLayout("\t" if has_tabs else delimiter, CsvRow(line_number, names), [])
         widest = widest_first[0]
         if fallback.header is None and splits[widest]:
-            fallback = Layout(widest, CsvRow(line_number, splits[widest]), [])
+            fallback = CsvLayout(widest, CsvRow(line_number, splits[widest]), [])
         if line_number < len(lines) and _is_table_row(splits[widest], _split(lines[line_number], widest)):
             break  # the data has begun, so a later cell such as `text` is a value, not a column name
     return fallback
@@ -88,23 +88,25 @@ def find_delimiter(parse_rows: Callable[[str], Sequence[CsvRow]]) -> str:
     if space_score.rows and 2 * space_score.numbers >= space_score.cells:
         return " "
     # A purely categorical table has no numbers, and its cells may contain spaces, so prefer consistent row widths.
-    best = max(_DELIMITERS, key=lambda delimiter: _rows_of_one_width(parse_rows(delimiter)))
-    if 2 * _rows_of_one_width(parse_rows(best)) > len(parse_rows(best)):
+    best = max(_DELIMITERS, key=lambda delimiter: _count_consistent_rows(parse_rows(delimiter)))
+    if 2 * _count_consistent_rows(parse_rows(best)) > len(parse_rows(best)):
         return best
     return " " if space_score.rows else ","
 
 
-def _rows_of_one_width(records: Sequence[CsvRow]) -> int:
+def _count_consistent_rows(records: Sequence[CsvRow]) -> int:
     """Count the rows of the most common width, ignoring single-cell rows."""
     return max(Counter(len(record.cells) for record in records if len(record.cells) > 1).values(), default=0)
 
 
-def _score(records: Sequence[CsvRow]) -> _Score:
-    rows = [record.cells for record in records if len(record.cells) > 1 and _numbers(record)]
+def _score(records: Sequence[CsvRow]) -> _DelimiterScore:
+    rows = [record.cells for record in records if len(record.cells) > 1 and _count_numeric_cells(record)]
     if not rows:
-        return _Score(0, 0, 0)
+        return _DelimiterScore(0, 0, 0)
     width, count = Counter(map(len, rows)).most_common(1)[0]
-    return _Score(count, count * width, sum(is_number(cell) for row in rows if len(row) == width for cell in row))
+    return _DelimiterScore(
+        count, count * width, sum(is_number(cell) for row in rows if len(row) == width for cell in row)
+    )
 
 
 def layout_by_cells(
@@ -114,7 +116,7 @@ def layout_by_cells(
     has_title: bool,
     target: str | int,
     expected: Sequence[str],
-) -> Layout:
+) -> CsvLayout:
     """Split a file's first rows (at least one) into header and data, dropping title rows and rows of units.
 
     Args:
@@ -122,51 +124,51 @@ def layout_by_cells(
         has_title: whether title rows may precede the table.
         expected: likely column names.
     """
-    start = _first_with_numbers(records)
-    header_index = _row_of_names(records, start, target) if has_title else None
+    start = _find_first_data_row(records)
+    header_index = _find_header_row(records, start, target) if has_title else None
     if header_index is not None:
         records = records[header_index:]
     elif has_title:
         # Skip only rows without numbers, so that a malformed data row raises an error instead of being dropped.
-        records = records[next((index for index in range(start) if _numbers(records[index])), start) :]
+        records = records[next((index for index in range(start) if _count_numeric_cells(records[index])), start) :]
     first_row, *other_rows = records
-    doubtful = False
+    is_ambiguous = False
     if header is None:
-        header, doubtful = _is_header(first_row.cells, _cells(other_rows), target, expected)
+        header, is_ambiguous = _is_header(first_row.cells, _cells(other_rows), target, expected)
     if not header:
-        return Layout(delimiter, None, records, doubtful)
-    while len(other_rows) > 1 and _holds_units(other_rows[0], other_rows[1:]):
+        return CsvLayout(delimiter, None, records, is_ambiguous)
+    while len(other_rows) > 1 and _is_units_row(other_rows[0], other_rows[1:]):
         other_rows = other_rows[1:]
-    return Layout(delimiter, first_row, other_rows, doubtful)
+    return CsvLayout(delimiter, first_row, other_rows, is_ambiguous)
 
 
 def _cells(records: Sequence[CsvRow]) -> list[Cells]:
     return [record.cells for record in records]
 
 
-def _recurs(row: Cells, other_rows: Sequence[Cells]) -> bool:
+def _values_recur(row: Cells, other_rows: Sequence[Cells]) -> bool:
     """Return whether most of a row's values recur in their columns, as categorical data does. Ignore equal rows."""
     different_rows = [other for other in other_rows if other != row and len(other) == len(row)]
     recurring = sum(bool(cell) and any(other[i] == cell for other in different_rows) for i, cell in enumerate(row))
     return 2 * recurring > len(row)
 
 
-def _numbers(record: CsvRow) -> int:
+def _count_numeric_cells(record: CsvRow) -> int:
     return sum(map(is_number, record.cells))
 
 
-def _first_with_numbers(records: Sequence[CsvRow]) -> int:
+def _find_first_data_row(records: Sequence[CsvRow]) -> int:
     """Return the index of the first row with the typical width and over half the typical count of numeric cells."""
-    shapes = [(len(record.cells), _numbers(record)) for record in records]
+    shapes = [(len(record.cells), _count_numeric_cells(record)) for record in records]
     most_common = Counter(shape for shape in shapes if shape[1]).most_common(1)
     if not most_common:  # purely categorical table
         rows = _cells(records)
-        return next((i for i, row in enumerate(rows[:_LONGEST_TITLE]) if _recurs(row, rows[i + 1 :])), 0)
+        return next((i for i, row in enumerate(rows[:_MAX_TITLE_ROWS]) if _values_recur(row, rows[i + 1 :])), 0)
     (usual_width, usual_numbers), _ = most_common[0]
     return next(i for i, (width, count) in enumerate(shapes) if width == usual_width and 2 * count > usual_numbers)
 
 
-def _row_of_names(records: Sequence[CsvRow], start: int, target: str | int) -> int | None:
+def _find_header_row(records: Sequence[CsvRow], start: int, target: str | int) -> int | None:
     """Return the index of the most likely header among the non-numeric rows above `start`."""
     width = len(records[start].cells)
     num_filled = sum(map(bool, records[start].cells))
@@ -176,14 +178,14 @@ def _row_of_names(records: Sequence[CsvRow], start: int, target: str | int) -> i
         fits = len(record.cells) == width and 2 * len(names) >= num_filled
         # A header of the wrong width must cause an error, and must not be skipped as a title.
         adjacent = index == start - 1 and len(names) > 1 and record.line == records[start].line - 1
-        if (fits or adjacent) and not _numbers(record):
+        if (fits or adjacent) and not _count_numeric_cells(record):
             scores[index] = (target in names, fits, len(names))
     return max(scores, key=scores.__getitem__, default=None)
 
 
-def _holds_units(record: CsvRow, below: Sequence[CsvRow]) -> bool:
+def _is_units_row(record: CsvRow, below: Sequence[CsvRow]) -> bool:
     """Detect a row of measurement units below the header: it has no numbers, and no value recurs in its column."""
-    if _numbers(record) or not _numbers(below[-1]):
+    if _count_numeric_cells(record) or not _count_numeric_cells(below[-1]):
         return False
     above_numbers = [cell for cell, other in zip(record.cells, below[-1].cells, strict=False) if is_number(other)]
     if all(map(is_missing, above_numbers)) and "-" not in above_numbers:  # a dash also means "no unit"
@@ -196,7 +198,7 @@ def _holds_units(record: CsvRow, below: Sequence[CsvRow]) -> bool:
 def _is_header(first_row: Cells, rows: list[Cells], target: str | int, expected: Sequence[str]) -> tuple[bool, bool]:
     """Return (the first row is a header, the guess is uncertain). Column names may be numeric."""
     if not any(map(is_number, first_row)):
-        return not _recurs(first_row, rows), False
+        return not _values_recur(first_row, rows), False
     rows = [row for row in rows if len(row) == len(first_row)]
     if isinstance(target, str):
         return normalize_name(target) in map(normalize_name, first_row), False
@@ -213,24 +215,24 @@ def _is_header(first_row: Cells, rows: list[Cells], target: str | int, expected:
         return True, False
     if sorted(first_row) == sorted(expected) or first_row == ["", *map(str, range(len(first_row) - 1))]:
         return True, False
-    if len(rows) < _ROWS_TO_COMPARE:
+    if len(rows) < _MIN_ROWS_TO_COMPARE:
         return False, False
     has_unique_label = bool(label) and label not in labels and min(labels.values()) > 1
-    return _are_numbered_names(first_row, rows, has_unique_label)
+    return _is_numeric_header(first_row, rows, has_unique_label)
 
 
-def _are_numbered_names(first: Cells, other_rows: list[Cells], has_unique_label: bool) -> tuple[bool, bool]:
+def _is_numeric_header(first: Cells, other_rows: list[Cells], has_unique_label: bool) -> tuple[bool, bool]:
     """Guess whether a numeric row such as `0,1,2` or `2019,2020,kind` is a header. Return (is header, uncertain).
 
     Args:
         has_unique_label: whether this row's label is the only label that occurs just once.
     """
     columns = [column for column, cell in enumerate(first) if is_number(cell)]
-    integers = [int(first[column]) for column in columns if is_whole(first[column])]
+    integers = [int(first[column]) for column in columns if is_integer_literal(first[column])]
     steps = {second - first for first, second in pairwise(integers)}
     ascending = len(integers) == len(columns) > 1 and min(steps) > 0
     consecutive = ascending and steps == {1}
-    above_fractions = any(not any(is_whole(row[column]) for row in other_rows) for column in columns)
+    above_fractions = any(not any(is_integer_literal(row[column]) for row in other_rows) for column in columns)
     if (ascending and has_unique_label) or (consecutive and above_fractions):
         return True, True
     return False, has_unique_label or consecutive

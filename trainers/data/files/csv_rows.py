@@ -9,12 +9,12 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from gosgd.trainers.data.files.record_limits import LARGEST_RECORD, too_large
+from gosgd.trainers.data.files.record_limits import MAX_RECORD_SIZE, record_too_large_error
 from gosgd.trainers.data.files.text_file import TextFile
-from gosgd.trainers.data.summary_line import counted
+from gosgd.trainers.data.summary_line import pluralize
 from gosgd.utils.errors import UserError
 
-_LONGEST_CELL = 2**31 - 1
+_MAX_CELL_SIZE = 2**31 - 1
 
 Cells = list[str]
 
@@ -43,11 +43,11 @@ def csv_rows(file: TextFile, delimiter: str, skip: int, *, strict: bool, skip_sp
         nonlocal size
         for text in islice(file.lines(), skip, None):
             size += len(text)  # a row has several lines if a cell has line breaks
-            if size > LARGEST_RECORD + len("\n"):
-                raise too_large(f"{file.path}, line {line}")
+            if size > MAX_RECORD_SIZE + len("\n"):
+                raise record_too_large_error(f"{file.path}, line {line}")
             yield text
 
-    csv.field_size_limit(_LONGEST_CELL)
+    csv.field_size_limit(_MAX_CELL_SIZE)
     reader = csv.reader(lines(), delimiter=delimiter, strict=strict, skipinitialspace=skip_spaces)
     try:
         for cells in reader:
@@ -62,7 +62,7 @@ def csv_rows(file: TextFile, delimiter: str, skip: int, *, strict: bool, skip_sp
         ) from None
 
 
-class StrayQuotes:
+class StrayQuoteDetector:
     """Detects stray quotes that merge several rows into one cell. The parser accepts this, because it is valid CSV.
 
     Args:
@@ -72,17 +72,17 @@ class StrayQuotes:
     def __init__(self, path: Path, delimiter: str, *, has_spaces: bool = False) -> None:
         self._path = path
         self._delimiter = re.compile(re.escape(delimiter) + ("" if has_spaces else "(?! )"))
-        self._rows = 0
-        self._found = 0
-        self._first: CsvRow | None = None
+        self._num_rows = 0
+        self._num_suspicious = 0
+        self._first_suspicious: CsvRow | None = None
 
     def check(self, row: CsvRow) -> None:
-        self._rows += 1
-        if any(self._holds_rows(row.cells, column) for column, cell in enumerate(row.cells) if "\n" in cell):
-            self._found += 1
-            self._first = self._first or row
+        self._num_rows += 1
+        if any(self._contains_merged_rows(row.cells, column) for column, cell in enumerate(row.cells) if "\n" in cell):
+            self._num_suspicious += 1
+            self._first_suspicious = self._first_suspicious or row
 
-    def _holds_rows(self, cells: Cells, column: int) -> bool:
+    def _contains_merged_rows(self, cells: Cells, column: int) -> bool:
         """Return whether the lines of a multi-line cell would form full-width rows if its quotes were removed."""
         lines = [line for line in cells[column].split("\n") if line.strip()]
         if len(lines) < 2:
@@ -97,20 +97,24 @@ class StrayQuotes:
 
     def warning(self) -> str | None:
         """Return a warning if any checked row appears to contain stray quotes, else None."""
-        if self._first is None:
+        if self._first_suspicious is None:
             return None
         # In a single-column file, every multi-line cell looks like merged rows. Assume intent if they are frequent.
-        if len(self._first.cells) == 1 and self._found > max(1, self._rows // 10):
+        if len(self._first_suspicious.cells) == 1 and self._num_suspicious > max(1, self._num_rows // 10):
             return None
-        line, cells = self._first
+        line, cells = self._first_suspicious
         last = line + "".join(cells).rstrip("\n").count("\n")
-        others_note = f", and likewise in {counted(self._found - 1, 'other place')}" if self._found > 1 else ""
+        others_note = (
+            f", and likewise in {pluralize(self._num_suspicious - 1, 'other place')}"
+            if self._num_suspicious > 1
+            else ""
+        )
         return (
             f"{self._path}:{line}: quotes join the lines {line} to {last} into one row{others_note}; if they are"
             " separate rows, put quotes around each cell that has one, and double its own quotes"
         )
 
 
-def wrong_width(path: Path, row: CsvRow, width: int, delimiter: str, fix: str) -> UserError:
-    got = counted(len(row.cells), "cell")
+def row_width_error(path: Path, row: CsvRow, width: int, delimiter: str, fix: str) -> UserError:
+    got = pluralize(len(row.cells), "cell")
     return UserError(f"{path}:{row.line}: got {got}, expected {width} separated by {delimiter!r}; {fix}")

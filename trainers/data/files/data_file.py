@@ -13,11 +13,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
-from gosgd.trainers.data.files.formats import compression_of, describe_format, format_by_name
-from gosgd.trainers.data.files.read_errors import require_pyarrow, unreadable
+from gosgd.trainers.data.files.formats import describe_format, detect_compression, format_by_name
+from gosgd.trainers.data.files.read_errors import require_pyarrow, unreadable_file_error
 from gosgd.utils.errors import UserError
 
-BLOCK = 1 << 16
+READ_BLOCK_SIZE = 1 << 16
 
 
 class ArchiveError(UserError):
@@ -42,7 +42,7 @@ class DataFile:
         self.path = path
         self.compression: str | None = None
         self.head = self._read_head()
-        self.compression = compression_of(self.head)
+        self.compression = detect_compression(self.head)
         if self.compression is not None:
             self.head = self._read_head()
         if self.head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in self.head[:257]:
@@ -57,18 +57,18 @@ class DataFile:
     def open(self) -> Iterator[IO[bytes]]:
         """Open a decompressed binary stream. I/O and decompression errors are raised as `UserError`."""
         try:
-            with self.path.open("rb") as self._raw, self._decompressed(self._raw) as file:
+            with self.path.open("rb") as self._raw, self._open_decompressor(self._raw) as file:
                 yield file
         except PermissionError as error:
             raise UserError(f"{self.path}: cannot be read ({error.strerror}); change its permissions") from error
         except (OSError, EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile) as error:
-            raise unreadable(self.path, error) from error
+            raise unreadable_file_error(self.path, error) from error
 
     def _read_head(self) -> bytes:
         with self.open() as file:
-            return file.read(BLOCK)
+            return file.read(READ_BLOCK_SIZE)
 
-    def _decompressed(self, raw: IO[bytes]) -> Any:
+    def _open_decompressor(self, raw: IO[bytes]) -> Any:
         match self.compression:
             case None:
                 return raw
@@ -79,14 +79,14 @@ class DataFile:
             case "xz":
                 return lzma.open(raw)
             case "zip":
-                return self._only_member(raw)
+                return self._open_single_zip_entry(raw)
         require_pyarrow(self.path)
         import pyarrow  # lazy, so that other datasets need no pyarrow
 
         return io.BufferedReader(pyarrow.CompressedInputStream(raw, self.compression))
 
-    def _only_member(self, raw: IO[bytes]) -> IO[bytes]:
-        kind = describe_format(self.path, raw.read(BLOCK))
+    def _open_single_zip_entry(self, raw: IO[bytes]) -> IO[bytes]:
+        kind = describe_format(self.path, raw.read(READ_BLOCK_SIZE))
         archive = zipfile.ZipFile(raw)
         names = [name for name in archive.namelist() if not name.endswith("/") and not name.startswith("__MACOSX/")]
         if len(names) != 1 or format_by_name(Path(names[0])) != format_by_name(self.path):

@@ -66,12 +66,12 @@ class PublishedDataset:
         """
         base = Path(root).expanduser()
         folders = [base, *(base / folder for folder in self.folders)]
-        if download and any(self._first(folders, name) is None for name in self.files):
-            with _locked(folders[1]):
+        if download and any(self._find_file(folders, name) is None for name in self.files):
+            with _download_lock(folders[1]):
                 for name, remote in self.files.items():
-                    if self._first(folders, name) is None:
+                    if self._find_file(folders, name) is None:
                         _fetch(remote, folders[1])
-        paths = {name: path for name in self.files if (path := self._first(folders, name)) is not None}
+        paths = {name: path for name in self.files if (path := self._find_file(folders, name)) is not None}
         missing = [name + "[.gz]" * self.gzipped for name in self.files if name not in paths]
         if missing:
             others_note = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
@@ -79,14 +79,14 @@ class PublishedDataset:
             raise MissingFilesError(f"{self.name}: found no {missing[0]}{others_note}; looked in {searched}", self.home)
         return paths
 
-    def _first(self, folders: Sequence[Path], name: str) -> Path | None:
+    def _find_file(self, folders: Sequence[Path], name: str) -> Path | None:
         file_names = (name, f"{name}.gz") if self.gzipped else (name,)
         candidates = (folder / file_name for folder in folders for file_name in file_names)
         return next((path for path in candidates if path.is_file()), None)
 
 
 @contextmanager
-def _locked(folder: Path) -> Iterator[None]:
+def _download_lock(folder: Path) -> Iterator[None]:
     """Lock that lets only one worker of this host download at a time."""
     try:
         folder.mkdir(parents=True, exist_ok=True)

@@ -8,9 +8,9 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from gosgd.trainers.data.summary_line import counted
+from gosgd.trainers.data.summary_line import pluralize
 
-_LEFT_BY_SYSTEMS = {
+_SYSTEM_FILE_NAMES = {
     "__macosx",
     "__pycache__",
     "@eadir",
@@ -20,7 +20,7 @@ _LEFT_BY_SYSTEMS = {
     "system volume information",
     "thumbs.db",
 }
-_SUFFIXES_SHOWN = 4
+_MAX_SUFFIXES_SHOWN = 4
 
 
 @dataclass(frozen=True)
@@ -39,10 +39,10 @@ class Listing:
 
 
 def is_hidden(path: Path) -> bool:
-    return path.name.startswith(".") or path.name.lower() in _LEFT_BY_SYSTEMS
+    return path.name.startswith(".") or path.name.lower() in _SYSTEM_FILE_NAMES
 
 
-def matches(pattern: Path) -> list[Path]:
+def expand_glob(pattern: Path) -> list[Path]:
     """Return the sorted files and folders that match a path or glob pattern."""
     if pattern.is_file() or pattern.is_dir():  # an existing name may contain glob characters such as brackets
         return [pattern]
@@ -90,9 +90,9 @@ def skipped_files(others: Sequence[Path], hidden: Sequence[Path]) -> list[str]:
     skipped = []
     if others:
         suffixes = sorted({path.suffix.lower() or "no suffix" for path in others})
-        if len(suffixes) > _SUFFIXES_SHOWN:
-            suffixes = [*suffixes[:_SUFFIXES_SHOWN], "..."]
-        skipped.append(f"{counted(len(others), 'file')} of another type ({', '.join(suffixes)})")
+        if len(suffixes) > _MAX_SUFFIXES_SHOWN:
+            suffixes = [*suffixes[:_MAX_SUFFIXES_SHOWN], "..."]
+        skipped.append(f"{pluralize(len(others), 'file')} of another type ({', '.join(suffixes)})")
     if hidden:
-        skipped.append(counted(len(hidden), "hidden or system file"))
+        skipped.append(pluralize(len(hidden), "hidden or system file"))
     return skipped

@@ -41,7 +41,7 @@ _ZIP_ARCHIVES = {
     ".xlsx": "an Excel workbook",
     ".ods": "an OpenDocument spreadsheet",
 }
-_WITHOUT_SIGNATURE = {".safetensors": "a safetensors file", ".pkl": "a pickle", ".pickle": "a pickle"}
+_FORMATS_WITHOUT_SIGNATURE = {".safetensors": "a safetensors file", ".pkl": "a pickle", ".pickle": "a pickle"}
 _COMPRESSED_SUFFIXES = {".gz", ".gzip", ".bz2", ".xz", ".zst", ".zstd", ".lz4", ".zip"}
 _FORMATS: dict[str, Format] = {
     ".jsonl": "json",
@@ -55,7 +55,7 @@ _FORMATS: dict[str, Format] = {
 }
 
 
-def suffix_of(path: Path) -> str:
+def data_suffix(path: Path) -> str:
     """Return the lowercase file extension, ignoring a compression suffix such as `.gz`."""
     if path.suffix.lower() in _COMPRESSED_SUFFIXES:
         path = path.with_suffix("")
@@ -63,10 +63,10 @@ def suffix_of(path: Path) -> str:
 
 
 def format_by_name(path: Path) -> Format:
-    return _FORMATS.get(suffix_of(path), "text")
+    return _FORMATS.get(data_suffix(path), "text")
 
 
-def format_of(path: Path, head: bytes) -> Format:
+def detect_format(path: Path, head: bytes) -> Format:
     """Detect the format from the magic bytes, falling back to the file extension."""
     if head.startswith(b"PAR1") and b"\0" in head:
         return "parquet"
@@ -75,19 +75,19 @@ def format_of(path: Path, head: bytes) -> Format:
     return format_by_name(path)
 
 
-def compression_of(head: bytes) -> str | None:
+def detect_compression(head: bytes) -> str | None:
     """Detect the compression from a file's first bytes; None if the file is uncompressed."""
     return next((name for name, (signature, _) in _COMPRESSIONS.items() if re.match(signature, head)), None)
 
 
 def describe_format(path: Path, head: bytes) -> str | None:
     """Describe the format for messages, such as `a Parquet file`. Return None for text and headerless binary data."""
-    compression = compression_of(head)
-    if compression == "zip" and suffix_of(path) in _ZIP_ARCHIVES:
-        return _ZIP_ARCHIVES[suffix_of(path)]
+    compression = detect_compression(head)
+    if compression == "zip" and data_suffix(path) in _ZIP_ARCHIVES:
+        return _ZIP_ARCHIVES[data_suffix(path)]
     if compression is not None:
         return _COMPRESSIONS[compression][1]
     for signature, name in _SIGNATURES.items():
         if head.startswith(signature):
             return name
-    return _WITHOUT_SIGNATURE.get(suffix_of(path))
+    return _FORMATS_WITHOUT_SIGNATURE.get(data_suffix(path))

@@ -8,13 +8,18 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from gosgd.trainers.data.files.data_file import BLOCK
-from gosgd.trainers.data.files.record_limits import LARGEST_RECORD, is_too_deep, too_deep, too_large
+from gosgd.trainers.data.files.data_file import READ_BLOCK_SIZE
+from gosgd.trainers.data.files.record_limits import (
+    MAX_RECORD_SIZE,
+    is_too_deep,
+    nesting_too_deep_error,
+    record_too_large_error,
+)
 from gosgd.trainers.data.files.text_file import TextFile
 from gosgd.utils.errors import UserError
 
 _SPACE = re.compile(r"[\s\ufeff]*")  # concatenated files may contain byte order marks in the middle
-_LONGEST_TOKEN = 16
+_MAX_TOKEN_LENGTH = 16
 """Within this many characters of the buffer's end, a number, literal or escape sequence may be truncated."""
 _DECODER = json.JSONDecoder()
 
@@ -25,16 +30,16 @@ def json_records(file: TextFile) -> Iterator[tuple[str, Any]]:
     Raises:
         UserError: the JSON is invalid, or a record is too large or nested too deeply.
     """
-    reader = _Reader(file)
+    reader = _JsonStreamReader(file)
     while reader.next_character():
         if reader.take("["):
-            yield from _entries(reader)
+            yield from _array_entries(reader)
         else:
             location = reader.place
             yield location, reader.value(location)
 
 
-def _entries(reader: _Reader) -> Iterator[tuple[str, Any]]:
+def _array_entries(reader: _JsonStreamReader) -> Iterator[tuple[str, Any]]:
     if reader.take("]"):
         return
     for number in itertools.count(1):
@@ -44,17 +49,17 @@ def _entries(reader: _Reader) -> Iterator[tuple[str, Any]]:
         if reader.take("]"):
             return
         if not reader.take(","):
-            raise _invalid(reader.place, f"no ',' or ']' after entry {number}")
+            raise _invalid_json_error(reader.place, f"no ',' or ']' after entry {number}")
 
 
-def _invalid(location: str, cause: str) -> UserError:
+def _invalid_json_error(location: str, cause: str) -> UserError:
     return UserError(
         f"{location}: got invalid JSON ({cause}), expected one object per line, or an array of objects; repair or"
         " remove the invalid record"
     )
 
 
-class _Reader:
+class _JsonStreamReader:
     """Incremental JSON parser whose buffer grows until it holds the next complete value."""
 
     def __init__(self, file: TextFile) -> None:
@@ -75,7 +80,7 @@ class _Reader:
             space = _SPACE.match(self._buffer, self._position)
             assert space is not None
             self._move_to(space.end())
-            if self._position < len(self._buffer) or not self._read(BLOCK):
+            if self._position < len(self._buffer) or not self._read(READ_BLOCK_SIZE):
                 return self._buffer[self._position : self._position + 1]
 
     def take(self, character: str) -> bool:
@@ -90,34 +95,36 @@ class _Reader:
         at_eof = False
         while (decoded := self._decode(place, at_eof)) is None:
             buffered = len(self._buffer) - self._position
-            capacity = LARGEST_RECORD + _LONGEST_TOKEN - buffered
+            capacity = MAX_RECORD_SIZE + _MAX_TOKEN_LENGTH - buffered
             if capacity <= 0:
-                raise too_large(place)
+                raise record_too_large_error(place)
             at_eof = not self._read(min(buffered + 1, capacity))  # doubling the buffer keeps parsing linear
         value, end = decoded
-        if end - self._position > LARGEST_RECORD:
-            raise too_large(place)
+        if end - self._position > MAX_RECORD_SIZE:
+            raise record_too_large_error(place)
         if is_too_deep(value):
-            raise too_deep(place)
+            raise nesting_too_deep_error(place)
         self._move_to(end)
         return value
 
     def _decode(self, location: str, at_eof: bool) -> tuple[Any, int] | None:
         """Return the parsed value and its end offset, or None if more input may be needed."""
-        safe_end = len(self._buffer) - _LONGEST_TOKEN
+        safe_end = len(self._buffer) - _MAX_TOKEN_LENGTH
         try:
             value, end = _DECODER.raw_decode(self._buffer, self._position)
         except RecursionError:
-            raise too_deep(location) from None
+            raise nesting_too_deep_error(location) from None
         except json.JSONDecodeError as error:
             if not at_eof and (error.pos > safe_end or error.msg.startswith("Unterminated string")):
                 return None
             first_line = self._line
             self._move_to(error.pos)
             line = "" if self._line == first_line else f"line {self._line}, "
-            raise _invalid(location, f"{error.msg.removesuffix(' at')} at {line}column {self._column}") from None
+            raise _invalid_json_error(
+                location, f"{error.msg.removesuffix(' at')} at {line}column {self._column}"
+            ) from None
         except ValueError:
-            raise _invalid(location, "a number with too many digits") from None
+            raise _invalid_json_error(location, "a number with too many digits") from None
         return (value, end) if at_eof or end <= safe_end else None
 
     def _read(self, min_chars: int) -> bool:

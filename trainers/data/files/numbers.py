@@ -7,13 +7,13 @@ import unicodedata
 from collections.abc import Iterable, Sequence
 from typing import Literal
 
-Decimal = Literal["point", "comma"]
+DecimalSeparator = Literal["point", "comma"]
 
-TRUTH_VALUES = {"true": 1.0, "false": 0.0}
-MISSING = ("?", "-", "na", "n/a", "#n/a", "nan", "null")
+BOOLEAN_VALUES = {"true": 1.0, "false": 0.0}
+MISSING_MARKERS = ("?", "-", "na", "n/a", "#n/a", "nan", "null")
 _MINUS_SIGN = "\N{MINUS SIGN}"
 # Numbers with thousands separators, such as 1,234.5 and 1.234,5.
-_GROUPED = {
+_THOUSANDS_PATTERNS = {
     "point": re.compile(r"[+-]?[1-9]\d{0,2}([,' ]\d{3})+(\.\d*)?"),
     "comma": re.compile(r"[+-]?[1-9]\d{0,2}([.' ]\d{3})+(,\d*)?"),
 }
@@ -35,11 +35,11 @@ def split_currency(cell: str) -> tuple[str, str]:
     return ("", cell) if sign is None else (currency[0], sign + amount["digits"])
 
 
-def is_amount(cell: str) -> bool:
+def is_currency_amount(cell: str) -> bool:
     return bool(split_currency(cell)[0])
 
 
-def number(cell: str, decimal: Decimal | None) -> float | None:
+def parse_number(cell: str, decimal: DecimalSeparator | None) -> float | None:
     """Parse a cell as a float, or return None if it is not numeric.
 
     Args:
@@ -47,7 +47,7 @@ def number(cell: str, decimal: Decimal | None) -> float | None:
     """
     if not cell.isascii():
         cell = unicodedata.normalize("NFKC", cell).replace(_MINUS_SIGN, "-")
-    if decimal is not None and (grouped := _GROUPED[decimal].fullmatch(cell)):
+    if decimal is not None and (grouped := _THOUSANDS_PATTERNS[decimal].fullmatch(cell)):
         cell = cell.replace(grouped[1][0], "")
     if decimal == "comma":
         if "." in cell:
@@ -60,33 +60,35 @@ def number(cell: str, decimal: Decimal | None) -> float | None:
 
 
 def is_missing(cell: str) -> bool:
-    return not cell or cell.lower() in MISSING
+    return not cell or cell.lower() in MISSING_MARKERS
 
 
 def is_number(cell: str) -> bool:
     """Return whether a cell is a number with either decimal separator, or an amount of money."""
-    return any(number(cell, decimal) is not None for decimal in (None, "point", "comma")) or is_amount(cell)
+    return any(parse_number(cell, decimal) is not None for decimal in (None, "point", "comma")) or is_currency_amount(
+        cell
+    )
 
 
-def is_whole(cell: str) -> bool:
+def is_integer_literal(cell: str) -> bool:
     return cell.removeprefix("-").isdecimal()
 
 
-def whole_value(cell: str) -> int | None:
+def parse_integer(cell: str) -> int | None:
     """Return the value of a whole number in any notation, such as 7, 7.0, 7,00 or 7e0; None for other cells."""
-    if is_whole(cell):
+    if is_integer_literal(cell):
         return int(cell)
-    value = number(cell.replace(",", "."), None)
+    value = parse_number(cell.replace(",", "."), None)
     return int(value) if value is not None and value.is_integer() else None
 
 
-def counts_rows(cells: Sequence[str]) -> bool:
+def is_row_counter(cells: Sequence[str]) -> bool:
     """Return whether the cells of a column are consecutive whole numbers."""
-    first = whole_value(cells[0])
-    return first is not None and all(whole_value(cell) == first + row for row, cell in enumerate(cells))
+    first = parse_integer(cells[0])
+    return first is not None and all(parse_integer(cell) == first + row for row, cell in enumerate(cells))
 
 
-def decimal_separator(cells: Iterable[str]) -> tuple[Decimal | None, str | None]:
+def decimal_separator(cells: Iterable[str]) -> tuple[DecimalSeparator | None, str | None]:
     """Infer the decimal separator by majority vote. On a tie, return None and any ambiguous cell, such as 1,234."""
     votes = 0
     ambiguous = None
@@ -94,7 +96,7 @@ def decimal_separator(cells: Iterable[str]) -> tuple[Decimal | None, str | None]
         if cell.isdecimal():
             continue
         currency, digits = split_currency(cell)
-        with_point, with_comma = number(digits, "point"), number(digits, "comma")
+        with_point, with_comma = parse_number(digits, "point"), parse_number(digits, "comma")
         if with_point is None or with_comma is None:
             votes += (with_point is not None) - (with_comma is not None)
         elif with_point != with_comma and ("," in cell or currency or ambiguous is None) and cell.lower() != "nan":

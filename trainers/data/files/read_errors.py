@@ -8,14 +8,14 @@ from pathlib import Path
 from gosgd.utils.errors import UserError, clip
 
 
-def damaged(path: Path, what: str) -> UserError:
+def damaged_file_error(path: Path, what: str) -> UserError:
     return UserError(f"{path}: {what}; check it or download it again")
 
 
-def unreadable(path: Path, error: Exception) -> UserError:
+def unreadable_file_error(path: Path, error: Exception) -> UserError:
     """Return the error for a file that a library cannot read."""
     cause = str(error).strip().partition("\n")[0]
-    return damaged(path, f"the file is damaged or incomplete ({clip(cause, 200)})")
+    return damaged_file_error(path, f"the file is damaged or incomplete ({clip(cause, 200)})")
 
 
 def require_pyarrow(path: object) -> None:

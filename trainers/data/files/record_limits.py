@@ -6,28 +6,28 @@ from typing import Any
 
 from gosgd.utils.errors import UserError
 
-LARGEST_RECORD = 32_000_000
+MAX_RECORD_SIZE = 32_000_000
 """Maximum record size in characters, or in bytes for Parquet and Arrow."""
-DEEPEST_NESTING = 100
+MAX_NESTING_DEPTH = 100
 
 
-def too_large(place: str, unit: str = "characters") -> UserError:
+def record_too_large_error(place: str, unit: str = "characters") -> UserError:
     return UserError(
-        f"{place}: got a record of more than {LARGEST_RECORD:,} {unit}, which is the limit; split it into several"
+        f"{place}: got a record of more than {MAX_RECORD_SIZE:,} {unit}, which is the limit; split it into several"
         " records"
     )
 
 
-def too_deep(place: str) -> UserError:
+def nesting_too_deep_error(place: str) -> UserError:
     return UserError(
-        f"{place}: got a record that is nested more than {DEEPEST_NESTING} levels deep, which is the limit; repair or"
+        f"{place}: got a record that is nested more than {MAX_NESTING_DEPTH} levels deep, which is the limit; repair or"
         " remove it"
     )
 
 
 def is_too_deep(value: Any) -> bool:
     level = [value]
-    for _ in range(DEEPEST_NESTING + 1):
+    for _ in range(MAX_NESTING_DEPTH + 1):
         containers = [obj.values() if isinstance(obj, dict) else obj for obj in level if isinstance(obj, dict | list)]
         if not containers:
             return False

@@ -9,6 +9,6 @@ VALIDATION = ("val", "valid", "validation", "dev", "eval", "evaluation", "holdou
 TEST = ("test", "testing")
 
 
-def words(name: str) -> list[str]:
+def split_into_words(name: str) -> list[str]:
     """Split a file or folder name into lowercase words: `segTrain_01` gives `seg` and `train`."""
     return [word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)]

@@ -12,8 +12,8 @@ from typing import IO, Annotated, Literal
 
 from pydantic import AfterValidator
 
-from gosgd.trainers.data.files.data_file import BLOCK, DataFile
-from gosgd.trainers.data.files.record_limits import LARGEST_RECORD, too_large
+from gosgd.trainers.data.files.data_file import READ_BLOCK_SIZE, DataFile
+from gosgd.trainers.data.files.record_limits import MAX_RECORD_SIZE, record_too_large_error
 from gosgd.utils.errors import UserError
 
 # UTF-32 must be tested first, because its little-endian BOM starts with the UTF-16 BOM.
@@ -23,22 +23,23 @@ _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-_UNDECODED = re.compile("[\udc80-\udcff]")
+_ESCAPED_BYTE = re.compile("[\udc80-\udcff]")
 """The characters with which `surrogateescape` replaces invalid bytes."""
-_CONTROL = re.compile("[\x00-\x08\x0e-\x1a]")
-_NOT_WESTERN = re.compile(rb"[\xc2\xc3][\x80-\xbf]|[\xe2\xef][\x80-\xbf]{2}|[\x80-\xff]{4}")
+_CONTROL_CHARACTER = re.compile("[\x00-\x08\x0e-\x1a]")
+_NON_CP1252_PATTERN = re.compile(rb"[\xc2\xc3][\x80-\xbf]|[\xe2\xef][\x80-\xbf]{2}|[\x80-\xff]{4}")
 """Byte patterns that rule out cp1252: UTF-8 letters and punctuation, or a word in a non-Latin alphabet."""
-_LEAST_INSPECTED = 2**27
-_MOST_EXPANSION = 20
-"""Encoding detection reads up to this multiple of the on-disk file size, or `_LEAST_INSPECTED` bytes if that is more.
+_MIN_INSPECTED_BYTES = 2**27
+_MAX_COMPRESSION_RATIO = 20
+"""Encoding detection reads up to this multiple of the on-disk file size, or `_MIN_INSPECTED_BYTES` bytes if that is
+more.
 
 Text rarely compresses better. Without this limit, rejecting a small file that expands to gigabytes would take minutes.
 """
 
-Guess = Literal["always", "if western", "never"]
+EncodingGuessPolicy = Literal["always", "if western", "never"]
 
 
-def _known_encoding(name: str) -> str:
+def _validate_encoding(name: str) -> str:
     try:
         "a".encode(name)  # unlike `codecs.lookup`, this rejects non-text codecs such as hex
     except LookupError:
@@ -46,11 +47,11 @@ def _known_encoding(name: str) -> str:
     return codecs.lookup(name).name
 
 
-Encoding = Annotated[str, AfterValidator(_known_encoding)]
+Encoding = Annotated[str, AfterValidator(_validate_encoding)]
 """The type of `data.encoding`."""
 
 
-def wide_encoding(head: bytes) -> str | None:
+def detect_utf16_or_utf32(head: bytes) -> str | None:
     """Detect UTF-16 or UTF-32 from the byte order mark, or UTF-16 from alternating zero bytes; else return None."""
     for bom, encoding in _BYTE_ORDER_MARKS.items():
         if head.startswith(bom):
@@ -58,7 +59,7 @@ def wide_encoding(head: bytes) -> str | None:
     for encoding, upper_bytes in (("utf-16-le", head[1::2]), ("utf-16-be", head[::2])):
         if 2 * upper_bytes.count(0) > len(upper_bytes):
             text = head.decode(encoding, errors="replace")
-            if not _CONTROL.search(text):  # binary arrays of small integers also have alternating zeros
+            if not _CONTROL_CHARACTER.search(text):  # binary arrays of small integers also have alternating zeros
                 return encoding
     return None
 
@@ -75,21 +76,21 @@ class TextFile:
         warning: a message for the user if the encoding was guessed, else None.
     """
 
-    def __init__(self, file: DataFile, given: str | None, guess: Guess, is_partial: bool = False) -> None:
+    def __init__(self, file: DataFile, given: str | None, guess: EncodingGuessPolicy, is_partial: bool = False) -> None:
         self.path = file.path
         self._file = file
         self._is_partial = is_partial
         self.warning: str | None = None
-        self.encoding = wide_encoding(file.head) or self._narrow_encoding(given, guess)
+        self.encoding = detect_utf16_or_utf32(file.head) or self._choose_encoding(given, guess)
 
-    def _narrow_encoding(self, configured: str | None, guess: Guess) -> str:
+    def _choose_encoding(self, configured: str | None, guess: EncodingGuessPolicy) -> str:
         if configured is not None:
             # UTF-16, UTF-32 and ISO 2022 can pass as valid UTF-8, so look for their zero bytes or escape sequences.
             is_not_utf8 = b"\0" in self._file.head or b"\x1b$" in self._file.head
             return configured if is_not_utf8 or not self._is_valid("utf-8") else "utf-8"
         if guess == "never" or self._is_valid("utf-8"):
             return "utf-8"
-        if guess == "if western" and any(map(_NOT_WESTERN.search, self._byte_blocks())):
+        if guess == "if western" and any(map(_NON_CP1252_PATTERN.search, self._byte_blocks())):
             return "utf-8"
         encoding = "cp1252" if self._is_valid("cp1252") else "latin-1"  # cp1252 leaves five bytes undefined
         self.warning = f"{self.path} is not UTF-8 and was read as {encoding}; set data.encoding if that is wrong"
@@ -106,11 +107,11 @@ class TextFile:
 
     def _byte_blocks(self) -> Iterator[bytes]:
         """Yield the blocks used for encoding detection, then an empty block if the end of the file was reached."""
-        max_expanded_size = 0 if self._is_partial else _MOST_EXPANSION * self.path.stat().st_size
-        bytes_to_inspect = max(_LEAST_INSPECTED, max_expanded_size)
+        max_expanded_size = 0 if self._is_partial else _MAX_COMPRESSION_RATIO * self.path.stat().st_size
+        bytes_to_inspect = max(_MIN_INSPECTED_BYTES, max_expanded_size)
         with self._file.open() as file:
-            for _ in range(bytes_to_inspect // BLOCK):
-                block = file.read(BLOCK)
+            for _ in range(bytes_to_inspect // READ_BLOCK_SIZE):
+                block = file.read(READ_BLOCK_SIZE)
                 yield block
                 if not block:
                     return
@@ -129,7 +130,7 @@ class TextFile:
         """Read the text in blocks, and raise a `UserError` at an invalid byte."""
         line = 1
         with self.open() as file:
-            while block := file.read(BLOCK):
+            while block := file.read(READ_BLOCK_SIZE):
                 self._check_decoded(block, line)
                 line += block.count("\n")
                 yield block
@@ -137,20 +138,20 @@ class TextFile:
     def verbatim_blocks(self) -> Iterator[str]:
         """Yield text blocks, preserving line endings and keeping invalid bytes as surrogates."""
         with self.open(newline="") as file:
-            while block := file.read(BLOCK):
+            while block := file.read(READ_BLOCK_SIZE):
                 yield block
 
     def lines(self) -> Iterator[str]:
         """Read the lines with their line feeds, and raise a `UserError` at an invalid byte or too long a line."""
         with self.open() as file:
-            for line_number, line in enumerate(iter(partial(file.readline, LARGEST_RECORD + 1), ""), start=1):
-                if len(line) > LARGEST_RECORD and not line.endswith("\n"):
-                    raise too_large(f"{self.path}, line {line_number}")
+            for line_number, line in enumerate(iter(partial(file.readline, MAX_RECORD_SIZE + 1), ""), start=1):
+                if len(line) > MAX_RECORD_SIZE and not line.endswith("\n"):
+                    raise record_too_large_error(f"{self.path}, line {line_number}")
                 self._check_decoded(line, line_number)
                 yield line.removeprefix("\ufeff")  # concatenated files may contain byte order marks in the middle
 
     def _check_decoded(self, text: str, first_line: int) -> None:
-        invalid = None if text.isascii() else _UNDECODED.search(text)
+        invalid = None if text.isascii() else _ESCAPED_BYTE.search(text)
         if invalid is not None:
             line = first_line + text.count("\n", 0, invalid.start())
             raise UserError(

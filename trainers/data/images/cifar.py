@@ -19,12 +19,12 @@ import torch
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile, write_shared
-from gosgd.trainers.data.files.read_errors import damaged
+from gosgd.trainers.data.files.read_errors import damaged_file_error
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 
-_PIXELS = 3 * 32 * 32
+_VALUES_PER_IMAGE = 3 * 32 * 32
 _CIFAR10_NAMES = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
-_HOME = "https://www.cs.toronto.edu/~kriz/"
+_BASE_URL = "https://www.cs.toronto.edu/~kriz/"
 
 
 class Cifar10Config(FilesConfig):
@@ -51,21 +51,21 @@ def unpack(archive: Path, folder: Path) -> None:
                 if file is not None:
                     write_shared(folder / Path(member.name).name, partial(shutil.copyfileobj, file))
     except tarfile.TarError as error:
-        raise damaged(archive, f"cannot be unpacked ({error})") from error
+        raise damaged_file_error(archive, f"cannot be unpacked ({error})") from error
 
 
-_CIFAR10_ARCHIVE = RemoteFile(f"{_HOME}cifar-10-python.tar.gz", "c58f30108f718f92721af3b95e74349a", unpack)
-_CIFAR100_ARCHIVE = RemoteFile(f"{_HOME}cifar-100-python.tar.gz", "eb9058c3a382ffc7106e4002c42a8d85", unpack)
+_CIFAR10_ARCHIVE = RemoteFile(f"{_BASE_URL}cifar-10-python.tar.gz", "c58f30108f718f92721af3b95e74349a", unpack)
+_CIFAR100_ARCHIVE = RemoteFile(f"{_BASE_URL}cifar-100-python.tar.gz", "eb9058c3a382ffc7106e4002c42a8d85", unpack)
 CIFAR10 = PublishedDataset(
     "cifar10",
     ("cifar-10-batches-py", "cifar10", "cifar-10"),
-    f"{_HOME}cifar.html",
+    f"{_BASE_URL}cifar.html",
     dict.fromkeys([*(f"data_batch_{number}" for number in range(1, 6)), "test_batch"], _CIFAR10_ARCHIVE),
 )
 CIFAR100 = PublishedDataset(
     "cifar100",
     ("cifar-100-python", "cifar100", "cifar-100"),
-    f"{_HOME}cifar.html",
+    f"{_BASE_URL}cifar.html",
     dict.fromkeys(["train", "test"], _CIFAR100_ARCHIVE),
 )
 
@@ -98,14 +98,19 @@ def read_batch(path: Path, label_key: str, classes: int) -> tuple[torch.Tensor, 
     """
     arrays = read_arrays(path)
     data, labels = arrays.get("data"), arrays.get(label_key)
-    if not isinstance(data, np.ndarray) or data.dtype != np.uint8 or data.ndim != 2 or data.shape[1] != _PIXELS:
+    if (
+        not isinstance(data, np.ndarray)
+        or data.dtype != np.uint8
+        or data.ndim != 2
+        or data.shape[1] != _VALUES_PER_IMAGE
+    ):
         got = f"{data.dtype} {list(data.shape)}" if isinstance(data, np.ndarray) else type(data).__name__
-        raise damaged(path, f"has {got} under 'data', expected uint8 [N, {_PIXELS}]")
+        raise damaged_file_error(path, f"has {got} under 'data', expected uint8 [N, {_VALUES_PER_IMAGE}]")
     if not isinstance(labels, list) or len(labels) != len(data) or not all(type(label) is int for label in labels):
         got = f"{len(labels)} entries" if isinstance(labels, list) else type(labels).__name__
-        raise damaged(path, f"has {got} under {label_key!r}, expected {len(data)} integers")
+        raise damaged_file_error(path, f"has {got} under {label_key!r}, expected {len(data)} integers")
     if labels and not 0 <= min(labels) <= max(labels) < classes:
-        raise damaged(path, f"has labels {min(labels)} ... {max(labels)}, expected 0 ... {classes - 1}")
+        raise damaged_file_error(path, f"has labels {min(labels)} ... {max(labels)}, expected 0 ... {classes - 1}")
     return torch.tensor(data).view(-1, 3, 32, 32), torch.tensor(labels, dtype=torch.int64)
 
 
@@ -129,7 +134,7 @@ def _dtype(code: str, *_: Any) -> np.dtype[Any]:
 
 
 # Allowlist of the globals that pickled arrays need. `_reconstruct` is in different modules in NumPy 1 and 2.
-_ALLOWED: dict[tuple[str, str], Any] = {
+_ALLOWED_GLOBALS: dict[tuple[str, str], Any] = {
     ("numpy.core.multiarray", "_reconstruct"): _reconstruct,
     ("numpy._core.multiarray", "_reconstruct"): _reconstruct,
     ("numpy", "ndarray"): None,  # never called, only passed to `_reconstruct`
@@ -138,15 +143,15 @@ _ALLOWED: dict[tuple[str, str], Any] = {
 }
 
 
-class _ArraysOnly(pickle.Unpickler):
+class _ArrayUnpickler(pickle.Unpickler):
     """Unpickler that cannot execute code."""
 
     def find_class(self, module: str, name: str) -> Any:
-        if (module, name) not in _ALLOWED:
+        if (module, name) not in _ALLOWED_GLOBALS:
             raise pickle.UnpicklingError(
                 f"the file refers to {module}.{name}, but only NumPy arrays and basic types are allowed"
             )
-        return _ALLOWED[module, name]
+        return _ALLOWED_GLOBALS[module, name]
 
 
 def read_arrays(path: Path) -> dict[str, Any]:
@@ -157,9 +162,9 @@ def read_arrays(path: Path) -> dict[str, Any]:
     """
     try:
         with path.open("rb") as file:
-            unpickled = _ArraysOnly(file, encoding="latin1").load()
+            unpickled = _ArrayUnpickler(file, encoding="latin1").load()
     except Exception as error:  # a damaged pickle may raise anything
-        raise damaged(path, f"cannot be unpickled ({str(error) or type(error).__name__})") from error
+        raise damaged_file_error(path, f"cannot be unpickled ({str(error) or type(error).__name__})") from error
     if not isinstance(unpickled, dict):
-        raise damaged(path, f"holds a {type(unpickled).__name__}, expected a dictionary")
+        raise damaged_file_error(path, f"holds a {type(unpickled).__name__}, expected a dictionary")
     return {key.decode("latin1") if isinstance(key, bytes) else str(key): value for key, value in unpickled.items()}

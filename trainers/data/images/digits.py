@@ -17,7 +17,7 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import install_command
 
 _TEST_SIZE = 360
-_BRIGHTEST = 16.0
+_MAX_PIXEL_VALUE = 16.0
 _FILE = "datasets/data/digits.csv.gz"
 
 
@@ -30,14 +30,14 @@ class DigitsConfig(ImageConfig):
 @DATA.register(DigitsConfig)
 def digits(config: DigitsConfig) -> RawData:
     """Read the digits; the 360 test images are a fixed stratified sample."""
-    table = _table()
+    table = _load_digits_array()
     images, labels = table[:, :-1], table[:, -1]
     all_samples = TensorSource(torch.tensor(images, dtype=torch.uint8).view(-1, 1, 8, 8), torch.tensor(labels).long())
     train, test = stratified_split(labels, _TEST_SIZE)
-    return RawData(all_samples.subset(train), all_samples.subset(test), classes=10, full_scale=_BRIGHTEST)
+    return RawData(all_samples.subset(train), all_samples.subset(test), classes=10, full_scale=_MAX_PIXEL_VALUE)
 
 
-def _table() -> npt.NDArray[Any]:
+def _load_digits_array() -> npt.NDArray[Any]:
     """Return an array [1797, 65] with the 64 pixel values and the label of each digit.
 
     Reads scikit-learn's file directly if possible, because the import of scikit-learn takes a second in every worker.

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from gosgd.trainers.data.images.image_files import Part, UnreadableImageError, read_image
+from gosgd.trainers.data.images.image_files import CropBoxFn, UnreadableImageError, read_image
 from gosgd.trainers.data.images.image_listing import PackedPaths
 from gosgd.trainers.data.preprocessing import ImageFormat
 from gosgd.utils.errors import UserError
@@ -22,16 +22,18 @@ if TYPE_CHECKING:
     from PIL.Image import Image
 
 _log = logging.getLogger("gosgd")
-NEEDED_BY = "data set 'image_folder'"
-_MOST_REPLACEMENTS = 100
+PILLOW_NEEDED_BY = "data set 'image_folder'"
+_MAX_CORRUPT_IMAGES = 100
 """Number of corrupt images tolerated during training, or 1% of the dataset if that is more."""
 _GREY = 128
 
 
-def decode(image: Path | Image, form: ImageFormat, part: Part | None = None) -> Tensor:
+def decode_image(image: Path | Image, form: ImageFormat, part: CropBoxFn | None = None) -> Tensor:
     """Decode an image file or Pillow image to a uint8 tensor [1 or 3, size, size]."""
     mode = "L" if form.grayscale else "RGB"
-    pixels = read_image(image, mode, NEEDED_BY, form.size, white=form.white, background=form.background, part=part)
+    pixels = read_image(
+        image, mode, PILLOW_NEEDED_BY, form.size, white=form.white, background=form.background, part=part
+    )
     return torch.from_numpy(pixels).view(form.size, form.size, -1).permute(2, 0, 1).contiguous()
 
 
@@ -41,37 +43,37 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
     def __init__(self, paths: PackedPaths, labels: list[int], form: ImageFormat) -> None:
         self.paths = paths
         self.targets = labels
-        self._form = form
-        self._reported: set[int] = set()
+        self._image_format = form
+        self._reported_indices: set[int] = set()
 
     def __len__(self) -> int:
         return len(self.paths)
 
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
-        return self.read(index, self._form.size), self.targets[index]
+        return self.read(index, self._image_format.size), self.targets[index]
 
-    def read(self, index: int, size: int, part: Part | None = None) -> Tensor:
+    def read(self, index: int, size: int, part: CropBoxFn | None = None) -> Tensor:
         """Decode an image. A corrupt image is replaced with a grey square, because the sample order is already fixed.
 
         Raises:
             UserError: so many files are damaged or missing that the folder is probably gone.
         """
         try:
-            return decode(Path(self.paths[index]), self._form.model_copy(update={"size": size}), part)
+            return decode_image(Path(self.paths[index]), self._image_format.model_copy(update={"size": size}), part)
         except UnreadableImageError as error:
-            if index not in self._reported:
-                self._reported.add(index)
+            if index not in self._reported_indices:
+                self._reported_indices.add(index)
                 _log.warning("%s; using a grey image instead", error)
-            if len(self._reported) > max(_MOST_REPLACEMENTS, len(self) // 100):
+            if len(self._reported_indices) > max(_MAX_CORRUPT_IMAGES, len(self) // 100):
                 raise UserError(
-                    f"{error}; {len(self._reported) - 1:,} other files are unreadable too, which is too many to"
+                    f"{error}; {len(self._reported_indices) - 1:,} other files are unreadable too, which is too many to"
                     " replace with grey images; check data.root"
                 ) from error
             return torch.full((self._shape[0], size, size), _GREY, dtype=torch.uint8)
 
     @property
     def _shape(self) -> tuple[int, int, int]:
-        return 1 if self._form.grayscale else 3, self._form.size, self._form.size
+        return 1 if self._image_format.grayscale else 3, self._image_format.size, self._image_format.size
 
     def decode_all(self) -> tuple[Tensor, dict[int, str]]:
         """Return all readable images as uint8 [N, 1 or 3, size, size], and the other files' errors by index."""
@@ -96,7 +98,7 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
         return unreadable
 
     def _decode(self, index: int) -> Tensor:
-        return decode(Path(self.paths[index]), self._form)
+        return decode_image(Path(self.paths[index]), self._image_format)
 
 
 def _is_empty(path: str) -> bool:

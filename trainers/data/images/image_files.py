@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from gosgd.trainers.data.augmentation import Box
 from gosgd.trainers.data.files.folder_listing import list_folder
-from gosgd.trainers.data.files.read_errors import damaged
+from gosgd.trainers.data.files.read_errors import damaged_file_error
 from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import install_command
 
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from PIL.Image import Image
 
 Background = Literal["white", "black"]
-Part = Callable[[int, int], Box]
+CropBoxFn = Callable[[int, int], Box]
 """A function that returns a crop box, given the image's width and height."""
 
-SUFFIXES = (
+IMAGE_SUFFIXES = (
     *(".bmp", ".gif", ".png", ".tif", ".tiff", ".webp", ".avif"),
     *(".jfif", ".jp2", ".jpe", ".jpeg", ".jpg"),
     *(".pbm", ".pgm", ".pnm", ".ppm"),
@@ -39,7 +39,7 @@ class UnreadableImageError(UserError):
 
 def image_files(folder: Path) -> list[Path]:
     """Return the image files in a folder and its subfolders, sorted by name and without hidden ones."""
-    return list_folder(folder, SUFFIXES).files
+    return list_folder(folder, IMAGE_SUFFIXES).files
 
 
 def read_image(
@@ -50,7 +50,7 @@ def read_image(
     *,
     white: float | None = None,
     background: Background | None = None,
-    part: Part | None = None,
+    part: CropBoxFn | None = None,
 ) -> npt.NDArray[np.uint8]:
     """Decode an image to an array [H, W, 3] or [H, W], applying its EXIF orientation.
 
@@ -67,14 +67,14 @@ def read_image(
         UnreadableImageError: the file is empty, corrupt or not an image.
         UserError: Pillow is missing, the system cannot read the file, or a pixel is outside 0 ... `white`.
     """
-    with _opened(path, needed_by) if isinstance(path, Path) else nullcontext(path) as image:
+    with _open_image(path, needed_by) if isinstance(path, Path) else nullcontext(path) as image:
         from PIL import Image, ImageOps
 
         upright = ImageOps.exif_transpose(image)
-    if _is_deep(upright):
-        upright = Image.fromarray(_eight_bits(np.asarray(upright), white, path))
+    if _is_high_bit_depth(upright):
+        upright = Image.fromarray(_to_uint8(np.asarray(upright), white, path))
     elif upright.mode in ("RGBA", "LA", "PA") or "transparency" in upright.info:
-        upright = _on_background(upright.convert("RGBA"), background)
+        upright = _composite_on_background(upright.convert("RGBA"), background)
     try:
         converted = upright.convert(mode)
     except ValueError as error:
@@ -85,17 +85,17 @@ def read_image(
     return np.array(resized, dtype=np.uint8)
 
 
-def brightest_deep_pixel(paths: Iterable[Path], needed_by: str) -> float | None:
+def max_high_bit_depth_pixel(paths: Iterable[Path], needed_by: str) -> float | None:
     """Return the maximum pixel value over all images with more than 8 bits; None if there are no such images."""
     values = []
     for path in paths:
-        with suppress(UnreadableImageError), _opened(path, needed_by) as image:
-            if _is_deep(image):
+        with suppress(UnreadableImageError), _open_image(path, needed_by) as image:
+            if _is_high_bit_depth(image):
                 values.append(float(np.asarray(image).max()))
     return max(values, default=None)
 
 
-def usual_white(brightest: float) -> float:
+def infer_white_level(brightest: float) -> float:
     """Infer the white level (1, 255 or 65,535) from the brightest pixel value."""
     if brightest <= 1:
         return 1.0
@@ -103,7 +103,7 @@ def usual_white(brightest: float) -> float:
 
 
 @contextmanager
-def _opened(path: Path, needed_by: str) -> Iterator[Image]:
+def _open_image(path: Path, needed_by: str) -> Iterator[Image]:
     try:
         from PIL import Image
     except ImportError as error:
@@ -119,26 +119,26 @@ def _opened(path: Path, needed_by: str) -> Iterator[Image]:
         problem = f"cannot be read as an image ({str(error) or type(error).__name__})"
         # System errors are fatal: they may hit only some workers, and skipping the file would make datasets differ.
         if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno not in (None, errno.ENOENT)):
-            raise damaged(path, problem) from error
+            raise damaged_file_error(path, problem) from error
         raise UnreadableImageError(f"{path}: {problem}") from error
 
 
-def _is_deep(image: Image) -> bool:
+def _is_high_bit_depth(image: Image) -> bool:
     """Detect greyscale images with more than 8 bits, which Pillow would clip. Pillow rescales colour images itself."""
     return image.mode.startswith(("I", "F"))
 
 
-def _eight_bits(pixels: npt.NDArray[np.generic], white: float | None, path: Path | Image) -> npt.NDArray[np.uint8]:
+def _to_uint8(pixels: npt.NDArray[np.generic], white: float | None, path: Path | Image) -> npt.NDArray[np.uint8]:
     values = pixels.astype(np.float64)
     darkest, brightest = values.min(), values.max()
-    white = white or usual_white(brightest)
+    white = white or infer_white_level(brightest)
     if not 0 <= darkest <= brightest <= white:
         fix = "set data.white to the value of white" if darkest >= 0 else "save it with values from 0 upwards"
         raise UserError(f"{path}: got pixels from {darkest:g} to {brightest:g}, expected 0 to {white:g}; {fix}")
     return (values * 255 / white).astype(np.uint8)  # rounds down, as Pillow does
 
 
-def _on_background(image: Image, background: Background | None) -> Image:
+def _composite_on_background(image: Image, background: Background | None) -> Image:
     from PIL import Image
 
     if background is None:

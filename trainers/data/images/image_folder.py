@@ -14,35 +14,35 @@ from typing_extensions import Self
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA, ImageConfig
 from gosgd.trainers.data.files.folder_listing import is_hidden, skipped_files
-from gosgd.trainers.data.images.image_dataset import NEEDED_BY, ImageFiles
-from gosgd.trainers.data.images.image_files import Background, brightest_deep_pixel, usual_white
-from gosgd.trainers.data.images.image_listing import Split, list_by_folders
+from gosgd.trainers.data.images.image_dataset import PILLOW_NEEDED_BY, ImageFiles
+from gosgd.trainers.data.images.image_files import Background, infer_white_level, max_high_bit_depth_pixel
+from gosgd.trainers.data.images.image_listing import ImageSplit, list_by_folders
 from gosgd.trainers.data.images.image_splits import (
-    entered,
+    find_held_out_folders,
     find_splits,
     find_validation,
     has_several_classes,
     labelled_splits,
     look_like_splits,
-    named_held_out,
     normalize_name,
+    skip_wrapper_folders,
     subfolders,
 )
 from gosgd.trainers.data.images.label_file import list_by_labels
 from gosgd.trainers.data.preprocessing import ImageFormat
 from gosgd.trainers.data.sampling.loader_process import default_loader_workers
-from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, Source, TensorSource
+from gosgd.trainers.data.sampling.samples import DatasetSource, RawData, SampleSource, TensorSource
 from gosgd.trainers.data.sampling.stratified_split import stratified_split
-from gosgd.trainers.data.summary_line import counted, listed, summary_line
+from gosgd.trainers.data.summary_line import name_list, pluralize, summary_line
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import usable_processors
 
 _IMAGES_INSPECTED = 200
 # These limits are machine-independent: preloading drops corrupt images, and all hosts must drop the same ones.
-_MOST_IMAGES_IN_MEMORY = 100_000
-_MOST_BYTES_IN_MEMORY = 256 * 2**20
-_PIXELS_PER_EVALUATION = 1000 * 64 * 64
-_UNREAD_IMAGES = (".cr2", ".dcm", ".dng", ".exr", ".heic", ".heif", ".jxl", ".nef", ".psd", ".svg", ".tga")
+_MAX_IMAGES_IN_MEMORY = 100_000
+_MAX_BYTES_IN_MEMORY = 256 * 2**20
+_PIXELS_PER_EVAL_BATCH = 1000 * 64 * 64
+_UNSUPPORTED_IMAGE_SUFFIXES = (".cr2", ".dcm", ".dng", ".exr", ".heic", ".heif", ".jxl", ".nef", ".psd", ".svg", ".tga")
 
 
 class ImageFolderConfig(ImageConfig):
@@ -104,9 +104,9 @@ class ImageFolderConfig(ImageConfig):
     )
 
     @model_validator(mode="after")
-    def _evaluate_fewer_large_images(self) -> Self:
+    def _scale_default_eval_batch_size(self) -> Self:
         if "eval_batch_size" not in self.model_fields_set:
-            batch_size = min(self.eval_batch_size, max(1, _PIXELS_PER_EVALUATION // self.size**2))
+            batch_size = min(self.eval_batch_size, max(1, _PIXELS_PER_EVAL_BATCH // self.size**2))
             object.__setattr__(self, "eval_batch_size", batch_size)  # the model is frozen, but still being constructed
         return self
 
@@ -121,7 +121,7 @@ def image_folder(config: ImageFolderConfig) -> RawData:
     return _read(config, None)
 
 
-def images_to_resume(config: ImageFolderConfig, form: ImageFormat, classes: list[str]) -> RawData:
+def load_images_for_resume(config: ImageFolderConfig, form: ImageFormat, classes: list[str]) -> RawData:
     """Load the images for a resumed run, reusing its original class indices and white level."""
     return _read(config.model_copy(update={"white": config.white or form.white}), classes)
 
@@ -145,22 +145,22 @@ def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
     if test_folder is not None:
         splits.append(list_by_folders(validation, classes) if validation else _list_test(test_folder, config, classes))
     if config.labels is not None and test_folder is not None:
-        _separate(*splits)
-    brightest = brightest_deep_pixel(_inspected(splits), NEEDED_BY)
+        _check_disjoint(*splits)
+    brightest = max_high_bit_depth_pixel(_sample_paths(splits), PILLOW_NEEDED_BY)
     white = config.white
     if white is None and brightest is not None:
-        white = usual_white(brightest)
+        white = infer_white_level(brightest)
 
     image_format = ImageFormat(size=config.size, grayscale=config.grayscale, white=white, background=config.background)
-    in_memory = _is_in_memory(config, image_format, splits)
-    sources = [_source(split, image_format, in_memory) for split in splits]
+    in_memory = _should_preload(config, image_format, splits)
+    sources = [_make_source(split, image_format, in_memory) for split in splits]
     if test_folder is None:
         test_size = max(1, round(config.test_fraction * len(sources[0])))
         sources = [sources[0].subset(part) for part in stratified_split(splits[0].labels, test_size, config.split_seed)]
     train, test = sources
 
     summary_parts = [
-        f"{train_folder}: {counted(len(splits[0].paths), 'image')}, {len(classes):,} classes ({listed(classes)})",
+        f"{train_folder}: {pluralize(len(splits[0].paths), 'image')}, {len(classes):,} classes ({name_list(classes)})",
         f"held out: {len(test):,} {'of them' if test_folder is None else f'in {test_folder}'}",
     ]
     if config.labels is not None:
@@ -169,14 +169,18 @@ def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
         summary_parts.append("the files are read for each batch")
     if brightest is not None:
         summary_parts.append(f"white is {white:g} in images of more than 8 bits")
-    summary = summary_line(summary_parts, _unused_folders(root, train_folder, test_folder) + _skipped(splits))
-    warnings = _doubts(train_folder, splits)
-    if test_folder is None and train_folder != entered(root) and (unused := named_held_out(root)[0]):
+    summary = summary_line(summary_parts, _unused_folders(root, train_folder, test_folder) + _describe_skipped(splits))
+    warnings = _collect_warnings(train_folder, splits)
+    if (
+        test_folder is None
+        and train_folder != skip_wrapper_folders(root)
+        and (unused := find_held_out_folders(root)[0])
+    ):
         warnings.append(
             f"{unused[0]} has no class subfolders, so training images are held out instead; if a file such as"
             " val/val_annotations.txt has its classes, name it in data.test_labels"
         )
-    if config.white is None and brightest is not None and 16 * brightest < usual_white(brightest):
+    if config.white is None and brightest is not None and 16 * brightest < infer_white_level(brightest):
         warnings.append(
             f"the brightest pixel found is {brightest:g} of {white:g}, so the images are nearly black; set data.white"
         )
@@ -193,27 +197,27 @@ def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
     )
 
 
-def images_for_model(config: ImageFolderConfig, form: ImageFormat, classes: list[str]) -> RawData:
+def load_held_out_images(config: ImageFolderConfig, form: ImageFormat, classes: list[str]) -> RawData:
     """Load the held-out images for a trained model. Training images are read only if needed to recreate the split."""
     form = form.model_copy(update={"white": config.white or form.white, "background": config.background})
     config = _with_label_file(config)
     folder = None
     if config.held_out == "test" and config.test_root is not None:
-        folder = _named_test_folder(config.test_root, classes)
+        folder = _resolve_test_root(config.test_root, classes)
     elif config.held_out == "test":
         _, folder = _split_folders(config)
     if folder is None:
         return _read(config.model_copy(update=dict(form)), classes)
     split = _list_test(folder, config, classes)
-    in_memory = _is_in_memory(config, form, [split])
-    images = _source(split, form, in_memory)
-    summary = summary_line([f"{folder}: {counted(len(images), 'image')}"], _skipped([split]))
+    in_memory = _should_preload(config, form, [split])
+    images = _make_source(split, form, in_memory)
+    summary = summary_line([f"{folder}: {pluralize(len(images), 'image')}"], _describe_skipped([split]))
     return RawData(
         images,
         images,
         len(classes),
         summary=summary,
-        warnings=_doubts(folder, [split]),
+        warnings=_collect_warnings(folder, [split]),
         loader_workers=_loader_workers(in_memory),
     )
 
@@ -228,22 +232,22 @@ def _with_label_file(config: ImageFolderConfig) -> ImageFolderConfig:
     return config.model_copy(update={"labels": files[0]}) if len(files) == 1 and not has_classes else config
 
 
-def _separate(train: Split, test: Split) -> None:
+def _check_disjoint(train: ImageSplit, test: ImageSplit) -> None:
     """Check that the splits are disjoint, and remove test images from the training split's unlabelled list."""
     train_paths, test_paths = ({split.paths[index] for index in range(len(split.paths))} for split in (train, test))
     if overlap := train_paths & test_paths:
         raise UserError(
-            f"data.labels: got {counted(len(overlap), 'held-out image')} such as {min(overlap)}, expected only training"
-            " images; remove the held-out images from the label file"
+            f"data.labels: got {pluralize(len(overlap), 'held-out image')} such as {min(overlap)}, expected only"
+            " training images; remove the held-out images from the label file"
         )
     train.unlabelled = [path for path in train.unlabelled if str(path) not in test_paths]
 
 
-def _named_test_folder(test_root: str, classes: list[str]) -> Path:
+def _resolve_test_root(test_root: str, classes: list[str]) -> Path:
     folder = Path(test_root).expanduser()
     if not folder.is_dir():
         raise UserError(f"data.test_root: found no folder {folder}, expected a folder with one subfolder per class")
-    return entered(folder, classes)
+    return skip_wrapper_folders(folder, classes)
 
 
 def _split_folders(config: ImageFolderConfig) -> tuple[Path, Path | None]:
@@ -255,14 +259,14 @@ def _split_folders(config: ImageFolderConfig) -> tuple[Path, Path | None]:
     if config.labels is not None:
         train_folder, held_out = labelled_splits(root)
         if config.test_root is not None:
-            return train_folder, _named_test_folder(config.test_root, [])
+            return train_folder, _resolve_test_root(config.test_root, [])
         return train_folder, None if config.test_labels is None else held_out
     train_folder, test_folder = find_splits(root)
     if config.test_root is not None:
-        return train_folder, _named_test_folder(config.test_root, [folder.name for folder in subfolders(train_folder)])
+        return train_folder, _resolve_test_root(config.test_root, [folder.name for folder in subfolders(train_folder)])
     if config.test_labels is not None:
-        validation, test = named_held_out(root)
-        if train_folder == entered(root) or not (validation or test):
+        validation, test = find_held_out_folders(root)
+        if train_folder == skip_wrapper_folders(root) or not (validation or test):
             raise UserError(
                 f"data.test_labels: cannot find the images for these labels, because {root} does not contain both"
                 " train/ and val/; set data.test_root to the folder of the held-out images"
@@ -271,7 +275,7 @@ def _split_folders(config: ImageFolderConfig) -> tuple[Path, Path | None]:
     return train_folder, test_folder
 
 
-def _list_test(folder: Path, config: ImageFolderConfig, classes: list[str]) -> Split:
+def _list_test(folder: Path, config: ImageFolderConfig, classes: list[str]) -> ImageSplit:
     if config.test_labels is None:
         return list_by_folders(folder, classes)
     root = Path(config.root).expanduser()
@@ -285,7 +289,7 @@ def _list_test(folder: Path, config: ImageFolderConfig, classes: list[str]) -> S
     return split
 
 
-def _is_in_memory(config: ImageFolderConfig, image_format: ImageFormat, splits: list[Split]) -> bool:
+def _should_preload(config: ImageFolderConfig, image_format: ImageFormat, splits: list[ImageSplit]) -> bool:
     if config.augment.min_area is not None:
         if config.in_memory:
             raise UserError(
@@ -297,14 +301,14 @@ def _is_in_memory(config: ImageFolderConfig, image_format: ImageFormat, splits: 
         return config.in_memory
     images = sum(len(split.paths) for split in splits)
     pixel_bytes = images * image_format.size**2 * (1 if image_format.grayscale else 3)
-    return images <= _MOST_IMAGES_IN_MEMORY and pixel_bytes <= _MOST_BYTES_IN_MEMORY
+    return images <= _MAX_IMAGES_IN_MEMORY and pixel_bytes <= _MAX_BYTES_IN_MEMORY
 
 
 def _loader_workers(in_memory: bool) -> int:
     return 0 if in_memory else default_loader_workers(usable_processors())
 
 
-def _source(split: Split, image_format: ImageFormat, in_memory: bool) -> Source:
+def _make_source(split: ImageSplit, image_format: ImageFormat, in_memory: bool) -> SampleSource:
     """Build the sample source of a split, dropping the images that are found to be corrupt."""
     files = ImageFiles(split.paths, split.labels, image_format)
     if in_memory:
@@ -315,7 +319,7 @@ def _source(split: Split, image_format: ImageFormat, in_memory: bool) -> Source:
     return DatasetSource(ImageFiles(split.paths, split.labels, image_format), torch.tensor(split.labels))
 
 
-def _inspected(splits: list[Split]) -> Iterator[Path]:
+def _sample_paths(splits: list[ImageSplit]) -> Iterator[Path]:
     """Yield an evenly spaced sample of the image paths of all splits."""
     images = ((split, index) for split in splits for index in range(len(split.paths)))
     for split, index in islice(images, 0, None, _stride(sum(len(split.paths) for split in splits))):
@@ -329,7 +333,7 @@ def _stride(images: int) -> int:
 
 def _unused_folders(root: Path, train_folder: Path, test_folder: Path | None) -> list[str]:
     """Describe the subfolders of `root` that belong to neither split, for the dataset summary."""
-    root = entered(root)
+    root = skip_wrapper_folders(root)
     if train_folder == root:
         return []
     used = [folder for folder in (train_folder, test_folder) if folder is not None]
@@ -341,27 +345,27 @@ def _unused_folders(root: Path, train_folder: Path, test_folder: Path | None) ->
     return descriptions
 
 
-def _skipped(splits: list[Split]) -> list[str]:
+def _describe_skipped(splits: list[ImageSplit]) -> list[str]:
     skipped = []
     if unreadable := sum(len(split.unreadable) for split in splits):
-        skipped.append(counted(unreadable, "damaged image"))
-    if num_unassigned := sum(len(split.loose) for split in splits):
-        skipped.append(f"{counted(num_unassigned, 'image')} outside the folders of the classes")
+        skipped.append(pluralize(unreadable, "damaged image"))
+    if num_unassigned := sum(len(split.outside_class_folders) for split in splits):
+        skipped.append(f"{pluralize(num_unassigned, 'image')} outside the folders of the classes")
     others = [path for split in splits for path in split.others]
     return skipped + skipped_files(others, [path for split in splits for path in split.hidden])
 
 
-def _doubts(train_folder: Path, splits: list[Split]) -> list[str]:
+def _collect_warnings(train_folder: Path, splits: list[ImageSplit]) -> list[str]:
     warnings = [warning for split in splits for warning in split.warnings]
     if unlabelled := splits[0].unlabelled:
-        warnings.append(f"skipped {counted(len(unlabelled), 'image')} without a label, such as {unlabelled[0]}")
+        warnings.append(f"skipped {pluralize(len(unlabelled), 'image')} without a label, such as {unlabelled[0]}")
     if unreadable := [problem for split in splits for problem in split.unreadable]:
-        warnings.append(f"skipped {counted(len(unreadable), 'damaged image')}; the first is {unreadable[0]}")
+        warnings.append(f"skipped {pluralize(len(unreadable), 'damaged image')}; the first is {unreadable[0]}")
     classes = splits[0].classes
     if len(folders := subfolders(train_folder)) > 1 and look_like_splits(folders):
         warnings.append(
-            f"the classes {listed(classes)} hold folders of the same names; if those are the classes, set data.root to"
-            " the folder for training and data.test_root to the held-out one"
+            f"the classes {name_list(classes)} hold folders of the same names; if those are the classes, set data.root"
+            " to the folder for training and data.test_root to the held-out one"
         )
     first_spelling: dict[str, str] = {}
     for name in classes:
@@ -370,9 +374,9 @@ def _doubts(train_folder: Path, splits: list[Split]) -> list[str]:
                 f"the classes {other!r} and {name!r} differ only in case; if they are the same class, merge the folders"
             )
     if unsupported := sorted(
-        path for split in splits for path in split.others if path.suffix.lower() in _UNREAD_IMAGES
+        path for split in splits for path in split.others if path.suffix.lower() in _UNSUPPORTED_IMAGE_SUFFIXES
     ):
         warnings.append(
-            f"skipped {counted(len(unsupported), 'image')} in formats such as {unsupported[0]}; convert them to PNG"
+            f"skipped {pluralize(len(unsupported), 'image')} in formats such as {unsupported[0]}; convert them to PNG"
         )
     return warnings

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from gosgd.trainers.data.files.folder_listing import is_hidden, list_folder
-from gosgd.trainers.data.images.image_files import SUFFIXES
+from gosgd.trainers.data.images.image_files import IMAGE_SUFFIXES
 from gosgd.trainers.data.images.image_splits import normalize_name, subfolders
 from gosgd.utils.errors import UserError, suggestion
 
@@ -39,11 +39,11 @@ class PackedPaths:
 
 
 @dataclass
-class Split:
+class ImageSplit:
     """The image paths and labels of one dataset split, and the files that were skipped.
 
     Attributes:
-        loose: images outside any class folder.
+        outside_class_folders: images outside any class folder.
         others, hidden: non-image files and hidden files.
         unreadable: an error message for each corrupt image.
         unlabelled: images that are missing from the label file.
@@ -53,7 +53,7 @@ class Split:
     classes: list[str]
     paths: PackedPaths = field(default_factory=PackedPaths)
     labels: list[int] = field(default_factory=list)
-    loose: list[Path] = field(default_factory=list)
+    outside_class_folders: list[Path] = field(default_factory=list)
     others: list[Path] = field(default_factory=list)
     hidden: list[Path] = field(default_factory=list)
     unreadable: list[str] = field(default_factory=list)
@@ -77,24 +77,24 @@ class Split:
         self.labels = [self.labels[index] for index in kept_indices]
 
 
-def list_by_folders(folder: Path, classes: list[str] | None = None) -> Split:
+def list_by_folders(folder: Path, classes: list[str] | None = None) -> ImageSplit:
     """List a folder with one subfolder per class. The allowed `classes` default to the subfolder names."""
     folders = subfolders(folder)
     if not folders:
         key = "data.labels" if classes is None else "data.test_labels"
         fix = f"; if the labels are listed in a file, set {key} to that file"
         raise UserError(f"data.root: {folder} has no subfolders, expected one for each class{fix}")
-    split = Split(classes or [subfolder.name for subfolder in folders])
+    split = ImageSplit(classes or [subfolder.name for subfolder in folders])
     for entry in folder.iterdir():
         if is_hidden(entry):
             split.hidden.append(entry)
         elif not entry.is_dir():
-            (split.loose if entry.suffix.lower() in SUFFIXES else split.others).append(entry)
+            (split.outside_class_folders if entry.suffix.lower() in IMAGE_SUFFIXES else split.others).append(entry)
     for class_folder in folders:
-        label = _class_number(class_folder, split.classes)
-        listing = list_folder(class_folder, SUFFIXES)
+        label = _class_index(class_folder, split.classes)
+        listing = list_folder(class_folder, IMAGE_SUFFIXES)
         if not listing.files:
-            raise UserError(f"{class_folder} has no images ({', '.join(SUFFIXES)})")
+            raise UserError(f"{class_folder} has no images ({', '.join(IMAGE_SUFFIXES)})")
         split.paths.extend(listing.files)
         split.labels += [label] * len(listing.files)
         split.others += listing.others
@@ -102,7 +102,7 @@ def list_by_folders(folder: Path, classes: list[str] | None = None) -> Split:
     return split
 
 
-def _class_number(folder: Path, classes: list[str]) -> int:
+def _class_index(folder: Path, classes: list[str]) -> int:
     if folder.name in classes:
         return classes.index(folder.name)
     names = [normalize_name(name) for name in classes]

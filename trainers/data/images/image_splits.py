@@ -8,11 +8,19 @@ from pathlib import Path
 
 from gosgd.trainers.data.files import split_names
 from gosgd.trainers.data.files.folder_listing import is_hidden
-from gosgd.trainers.data.images.image_files import SUFFIXES
-from gosgd.trainers.data.summary_line import listed
+from gosgd.trainers.data.images.image_files import IMAGE_SUFFIXES
+from gosgd.trainers.data.summary_line import name_list
 from gosgd.utils.errors import UserError, suggestion
 
-_TO_PREDICT = {*split_names.TEST, *split_names.VALIDATION, "pred", "predict", "prediction", "unlabeled", "unlabelled"}
+_UNLABELLED_FOLDER_NAMES = {
+    *split_names.TEST,
+    *split_names.VALIDATION,
+    "pred",
+    "predict",
+    "prediction",
+    "unlabeled",
+    "unlabelled",
+}
 
 
 def subfolders(folder: Path) -> list[Path]:
@@ -27,16 +35,16 @@ def find_splits(root: Path) -> tuple[Path, Path | None]:
         UserError: the names of the folders are ambiguous.
     """
     folders = subfolders(root)
-    training = _named(folders, split_names.TRAINING)
-    held_out = _named(folders, split_names.TEST) + _named(folders, split_names.VALIDATION)
+    training = _match_folders(folders, split_names.TRAINING)
+    held_out = _match_folders(folders, split_names.TEST) + _match_folders(folders, split_names.VALIDATION)
     if not training:
-        unwrapped = entered(root)
+        unwrapped = skip_wrapper_folders(root)
         return (root, None) if unwrapped == root else find_splits(unwrapped)
     if len(folders) == 1:
-        return entered(training[0]), None
+        return skip_wrapper_folders(training[0]), None
     if not held_out:
-        if _has_only_images_to_predict_beside(training[0], folders):
-            return entered(training[0]), None
+        if _siblings_are_unlabelled(training[0], folders):
+            return skip_wrapper_folders(training[0]), None
         if root / "train" in folders:
             raise UserError(
                 f"data.root: {root} has train/ but no test/ or val/; set data.root to {root / 'train'} and, if you have"
@@ -45,13 +53,13 @@ def find_splits(root: Path) -> tuple[Path, Path | None]:
         return root, None  # here Train/ is a class, like Car/ and Bus/
     if len(training) > 1 and training[0].name != "train":
         raise UserError(
-            f"data.root: {root} has {listed([folder.name for folder in training])}, expected one folder for training;"
-            " set data.root to the training folder and data.test_root to the folder of held-out images"
+            f"data.root: {root} has {name_list([folder.name for folder in training])}, expected one folder for"
+            " training; set data.root to the training folder and data.test_root to the folder of held-out images"
         )
-    train_folder = entered(training[0])
+    train_folder = skip_wrapper_folders(training[0])
     classes = [folder.name for folder in subfolders(train_folder)]
     held_out.sort(key=lambda folder: folder.name not in ("test", "val"))
-    candidates = (entered(folder, classes) for folder in held_out)
+    candidates = (skip_wrapper_folders(folder, classes) for folder in held_out)
     return train_folder, next((folder for folder in candidates if _has_classes(folder, classes)), None)
 
 
@@ -60,7 +68,9 @@ def labelled_splits(root: Path) -> tuple[Path, Path]:
     folders = subfolders(root)
 
     def first_match(*names: str) -> Path:
-        return next((folder for name in names for folder in folders if name in split_names.words(folder.name)), root)
+        return next(
+            (folder for name in names for folder in folders if name in split_names.split_into_words(folder.name)), root
+        )
 
     training, held_out = first_match(*split_names.TRAINING), first_match(*split_names.VALIDATION, *split_names.TEST)
     return (root, root) if root in (training, held_out) else (training, held_out)
@@ -68,23 +78,23 @@ def labelled_splits(root: Path) -> tuple[Path, Path]:
 
 def find_validation(root: Path, train_folder: Path, test_folder: Path | None) -> Path | None:
     """Return a folder such as val/ beside the training folder, if it has classes and is not the test folder."""
-    if entered(root) == train_folder or test_folder is None:
+    if skip_wrapper_folders(root) == train_folder or test_folder is None:
         return None
     classes = [folder.name for folder in subfolders(train_folder)]
-    for candidate in _named(subfolders(entered(root)), split_names.VALIDATION):
-        folder = entered(candidate, classes)
+    for candidate in _match_folders(subfolders(skip_wrapper_folders(root)), split_names.VALIDATION):
+        folder = skip_wrapper_folders(candidate, classes)
         if _has_classes(folder, classes) and not folder.samefile(test_folder) and not folder.samefile(train_folder):
             return folder
     return None
 
 
-def named_held_out(root: Path) -> tuple[list[Path], list[Path]]:
+def find_held_out_folders(root: Path) -> tuple[list[Path], list[Path]]:
     """Return (validation folders, test folders) judged by name alone, even if they have no class subfolders."""
-    folders = subfolders(entered(root))
-    return _named(folders, split_names.VALIDATION), _named(folders, split_names.TEST)
+    folders = subfolders(skip_wrapper_folders(root))
+    return _match_folders(folders, split_names.VALIDATION), _match_folders(folders, split_names.TEST)
 
 
-def entered(folder: Path, classes: Sequence[str] = ()) -> Path:
+def skip_wrapper_folders(folder: Path, classes: Sequence[str] = ()) -> Path:
     """Descend through single-child wrapper folders, such as the seg_train/seg_train/ of an unpacked archive.
 
     Args:
@@ -101,7 +111,7 @@ def entered(folder: Path, classes: Sequence[str] = ()) -> Path:
 
 def has_several_classes(folder: Path) -> bool:
     """Return whether a folder has several subfolders, after skipping single-child wrapper folders."""
-    return len(subfolders(entered(folder))) > 1
+    return len(subfolders(skip_wrapper_folders(folder))) > 1
 
 
 def normalize_name(name: str) -> str:
@@ -118,27 +128,28 @@ def _has_classes(folder: Path, classes: Sequence[str]) -> bool:
     return bool(suggestion(normalize_name(children[0].name), map(normalize_name, classes)))
 
 
-def _has_only_images_to_predict_beside(training: Path, folders: Sequence[Path]) -> bool:
+def _siblings_are_unlabelled(training: Path, folders: Sequence[Path]) -> bool:
     """Return whether `training` has class subfolders and all its siblings are unlabelled sets, such as test1/."""
     siblings = [folder for folder in folders if folder != training]
     return _holds_only_folders(training) and all(
-        _TO_PREDICT.intersection(split_names.words(folder.name)) and not has_several_classes(folder)
+        _UNLABELLED_FOLDER_NAMES.intersection(split_names.split_into_words(folder.name))
+        and not has_several_classes(folder)
         for folder in siblings
     )
 
 
-def _named(folders: Sequence[Path], keywords: Sequence[str]) -> list[Path]:
+def _match_folders(folders: Sequence[Path], keywords: Sequence[str]) -> list[Path]:
     """Return the folders whose names match one of `keywords`, with exact matches in the order of `keywords`.
 
     A partial match such as seg_train counts only if it has class subfolders, because freight_train could be a class.
     """
     exact_matches = [folder for word in keywords for folder in reversed(folders) if folder.name.lower() == word]
-    partial_matches = [folder for folder in folders if set(keywords) & set(split_names.words(folder.name))]
+    partial_matches = [folder for folder in folders if set(keywords) & set(split_names.split_into_words(folder.name))]
     return exact_matches or [folder for folder in partial_matches if _holds_only_folders(folder)]
 
 
 def _holds_only_folders(folder: Path) -> bool:
-    has_images = any(entry.suffix.lower() in SUFFIXES and not is_hidden(entry) for entry in folder.iterdir())
+    has_images = any(entry.suffix.lower() in IMAGE_SUFFIXES and not is_hidden(entry) for entry in folder.iterdir())
     return not has_images and bool(subfolders(folder))
 
 

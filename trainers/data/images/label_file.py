@@ -16,39 +16,41 @@ from gosgd.trainers.data.files.csv_rows import Cells, CsvRow, csv_rows
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.folder_listing import list_folder
 from gosgd.trainers.data.files.text_file import TextFile
-from gosgd.trainers.data.images.image_files import SUFFIXES
-from gosgd.trainers.data.images.image_listing import PackedPaths, Split
-from gosgd.trainers.data.summary_line import counted, listed
-from gosgd.trainers.data.tables.classes import doubts_about_classes, number_classes
+from gosgd.trainers.data.images.image_files import IMAGE_SUFFIXES
+from gosgd.trainers.data.images.image_listing import ImageSplit, PackedPaths
+from gosgd.trainers.data.summary_line import name_list, pluralize
+from gosgd.trainers.data.tables.classes import assign_class_indices, class_label_warnings
 from gosgd.utils.errors import UserError, clip, suggestion
 
 _DELIMITERS = "\t,;| "
 _ROWS_INSPECTED = 50
-_BOXES = re.compile(r"(\s+\d+){4}.*")
+_BOUNDING_BOXES = re.compile(r"(\s+\d+){4}.*")
 """Bounding boxes after the class, as in LOC_val_solution.csv of ImageNet."""
 
 
-class _Images:
+class _ImageLookup:
     """Looks up images by file name or trailing path components, with or without the file extension."""
 
     def __init__(self, paths: Sequence[Path]) -> None:
         self._by_name = defaultdict(list)
         for path in paths:
             for name in (path.name, path.stem):
-                self._by_name[_composed(name)].append(path)
+                self._by_name[_normalize_nfc(name)].append(path)
 
     def named(self, cell: str) -> list[Path]:
         """Return all images that match the file name or partial path in `cell`."""
-        *folders, name = PurePosixPath(_composed(cell).replace("\\", "/")).parts or [""]
+        *folders, name = PurePosixPath(_normalize_nfc(cell).replace("\\", "/")).parts or [""]
         matches = self._by_name.get(name, [])
         if not folders:
             return matches
         return [
-            path for path in matches if list(map(_composed, path.absolute().parent.parts[-len(folders) :])) == folders
+            path
+            for path in matches
+            if list(map(_normalize_nfc, path.absolute().parent.parts[-len(folders) :])) == folders
         ]
 
 
-def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str) -> Split:
+def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str) -> ImageSplit:
     """List the images in `folder` that appear in the label file, with their labels.
 
     Args:
@@ -60,43 +62,45 @@ def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str
     """
     if not file.is_file():
         raise UserError(f"{key}: found no file {file}; relative paths are resolved against data.root")
-    listing = list_folder(folder, SUFFIXES)
-    images = _Images(listing.files)
+    listing = list_folder(folder, IMAGE_SUFFIXES)
+    images = _ImageLookup(listing.files)
     text = TextFile(DataFile(file), None, guess="always")
-    header, rows, image_column = _table(text, images, folder)
+    header, rows, image_column = _parse_label_file(text, images, folder)
     class_column = _class_column(file, header, rows, image_column, is_checked=classes is not None)
-    class_to_idx = {_composed(name): number for number, name in enumerate(classes or [])}
+    class_to_idx = {_normalize_nfc(name): number for number, name in enumerate(classes or [])}
     class_by_path: dict[Path, str] = {}
     width = max(len(header), len(rows[0].cells))
     for line, cells in rows:
         padded = [*cells, *[""] * width]
-        image, name = padded[image_column], _composed(padded[class_column])
-        path = _one_image(images, image, f"{file}:{line}", folder)
+        image, name = padded[image_column], _normalize_nfc(padded[class_column])
+        path = _resolve_image(images, image, f"{file}:{line}", folder)
         if classes is None and (not name or "\n" in name or any(cells[len(header) or width :])):
-            raise UserError(f"{file}:{line}: got the row {listed(cells)}, expected an image and one class; correct it")
+            raise UserError(
+                f"{file}:{line}: got the row {name_list(cells)}, expected an image and one class; correct it"
+            )
         if name not in class_to_idx:
-            name = _BOXES.sub("", name)
+            name = _BOUNDING_BOXES.sub("", name)
         if classes is not None and name not in class_to_idx:
             raise UserError(
                 f"{file}:{line}: got the class {clip(name, 60)!r}, expected one of the training classes"
-                f" {listed(classes)}{suggestion(name, classes)}"
+                f" {name_list(classes)}{suggestion(name, classes)}"
             )
         if class_by_path.setdefault(path, name) != name:
             raise UserError(
                 f"{file}:{line}: got a second class for {image}, expected one class per image; remove a line"
             )
 
-    split = Split(classes or [], PackedPaths(class_by_path), hidden=listing.hidden)
+    split = ImageSplit(classes or [], PackedPaths(class_by_path), hidden=listing.hidden)
     if classes is None:
         distinct = sorted(set(class_by_path.values()))
-        indices, split.classes = number_classes(distinct, None, str(file), "name the class column `label`")
+        indices, split.classes = assign_class_indices(distinct, None, str(file), "name the class column `label`")
         class_to_idx = dict(zip(distinct, indices.tolist(), strict=True))
     split.labels = [class_to_idx[name] for name in class_by_path.values()]
     split.others = [path for path in listing.others if path != file]
     split.unlabelled = [path for path in listing.files if path not in class_by_path]
     if classes is None:
         counts = np.bincount(split.labels)
-        split.warnings = doubts_about_classes(split.classes, counts, counts)
+        split.warnings = class_label_warnings(split.classes, counts, counts)
     if text.warning is not None:
         split.warnings.append(
             f"{file} is not Unicode and was read as {text.encoding}; if that is wrong, save it as UTF-8"
@@ -104,19 +108,19 @@ def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str
     return split
 
 
-def _one_image(images: _Images, cell: str, location: str, folder: Path) -> Path:
+def _resolve_image(images: _ImageLookup, cell: str, location: str, folder: Path) -> Path:
     matches = images.named(cell)
     if not matches:
         raise UserError(f"{location}: got {clip(cell, 60)!r}, expected the name of an image in {folder}")
     if len(matches) > 1:
         raise UserError(
-            f"{location}: got {clip(cell, 60)!r}, which matches {counted(len(matches), 'image')} such as"
+            f"{location}: got {clip(cell, 60)!r}, which matches {pluralize(len(matches), 'image')} such as"
             f" {matches[0]} and {matches[1]}, expected one; include the folder and the file extension in the name"
         )
     return matches[0]
 
 
-def _rows(text: TextFile, delimiter: str, count: int | None = None) -> list[CsvRow]:
+def _read_rows(text: TextFile, delimiter: str, count: int | None = None) -> list[CsvRow]:
     if delimiter == " ":  # the class may contain spaces
         lines = islice(enumerate(text.lines(), 1), count)
         return [
@@ -128,11 +132,11 @@ def _rows(text: TextFile, delimiter: str, count: int | None = None) -> list[CsvR
     return [CsvRow(line, [cell.strip() for cell in cells]) for line, cells in rows]
 
 
-def _table(text: TextFile, images: _Images, folder: Path) -> tuple[Cells, list[CsvRow], int]:
+def _parse_label_file(text: TextFile, images: _ImageLookup, folder: Path) -> tuple[Cells, list[CsvRow], int]:
     """Parse a label file into (header or empty list, data rows, index of the image column)."""
     image_cells = defaultdict(set)
     for delimiter in _DELIMITERS:
-        rows = [row for row in _rows(text, delimiter, _ROWS_INSPECTED) if len(row.cells) > 1]
+        rows = [row for row in _read_rows(text, delimiter, _ROWS_INSPECTED) if len(row.cells) > 1]
         for _, cells in rows:
             for column, cell in enumerate(cells):
                 if _has_suffix(cell) or images.named(cell):
@@ -151,7 +155,7 @@ def _table(text: TextFile, images: _Images, folder: Path) -> tuple[Cells, list[C
         return sum(map(_has_suffix, existing)), len(existing)
 
     delimiter, column = max(image_cells, key=match_score)
-    rows = _rows(text, delimiter)
+    rows = _read_rows(text, delimiter)
     start = next(
         index
         for index, (_, cells) in enumerate(rows)
@@ -169,14 +173,14 @@ def _class_column(file: Path, header: Cells, rows: list[CsvRow], image_column: i
     if len(candidates) == 1 or (candidates and is_checked):
         return candidates[0]
     raise UserError(
-        f"{file}: got the columns {listed(header or rows[0].cells)}, expected the image and its class; if there are"
+        f"{file}: got the columns {name_list(header or rows[0].cells)}, expected the image and its class; if there are"
         " more columns, rename the class column (and only that one) to `label`"
     )
 
 
 def _has_suffix(cell: str) -> bool:
-    return cell.lower().endswith(SUFFIXES)
+    return cell.lower().endswith(IMAGE_SUFFIXES)
 
 
-def _composed(name: str) -> str:
+def _normalize_nfc(name: str) -> str:
     return unicodedata.normalize("NFC", name)  # macOS stores accents as separate characters

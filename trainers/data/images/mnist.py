@@ -14,12 +14,23 @@ import torch
 from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile
-from gosgd.trainers.data.files.read_errors import damaged
+from gosgd.trainers.data.files.read_errors import damaged_file_error
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 from gosgd.utils.errors import UserError
 
-_CLOTHES = ("T-shirt/top", "Trouser", "Pullover", "Dress", "Coat", "Sandal", "Shirt", "Sneaker", "Bag", "Ankle boot")
-_UINT8 = 8
+_FASHION_CLASS_NAMES = (
+    "T-shirt/top",
+    "Trouser",
+    "Pullover",
+    "Dress",
+    "Coat",
+    "Sandal",
+    "Shirt",
+    "Sneaker",
+    "Bag",
+    "Ankle boot",
+)
+_IDX_UINT8_CODE = 8
 _FIRST_LABELS = {"mnist": [5, 0, 4, 1, 9, 2, 1, 3, 1, 4], "fashion_mnist": [9, 0, 0, 3, 0, 2, 7, 2, 5, 5]}
 """The first training labels, used to tell MNIST from Fashion-MNIST, whose file names are identical."""
 
@@ -30,13 +41,13 @@ def _idx_files(base_url: str, *md5s: str) -> dict[str, RemoteFile]:
     return {name: RemoteFile(f"{base_url}{name}.gz", md5) for name, md5 in zip(names, md5s, strict=True)}
 
 
-_MNIST_ADDRESS = "https://ossci-datasets.s3.amazonaws.com/mnist/"
+_MNIST_URL = "https://ossci-datasets.s3.amazonaws.com/mnist/"
 MNIST = PublishedDataset(
     "mnist",
     ("mnist", "MNIST/raw", "MNIST"),
-    _MNIST_ADDRESS,
+    _MNIST_URL,
     _idx_files(
-        _MNIST_ADDRESS,
+        _MNIST_URL,
         "f68b3c2dcbeaaa9fbdd348bbdeb94873",
         "d53e105ee54ea40749a09fcbcd1e9432",
         "9fb629c4189551a2d022fa330f9573f3",
@@ -78,12 +89,12 @@ def mnist(config: MnistConfig) -> RawData:
 
 @DATA.register(FashionMnistConfig)
 def fashion_mnist(config: FashionMnistConfig) -> RawData:
-    return replace(_read(FASHION_MNIST, config), class_names=_CLOTHES)
+    return replace(_read(FASHION_MNIST, config), class_names=_FASHION_CLASS_NAMES)
 
 
 def _read(published: PublishedDataset, config: FilesConfig) -> RawData:
     paths = list(published.locate(config.root, config.download).values())
-    train, test = (_read_half(*split) for split in (paths[:2], paths[2:]))
+    train, test = (_read_split(*split) for split in (paths[:2], paths[2:]))
     for name, first_labels in _FIRST_LABELS.items():
         if name != published.name and train.labels[: len(first_labels)].tolist() == first_labels:
             raise UserError(
@@ -93,12 +104,14 @@ def _read(published: PublishedDataset, config: FilesConfig) -> RawData:
     return RawData(train, test, classes=10)
 
 
-def _read_half(images_path: Path, labels_path: Path) -> TensorSource:
+def _read_split(images_path: Path, labels_path: Path) -> TensorSource:
     images, labels = read_idx(images_path, 3), read_idx(labels_path, 1)
     if len(images) != len(labels):
-        raise damaged(labels_path, f"has {len(labels)} labels for the {len(images)} images of {images_path.name}")
+        raise damaged_file_error(
+            labels_path, f"has {len(labels)} labels for the {len(images)} images of {images_path.name}"
+        )
     if labels.size and labels.max() > 9:
-        raise damaged(labels_path, f"has label {labels.max()}, expected 0 ... 9")
+        raise damaged_file_error(labels_path, f"has label {labels.max()}, expected 0 ... 9")
     return TensorSource(torch.tensor(images).unsqueeze(1), torch.tensor(labels).long())
 
 
@@ -111,9 +124,13 @@ def read_idx(path: Path, dimensions: int) -> npt.NDArray[np.uint8]:
     with DataFile(path).open() as file:
         data = file.read()
     offset = 4 + 4 * dimensions
-    if len(data) < offset or data[:4] != bytes([0, 0, _UINT8, dimensions]):
-        raise damaged(path, f"starts with {data[:4].hex(' ')!r}, expected '00 00 08 {dimensions:02x}' and the sizes")
+    if len(data) < offset or data[:4] != bytes([0, 0, _IDX_UINT8_CODE, dimensions]):
+        raise damaged_file_error(
+            path, f"starts with {data[:4].hex(' ')!r}, expected '00 00 08 {dimensions:02x}' and the sizes"
+        )
     shape = np.frombuffer(data, ">u4", dimensions, offset=4).tolist()
     if len(data) - offset != math.prod(shape):
-        raise damaged(path, f"has {len(data) - offset} bytes of data, its header {shape} requires {math.prod(shape)}")
+        raise damaged_file_error(
+            path, f"has {len(data) - offset} bytes of data, its header {shape} requires {math.prod(shape)}"
+        )
     return np.frombuffer(data, np.uint8, offset=offset).reshape(shape)

@@ -14,13 +14,13 @@ import torch
 
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA, FilesConfig
-from gosgd.trainers.data.files.read_errors import damaged
-from gosgd.trainers.data.images.image_files import SUFFIXES, image_files, read_image
+from gosgd.trainers.data.files.read_errors import damaged_file_error
+from gosgd.trainers.data.images.image_files import IMAGE_SUFFIXES, image_files, read_image
 from gosgd.trainers.data.images.mnist import MnistConfig, mnist
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 from gosgd.utils.errors import UserError
 
-_VALIDATION_SHARE = 12
+_VALIDATION_DIVISOR = 12
 """The last twelfth of MNIST's training images, 5,000 of 60,000, is for validation."""
 
 
@@ -48,8 +48,8 @@ def mnist_m(config: MnistMConfig) -> RawData:
     assert isinstance(train, TensorSource) and isinstance(test, TensorSource)
     side = train.x.shape[-1]
     images = _read_backgrounds(Path(config.backgrounds).expanduser(), side)
-    train_size = len(train) - len(train) // _VALIDATION_SHARE
-    blended = _mixed(train.x, train.labels, images, np.random.RandomState(config.mix_seed))
+    train_size = len(train) - len(train) // _VALIDATION_DIVISOR
+    blended = _blend_with_backgrounds(train.x, train.labels, images, np.random.RandomState(config.mix_seed))
     training = TensorSource(blended.x[:train_size], blended.labels[:train_size])
     if config.held_out == "validation":
         return RawData(
@@ -60,10 +60,10 @@ def mnist_m(config: MnistMConfig) -> RawData:
         )
     # A separate generator keeps the test backgrounds independent of the number of training digits.
     test_generator = np.random.RandomState([config.mix_seed, 1])
-    return RawData(training, _mixed(test.x, test.labels, images, test_generator), digits.classes)
+    return RawData(training, _blend_with_backgrounds(test.x, test.labels, images, test_generator), digits.classes)
 
 
-def _mixed(
+def _blend_with_backgrounds(
     digits: torch.Tensor, labels: torch.Tensor, images: list[npt.NDArray[np.uint8]], rng: np.random.RandomState
 ) -> TensorSource:
     """Blend each digit [N, 1, H, W] with a random background patch as |patch − digit|, giving uint8 [N, 3, H, W]."""
@@ -97,7 +97,7 @@ def _read_backgrounds(path: Path, side: int) -> list[npt.NDArray[np.uint8]]:
             " images [N, H, W, 3]"
         )
     if not images:
-        raise UserError(f"data.backgrounds: {path} holds no images ({', '.join(SUFFIXES)})")
+        raise UserError(f"data.backgrounds: {path} holds no images ({', '.join(IMAGE_SUFFIXES)})")
     for name, image in zip(names, images, strict=True):
         if min(image.shape[:2]) < side:
             raise UserError(
@@ -111,7 +111,7 @@ def _read_npz(path: Path) -> list[npt.NDArray[np.uint8]]:
         with path.open("rb") as file, np.load(file, allow_pickle=False) as archive:
             images = archive.get("images")
     except Exception as error:  # a damaged file may raise anything
-        raise damaged(path, f"cannot be read as .npz ({error})") from error
+        raise damaged_file_error(path, f"cannot be read as .npz ({error})") from error
     if images is None or images.dtype != np.uint8 or images.ndim != 4 or images.shape[3] != 3:
         got = "no array images" if images is None else f"images {images.dtype} {list(images.shape)}"
         raise UserError(f"{path}: got {got}, expected images uint8 [N, H, W, 3]")

@@ -9,11 +9,11 @@ from torch import Tensor
 from torch.nn.functional import interpolate
 
 from gosgd.trainers.data.augmentation import Crops, random_box
-from gosgd.trainers.data.batch import pinned_for
-from gosgd.trainers.data.sampling.samples import Source, TensorSource
+from gosgd.trainers.data.batch import supports_pinned_memory
+from gosgd.trainers.data.sampling.samples import SampleSource, TensorSource
 
 
-def resized_crops(source: Source, crops: Crops, indices: Tensor, moves: Tensor) -> tuple[Tensor, Tensor]:
+def resized_crops(source: SampleSource, crops: Crops, indices: Tensor, moves: Tensor) -> tuple[Tensor, Tensor]:
     """Return resized crops, uint8 [B, *crops.shape], and labels. `moves` is the CPU output of `Crops.draw`."""
     assert crops.min_area is not None and source.labels is not None
     if isinstance(source, TensorSource) and source.device.type != "cpu":
@@ -38,7 +38,7 @@ def _resize_on_device(source: TensorSource, crops: Crops, indices: Tensor, param
     height, width = source.x.shape[2:]
     boxes = torch.tensor([random_box(crops.min_area, seed, width, height) for seed in params[0].tolist()])
     packed_params = torch.stack([indices, params[2], *boxes.T])
-    if pinned_for(source.device):
+    if supports_pinned_memory(source.device):
         packed_params = packed_params.pin_memory()
     indices, flip, left, top, right, bottom = packed_params.to(source.device, non_blocking=packed_params.is_pinned())
     rows = _bilinear_weights(top, bottom, height, crops.shape[1])

@@ -10,19 +10,19 @@ import torch
 
 from gosgd.trainers.data.base import DATA, FilesConfig
 from gosgd.trainers.data.files.downloads import PublishedDataset, RemoteFile
-from gosgd.trainers.data.files.read_errors import damaged
+from gosgd.trainers.data.files.read_errors import damaged_file_error
 from gosgd.trainers.data.sampling.samples import RawData, TensorSource
 from gosgd.utils.errors import UserError
 from gosgd.utils.installed_packages import install_command
 
-_ADDRESS = "http://ufldl.stanford.edu/housenumbers/"
+_BASE_URL = "http://ufldl.stanford.edu/housenumbers/"
 SVHN = PublishedDataset(
     "svhn",
     ("svhn", "SVHN"),
-    _ADDRESS,
+    _BASE_URL,
     {
-        "train_32x32.mat": RemoteFile(f"{_ADDRESS}train_32x32.mat", "e26dedcc434d2e4c54c9b2d4a06d8373"),
-        "test_32x32.mat": RemoteFile(f"{_ADDRESS}test_32x32.mat", "eb5a983be6a315427106f1b164d9cef3"),
+        "train_32x32.mat": RemoteFile(f"{_BASE_URL}train_32x32.mat", "e26dedcc434d2e4c54c9b2d4a06d8373"),
+        "test_32x32.mat": RemoteFile(f"{_BASE_URL}test_32x32.mat", "eb5a983be6a315427106f1b164d9cef3"),
     },
 )
 
@@ -48,12 +48,14 @@ def _read(path: Path) -> TensorSource:
     try:
         arrays = loadmat(path, variable_names=["X", "y"])
     except Exception as error:  # a damaged file may raise anything
-        raise damaged(path, f"cannot be read as a .mat file ({str(error) or type(error).__name__})") from error
+        raise damaged_file_error(
+            path, f"cannot be read as a .mat file ({str(error) or type(error).__name__})"
+        ) from error
     images, labels = arrays.get("X"), arrays.get("y")
     if images is None or images.dtype != np.uint8 or images.ndim != 4 or images.shape[:3] != (32, 32, 3):
         got = "nothing" if images is None else f"{images.dtype} {list(images.shape)}"
-        raise damaged(path, f"has {got} under 'X', expected uint8 [32, 32, 3, N]")
+        raise damaged_file_error(path, f"has {got} under 'X', expected uint8 [32, 32, 3, N]")
     if labels is None or labels.size != images.shape[3] or not np.isin(labels, range(11)).all():
-        raise damaged(path, f"has no {images.shape[3]} labels of 1 ... 10 under 'y'")
+        raise damaged_file_error(path, f"has no {images.shape[3]} labels of 1 ... 10 under 'y'")
     x = np.ascontiguousarray(images.transpose(3, 2, 0, 1))
     return TensorSource(torch.from_numpy(x), torch.from_numpy(labels.ravel().astype(np.int64) % 10))

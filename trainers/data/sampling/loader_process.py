@@ -13,7 +13,7 @@ from torch.utils.data import get_worker_info
 
 from gosgd.utils.stop_signals import handle_stop_signals
 
-_TOGETHER_S = 4.0
+_SIGNAL_DEBOUNCE_S = 4.0
 """Stop signals within this window count as one, as torchrun repeats systemd's. torch's SIGTERM comes after 5 s."""
 _MAX_DEFAULT_WORKERS = 16
 """Each DataLoader worker prefetches two batches into shared memory, so a large host must not get one per CPU."""
@@ -37,7 +37,7 @@ def init_worker(worker_init_fn: Callable[[int], None] | None, dataset: Any, work
 
     def exit_on_late_sigterm(signum: int, frame: FrameType | None) -> None:
         signal_times.append(time.monotonic())
-        if signum == signal.SIGTERM and signal_times[-1] - signal_times[0] > _TOGETHER_S:
+        if signum == signal.SIGTERM and signal_times[-1] - signal_times[0] > _SIGNAL_DEBOUNCE_S:
             os._exit(0)
 
     # Ignoring signals is safe only if the training process handles them and shuts down its DataLoader workers itself.

@@ -16,19 +16,19 @@ from gosgd.configs.component_registry import Custom, Registry
 from gosgd.configs.schema_base import Config, Field
 from gosgd.utils.errors import UserError
 
-Integers = npt.NDArray[np.int64]
+IntArray = npt.NDArray[np.int64]
 
-_DRAWS = 1000
-_SEED = "random seed of the partition; null: the run's seed"
+_MAX_DIRICHLET_ATTEMPTS = 1000
+_SEED_DESCRIPTION = "random seed of the partition; null: the run's seed"
 
 
 class CustomPartition(Custom):
     """Options of a user's partition that the trainer uses."""
 
-    seed: int | None = Field(default=None, ge=0, lt=2**32, description=_SEED)
+    seed: int | None = Field(default=None, ge=0, lt=2**32, description=_SEED_DESCRIPTION)
 
 
-PARTITIONS: Registry[Callable[[Any, Integers, int, RandomState], list[Integers]]] = Registry(
+PARTITIONS: Registry[Callable[[Any, IntArray, int, RandomState], list[IntArray]]] = Registry(
     "partition", custom=CustomPartition
 )
 """Registry of partition functions: (config, labels, number of workers, RNG) -> sample indices for each worker."""
@@ -37,7 +37,7 @@ PARTITIONS: Registry[Callable[[Any, Integers, int, RandomState], list[Integers]]
 class PartitionConfig(Config):
     """Options of the partitions that gosgd draws."""
 
-    seed: int | None = Field(default=None, ge=0, lt=2**32, description=_SEED)
+    seed: int | None = Field(default=None, ge=0, lt=2**32, description=_SEED_DESCRIPTION)
 
 
 class IidConfig(PartitionConfig):
@@ -72,33 +72,33 @@ class OwnConfig(Config):
 
 
 @PARTITIONS.register(IidConfig)
-def iid(config: IidConfig, labels: Integers, workers: int, generator: RandomState) -> list[Integers]:
+def iid(config: IidConfig, labels: IntArray, workers: int, generator: RandomState) -> list[IntArray]:
     """Return random shards whose sizes differ by one sample at most."""
     return np.array_split(generator.permutation(len(labels)), workers)
 
 
 @PARTITIONS.register(DirichletConfig)
-def dirichlet(config: DirichletConfig, labels: Integers, workers: int, generator: RandomState) -> list[Integers]:
+def dirichlet(config: DirichletConfig, labels: IntArray, workers: int, generator: RandomState) -> list[IntArray]:
     """Give worker m the fraction p[c, m] of class c, with p[c] ~ Dirichlet(alpha, ..., alpha)."""
     class_sizes = np.unique(labels, return_counts=True)[1]
     shape = len(class_sizes), workers
-    for _ in range(_DRAWS):
+    for _ in range(_MAX_DIRICHLET_ATTEMPTS):
         # Sample Gamma(a) as Gamma(a + 1) U^(1/a) in log space, because a small alpha would underflow to 0 / 0.
         log_gammas = (
             np.log(generator.gamma(config.alpha + 1, size=shape)) - generator.exponential(size=shape) / config.alpha
         )
-        counts = _counts(class_sizes, np.exp(log_gammas - log_gammas.max(axis=1, keepdims=True)))
+        counts = _proportional_counts(class_sizes, np.exp(log_gammas - log_gammas.max(axis=1, keepdims=True)))
         if counts.sum(axis=0).min() >= config.min_samples:
-            return _deal(labels, counts, generator)
+            return _assign_samples(labels, counts, generator)
     raise UserError(
         f"data.partition cannot give each of {workers} workers at least {config.min_samples:,} of the {len(labels):,}"
-        f" samples ({_DRAWS:,} random draws failed); raise data.partition.alpha, lower data.partition.min_samples, or"
-        " use fewer workers"
+        f" samples ({_MAX_DIRICHLET_ATTEMPTS:,} random draws failed); raise data.partition.alpha, lower"
+        " data.partition.min_samples, or use fewer workers"
     )
 
 
 @PARTITIONS.register(ClassesConfig)
-def classes(config: ClassesConfig, labels: Integers, workers: int, generator: RandomState) -> list[Integers]:
+def classes(config: ClassesConfig, labels: IntArray, workers: int, generator: RandomState) -> list[IntArray]:
     """Assign `per_worker` random classes to each worker, preferring the classes with the fewest workers so far."""
     class_sizes = np.unique(labels, return_counts=True)[1]
     min_per_worker = -(-len(class_sizes) // workers)
@@ -112,11 +112,11 @@ def classes(config: ClassesConfig, labels: Integers, workers: int, generator: Ra
     for worker in range(workers):
         rarest = np.argsort(assignment.sum(axis=1) + generator.random_sample(len(class_sizes)))
         assignment[rarest[: config.per_worker], worker] = 1
-    return _deal(labels, _counts(class_sizes, assignment), generator)
+    return _assign_samples(labels, _proportional_counts(class_sizes, assignment), generator)
 
 
 @PARTITIONS.register(OwnConfig)
-def own(config: OwnConfig, labels: Integers, workers: int, generator: RandomState) -> list[Integers]:
+def own(config: OwnConfig, labels: IntArray, workers: int, generator: RandomState) -> list[IntArray]:
     """Keep all samples, because each worker has already loaded only its own shard."""
     return [np.arange(len(labels))] * workers
 
@@ -127,11 +127,13 @@ else:
     AnyPartition = PARTITIONS.field()
 
 
-def seed_of(config: AnyPartition, run_seed: int) -> int:
+def partition_seed(config: AnyPartition, run_seed: int) -> int:
     return run_seed if isinstance(config, OwnConfig) or config.seed is None else config.seed
 
 
-def divide(config: AnyPartition, size: int, labels: Integers | None, workers: int, run_seed: int) -> list[Integers]:
+def partition_indices(
+    config: AnyPartition, size: int, labels: IntArray | None, workers: int, run_seed: int
+) -> list[IntArray]:
     """Return the indices of each worker's samples.
 
     Args:
@@ -147,9 +149,11 @@ def divide(config: AnyPartition, size: int, labels: Integers | None, workers: in
                 " your Dataset an attribute `targets` with the class of each sample"
             )
         labels = np.zeros(size, np.int64)
-    generator = RandomState(seed_of(config, run_seed))
+    generator = RandomState(partition_seed(config, run_seed))
     if isinstance(config, Custom):
-        shards = _checked(PARTITIONS.create(config, labels.copy(), workers, generator), config.path, size, workers)
+        shards = _validate_shards(
+            PARTITIONS.create(config, labels.copy(), workers, generator), config.path, size, workers
+        )
     else:
         shards = PARTITIONS.get(config.name)(config, labels, workers, generator)
     for worker, shard in enumerate(shards):
@@ -161,14 +165,14 @@ def divide(config: AnyPartition, size: int, labels: Integers | None, workers: in
     return shards
 
 
-def _counts(class_sizes: Integers, weights: npt.NDArray[np.float64]) -> Integers:
+def _proportional_counts(class_sizes: IntArray, weights: npt.NDArray[np.float64]) -> IntArray:
     """Split each class size [C] among M workers in proportion to `weights` [C, M], giving integer counts [C, M]."""
     ends = weights.cumsum(axis=1)
-    rounded: Integers = np.rint(ends / ends[:, -1:] * class_sizes[:, None]).astype(np.int64)
+    rounded: IntArray = np.rint(ends / ends[:, -1:] * class_sizes[:, None]).astype(np.int64)
     return np.diff(rounded, axis=1, prepend=0)
 
 
-def _deal(labels: Integers, counts: Integers, generator: RandomState) -> list[Integers]:
+def _assign_samples(labels: IntArray, counts: IntArray, generator: RandomState) -> list[IntArray]:
     """Give worker m `counts[c, m]` random samples of the c-th class."""
     shuffled = generator.permutation(len(labels))
     by_class = shuffled[np.argsort(labels[shuffled], kind="stable")]
@@ -177,7 +181,7 @@ def _deal(labels: Integers, counts: Integers, generator: RandomState) -> list[In
     return [by_class[owners == worker] for worker in workers]
 
 
-def _checked(result: Any, path: str, size: int, workers: int) -> list[Integers]:
+def _validate_shards(result: Any, path: str, size: int, workers: int) -> list[IntArray]:
     """Validate a custom partition's shards and convert them to arrays. Shards may overlap or omit samples."""
     if not isinstance(result, list | tuple) or len(result) != workers:
         got = f"{len(result)} shards" if isinstance(result, list | tuple) else type(result).__name__

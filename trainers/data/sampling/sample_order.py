@@ -8,21 +8,21 @@ from typing import Literal, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from gosgd.trainers.data.sampling.stratified_split import place_in_class
+from gosgd.trainers.data.sampling.stratified_split import index_within_class
 from gosgd.utils.errors import UserError
 
 Sampling = Literal["independent", "sharded"]
 
 # Each use of randomness has its own id in the RNG key, so that the random streams are independent.
-_SHARED_ORDER, _OWN_ORDER, _AUGMENTATION, _LOADING, _BALANCE, _PARTS = range(6)
+_SHARED_ORDER, _LOCAL_ORDER, _AUGMENTATION, _LOADING, _BALANCE, _CHUNK_ORDER = range(6)
 
 
-def stream(seed: int, *key: int) -> np.random.Generator:
+def make_rng(seed: int, *key: int) -> np.random.Generator:
     """Return a deterministic RNG for `seed` and `key`. Different keys give independent streams."""
     return np.random.default_rng(np.random.SeedSequence(seed, spawn_key=key))
 
 
-class Reader(NamedTuple):
+class SamplerSpec(NamedTuple):
     """The worker identity and sampling settings that fully determine a worker's sample order.
 
     Args:
@@ -38,12 +38,12 @@ class Reader(NamedTuple):
     sampling: Sampling = "independent"
 
     @property
-    def late(self) -> bool:
+    def started_late(self) -> bool:
         """Whether the worker restarted or joined after training began."""
         return self.incarnation > 0 or self.rank >= self.world_size
 
 
-class Order:
+class SampleOrder:
     """A worker's sample order, computed statelessly from the epoch number.
 
     - `independent`: each worker draws a new permutation of the whole set in each epoch (thesis 2.5).
@@ -60,7 +60,9 @@ class Order:
         UserError: the worker has fewer samples per epoch than one batch.
     """
 
-    def __init__(self, size: int, batch_size: int, reader: Reader, labels: npt.NDArray[np.int64] | None = None) -> None:
+    def __init__(
+        self, size: int, batch_size: int, reader: SamplerSpec, labels: npt.NDArray[np.int64] | None = None
+    ) -> None:
         world_size, sampling = reader.world_size, reader.sampling
         if sampling not in ("independent", "sharded"):
             raise UserError(f"got sampling {sampling!r}, expected 'independent' or 'sharded'")
@@ -80,16 +82,16 @@ class Order:
         """Return the shuffled sample indices of one epoch, shape [steps · batch_size]."""
         reader = self._reader
         if reader.sampling == "sharded":
-            order = self._shared(epoch)
+            order = self._shared_permutation(epoch)
             shard = np.empty(self.size, np.int64)
-            shard[self._shared(0)] = np.arange(self.size) % reader.world_size
+            shard[self._shared_permutation(0)] = np.arange(self.size) % reader.world_size
             order = order[shard[order] == (reader.rank + reader.incarnation + epoch) % reader.world_size]
-            if reader.late:  # reshuffle, or frequent restarts would oversample the start of each shard
-                order = self._stream(_OWN_ORDER, epoch).permutation(order)
+            if reader.started_late:  # reshuffle, or frequent restarts would oversample the start of each shard
+                order = self._worker_rng(_LOCAL_ORDER, epoch).permutation(order)
         else:
-            order = self._stream(_OWN_ORDER, epoch).permutation(self.size)
+            order = self._worker_rng(_LOCAL_ORDER, epoch).permutation(self.size)
         if self._labels is not None:
-            order = balanced(order, self._labels[order], self._stream(_BALANCE, epoch))
+            order = interleave_classes(order, self._labels[order], self._worker_rng(_BALANCE, epoch))
         return order[: self.steps * self.batch_size].astype(np.int64, copy=False)
 
     def parts(self, epoch: int, count: int) -> npt.NDArray[np.int64]:
@@ -98,16 +100,16 @@ class Order:
         With sharded sampling, the initial workers visit the chunks in the same order. Any other worker gets a random
         order, so that a run shorter than one epoch does not train every worker on the same few chunks.
         """
-        if self._reader.sampling == "sharded" and not self._reader.late:
+        if self._reader.sampling == "sharded" and not self._reader.started_late:
             return np.arange(count, dtype=np.int64)
-        return self._stream(_PARTS, epoch).permutation(count)
+        return self._worker_rng(_CHUNK_ORDER, epoch).permutation(count)
 
-    def _shared(self, epoch: int) -> npt.NDArray[np.int64]:
+    def _shared_permutation(self, epoch: int) -> npt.NDArray[np.int64]:
         """Return the epoch's dataset permutation that is identical on all workers."""
-        return stream(self._reader.seed, _SHARED_ORDER, epoch).permutation(self.size)
+        return make_rng(self._reader.seed, _SHARED_ORDER, epoch).permutation(self.size)
 
-    def _stream(self, purpose: int, *key: int) -> np.random.Generator:
-        return stream(self._reader.seed, purpose, self._reader.rank, self._reader.incarnation, *key)
+    def _worker_rng(self, purpose: int, *key: int) -> np.random.Generator:
+        return make_rng(self._reader.seed, purpose, self._reader.rank, self._reader.incarnation, *key)
 
     def positions(self, epoch: int, position: int) -> Iterator[tuple[int, int]]:
         """Yield (epoch, position) for every batch from the given position onwards, forever."""
@@ -117,14 +119,14 @@ class Order:
 
     def augmentation(self, epoch: int) -> np.random.Generator:
         """Return this worker's augmentation RNG for an epoch."""
-        return self._stream(_AUGMENTATION, epoch)
+        return self._worker_rng(_AUGMENTATION, epoch)
 
     def loading_seed(self, epoch: int, position: int) -> int:
         """Return the seed that a DataLoader worker uses to load the given batch."""
-        return int(self._stream(_LOADING, epoch, position).integers(2**63))
+        return int(self._worker_rng(_LOADING, epoch, position).integers(2**63))
 
 
-def balanced(
+def interleave_classes(
     order: npt.NDArray[np.int64], labels: npt.NDArray[np.int64], generator: np.random.Generator
 ) -> npt.NDArray[np.int64]:
     """Spread the samples of each class evenly over an epoch, and keep their order within the class.
@@ -135,4 +137,4 @@ def balanced(
         generator: RNG for each class's random offset.
     """
     counts = np.bincount(labels)
-    return order[np.argsort((place_in_class(labels) + generator.random(len(counts))[labels]) / counts[labels])]
+    return order[np.argsort((index_within_class(labels) + generator.random(len(counts))[labels]) / counts[labels])]

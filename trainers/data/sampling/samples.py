@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 from torch.utils.data import default_collate
 
-from gosgd.trainers.data.batch import Batch, default_task, map_numbers, targets_of, with_targets
+from gosgd.trainers.data.batch import Batch, default_task, get_targets, map_input_tensor, with_targets
 from gosgd.trainers.data.preprocessing import ImageFormat, TableLayout
 from gosgd.utils.errors import UserError
 
@@ -29,7 +29,7 @@ def as_batch(found: Any, origin: str, classes: int | None = None) -> Batch:
         UserError: the batch is neither an (inputs, targets) pair nor a dict of tensors, or a label is out of range.
     """
     if isinstance(found, Mapping) and found and all(isinstance(part, Tensor) for part in found.values()):
-        return _with_classes(dict(found), origin, classes)
+        return _validate_labels(dict(found), origin, classes)
     parts = list(found) if isinstance(found, list | tuple | Mapping) else [found]
     has_multiple_inputs = isinstance(parts[0], list | tuple)
     inputs = tuple(parts[0]) if has_multiple_inputs else (parts[0],)
@@ -39,13 +39,13 @@ def as_batch(found: Any, origin: str, classes: int | None = None) -> Batch:
             f"{origin}: got batches of ({got}), expected (x, y): a tensor of inputs and a tensor of labels, or else a"
             " dictionary of tensors"
         )
-    return _with_classes((inputs if has_multiple_inputs else inputs[0], parts[1]), origin, classes)
+    return _validate_labels((inputs if has_multiple_inputs else inputs[0], parts[1]), origin, classes)
 
 
-def _with_classes(batch: Batch, origin: str, classes: int | None) -> Batch:
+def _validate_labels(batch: Batch, origin: str, classes: int | None) -> Batch:
     if default_task(batch) != "classification":
         return batch
-    targets = targets_of(batch).long()
+    targets = get_targets(batch).long()
     if classes:
         check_classes(targets, classes, origin)
     return with_targets(batch, targets)
@@ -148,15 +148,15 @@ class DatasetSource:
             ) from error
         batch = as_batch(collated, origin, self.classes if self.mapping is None else len(self.mapping))
         if self.mapping is not None:
-            labels = targets_of(batch)
+            labels = get_targets(batch)
             batch = with_targets(batch, self.mapping.to(labels.device)[labels])
-        return map_numbers(lambda x: pad(x, [self.pixels] * 4), batch) if self.pixels else batch
+        return map_input_tensor(lambda x: pad(x, [self.pixels] * 4), batch) if self.pixels else batch
 
 
-Source = TensorSource | DatasetSource
+SampleSource = TensorSource | DatasetSource
 
 
-def classes_of(source: Source) -> Tensor | None:
+def class_labels(source: SampleSource) -> Tensor | None:
     """Return the class labels, or None if they are unknown or the targets are continuous."""
     return None if source.labels is None or source.labels.is_floating_point() else source.labels
 
@@ -173,8 +173,8 @@ class RawData:
         is_validation: whether `test` is the data set's own validation split, so that none is taken from `train`.
     """
 
-    train: Source
-    test: Source
+    train: SampleSource
+    test: SampleSource
     classes: int
     full_scale: float = 255.0
     summary: str | None = None

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from gosgd.trainers.data.sampling.samples import Source, classes_of
+from gosgd.trainers.data.sampling.samples import SampleSource, class_labels
 from gosgd.utils.errors import UserError
 
 Indices = npt.NDArray[np.int64]
@@ -21,16 +21,16 @@ def stratified_order(labels: npt.ArrayLike, seed: int = 0) -> Indices:
     """
     labels = np.asarray(labels)
     shuffled = np.random.RandomState(seed).permutation(len(labels))
-    return shuffled[np.lexsort((labels[shuffled], place_in_class(labels[shuffled])))]
+    return shuffled[np.lexsort((labels[shuffled], index_within_class(labels[shuffled])))]
 
 
-def strata(source: Source) -> npt.NDArray[Any]:
+def strata(source: SampleSource) -> npt.NDArray[Any]:
     """Return the class of each sample. Samples without classes count as one class."""
-    classes = classes_of(source)
+    classes = class_labels(source)
     return np.zeros(len(source)) if classes is None else classes.numpy()
 
 
-def first_samples(source: Source, count: int | None) -> Source:
+def balanced_subset(source: SampleSource, count: int | None) -> SampleSource:
     """Return a class-balanced subset of `count` samples in their original order, or all samples if `count` is None.
 
     Raises:
@@ -43,7 +43,7 @@ def first_samples(source: Source, count: int | None) -> Source:
     return source.subset(np.sort(stratified_order(strata(source))[:count]))
 
 
-def split_off(source: Source, count: int) -> tuple[Source, Source]:
+def split_off(source: SampleSource, count: int) -> tuple[SampleSource, SampleSource]:
     """Split off a deterministic stratified subset of `count` samples, and return (remainder, subset)."""
     remaining, held_out = stratified_split(strata(source), count)
     return source.subset(remaining), source.subset(held_out)
@@ -58,11 +58,11 @@ def stratified_split(labels: npt.ArrayLike, test_size: int, seed: int = 0) -> tu
     quota = np.floor(fractional_quota).astype(np.int64)
     quota[np.argsort(quota - fractional_quota, kind="stable")[: test_size - quota.sum()]] += 1
     shuffled = np.random.RandomState(seed).permutation(len(labels))
-    held_out = place_in_class(labels[shuffled]) < quota[classes[shuffled]]
+    held_out = index_within_class(labels[shuffled]) < quota[classes[shuffled]]
     return np.sort(shuffled[~held_out]), np.sort(shuffled[held_out])
 
 
-def place_in_class(labels: npt.NDArray[Any]) -> Indices:
+def index_within_class(labels: npt.NDArray[Any]) -> Indices:
     """Return each sample's index within its class, that is, the number of earlier samples with the same label."""
     class_positions = np.empty(len(labels), np.int64)
     counts = np.unique(labels, return_counts=True)[1]

@@ -25,7 +25,7 @@ class TableFile(ABC):
     Attributes:
         names: the names of the columns; None if the file has no header.
         preview: the first rows of data as text, without surrounding spaces; at least one.
-        most_rows: upper bound of the number of rows.
+        max_rows: upper bound of the number of rows.
         index_columns: the columns that the file itself marks as an index.
         notes: unusual properties of the file, for `Data.summary`.
         skipped: descriptions of the skipped rows and columns.
@@ -34,7 +34,7 @@ class TableFile(ABC):
     format: str
     names: list[str] | None
     preview: list[Cells]
-    most_rows: int
+    max_rows: int
 
     def __init__(self, path: Path) -> None:
         self.path = path

@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from gosgd.trainers.data.files.columnar_file import ColumnarFile
 from gosgd.trainers.data.files.csv_rows import Cells
-from gosgd.trainers.data.files.read_errors import damaged
+from gosgd.trainers.data.files.read_errors import damaged_file_error
 from gosgd.trainers.data.tables.base import TableFile, preview_rows
 from gosgd.utils.errors import UserError
 
@@ -37,8 +37,8 @@ class ColumnarTable(TableFile):
         super().__init__(path)
         self._file = file
         schema = file.schema
-        self.most_rows = file.count_rows()
-        if not self.most_rows:
+        self.max_rows = file.count_rows()
+        if not self.max_rows:
             raise UserError(f"{path}: has no rows of data")
         self.names = [name.strip() for name in schema.names]
         self._width = len(schema.names)
@@ -78,8 +78,8 @@ class MemoryTable(TableFile):
             raise UserError(
                 f"got samples that do not form a table ({error}), expected the same columns and types in every row"
             ) from error
-        self.most_rows = self._table.num_rows
-        if not self.most_rows:
+        self.max_rows = self._table.num_rows
+        if not self.max_rows:
             raise UserError("got a table without rows to preprocess, expected at least one sample")
         # Drop the columns that pyarrow appends for a DataFrame's index.
         self.names = [name.strip() for name in self._table.column_names if not name.startswith("__index_level_")]
@@ -103,7 +103,7 @@ class NpzTable(TableFile):
     def __init__(self, path: Path, needs_target: bool = True) -> None:
         super().__init__(path)
         self._x, self._y = _read_arrays(path, needs_target)
-        self.most_rows = len(self._y)
+        self.max_rows = len(self._y)
         width = self._x.shape[1] + needs_target
         self.preview = _as_text([column[: preview_rows(width)] for column in next(self.blocks(range(width)))])
 
@@ -127,7 +127,7 @@ def _read_arrays(path: Path, needs_target: bool) -> tuple[npt.NDArray[Any], npt.
     except MemoryError:
         raise
     except Exception as error:  # a damaged file may raise anything
-        raise damaged(path, f"cannot be read as .npz ({error})") from error
+        raise damaged_file_error(path, f"cannot be read as .npz ({error})") from error
     if not needs_target and "x" in arrays:
         arrays["y"] = np.zeros(arrays["x"].shape[:1])
     if len(arrays) != 2:

@@ -14,20 +14,26 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from gosgd.trainers.data.files.column_names import normalize_name
-from gosgd.trainers.data.files.numbers import MISSING, TRUTH_VALUES, is_amount, is_number, number
-from gosgd.trainers.data.summary_line import listed
+from gosgd.trainers.data.files.numbers import (
+    BOOLEAN_VALUES,
+    MISSING_MARKERS,
+    is_currency_amount,
+    is_number,
+    parse_number,
+)
+from gosgd.trainers.data.summary_line import name_list
 from gosgd.trainers.data.tables.base import TableFile
-from gosgd.trainers.data.tables.classes import alike_spellings
+from gosgd.trainers.data.tables.classes import describe_similar_spellings
 from gosgd.trainers.data.tables.columns import Columns
 from gosgd.utils.errors import UserError, clip
 
-_MOST_CATEGORIES = 100
-_FEW_CATEGORIES = 10
+_MAX_CATEGORIES = 100
+_LOW_CARDINALITY = 10
 """Text columns with at most this many distinct values are always categorical, even for values such as `36 months`."""
-_QUANTITY = re.compile(r"\W{0,3}\d|[A-Z]{3} \d")
+_NUMBER_LIKE_PREFIX = re.compile(r"\W{0,3}\d|[A-Z]{3} \d")
 """Matches the start of a price, a date or a number with a unit."""
-_ANSWERS = ("no", "yes")
-_MISSING_FOR_PANDAS = ("na", "n/a", "#n/a", "<na>", "nan", "none", "null")
+_YES_NO = ("no", "yes")
+_PANDAS_NA_VALUES = ("na", "n/a", "#n/a", "<na>", "nan", "none", "null")
 
 
 @dataclass
@@ -45,7 +51,7 @@ class Categories:
         self._positions = {value: index for index, value in enumerate(self.values)}
         self._spellings = {}
         for value in self.values:
-            self._spellings.setdefault(_parsed(value), []).append(value)
+            self._spellings.setdefault(_canonical_value(value), []).append(value)
 
     @property
     def features(self) -> list[str]:
@@ -57,7 +63,7 @@ class Categories:
 
         An unknown value is encoded as all zeros, or as 0.5 in a binary column, so that it favours no category.
         """
-        distinct, indices = _distinct(cells)
+        distinct, indices = _dictionary_encode(cells)
         positions = np.array([self._position(value) for value in distinct])
         encoded_positions = np.arange(len(self.values) - len(self.features), len(self.values))
         features = (positions[:, None] == encoded_positions).astype(np.float32)
@@ -65,29 +71,29 @@ class Categories:
             features[positions < 0] = 0.5
         return features[indices], [distinct[index] for index in np.flatnonzero(positions < 0)]
 
-    def merged_by_parsing(self, cells: pa.Array) -> list[str]:
+    def ambiguous_categories(self, cells: pa.Array) -> list[str]:
         """Return categories that became indistinguishable when the cells were parsed, such as `01` and `1`."""
         parsed = (value for value in cells.unique().to_pylist() if not isinstance(value, str))
-        candidates = (self._spellings.get(_parsed(str(value)), []) for value in parsed)
+        candidates = (self._spellings.get(_canonical_value(str(value)), []) for value in parsed)
         return next((spellings for spellings in candidates if len(spellings) > 1), [])
 
     def _position(self, value: str) -> int:
         """Return the category index, or -1 if unknown. Tolerates pandas turning `01000` into 1000 and `NA` into NaN."""
         if value in self._positions:
             return self._positions[value]
-        spellings = self._spellings.get(_parsed(value), [])
+        spellings = self._spellings.get(_canonical_value(value), [])
         may_be_a_name = normalize_name(value) in ("na", "none")  # `NA` may mean North America, for example
         return self._positions[spellings[0]] if len(spellings) == 1 and not may_be_a_name else -1
 
 
-def _parsed(value: str) -> Decimal | str:
+def _canonical_value(value: str) -> Decimal | str:
     """Return a canonical form, so that different spellings of a number, bool, NaN or accented text compare equal."""
-    if normalize_name(value) in _MISSING_FOR_PANDAS:
+    if normalize_name(value) in _PANDAS_NA_VALUES:
         return ""
     try:
         decimal_value = Decimal(value)  # float rounding would make long numeric codes collide
     except InvalidOperation:
-        return value.lower() if value.lower() in TRUTH_VALUES else unicodedata.normalize("NFC", value)
+        return value.lower() if value.lower() in BOOLEAN_VALUES else unicodedata.normalize("NFC", value)
     return decimal_value if decimal_value.is_finite() else value
 
 
@@ -108,27 +114,27 @@ def find_categories(file: TableFile, columns: Columns) -> dict[int, Categories]:
     for block in file.blocks(list(values_by_col)):
         for (column, values), cells in zip(values_by_col.items(), block, strict=True):
             is_declared = column in columns.categorical
-            if is_declared or len(values) <= _MOST_CATEGORIES:
-                distinct, indices = _distinct(as_text(file, column, cells))
+            if is_declared or len(values) <= _MAX_CATEGORIES:
+                distinct, indices = _dictionary_encode(as_text(file, column, cells))
                 for i, value in enumerate(distinct):
                     if not is_declared and value not in values and _is_finite_number(value):
-                        raise _number_in_text(file, column, rows + int(np.argmax(indices == i)), value)
+                        raise _number_in_text_error(file, column, rows + int(np.argmax(indices == i)), value)
                     values.add(value)
         rows += len(block[0])
     values_by_col = {
         i: values for i, values in values_by_col.items() if i in columns.categorical or not are_prices(values)
     }
-    _refuse_free_text(file, {i: values for i, values in values_by_col.items() if i not in columns.categorical}, rows)
+    _reject_free_text(file, {i: values for i, values in values_by_col.items() if i not in columns.categorical}, rows)
     categories = {column: Categories(sorted(values)) for column, values in values_by_col.items()}
     for column, encoder in categories.items():
-        if spelling_warning := alike_spellings(encoder.values):
+        if spelling_warning := describe_similar_spellings(encoder.values):
             file.warnings.append(f"{file.path}: column {file.name(column)}: the categories {spelling_warning}")
     return categories
 
 
 def are_prices(values: Collection[str]) -> bool:
     """Return whether the distinct values of a column are mostly amounts of money, and too many to be categories."""
-    return len(values) > _FEW_CATEGORIES and 2 * sum(map(is_amount, values)) > len(values)
+    return len(values) > _LOW_CARDINALITY and 2 * sum(map(is_currency_amount, values)) > len(values)
 
 
 def as_text(file: TableFile, column: int, cells: pa.Array) -> pa.Array:
@@ -150,36 +156,39 @@ def _holds_text(file: TableFile, column: int) -> bool:
     cells = file.cells(column)
     if not file.may_hold_text(column) or any(map(_is_finite_number, cells)):
         return False
-    if any(map(is_amount, cells)):  # `are_prices` later decides between prices and categories, from all rows
+    if any(map(is_currency_amount, cells)):  # `are_prices` later decides between prices and categories, from all rows
         return True
-    return any(cell and normalize_name(cell) not in (*TRUTH_VALUES, *MISSING) and not is_number(cell) for cell in cells)
+    return any(
+        cell and normalize_name(cell) not in (*BOOLEAN_VALUES, *MISSING_MARKERS) and not is_number(cell)
+        for cell in cells
+    )
 
 
 def _is_finite_number(cell: str) -> bool:
-    values = (number(cell, decimal) for decimal in (None, "point", "comma"))
+    values = (parse_number(cell, decimal) for decimal in (None, "point", "comma"))
     return any(value is not None and math.isfinite(value) for value in values)
 
 
-def _distinct(cells: pa.Array) -> tuple[list[str], npt.NDArray[np.int32]]:
+def _dictionary_encode(cells: pa.Array) -> tuple[list[str], npt.NDArray[np.int32]]:
     """Dictionary-encode the cells as (values, indices), normalizing the case of `yes` and `no`."""
     encoded = cells.fill_null("").dictionary_encode()
     values = [cell.rstrip("\0").strip() for cell in encoded.dictionary.to_pylist()]
-    values = [value.capitalize() if value.lower() in _ANSWERS else value for value in values]
+    values = [value.capitalize() if value.lower() in _YES_NO else value for value in values]
     return values, np.asarray(encoded.indices)
 
 
-def _number_in_text(file: TableFile, column: int, row: int, value: str) -> UserError:
+def _number_in_text_error(file: TableFile, column: int, row: int, value: str) -> UserError:
     return UserError(
         f"{file.place(row)}: column {file.name(column)}: got the number {clip(value, 60)} in a text column, expected"
         " only numbers or only text; correct the cells, or name the column in data.categorical or data.ignore"
     )
 
 
-def _refuse_free_text(file: TableFile, values_by_col: dict[int, set[str]], rows: int) -> None:
+def _reject_free_text(file: TableFile, values_by_col: dict[int, set[str]], rows: int) -> None:
     """Reject high-cardinality text such as names and dates, which would silently train badly if one-hot encoded."""
     rejected = [column for column, values in values_by_col.items() if not _are_categories(sorted(values), rows)]
     if rejected:
-        names = listed([file.name(column) for column in rejected])
+        names = name_list([file.name(column) for column in rejected])
         example = clip(max(file.cells(rejected[0])[:3], key=len), 40)
         raise UserError(
             f"{file.path}: {'column' if len(rejected) == 1 else 'columns'} {names}: got many distinct strings such as"
@@ -189,7 +198,7 @@ def _refuse_free_text(file: TableFile, values_by_col: dict[int, set[str]], rows:
 
 
 def _are_categories(values: Sequence[str], rows: int) -> bool:
-    if len(values) <= _FEW_CATEGORIES:
+    if len(values) <= _LOW_CARDINALITY:
         return True
-    num_number_like = sum(_QUANTITY.match(value) is not None for value in values)
-    return len(values) <= min(_MOST_CATEGORIES, rows // 2) and 2 * num_number_like < len(values)
+    num_number_like = sum(_NUMBER_LIKE_PREFIX.match(value) is not None for value in values)
+    return len(values) <= min(_MAX_CATEGORIES, rows // 2) and 2 * num_number_like < len(values)

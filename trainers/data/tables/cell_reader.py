@@ -13,17 +13,17 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from gosgd.trainers.data.files.numbers import (
-    TRUTH_VALUES,
-    Decimal,
+    BOOLEAN_VALUES,
+    DecimalSeparator,
     decimal_separator,
-    is_amount,
+    is_currency_amount,
     is_missing,
     is_number,
-    number,
+    parse_number,
     split_currency,
 )
 from gosgd.trainers.data.preprocessing import TableLayout
-from gosgd.trainers.data.summary_line import counted, listed
+from gosgd.trainers.data.summary_line import name_list, pluralize
 from gosgd.trainers.data.tables.base import TableFile
 from gosgd.trainers.data.tables.binary_files import MemoryTable
 from gosgd.trainers.data.tables.categories import Categories, as_text
@@ -32,9 +32,9 @@ from gosgd.trainers.data.tables.csv_file import CsvTable
 from gosgd.trainers.data.tables.currencies import Currencies
 from gosgd.utils.errors import UserError, clip
 
-_ROWS_FOR_TOTAL = 10
+_MIN_ROWS_FOR_TOTALS_CHECK = 10
 """Minimum row count for detecting a totals row. With fewer rows, the last target could equal the sum by chance."""
-_DECIMAL_BY_DELIMITER: dict[str, Decimal] = {",": "point", ";": "comma"}
+_DECIMAL_BY_DELIMITER: dict[str, DecimalSeparator] = {",": "point", ";": "comma"}
 """Spreadsheets use a semicolon delimiter in locales that have a decimal comma."""
 
 
@@ -54,16 +54,16 @@ class CellReader:
         file: TableFile,
         columns: Columns,
         categories: dict[int, Categories],
-        decimal: Decimal | None,
-        usual_decimal: Decimal | None = None,
+        decimal: DecimalSeparator | None,
+        usual_decimal: DecimalSeparator | None = None,
         currencies: dict[int, str] | None = None,
     ) -> None:
         self.file = file
         self.columns = columns
         self.categories = categories
-        self._numeric = [column for column in columns.features if column not in categories]
+        self._numeric_columns = [column for column in columns.features if column not in categories]
         self.unknown_categories: dict[int, str] = {}
-        numeric = [*self._numeric, columns.target] if columns.has_quantities else self._numeric
+        numeric = [*self._numeric_columns, columns.target] if columns.has_numeric_target else self._numeric_columns
         self._currencies = Currencies(file, numeric, currencies or {})
         self.decimal = decimal or self._find_decimal(numeric, usual_decimal)
         self.rows = 0
@@ -105,7 +105,10 @@ class CellReader:
         count = len(self.columns.features)
         skipped_before = len(self.file.skipped)
         for arrays in self.file.blocks([*self.columns.features, *others]):
-            yield self._features(arrays[:count]).astype(np.float64), [cells.to_pylist() for cells in arrays[count:]]
+            yield (
+                self._encode_features(arrays[:count]).astype(np.float64),
+                [cells.to_pylist() for cells in arrays[count:]],
+            )
             self.rows += len(arrays[0])
         self._report_missing()
         self.file.warnings += [f"{self.file.path}: skipped {rows}" for rows in self.file.skipped[skipped_before:]]
@@ -121,17 +124,25 @@ class CellReader:
         features, empty = self.columns.features, self.columns.empty
         for target, *other_arrays in self.file.blocks([self.columns.target, *features, *empty]):
             block = slice(self.rows, self.rows + len(target))
-            x[block] = self._features(other_arrays[: len(features)])
-            y[block] = self._quantities(target) if self.columns.has_quantities else self._codes(target, values)
+            x[block] = self._encode_features(other_arrays[: len(features)])
+            y[block] = (
+                self._parse_regression_targets(target)
+                if self.columns.has_numeric_target
+                else self._encode_labels(target, values)
+            )
             for column, cells in zip(empty, other_arrays[len(features) :], strict=True):
                 self._check_empty(column, cells)
             self.rows = block.stop
         self._report_missing()
-        if self.columns.has_quantities:
-            self._check_for_total(y[: self.rows])
+        if self.columns.has_numeric_target:
+            self._warn_if_totals_row(y[: self.rows])
 
-    def _check_for_total(self, y: npt.NDArray[np.float64]) -> None:
-        if len(y) >= _ROWS_FOR_TOTAL and y[-1] not in y[:-1] and math.isclose(y[-1], y[:-1].sum(), rel_tol=1e-4):
+    def _warn_if_totals_row(self, y: npt.NDArray[np.float64]) -> None:
+        if (
+            len(y) >= _MIN_ROWS_FOR_TOTALS_CHECK
+            and y[-1] not in y[:-1]
+            and math.isclose(y[-1], y[:-1].sum(), rel_tol=1e-4)
+        ):
             self.file.warnings.append(
                 f"{self.file.place(len(y) - 1)}: the last target is the sum of all others; if this row is a total,"
                 " remove it"
@@ -141,11 +152,11 @@ class CellReader:
         if self._missing:
             counts = [f"{count:,} in {self.file.name(column)}" for column, count in self._missing.most_common()]
             self.file.warnings.append(
-                f"{self.file.path}: imputed {counted(self._missing.total(), 'missing value')} with the training mean"
-                f" ({listed(counts)})"
+                f"{self.file.path}: imputed {pluralize(self._missing.total(), 'missing value')} with the training mean"
+                f" ({name_list(counts)})"
             )
 
-    def _find_decimal(self, numeric: list[int], fallback: Decimal | None) -> Decimal | None:
+    def _find_decimal(self, numeric: list[int], fallback: DecimalSeparator | None) -> DecimalSeparator | None:
         if not isinstance(self.file, CsvTable):  # in typed formats, only price columns hold numbers as text
             numeric = [col for col in numeric if col in self._currencies.by_column and self.file.may_hold_text(col)]
             if not numeric:
@@ -156,11 +167,13 @@ class CellReader:
         locale = _DECIMAL_BY_DELIMITER.get(self.file.delimiter) if isinstance(self.file, CsvTable) else None
         if fallback is not None and fallback == locale:
             return fallback
-        separator: Decimal = "comma" if "," in ambiguous else "point"
+        separator: DecimalSeparator = "comma" if "," in ambiguous else "point"
         if locale is not None and fallback != separator:
             fallback = None  # the training file has another locale, whose separator would misread decimals as thousands
         message = f"{self.file.path}: {ambiguous!r} is ambiguous: it may have a decimal or a thousands separator"
-        if fallback is None and (separator == "comma" or is_amount(ambiguous)):  # few prices have three decimals
+        if fallback is None and (
+            separator == "comma" or is_currency_amount(ambiguous)
+        ):  # few prices have three decimals
             raise UserError(f"{message}; set data.decimal to comma or point")
         may_use_decimal_comma = "comma" in (fallback, locale, separator)
         if may_use_decimal_comma:
@@ -168,17 +181,23 @@ class CellReader:
             self.file.warnings.append(f"{message}, and was read with a decimal {assumed}; set data.decimal to choose")
         return fallback
 
-    def _features(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:
+    def _encode_features(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:
         """Return the features of a block, [rows, F], in the order of their columns."""
         if not self.categories:
-            return self._numbers(arrays)
+            return self._parse_numeric_columns(arrays)
         cells = dict(zip(self.columns.features, arrays, strict=True))
-        parts: dict[int, npt.NDArray[Any]] = {index: self._encoded(index, cells[index]) for index in self.categories}
-        if self._numeric:
-            parts |= zip(self._numeric, self._numbers([cells[index] for index in self._numeric]).T, strict=True)
+        parts: dict[int, npt.NDArray[Any]] = {
+            index: self._encode_categorical(index, cells[index]) for index in self.categories
+        }
+        if self._numeric_columns:
+            parts |= zip(
+                self._numeric_columns,
+                self._parse_numeric_columns([cells[index] for index in self._numeric_columns]).T,
+                strict=True,
+            )
         return np.column_stack([parts[column] for column in self.columns.features])
 
-    def _encoded(self, column: int, cells: pa.Array) -> npt.NDArray[np.float32]:
+    def _encode_categorical(self, column: int, cells: pa.Array) -> npt.NDArray[np.float32]:
         categories = self.categories[column]
         features, unknown = categories.encode(as_text(self.file, column, cells))
         origin = f"{self.file.path}: column {self.file.name(column)}"
@@ -189,7 +208,7 @@ class CellReader:
                 f"{origin} has categories such as {clip(unknown[0], 60)!r} that the model's encoding does not"
                 f" have; their {effect}"
             )
-        if isinstance(self.file, MemoryTable) and (ambiguous := categories.merged_by_parsing(cells)):
+        if isinstance(self.file, MemoryTable) and (ambiguous := categories.ambiguous_categories(cells)):
             warning = (
                 f"{origin}: parsed values cannot tell the categories {ambiguous[0]!r} and {ambiguous[1]!r} apart;"
                 " pass the file, or read it with dtype=str and keep_default_na=False"
@@ -198,21 +217,25 @@ class CellReader:
                 self.file.warnings.append(warning)
         return features
 
-    def _numbers(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:
+    def _parse_numeric_columns(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:
         """Return the values of the columns that hold numbers, [rows, columns], with NaN for missing ones."""
         if isinstance(self.file, CsvTable):  # one call for all columns is much faster for wide tables
-            cleaned = [self._currencies.strip(*pair, self.rows) for pair in zip(self._numeric, arrays, strict=True)]
+            cleaned = [
+                self._currencies.strip(*pair, self.rows) for pair in zip(self._numeric_columns, arrays, strict=True)
+            ]
             x = _to_numbers(pa.concat_arrays(cleaned), self.decimal).reshape(len(arrays), -1).T
         else:
-            x = np.stack([self._typed(*pair) for pair in zip(self._numeric, arrays, strict=True)], axis=1)
+            x = np.stack(
+                [self._column_to_float(*pair) for pair in zip(self._numeric_columns, arrays, strict=True)], axis=1
+            )
         if not np.isfinite(x).all():
             if len(invalid := np.argwhere(np.isinf(x))):
                 row, feature = invalid[0].tolist()
-                raise self._not_a_number(row, self._numeric[feature], arrays[feature][row].as_py())
-            self._missing += Counter(dict(zip(self._numeric, np.isnan(x).sum(0).tolist(), strict=True)))
+                raise self._not_a_number_error(row, self._numeric_columns[feature], arrays[feature][row].as_py())
+            self._missing += Counter(dict(zip(self._numeric_columns, np.isnan(x).sum(0).tolist(), strict=True)))
         return x
 
-    def _typed(self, column: int, cells: pa.Array) -> npt.NDArray[np.float64]:
+    def _column_to_float(self, column: int, cells: pa.Array) -> npt.NDArray[np.float64]:
         if pa.types.is_dictionary(cells.type):
             cells = cells.dictionary_decode()
         if cells.type in (pa.string(), pa.large_string()):
@@ -225,10 +248,10 @@ class CellReader:
                 " data.ignore"
             ) from error
 
-    def _not_a_number(self, row: int, column: int, value: object) -> UserError:
+    def _not_a_number_error(self, row: int, column: int, value: object) -> UserError:
         cell = "" if value is None else str(value).strip()
         fix = "correct the cell or remove its row"
-        if is_number(cell) and number(split_currency(cell)[1], self.decimal) is None:
+        if is_number(cell) and parse_number(split_currency(cell)[1], self.decimal) is None:
             fix = f"the decimal separator is assumed to be a {self.decimal or 'point'}; set data.decimal to change it"
         elif self.rows + row == 0 and self.file.names is None:
             fix = "correct the cell, or set data.header=true if this row names the columns"
@@ -241,13 +264,13 @@ class CellReader:
             f" finite number; {fix}"
         )
 
-    def _quantities(self, cells: pa.Array) -> npt.NDArray[np.float64]:
-        values = self._typed(self.columns.target, cells)
+    def _parse_regression_targets(self, cells: pa.Array) -> npt.NDArray[np.float64]:
+        values = self._column_to_float(self.columns.target, cells)
         if len(invalid := np.flatnonzero(~np.isfinite(values))):
-            raise self._not_a_number(int(invalid[0]), self.columns.target, cells[int(invalid[0])].as_py())
+            raise self._not_a_number_error(int(invalid[0]), self.columns.target, cells[int(invalid[0])].as_py())
         return values
 
-    def _codes(self, cells: pa.Array, values: dict[str, int]) -> npt.NDArray[np.int32]:
+    def _encode_labels(self, cells: pa.Array, values: dict[str, int]) -> npt.NDArray[np.int32]:
         """Convert a block of labels to indices, adding unseen labels to `values`."""
         column = self.file.name(self.columns.target)
         try:
@@ -261,13 +284,13 @@ class CellReader:
         codes = []
         for index, cell in enumerate(distinct.dictionary.to_pylist()):
             value = cell.rstrip("\0").strip()
-            if problem := self._problem_of_class(value):
+            if problem := self._describe_invalid_label(value):
                 row = self.rows + int(np.argmax(indices == index))
                 raise UserError(f"{self.file.place(row)}: column {column}: {problem}")
             codes.append(values.setdefault(value, len(values)))
         return np.take(np.array(codes, np.int32), indices)
 
-    def _problem_of_class(self, value: str) -> str | None:
+    def _describe_invalid_label(self, value: str) -> str | None:
         if not value:
             return "got an empty cell, expected a class; fill it in or remove its row, or set data.target"
         if isinstance(self.file, CsvTable) and self.file.delimiter in value.partition("\n")[2]:
@@ -285,7 +308,7 @@ class CellReader:
                 )
 
 
-def _to_numbers(cells: pa.Array, decimal: Decimal | None) -> npt.NDArray[np.float64]:
+def _to_numbers(cells: pa.Array, decimal: DecimalSeparator | None) -> npt.NDArray[np.float64]:
     """Parse strings as floats. Missing values become NaN, bools become 1 or 0, and invalid text becomes infinity."""
     cells = pc.utf8_trim_whitespace(cells)
     cleaned = cells = pc.if_else(pc.equal(cells, ""), None, cells)
@@ -296,12 +319,12 @@ def _to_numbers(cells: pa.Array, decimal: Decimal | None) -> npt.NDArray[np.floa
         return np.asarray(cleaned.cast(pa.float64()))
     except pa.ArrowInvalid:
         distinct = cells.fill_null("").dictionary_encode()
-        values = np.array([_value(cell, decimal) for cell in distinct.dictionary.to_pylist()])
+        values = np.array([_parse_cell(cell, decimal) for cell in distinct.dictionary.to_pylist()])
         return np.asarray(values[np.asarray(distinct.indices)])
 
 
-def _value(cell: str, decimal: Decimal | None) -> float:
-    value = number(cell, decimal)
+def _parse_cell(cell: str, decimal: DecimalSeparator | None) -> float:
+    value = parse_number(cell, decimal)
     if value is not None:
         return value
-    return np.nan if is_missing(cell) else TRUTH_VALUES.get(cell.lower(), np.inf)
+    return np.nan if is_missing(cell) else BOOLEAN_VALUES.get(cell.lower(), np.inf)

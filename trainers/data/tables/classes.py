@@ -9,11 +9,11 @@ import numpy as np
 import numpy.typing as npt
 
 from gosgd.trainers.data.files.column_names import normalize_name
-from gosgd.trainers.data.files.numbers import MISSING, Decimal, number
+from gosgd.trainers.data.files.numbers import MISSING_MARKERS, DecimalSeparator, parse_number
 from gosgd.utils.errors import UserError
 
 # Warn about a single-row class only if the median class has at least this many rows.
-_USUAL_ROWS = 4
+_MIN_MEDIAN_CLASS_SIZE = 4
 _MANY_CLASSES = 10
 
 
@@ -21,8 +21,8 @@ class FractionalTargetError(UserError):
     """Raised when the target column holds continuous values but class labels were expected."""
 
 
-def number_classes(
-    values: Sequence[str], decimal: Decimal | None, origin: str, fix: str
+def assign_class_indices(
+    values: Sequence[str], decimal: DecimalSeparator | None, origin: str, fix: str
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
     """Return the class index of each distinct target value, and the sorted class names.
 
@@ -32,7 +32,7 @@ def number_classes(
     Raises:
         UserError: the values are continuous, or there is only one class.
     """
-    numbers = [number(value, decimal) for value in values]
+    numbers = [parse_number(value, decimal) for value in values]
     if None in numbers:
         # macOS stores an accent as a character of its own, so equal names can have different spellings.
         spellings: dict[str, str] = {}
@@ -50,7 +50,7 @@ def number_classes(
     return classes.astype(np.int64), [values[index] for index in first_indices]
 
 
-def alike_spellings(names: Sequence[str]) -> str | None:
+def describe_similar_spellings(names: Sequence[str]) -> str | None:
     """Describe the first two names that look like spellings of the same label, or return None."""
     first_spelling: dict[str, str] = {}
     for name in names:
@@ -61,7 +61,7 @@ def alike_spellings(names: Sequence[str]) -> str | None:
     return None
 
 
-def doubts_about_classes(
+def class_label_warnings(
     names: Sequence[str], rows: npt.NDArray[np.int64], in_train: npt.NDArray[np.int64]
 ) -> list[str]:
     """Return warnings about suspicious class labels, at most one per kind of problem.
@@ -71,16 +71,16 @@ def doubts_about_classes(
         in_train: the number of rows of each class in the training file alone, [C].
     """
     warnings: dict[str, str] = {}
-    if spelling_warning := alike_spellings(names):
+    if spelling_warning := describe_similar_spellings(names):
         warnings["spelling"] = f"the classes {spelling_warning}"
     for name in names:
-        if normalize_name(name) in MISSING:
+        if normalize_name(name) in MISSING_MARKERS:
             warnings.setdefault(
                 "missing", f"{name!r} is treated as a class; if it marks a missing label, remove its rows"
             )
     if len(unseen := np.flatnonzero(in_train == 0)):
         warnings["unseen"] = f"the class {names[unseen[0]]!r} occurs only in data.test_path, so it is never predicted"
-    if not warnings and np.median(rows) >= _USUAL_ROWS and len(singletons := np.flatnonzero(rows == 1)):
+    if not warnings and np.median(rows) >= _MIN_MEDIAN_CLASS_SIZE and len(singletons := np.flatnonzero(rows == 1)):
         warnings["single"] = f"the class {names[singletons[0]]!r} has only one row; check whether that row is data"
     if len(names) >= _MANY_CLASSES and 2 * len(names) > rows.sum():
         warnings["many"] = f"got {len(names):,} classes in {rows.sum():,} rows; check the column in data.target"

@@ -6,17 +6,23 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from gosgd.trainers.data.files.column_names import TARGET_NAMES, normalize_name
-from gosgd.trainers.data.files.numbers import TRUTH_VALUES, counts_rows, is_number, is_whole, whole_value
-from gosgd.trainers.data.files.split_names import words
+from gosgd.trainers.data.files.numbers import (
+    BOOLEAN_VALUES,
+    is_integer_literal,
+    is_number,
+    is_row_counter,
+    parse_integer,
+)
+from gosgd.trainers.data.files.split_names import split_into_words
 from gosgd.trainers.data.preprocessing import TableLayout
-from gosgd.trainers.data.summary_line import listed
+from gosgd.trainers.data.summary_line import name_list
 from gosgd.trainers.data.tables.base import TableFile
 from gosgd.trainers.data.tables.options import TableConfig
 from gosgd.utils.errors import UserError, clip, suggestion
 
 _INDEX_NAMES = ("id", "idx", "index", "level_0", "row", "row_id", "rowid")
 # Minimum row count for detecting an ID column. With fewer rows, a real feature could look like an ID by chance.
-_ROWS_TO_COUNT = 10
+_MIN_ROWS_FOR_ID_CHECK = 10
 
 
 @dataclass
@@ -27,14 +33,14 @@ class Columns:
         features: feature columns, in model input order.
         empty: unnamed empty columns, caused by trailing delimiters.
         categorical: feature columns listed in `data.categorical`.
-        has_quantities: whether the target holds numeric values instead of class labels.
+        has_numeric_target: whether the target holds numeric values instead of class labels.
     """
 
     target: int
     features: list[int]
     empty: list[int]
     categorical: list[int] = field(default_factory=list)
-    has_quantities: bool = False
+    has_numeric_target: bool = False
 
 
 def choose_columns(file: TableFile, config: TableConfig) -> Columns:
@@ -52,9 +58,9 @@ def choose_columns(file: TableFile, config: TableConfig) -> Columns:
         )
     # pandas appends its index to Parquet files as a hidden column, which negative column numbers must skip.
     visible = [column for column in nonempty if column not in file.index_columns]
-    target = _find(file, "data.target", config.target, visible)
-    ignored = [_find(file, "data.ignore", name, visible) for name in config.ignore]
-    categorical = [_find(file, "data.categorical", name, visible) for name in config.categorical]
+    target = _resolve_column(file, "data.target", config.target, visible)
+    ignored = [_resolve_column(file, "data.ignore", name, visible) for name in config.ignore]
+    categorical = [_resolve_column(file, "data.categorical", name, visible) for name in config.categorical]
     index = [column for column in _index_columns(file, config.index) if column in nonempty]
     index = [column for column in index if column not in {target, *ignored, *categorical}]
     features = [column for column in nonempty if column not in {target, *ignored, *index}]
@@ -67,7 +73,7 @@ def choose_columns(file: TableFile, config: TableConfig) -> Columns:
     _note_skipped(file, ignored, "data.ignore")
     _note_skipped(file, empty, "empty")
     columns = Columns(target, features, empty, categorical, config.target_type == "numbers")
-    _add_doubts(file, columns, config)
+    _add_column_warnings(file, columns, config)
     return columns
 
 
@@ -78,9 +84,9 @@ def match_columns(file: TableFile, train: TableLayout, config: TableConfig) -> C
         UserError: a column is missing.
     """
     if file.names is None or train.names is None:
-        return _by_position(file, train, config)
-    target, *features = _by_name(file, train, [train.target, *train.features])
-    return Columns(target, features, _empty_columns(file), has_quantities=config.target_type == "numbers")
+        return _match_by_position(file, train, config)
+    target, *features = _match_by_name(file, train, [train.target, *train.features])
+    return Columns(target, features, _empty_columns(file), has_numeric_target=config.target_type == "numbers")
 
 
 def resumed_columns(file: TableFile, train: TableLayout, config: TableConfig) -> Columns:
@@ -107,7 +113,7 @@ def resumed_columns(file: TableFile, train: TableLayout, config: TableConfig) ->
         if match is None:
             raise UserError(
                 f"{file.path}: the model was trained with the column {train.title(column)!r}, which is missing from"
-                f" the features {listed([file.name(candidate) for candidate in columns.features])}"
+                f" the features {name_list([file.name(candidate) for candidate in columns.features])}"
             )
         unmatched.remove(match)
         features.append(match)
@@ -122,7 +128,7 @@ def resumed_columns(file: TableFile, train: TableLayout, config: TableConfig) ->
 def match_features(file: TableFile, train: TableLayout, needs_same_names: bool) -> Columns:
     """Like `match_columns`, but for unlabelled rows. The `target` of the result is meaningless."""
     if file.names is not None and train.names is not None:
-        features = _by_name(file, train, train.features, needs_same_names)
+        features = _match_by_name(file, train, train.features, needs_same_names)
     elif file.width == len(train.features):
         features = list(range(file.width))
     elif file.width == train.width:
@@ -133,7 +139,7 @@ def match_features(file: TableFile, train: TableLayout, needs_same_names: bool) 
             f" of its {train.width} columns"
         )
     if file.format == "csv" and (file.names is None) != (train.names is None):
-        header_note = "has no header" if file.names is None else f"has the header {listed(file.names)}"
+        header_note = "has no header" if file.names is None else f"has the header {name_list(file.names)}"
         file.warnings.append(
             f"{file.path} {header_note}, unlike {train.path}, so the columns were matched by position; see data.header"
         )
@@ -145,11 +151,13 @@ def unused_columns(file: TableFile, columns: Columns) -> list[int]:
     return sorted(set(range(file.width)) - {*columns.features, *_empty_columns(file)})
 
 
-def _by_name(file: TableFile, train: TableLayout, required: list[int], needs_same_names: bool = False) -> list[int]:
+def _match_by_name(
+    file: TableFile, train: TableLayout, required: list[int], needs_same_names: bool = False
+) -> list[int]:
     assert file.names is not None and train.names is not None
     if file.names == train.names:  # identical headers match by position, even with empty or duplicate names
         return required
-    matches = [_named(file, train.names[column]) for column in required]
+    matches = [_columns_with_name(file, train.names[column]) for column in required]
     indices = [match[0] for match in matches if len(match) == 1]
     if len(set(indices)) == len(required):
         _note_skipped(file, sorted(set(range(file.width)) - {*indices, *_empty_columns(file)}), "not used in training")
@@ -159,7 +167,7 @@ def _by_name(file: TableFile, train: TableLayout, required: list[int], needs_sam
     has_moved = any(match and column not in match for column, match in zip(required, matches, strict=True))
     if file.width != train.width or has_moved or needs_same_names:
         raise UserError(
-            f"{file.path}: has the columns {listed(file.names)}, expected one called {name} as in"
+            f"{file.path}: has the columns {name_list(file.names)}, expected one called {name} as in"
             f" {train.path}{suggestion(train.names[missing], file.names)}"
         )
     file.warnings.append(
@@ -169,9 +177,9 @@ def _by_name(file: TableFile, train: TableLayout, required: list[int], needs_sam
     return required
 
 
-def _by_position(file: TableFile, train: TableLayout, config: TableConfig) -> Columns:
+def _match_by_position(file: TableFile, train: TableLayout, config: TableConfig) -> Columns:
     if file.width == train.width and _empty_columns(file) == train.empty and file.format == train.format:
-        return Columns(train.target, train.features, train.empty, has_quantities=config.target_type == "numbers")
+        return Columns(train.target, train.features, train.empty, has_numeric_target=config.target_type == "numbers")
     columns = choose_columns(file, config)
     if len(columns.features) != len(train.features):
         raise UserError(
@@ -189,7 +197,7 @@ def _is_unnamed(name: str) -> bool:
     return not name or name.startswith("Unnamed: ")  # pandas' placeholder for a missing column name
 
 
-def _named(file: TableFile, name: str) -> list[int]:
+def _columns_with_name(file: TableFile, name: str) -> list[int]:
     """Return the columns with exactly this name, falling back to a case-insensitive match."""
     names = file.names or []
     if name in names:
@@ -197,7 +205,7 @@ def _named(file: TableFile, name: str) -> list[int]:
     return [column for column, other in enumerate(names) if normalize_name(other) == normalize_name(name)]
 
 
-def _find(file: TableFile, key: str, name_or_index: str | int, visible: list[int]) -> int:
+def _resolve_column(file: TableFile, key: str, name_or_index: str | int, visible: list[int]) -> int:
     """Resolve a configured column name or number to an index. Negative numbers count from the last visible column."""
     if isinstance(name_or_index, int):
         if not -len(visible) <= name_or_index <= visible[-1]:
@@ -211,7 +219,7 @@ def _find(file: TableFile, key: str, name_or_index: str | int, visible: list[int
             f"{file.path}: got {key} {name_or_index!r}, but the file has no header; give the column number instead,"
             " or set data.header=true"
         )
-    if not (matches := _named(file, name_or_index)):
+    if not (matches := _columns_with_name(file, name_or_index)):
         known_names = clip(", ".join(file.names), 300)
         raise UserError(
             f"{file.path}: got {key} {name_or_index!r}, but the file has columns"
@@ -234,7 +242,7 @@ def _index_columns(file: TableFile, index: bool | None) -> list[int]:
         if _are_identifiers(cells):
             is_index = _is_unnamed(name) or normalize_name(name) in _INDEX_NAMES
         else:  # the index of concatenated DataFrames has duplicates
-            is_index = _is_unnamed(name) and all(is_whole(cell) or not is_number(cell) for cell in cells)
+            is_index = _is_unnamed(name) and all(is_integer_literal(cell) or not is_number(cell) for cell in cells)
         if not is_index:
             break
         index_columns.append(column)
@@ -243,13 +251,13 @@ def _index_columns(file: TableFile, index: bool | None) -> list[int]:
 
 def _are_identifiers(cells: list[str]) -> bool:
     """Return whether the cells are unique strings or integers. `1.0` counts, as pandas casts columns with NaNs."""
-    has_fractions = any(is_number(cell) and whole_value(cell) is None for cell in cells)
+    has_fractions = any(is_number(cell) and parse_integer(cell) is None for cell in cells)
     return not has_fractions and len(set(cells)) == len(cells)
 
 
 def _note_skipped(file: TableFile, columns: list[int], reason: str) -> None:
     if columns:
-        names = listed([file.name(column) for column in columns])
+        names = name_list([file.name(column) for column in columns])
         file.skipped.append(f"{'column' if len(columns) == 1 else 'columns'} {names} ({reason})")
 
 
@@ -262,44 +270,52 @@ def likely_target(file: TableFile, columns: Columns) -> str | None:
     )
 
 
-def _begins_with_classes(file: TableFile, columns: Columns) -> bool:
+def _labels_appear_first(file: TableFile, columns: Columns) -> bool:
     """Guess whether the labels are in the first feature: only it has text, and the target has no name like `label`."""
     first, *others = (file.preview[0][column] for column in (*columns.features, columns.target))
-    is_text = not is_number(first) and first.lower() not in TRUTH_VALUES
+    is_text = not is_number(first) and first.lower() not in BOOLEAN_VALUES
     return is_text and all(map(is_number, others)) and normalize_name(file.title(columns.target)) not in TARGET_NAMES
 
 
-def _add_doubts(file: TableFile, columns: Columns, config: TableConfig) -> None:
+def _add_column_warnings(file: TableFile, columns: Columns, config: TableConfig) -> None:
     if "target" not in config.model_fields_set and (other := likely_target(file, columns)):
         file.warnings.append(
             f"{file.path}: the target is taken from the last column, {file.name(columns.target)}, but another one is"
             f" called {other!r}; to use that, set data.target={other}"
         )
-    elif "target" not in config.model_fields_set and not columns.has_quantities and _begins_with_classes(file, columns):
+    elif (
+        "target" not in config.model_fields_set
+        and not columns.has_numeric_target
+        and _labels_appear_first(file, columns)
+    ):
         file.warnings.append(
             f"{file.path}: the classes are taken from the last column, {file.name(columns.target)}, but only the"
             f" first, {file.name(columns.features[0])}, holds text; set data.target to the column of the classes"
         )
-    is_guessed = "target" not in config.model_fields_set and columns.has_quantities
-    if is_guessed and len(file.preview) >= _ROWS_TO_COUNT and (verb := _how_it_identifies(file, columns.target)):
+    is_guessed = "target" not in config.model_fields_set and columns.has_numeric_target
+    if (
+        is_guessed
+        and len(file.preview) >= _MIN_ROWS_FOR_ID_CHECK
+        and (verb := _describe_id_column(file, columns.target))
+    ):
         file.warnings.append(
             f"{file.path}: the target is taken from the last column, {file.name(columns.target)}, which {verb} the"
             " rows; set data.target"
         )
-    if config.index is None and len(file.preview) >= _ROWS_TO_COUNT:
+    if config.index is None and len(file.preview) >= _MIN_ROWS_FOR_ID_CHECK:
         for column in columns.features:
-            if verb := _how_it_identifies(file, column):
+            if verb := _describe_id_column(file, column):
                 file.warnings.append(
                     f"{file.path}: column {file.name(column)} {verb} the rows and is used as a feature, which can leak"
                     " the label; add it to data.ignore, or keep it with data.index=false"
                 )
 
 
-def _how_it_identifies(file: TableFile, column: int) -> str | None:
+def _describe_id_column(file: TableFile, column: int) -> str | None:
     """If a column looks like a row counter or a unique ID such as `userId`, return the verb for the warning."""
     cells = file.cells(column)
-    if counts_rows(cells):
+    if is_row_counter(cells):
         return "counts"
-    if words(file.title(column))[-1:] == ["id"] and len(set(cells)) == len(cells):
+    if split_into_words(file.title(column))[-1:] == ["id"] and len(set(cells)) == len(cells):
         return "seems to identify"
     return None

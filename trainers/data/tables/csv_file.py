@@ -9,13 +9,13 @@ from itertools import islice
 import pyarrow as pa
 import pyarrow.csv as arrow_csv
 
-from gosgd.trainers.data.files.csv_layout import Layout, find_delimiter, layout_by_cells
-from gosgd.trainers.data.files.csv_rows import CsvRow, StrayQuotes, csv_rows, wrong_width
+from gosgd.trainers.data.files.csv_layout import CsvLayout, find_delimiter, layout_by_cells
+from gosgd.trainers.data.files.csv_rows import CsvRow, StrayQuoteDetector, csv_rows, row_width_error
 from gosgd.trainers.data.files.data_file import DataFile
-from gosgd.trainers.data.files.numbers import counts_rows, is_number
-from gosgd.trainers.data.files.read_errors import unreadable
+from gosgd.trainers.data.files.numbers import is_number, is_row_counter
+from gosgd.trainers.data.files.read_errors import unreadable_file_error
 from gosgd.trainers.data.files.text_file import TextFile
-from gosgd.trainers.data.summary_line import counted, listed
+from gosgd.trainers.data.summary_line import name_list, pluralize
 from gosgd.trainers.data.tables.base import TableFile, preview_rows
 from gosgd.trainers.data.tables.options import TableConfig
 from gosgd.utils.errors import UserError
@@ -27,7 +27,7 @@ _ROWS_FOR_DELIMITER = 50
 _CHARACTERS_IN_BLOCK = 2**17
 _CHARACTERS_PER_COLUMN = 2**10
 # Lines with only these characters and delimiters count as empty. This covers Markdown fences and the DOS EOF marker.
-_BLANK = ' \t\n\xa0"`\x1a\0'
+_BLANK_CHARACTERS = ' \t\n\xa0"`\x1a\0'
 
 
 class CsvTable(TableFile):
@@ -46,7 +46,7 @@ class CsvTable(TableFile):
         super().__init__(file.path)
         # Guessing the encoding is safe here, because a wrong guess garbles only column and class names.
         self._text = TextFile(file, config.encoding, guess="always")
-        self.most_rows = 1 + sum(1 for _ in self._text.lines())
+        self.max_rows = 1 + sum(1 for _ in self._text.lines())
         self.delimiter = config.delimiter
         if self.delimiter in '"\r\n':
             raise UserError(f"got data.delimiter {self.delimiter!r}, expected a character such as ';'")
@@ -63,13 +63,13 @@ class CsvTable(TableFile):
         )
         if not layout.body:
             raise UserError(f"{self.path}: has no rows of data")
-        self._lines_above = layout.body[0].line - 1
+        self._lines_before_data = layout.body[0].line - 1
         self.preview = [record.cells for record in layout.body]
         self.names = self._names(layout)
         width = len(self.names) if self.names else Counter(map(len, self.preview)).most_common(1)[0][0]
         for record in layout.body:
             self._check_width(record, width)
-        self._report(config, records, layout)
+        self._report_layout(config, records, layout)
 
     def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
         """Return the columns as text.
@@ -86,15 +86,15 @@ class CsvTable(TableFile):
             column_types=dict.fromkeys(selected_names, pa.string()), include_columns=selected_names
         )
         has_line_breaks = False
-        for text in self._texts():
+        for text in self._text_blocks():
             encoded = text.replace(self.delimiter, delimiter).encode()
             read_options = arrow_csv.ReadOptions(use_threads=False, block_size=len(encoded) + 1, column_names=names)
             try:
                 block = arrow_csv.read_csv(pa.py_buffer(encoded), read_options, parse_options, convert_options)
             except pa.ArrowInvalid as error:
-                for record in self._records(self.delimiter, self._lines_above):
+                for record in self._records(self.delimiter, self._lines_before_data):
                     self._check_width(record, self.width)
-                raise unreadable(self.path, error) from error
+                raise unreadable_file_error(self.path, error) from error
             has_line_breaks = has_line_breaks or block.num_rows < text.count("\n")
             for batch in block.to_batches():
                 yield batch.columns
@@ -102,8 +102,8 @@ class CsvTable(TableFile):
             self._check_quotes()
 
     def _check_quotes(self) -> None:
-        quotes = StrayQuotes(self.path, self.delimiter)
-        for row in csv_rows(self._text, self.delimiter, self._lines_above, strict=False):
+        quotes = StrayQuoteDetector(self.path, self.delimiter)
+        for row in csv_rows(self._text, self.delimiter, self._lines_before_data, strict=False):
             quotes.check(row)
         warning = quotes.warning()
         if warning is not None and warning not in self.warnings:
@@ -111,16 +111,16 @@ class CsvTable(TableFile):
 
     def place(self, row: int) -> str:
         """Return `path:line` for a data row. This rescans the file, so that normal reading need not track lines."""
-        record = next(islice(self._records(self.delimiter, self._lines_above), row, None), None)
+        record = next(islice(self._records(self.delimiter, self._lines_before_data), row, None), None)
         return super().place(row) if record is None else f"{self.path}:{record.line}"
 
-    def _texts(self) -> Iterator[str]:
+    def _text_blocks(self) -> Iterator[str]:
         """Return the rows of data in blocks, without empty rows."""
         size = max(_CHARACTERS_IN_BLOCK, _CHARACTERS_PER_COLUMN * self.width)
-        blank = _BLANK + self.delimiter
+        blank = _BLANK_CHARACTERS + self.delimiter
         empty_rows = 0
         with self._text.open() as file:
-            for _ in range(self._lines_above):
+            for _ in range(self._lines_before_data):
                 file.readline()
             while lines := file.readlines(size):
                 in_quotes = "".join(lines).count('"') % 2
@@ -133,20 +133,20 @@ class CsvTable(TableFile):
                 empty_rows += len(lines) - len(nonempty_lines)
                 if nonempty_lines:
                     yield "".join(nonempty_lines)
-        note = counted(empty_rows, "empty row")
+        note = pluralize(empty_rows, "empty row")
         if empty_rows and note not in self.skipped:  # a file with categories is read twice
             self.skipped.append(note)
 
     def _records(self, delimiter: str, skip: int) -> Iterator[CsvRow]:
         """Return the rows that are not empty, after the first `skip` lines."""
         for line, cells in csv_rows(self._text, delimiter, skip, strict=False):
-            if "".join(cells).strip(_BLANK):
+            if "".join(cells).strip(_BLANK_CHARACTERS):
                 yield CsvRow(line, [cell.strip() for cell in cells])
 
     def _first_records(self, delimiter: str, skip: int, count: int) -> list[CsvRow]:
         return list(islice(self._records(delimiter, skip), count))
 
-    def _names(self, layout: Layout) -> list[str] | None:
+    def _names(self, layout: CsvLayout) -> list[str] | None:
         """Return the column names, adding an empty name if the header omits an index or trailing empty column."""
         if layout.header is None:
             return None
@@ -158,7 +158,7 @@ class CsvTable(TableFile):
         if not any(self.cells(-1)):
             return [*names, ""]
         first = self.cells(0)
-        if counts_rows(first) or not any(map(is_number, first)):
+        if is_row_counter(first) or not any(map(is_number, first)):
             return ["", *names]  # R writes row names without a header cell
         return names
 
@@ -168,11 +168,11 @@ class CsvTable(TableFile):
         fix = "correct the line"
         if any("\n" in cell or self.delimiter in cell for cell in record.cells):
             fix = "check the quotes in this line"
-        elif record.line == self._lines_above + 1:
+        elif record.line == self._lines_before_data + 1:
             fix = "correct the line, or set data.delimiter, or data.skip_rows for lines above the table"
-        raise wrong_width(self.path, record, width, self.delimiter, fix)
+        raise row_width_error(self.path, record, width, self.delimiter, fix)
 
-    def _report(self, config: TableConfig, records: list[CsvRow], layout: Layout) -> None:
+    def _report_layout(self, config: TableConfig, records: list[CsvRow], layout: CsvLayout) -> None:
         """Record the detected delimiter, encoding and header in the file's notes and warnings."""
         if self.delimiter != ",":
             self.notes.append(f"separated by {self.delimiter!r}")
@@ -183,17 +183,17 @@ class CsvTable(TableFile):
         first = layout.header or layout.body[0]
         if layout.header is None:
             self.notes.append("no header")
-        if layout.doubtful:
+        if layout.is_ambiguous:
             interpretation, opposite_setting = ("the header", "false") if layout.header else ("data", "true")
             self.warnings.append(
-                f"{self.path}:{first.line}: the row {listed(first.cells)} was read as {interpretation}; if that is"
+                f"{self.path}:{first.line}: the row {name_list(first.cells)} was read as {interpretation}; if that is"
                 f" wrong, set data.header={opposite_setting}"
             )
         if config.skip_rows or first is not records[0]:
-            self.skipped.append(f"{counted(first.line - 1, 'line')} above the table")
+            self.skipped.append(f"{pluralize(first.line - 1, 'line')} above the table")
         for record in records:
-            if first.line < record.line <= self._lines_above:
+            if first.line < record.line <= self._lines_before_data:
                 self.warnings.append(
-                    f"{self.path}:{record.line}: skipped the row {listed(record.cells)} below the header, which has no"
-                    " numbers; if it is the header itself, set data.skip_rows"
+                    f"{self.path}:{record.line}: skipped the row {name_list(record.cells)} below the header, which has"
+                    " no numbers; if it is the header itself, set data.skip_rows"
                 )

@@ -24,13 +24,13 @@ class Currencies:
     def __init__(self, file: TableFile, columns: Iterable[int], expected: Mapping[int, str]) -> None:
         self._file = file
         self.by_column = dict(expected)
-        self._in_file: set[int] = set()
-        self._warned: set[int] = set()
+        self._columns_with_symbol: set[int] = set()
+        self._warned_columns: set[int] = set()
         for column in filter(file.may_hold_text, columns):
             currencies = (split_currency(cell)[0] for cell in dict.fromkeys(file.cells(column)))
             if currency := next(filter(None, currencies), None):
                 self.by_column.setdefault(column, currency)
-                self._in_file.add(column)
+                self._columns_with_symbol.add(column)
 
     def strip(self, column: int, cells: pa.Array, first_row: int) -> pa.Array:
         """Strip the currency symbol from a block of cells. Mixed currencies in a column raise a `UserError`."""
@@ -45,14 +45,14 @@ class Currencies:
                     f"{self._file.place(first_row + cells.index(cell).as_py())}: column {self._file.name(column)}: got"
                     f" {clip(cell, 60)!r}, expected an amount in {expected}; convert the column to one currency"
                 )
-            if not currency and column in self._in_file and is_number(amount) and not is_missing(amount):
+            if not currency and column in self._columns_with_symbol and is_number(amount) and not is_missing(amount):
                 self._warn_about_bare_number(column, amount)
             amounts.append(amount)
         return pa.array(amounts, cells.type).take(distinct.indices)
 
     def _warn_about_bare_number(self, column: int, cell: str) -> None:
-        if column not in self._warned:
-            self._warned.add(column)
+        if column not in self._warned_columns:
+            self._warned_columns.add(column)
             self._file.warnings.append(
                 f"{self._file.path}: column {self._file.name(column)}: {clip(cell, 60)!r} has no currency, and was read"
                 f" as an amount in {self.by_column[column]}"

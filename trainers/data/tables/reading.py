@@ -17,12 +17,12 @@ from gosgd.trainers.data.files.columnar_file import ColumnarFile
 from gosgd.trainers.data.files.data_file import DataFile
 from gosgd.trainers.data.files.formats import ARROW, PARQUET, describe_format, format_by_name
 from gosgd.trainers.data.preprocessing import TableLayout
-from gosgd.trainers.data.summary_line import counted, listed, summary_line
+from gosgd.trainers.data.summary_line import name_list, pluralize, summary_line
 from gosgd.trainers.data.tables.base import TableFile
 from gosgd.trainers.data.tables.binary_files import ColumnarTable, MemoryTable, NpzTable
 from gosgd.trainers.data.tables.categories import Categories, are_prices, find_categories
 from gosgd.trainers.data.tables.cell_reader import CellReader
-from gosgd.trainers.data.tables.classes import FractionalTargetError, doubts_about_classes, number_classes
+from gosgd.trainers.data.tables.classes import FractionalTargetError, assign_class_indices, class_label_warnings
 from gosgd.trainers.data.tables.columns import (
     Columns,
     choose_columns,
@@ -38,7 +38,7 @@ from gosgd.utils.usable_memory import available_memory
 
 # Each feature value takes 8 bytes when read as float64, plus 4 for its normalized float32 copy.
 _BYTES_PER_CELL = 12
-_KINDS_BY_NAME = {"parquet": PARQUET, "json": "JSON"}
+_FORMAT_DESCRIPTIONS = {"parquet": PARQUET, "json": "JSON"}
 
 
 @dataclass
@@ -48,14 +48,14 @@ class Table:
     Attributes:
         x: the features, [N, F].
         y: int64 class indices or float64 regression targets, [N].
-        first_rows: the number of rows of the training file.
+        num_train_rows: the number of rows of the training file.
     """
 
     x: npt.NDArray[np.float64]
     y: npt.NDArray[Any]
     class_names: list[str]
     feature_names: list[str]
-    first_rows: int
+    num_train_rows: int
     summary: str
     warnings: list[str]
     layout: TableLayout
@@ -91,11 +91,11 @@ def read_table(
         if (config.target_type or ("classes" if is_resumed else target_type)) != target_type:
             raise UserError(f"data.target_type: got {config.target_type}, expected {target_type} as in training")
         config = config.model_copy(update={"target_type": target_type})
-    readers = _readers(config, layout, is_resumed)
+    readers = _open_readers(config, layout, is_resumed)
     train = readers[0]
     feature_names = train.feature_names()
-    x = _allocate(train.file.path, sum(reader.file.most_rows for reader in readers), len(feature_names))
-    y = np.empty(len(x), np.float64 if train.columns.has_quantities else np.int32)
+    x = _allocate(train.file.path, sum(reader.file.max_rows for reader in readers), len(feature_names))
+    y = np.empty(len(x), np.float64 if train.columns.has_numeric_target else np.int32)
     values = {name: index for index, name in enumerate(class_names)}
     rows = 0
     for reader in readers:
@@ -106,28 +106,30 @@ def read_table(
     y = y[:rows]
     target = train.file.name(train.columns.target)
     names: list[str] = []
-    if train.columns.has_quantities:
+    if train.columns.has_numeric_target:
         targets = f"targets from {y.min():g} to {y.max():g} in column {target}"
     else:
-        class_of_value, names = _classes(train, list(values), class_names, config.path)
+        class_of_value, names = _resolve_classes(train, list(values), class_names, config.path)
         y = class_of_value[y]
-        targets = f"{len(names):,} classes in column {target} ({listed(names)})"
+        targets = f"{len(names):,} classes in column {target} ({name_list(names)})"
 
-    notes = [f"{config.path}{train.notes()}: {counted(train.rows, 'row')}, {counted(x.shape[1], 'feature')}, {targets}"]
+    notes = [
+        f"{config.path}{train.notes()}: {pluralize(train.rows, 'row')}, {pluralize(x.shape[1], 'feature')}, {targets}"
+    ]
     if train.categories:
         encoded = [f"{train.file.name(column)} ({len(encoder.values)})" for column, encoder in train.categories.items()]
-        notes.append(f"categories in {listed(encoded)}")
+        notes.append(f"categories in {name_list(encoded)}")
     skipped = list(train.file.skipped)
     for test in readers[1:]:
-        notes.append(f"held out: {counted(test.rows, 'row')} of {config.test_path}{test.notes()}")
+        notes.append(f"held out: {pluralize(test.rows, 'row')} of {config.test_path}{test.notes()}")
         skipped += [f"{part} in {test.file.path.name}" for part in test.file.skipped]
     warnings = [warning for reader in readers for warning in reader.file.warnings]
     if layout is None and names:
-        warnings += doubts_about_classes(names, np.bincount(y), np.bincount(y[: train.rows], minlength=len(names)))
+        warnings += class_label_warnings(names, np.bincount(y), np.bincount(y[: train.rows], minlength=len(names)))
     return Table(x[:rows], y, names, feature_names, train.rows, summary_line(notes, skipped), warnings, train.layout())
 
 
-def _classes(
+def _resolve_classes(
     train: CellReader, values: list[str], expected: Sequence[str], path: str
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
     """Return the class index of each distinct target value, and the class names."""
@@ -137,12 +139,14 @@ def _classes(
     try:
         if not expected and are_prices(values):
             raise FractionalTargetError(f"{path}: the target holds prices such as {values[0]}, expected classes; {fix}")
-        class_of_value, names = number_classes(values, train.decimal, path, fix)
+        class_of_value, names = assign_class_indices(values, train.decimal, path, fix)
     except FractionalTargetError as error:
         raise FractionalTargetError(f"{error}; to predict continuous values, set task.name=regression") from None
     if expected and names != list(expected):
         unknown = next(name for name in names if name not in expected)
-        raise UserError(f"{path}: got the class {unknown!r}, expected one of the model's classes: {listed(expected)}")
+        raise UserError(
+            f"{path}: got the class {unknown!r}, expected one of the model's classes: {name_list(expected)}"
+        )
     return class_of_value, names
 
 
@@ -150,8 +154,8 @@ def _reject_unknown_categories(train: CellReader) -> None:
     for column, value in train.unknown_categories.items():
         raise UserError(
             f"{train.file.path}: column {train.file.name(column)}: got the category {clip(value, 60)!r}, expected one"
-            f" that the model was trained on: {listed(train.categories[column].values)}; restore the original data, or"
-            " start a new run with train.init_from and train.keep_encoding=true"
+            f" that the model was trained on: {name_list(train.categories[column].values)}; restore the original data,"
+            " or start a new run with train.init_from and train.keep_encoding=true"
         )
 
 
@@ -170,30 +174,32 @@ def open_features(rows: Any, config: TableConfig, layout: TableLayout, needs_sam
         # Detect the header by a feature name, because the target column may be absent.
         name = layout.names[layout.features[0]] if layout.names else None
         file = _open(config.model_copy(update={"target": name or -1}), "the argument", str(rows), layout.names or [])
-    return _reader_like(layout, file, match_features(file, layout, needs_same_names), config)
+    return _reader_with_layout(layout, file, match_features(file, layout, needs_same_names), config)
 
 
-def _readers(config: TableConfig, layout: TableLayout | None, is_resumed: bool) -> list[CellReader]:
+def _open_readers(config: TableConfig, layout: TableLayout | None, is_resumed: bool) -> list[CellReader]:
     if layout is None:
         train = _open(config, "data.path", config.path, [])
-        columns = choose_columns(train, _options_for(train, config))
+        columns = choose_columns(train, _config_for_file(train, config))
         train_reader = CellReader(train, columns, find_categories(train, columns), config.decimal)
     elif is_resumed:
         train = _open(config, "data.path", config.path, [])
-        train_reader = _reader_like(layout, train, resumed_columns(train, layout, _options_for(train, config)), config)
+        train_reader = _reader_with_layout(
+            layout, train, resumed_columns(train, layout, _config_for_file(train, config)), config
+        )
     else:
-        train_reader = _open_like(layout, config, "data.path", config.path)
+        train_reader = _open_with_layout(layout, config, "data.path", config.path)
     if config.test_path is None:
         return [train_reader]
-    return [train_reader, _open_like(train_reader.layout(), config, "data.test_path", config.test_path)]
+    return [train_reader, _open_with_layout(train_reader.layout(), config, "data.test_path", config.test_path)]
 
 
-def _open_like(train: TableLayout, config: TableConfig, key: str, name: str) -> CellReader:
+def _open_with_layout(train: TableLayout, config: TableConfig, key: str, name: str) -> CellReader:
     file = _open(config, key, name, train.names or [])
-    return _reader_like(train, file, match_columns(file, train, _options_for(file, config)), config)
+    return _reader_with_layout(train, file, match_columns(file, train, _config_for_file(file, config)), config)
 
 
-def _reader_like(train: TableLayout, file: TableFile, columns: Columns, config: TableConfig) -> CellReader:
+def _reader_with_layout(train: TableLayout, file: TableFile, columns: Columns, config: TableConfig) -> CellReader:
     column_mapping = dict(zip(train.features, columns.features, strict=True))
     categories = {column_mapping[column]: Categories(values) for column, values in train.categories.items()}
     column_mapping[train.target] = columns.target
@@ -201,7 +207,7 @@ def _reader_like(train: TableLayout, file: TableFile, columns: Columns, config: 
     return CellReader(file, columns, categories, config.decimal, train.decimal, currencies)
 
 
-def _options_for(file: TableFile, config: TableConfig) -> TableConfig:
+def _config_for_file(file: TableFile, config: TableConfig) -> TableConfig:
     """Override `data.target` for .npz files, whose target is always the array `y`."""
     return config.model_copy(update={"target": -1}) if isinstance(file, NpzTable) else config
 
@@ -213,7 +219,7 @@ def _open(config: TableConfig, key: str, name: str, expected: list[str]) -> Tabl
     if path.suffix.lower() == ".npz":
         return NpzTable(path)
     file = DataFile(path)
-    file_format = describe_format(path, file.head) or _KINDS_BY_NAME.get(format_by_name(path))
+    file_format = describe_format(path, file.head) or _FORMAT_DESCRIPTIONS.get(format_by_name(path))
     if file_format is None:
         return CsvTable(file, config, expected)
     if file_format in (PARQUET, ARROW):

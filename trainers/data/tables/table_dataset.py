@@ -17,7 +17,7 @@ from gosgd.trainers.data.sampling.stratified_split import Indices, stratified_sp
 from gosgd.trainers.data.tables.options import TableConfig as TableConfig
 from gosgd.utils.errors import UserError
 
-_CELLS_AT_ONCE = 2**14
+_CELLS_PER_CHUNK = 2**14
 
 
 @DATA.register(TableConfig)
@@ -44,7 +44,7 @@ def split_table(
         ) from error
 
 
-def whole_table(config: TableConfig, path: str, layout: TableLayout, class_names: Sequence[str]) -> RawData:
+def load_test_table(config: TableConfig, path: str, layout: TableLayout, class_names: Sequence[str]) -> RawData:
     """Load an entire file as the test set of a trained model."""
     require_pyarrow(path)
     from gosgd.trainers.data.tables.reading import read_table
@@ -62,7 +62,7 @@ def _read_and_split(
     from gosgd.trainers.data.tables.reading import read_table  # lazy, so that other datasets need no pyarrow
 
     loaded = read_table(config, layout, class_names, is_resumed)
-    x, y, train_size = loaded.x, loaded.y, loaded.first_rows
+    x, y, train_size = loaded.x, loaded.y, loaded.num_train_rows
     if config.test_path is None:
         strata = y if loaded.class_names else np.zeros(len(y))
         train, test = stratified_split(strata, max(1, round(config.test_fraction * len(y))), config.split_seed)
@@ -85,7 +85,7 @@ def _read_and_split(
 def _move_test_rows_to_end(x: npt.NDArray[np.float64], train: Indices, test: Indices) -> None:
     """Reorder the rows in place, so that the training rows need no copy. `train` must be ascending."""
     test_rows = x[test]
-    size = max(1, _CELLS_AT_ONCE // x.shape[1])
+    size = max(1, _CELLS_PER_CHUNK // x.shape[1])
     for start in range(0, len(train), size):
         rows = train[start : start + size]
         x[start : start + len(rows)] = x[rows]

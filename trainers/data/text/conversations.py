@@ -10,16 +10,16 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from gosgd.trainers.data.base import Batches, Data, LocatedBatch
-from gosgd.trainers.data.batch import IGNORED, Batch, pinned_for, to_device
+from gosgd.trainers.data.base import Batches, BatchWithPosition, Data
+from gosgd.trainers.data.batch import IGNORE_INDEX, Batch, supports_pinned_memory, to_device
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
-from gosgd.trainers.data.sampling.sample_order import Order, Reader
-from gosgd.trainers.data.summary_line import counted
+from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec
+from gosgd.trainers.data.summary_line import pluralize
 from gosgd.trainers.data.text.corpus.cache import Arrays
 from gosgd.trainers.data.text.token_sequences import Tokens
 from gosgd.utils.errors import UserError
 
-_LENGTH_STEP = 8
+_PAD_TO_MULTIPLE = 8
 """Sequence lengths are padded to a multiple of this value, which speeds up GPU matmuls."""
 
 
@@ -65,7 +65,7 @@ class Conversations:
         usable = np.flatnonzero(self.index[:, 2] <= context)
         if len(usable) < 2:
             raise UserError(
-                f"got only {counted(len(usable), 'conversation')} whose answer begins within data.context = {context}"
+                f"got only {pluralize(len(usable), 'conversation')} whose answer begins within data.context = {context}"
                 " tokens, too few to hold some out for testing; raise data.context"
             )
 
@@ -141,11 +141,18 @@ class ConversationData(Data):
         data._train = self._train[indices]
         return data
 
-    def _batches(self, reader: Reader) -> Batches:
-        return Batches(self._training, reader, Order(len(self._train), self.batch_size, reader).steps, self.batch_size)
+    def _batches(self, reader: SamplerSpec) -> Batches:
+        return Batches(
+            self._iter_training_batches,
+            reader,
+            SampleOrder(len(self._train), self.batch_size, reader).steps,
+            self.batch_size,
+        )
 
-    def _training(self, reader: Reader, first_epoch: int, first_position: int) -> Iterator[LocatedBatch]:
-        order = Order(len(self._train), self.batch_size, reader)
+    def _iter_training_batches(
+        self, reader: SamplerSpec, first_epoch: int, first_position: int
+    ) -> Iterator[BatchWithPosition]:
+        order = SampleOrder(len(self._train), self.batch_size, reader)
         shuffled_epoch = -1
         for epoch, position in order.positions(first_epoch, first_position):
             if epoch != shuffled_epoch:
@@ -168,22 +175,22 @@ class ConversationData(Data):
         for start, length in self._train.index[:count, :2]:
             token_slice = slice(start, start + min(length, self.shape[0] + 1))
             tokens = self._train.tokens[token_slice].astype(np.int64)
-            labels = np.where(self._train.answers[token_slice], tokens, IGNORED)
+            labels = np.where(self._train.answers[token_slice], tokens, IGNORE_INDEX)
             yield {"input_ids": torch.from_numpy(tokens)[None], "labels": torch.from_numpy(labels)[None]}
 
     def _batch(self, conversations: Conversations, indices: npt.NDArray[np.int64]) -> Batch:
         """Return inputs and targets, int64 [B, T] with T <= context, for the B selected conversations."""
         (context,) = self.shape
         lengths = np.minimum(conversations.lengths[indices] - 1, context)
-        padded_length = min(context, -(-int(lengths.max()) // _LENGTH_STEP) * _LENGTH_STEP)
+        padded_length = min(context, -(-int(lengths.max()) // _PAD_TO_MULTIPLE) * _PAD_TO_MULTIPLE)
         inputs = np.zeros((len(indices), padded_length), np.int64)
-        targets = np.full((len(indices), padded_length), IGNORED, np.int64)
+        targets = np.full((len(indices), padded_length), IGNORE_INDEX, np.int64)
         for row, (start, length) in enumerate(zip(conversations.index[indices, 0], lengths, strict=True)):
             tokens = conversations.tokens[start : start + length + 1].astype(np.int64)
             is_answer = conversations.answers[start + 1 : start + length + 1]
             inputs[row, :length] = tokens[:-1]
-            targets[row, :length] = np.where(is_answer, tokens[1:], IGNORED)
+            targets[row, :length] = np.where(is_answer, tokens[1:], IGNORE_INDEX)
         batch = (torch.from_numpy(inputs), torch.from_numpy(targets))
-        if pinned_for(self.device):
+        if supports_pinned_memory(self.device):
             batch = (batch[0].pin_memory(), batch[1].pin_memory())
         return to_device(batch, self.device)

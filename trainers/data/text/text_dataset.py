@@ -13,18 +13,18 @@ import numpy as np
 
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA, Data
-from gosgd.trainers.data.files.formats import Format, format_by_name, suffix_of
+from gosgd.trainers.data.files.formats import Format, data_suffix, format_by_name
 from gosgd.trainers.data.files.text_file import Encoding
-from gosgd.trainers.data.summary_line import counted, joined, validation_note
+from gosgd.trainers.data.summary_line import join_with_and, pluralize, validation_note
 from gosgd.trainers.data.text.conversations import ConversationData, Conversations
 from gosgd.trainers.data.text.corpus import cache, local_files
-from gosgd.trainers.data.text.corpus.beginning import beginning_of
-from gosgd.trainers.data.text.corpus.chats.chat_tokens import INSTRUCTION_TEMPLATE, NO_TEMPLATE, OWN_TEMPLATE
+from gosgd.trainers.data.text.corpus.beginning import preview_documents
+from gosgd.trainers.data.text.corpus.chats.chat_tokens import INSTRUCTION_TEMPLATE, NO_TEMPLATE, TOKENIZER_TEMPLATE
 from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
 from gosgd.trainers.data.text.corpus.document_types import ReadOptions, ReadStats, describe_unused
 from gosgd.trainers.data.text.corpus.hub_dataset import HubSplit
 from gosgd.trainers.data.text.corpus.local_files import HELD_OUT_SPLITS, LocalFiles
-from gosgd.trainers.data.text.corpus.tokenizing import arrays_of
+from gosgd.trainers.data.text.corpus.tokenizing import tokenize_documents
 from gosgd.trainers.data.text.text_sequences import TextData
 from gosgd.trainers.data.text.token_sequences import NextTokenConfig, map_file
 from gosgd.trainers.hub import hub_loading as hub
@@ -32,9 +32,9 @@ from gosgd.trainers.hub import tokenizer as tokenizers
 from gosgd.trainers.hub.tokenizer import BYTES, Tokenizer
 from gosgd.utils.errors import UserError
 
-_TEXT_CONTEXT = 512
-_CHAT_CONTEXT = 2048
-_LEAST_BATCHES = 8
+_DEFAULT_TEXT_CONTEXT = 512
+_DEFAULT_CHAT_CONTEXT = 2048
+_MIN_BATCHES = 8
 """With `context: null`, sequences are shortened until a small corpus has this many batches for workers to split."""
 
 Source = LocalFiles | HubSplit
@@ -101,16 +101,16 @@ class _Corpus(NamedTuple):
 
     def describe(self) -> str:
         stats = self.account
-        documents = counted(stats.documents, "conversation" if self.is_chat else "document")
+        documents = pluralize(stats.documents, "conversation" if self.is_chat else "document")
         if stats.is_partial:
             parts = [f"{documents} at the beginning"]
         else:
-            parts = [counted(stats.files, "file"), documents] if stats.files else [documents]
+            parts = [pluralize(stats.files, "file"), documents] if stats.files else [documents]
         if stats.columns:
             noun = "column" if len(stats.columns) == 1 else "columns"
-            parts.append(f"{noun} {joined([repr(name) for name in stats.columns])}")
-        parts.append(counted(len(self.arrays["tokens"]), "token"))
-        parts += [f"with {template}" for template in stats.templates if template != OWN_TEMPLATE]
+            parts.append(f"{noun} {join_with_and([repr(name) for name in stats.columns])}")
+        parts.append(pluralize(len(self.arrays["tokens"]), "token"))
+        parts += [f"with {template}" for template in stats.templates if template != TOKENIZER_TEMPLATE]
         return f"{self.name}: {', '.join(parts)}{stats.describe_skipped()}"
 
 
@@ -121,15 +121,15 @@ def text(config: TextConfig) -> Data:
     Raises:
         UserError: the corpus or the tokenizer cannot be found or read, or the corpus is too short.
     """
-    return _data(config, is_partial=False)
+    return _build_data(config, is_partial=False)
 
 
 def text_preview(config: TextConfig) -> Data:
     """Like `text`, but read only the start of a large uncached corpus. For inspection only, not for training."""
-    return _data(config, is_partial=True)
+    return _build_data(config, is_partial=True)
 
 
-def _data(config: TextConfig, is_partial: bool) -> Data:
+def _build_data(config: TextConfig, is_partial: bool) -> Data:
     as_bytes = config.tokenizer in (None, BYTES)
     options = ReadOptions(
         config.column, config.encoding, config.format, as_bytes, config.prompt_column, is_partial=is_partial
@@ -137,7 +137,7 @@ def _data(config: TextConfig, is_partial: bool) -> Data:
     if config.path is None:
         source: Source = _standard_library()
     else:
-        source = _find("data.path", config.path, config, options)
+        source = _find_source("data.path", config.path, config, options)
     source, held_out = _with_held_out(source, config, options)
     tokenizer = _load_tokenizer(config)
     train = _read(source, config, options, tokenizer)
@@ -162,7 +162,7 @@ def _data(config: TextConfig, is_partial: bool) -> Data:
     data.summary = _summary(config, data, train, test)
     warnings = (test.account.warnings if test else {}) | train.account.warnings
     all_stats = [train.account] if test is None else [train.account, test.account]
-    chat_warnings = [warning for stats in all_stats for warning in stats.describe_doubts()]
+    chat_warnings = [warning for stats in all_stats for warning in stats.describe_chat_warnings()]
     data.warnings = [*warnings.values(), *describe_unused(*all_stats), *chat_warnings, *data.warnings]
     return data
 
@@ -170,7 +170,11 @@ def _data(config: TextConfig, is_partial: bool) -> Data:
 def _summary(config: TextConfig, data: Data, train: _Corpus, test: _Corpus | None) -> str:
     (context,) = data.shape
     tokenizer_note = f"tokenizer {config.tokenizer or BYTES}, context {context:,}"
-    if config.context is None and not train.is_chat and context < _context(config, data.tokenizer, _TEXT_CONTEXT):
+    if (
+        config.context is None
+        and not train.is_chat
+        and context < _context_length(config, data.tokenizer, _DEFAULT_TEXT_CONTEXT)
+    ):
         tokenizer_note += " (the corpus is small; see data.context)"
     parts = [train.describe(), tokenizer_note]
     if test is not None:
@@ -196,12 +200,12 @@ def _standard_library() -> LocalFiles:
     return LocalFiles(str(folder), [file for file in files if file.is_file()], "texts")
 
 
-def _find(key: str, path: str, config: TextConfig, options: ReadOptions) -> Source:
+def _find_source(key: str, path: str, config: TextConfig, options: ReadOptions) -> Source:
     if files := local_files.find_files(path, options):
         return files
     name = Path(path)
-    is_file_name = format_by_name(name) != "text" or suffix_of(name) in (".txt", ".md")
-    if "/" in path and hub.is_name(path) and not is_file_name and not name.parent.is_dir():
+    is_file_name = format_by_name(name) != "text" or data_suffix(name) in (".txt", ".md")
+    if "/" in path and hub.is_repo_id(path) and not is_file_name and not name.parent.is_dir():
         return HubSplit(path, config.subset, config.split)
     raise UserError(f"{key}: found no file or folder {name.expanduser()} (in {Path.cwd()})")
 
@@ -211,9 +215,9 @@ def _with_held_out(source: Source, config: TextConfig, options: ReadOptions) -> 
     held_out: Source | None = None
     if isinstance(source, LocalFiles) and config.path is not None:
         source, held_out = local_files.split_by_names(source, options)
-        held_out = held_out or local_files.held_out_beside(source, options)
+        held_out = held_out or local_files.find_held_out_siblings(source, options)
     if config.test_path is not None:
-        held_out = _find("data.test_path", config.test_path, config, options)
+        held_out = _find_source("data.test_path", config.test_path, config, options)
     return source, held_out
 
 
@@ -245,18 +249,20 @@ def _read(source: Source, config: TextConfig, options: ReadOptions, tokenizer: T
     def tokenize(stats: ReadStats) -> Iterator[cache.Arrays]:
         documents = source.documents(options, stats)
         if options.is_partial:
-            documents = beginning_of(documents, stats)
-        return arrays_of(documents, tokenizer, config.separator, has_template, stats)
+            documents = preview_documents(documents, stats)
+        return tokenize_documents(documents, tokenizer, config.separator, has_template, stats)
 
     full_read_options = dataclasses.asdict(dataclasses.replace(options, is_partial=False))
     identity = [source.identity(), full_read_options, config.tokenizer, config.separator, has_template]
     version = [source.version(), None if tokenizer is None else tokenizers.fingerprint(tokenizer)]
     if options.is_partial:
-        arrays, stats = cache.look_up(identity, version) or cache.temporary(tokenize)
+        arrays, stats = cache.look_up(identity, version) or cache.tokenize_uncached(tokenize)
     else:
-        arrays, stats = cache.cached(identity, version, tokenize)
+        arrays, stats = cache.load_or_tokenize(identity, version, tokenize)
     if "tokens" not in arrays and stats.columns:
-        hints = "".join(f"; {warning}" for warning in [*stats.describe_doubts()[:1], *describe_unused(stats)[:1]])
+        hints = "".join(
+            f"; {warning}" for warning in [*stats.describe_chat_warnings()[:1], *describe_unused(stats)[:1]]
+        )
         raise UserError(f"data.path: found no row to train on in {source.name}{stats.describe_skipped()}{hints}")
     if "tokens" not in arrays and isinstance(source, LocalFiles) and source.kind == "file":
         raise UserError(f"data.path: got {source.name} without rows or text{stats.describe_skipped()}")
@@ -267,12 +273,12 @@ def _read(source: Source, config: TextConfig, options: ReadOptions, tokenizer: T
     return _Corpus(source.name, arrays, stats)
 
 
-def _context(config: TextConfig, tokenizer: Tokenizer | None, default_length: int) -> int:
+def _context_length(config: TextConfig, tokenizer: Tokenizer | None, default_length: int) -> int:
     if config.context is not None:
         return config.context
     if tokenizer is None or config.tokenizer is None:
         return default_length
-    return min(default_length, tokenizers.longest_sequence(config.tokenizer, tokenizer))
+    return min(default_length, tokenizers.max_context_length(config.tokenizer, tokenizer))
 
 
 def _text_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | None, tokenizer: Tokenizer | None) -> Data:
@@ -287,15 +293,17 @@ def _text_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | None, to
     if config.held_out == "validation" and not corpus.account.is_partial:
         split_index = len(train) - config.validation_size(len(train))
         train, test = train[:split_index], train[split_index:]
-    max_context = max(1, (len(train) - 1) // (_LEAST_BATCHES * config.batch_size))
+    max_context = max(1, (len(train) - 1) // (_MIN_BATCHES * config.batch_size))
     if corpus.account.is_partial:
-        max_context = _TEXT_CONTEXT
-    config = config.model_copy(update={"context": _context(config, tokenizer, min(_TEXT_CONTEXT, max_context))})
+        max_context = _DEFAULT_TEXT_CONTEXT
+    config = config.model_copy(
+        update={"context": _context_length(config, tokenizer, min(_DEFAULT_TEXT_CONTEXT, max_context))}
+    )
     return TextData(config, train, test, vocab_size=256 if tokenizer is None else len(tokenizer))
 
 
 def _conversation_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | None, tokenizer: Tokenizer) -> Data:
-    context = _context(config, tokenizer, _CHAT_CONTEXT)
+    context = _context_length(config, tokenizer, _DEFAULT_CHAT_CONTEXT)
     train = Conversations.of(corpus.arrays)
     if held_out is not None:
         test = Conversations.of(held_out.arrays)

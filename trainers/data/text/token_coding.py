@@ -11,14 +11,14 @@ from gosgd.trainers.hub.tokenizer import Tokenizer
 from gosgd.utils.errors import UserError
 
 
-class Coding(NamedTuple):
+class TokenCodec(NamedTuple):
     """Functions from text to token ids and back."""
 
     encode: Callable[[str], list[int]]
     decode: Callable[[list[int]], str]
 
 
-def choose_coding(own: str | None, tokenizer: Tokenizer | None, is_bytes: bool) -> Coding:
+def choose_codec(own: str | None, tokenizer: Tokenizer | None, is_bytes: bool) -> TokenCodec:
     """Use the custom tokenizer, else `tokenizer`, else bytes. As a last resort, text is a list of numeric ids.
 
     Args:
@@ -28,25 +28,25 @@ def choose_coding(own: str | None, tokenizer: Tokenizer | None, is_bytes: bool) 
         UserError: the custom tokenizer lacks `encode` or `decode`.
     """
     if own is not None:
-        return _own_coding(own)
+        return _custom_codec(own)
     if tokenizer is not None:
-        return Coding(tokenizer.encode, partial(tokenizer.backend_tokenizer.decode, skip_special_tokens=False))
+        return TokenCodec(tokenizer.encode, partial(tokenizer.backend_tokenizer.decode, skip_special_tokens=False))
     if is_bytes:
-        return Coding(
+        return TokenCodec(
             lambda text: list(text.encode(errors="surrogateescape")), lambda ids: bytes(ids).decode(errors="replace")
         )
-    return Coding(_ids, lambda ids: " ".join(map(str, ids)))
+    return TokenCodec(_parse_token_ids, lambda ids: " ".join(map(str, ids)))
 
 
-def _own_coding(path: str) -> Coding:
+def _custom_codec(path: str) -> TokenCodec:
     tokenizer = import_object(path)
     if not (callable(getattr(tokenizer, "encode", None)) and callable(getattr(tokenizer, "decode", None))):
         raise UserError(f"--tokenizer: got a {type(tokenizer).__name__}, expected an object with encode and decode")
     # The `tokenizers` library returns an object with an `ids` attribute, while other libraries return a list.
-    return Coding(lambda text: getattr(encoded := tokenizer.encode(text), "ids", encoded), tokenizer.decode)
+    return TokenCodec(lambda text: getattr(encoded := tokenizer.encode(text), "ids", encoded), tokenizer.decode)
 
 
-def _ids(text: str) -> list[int]:
+def _parse_token_ids(text: str) -> list[int]:
     try:
         return [int(word) for word in text.split()]
     except ValueError:

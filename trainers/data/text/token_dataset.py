@@ -10,10 +10,10 @@ from typing import Literal
 from gosgd.configs.schema_base import Field
 from gosgd.trainers.data.base import DATA
 from gosgd.trainers.data.files import split_names
-from gosgd.trainers.data.files.folder_listing import list_folder, matches, skipped_files
-from gosgd.trainers.data.summary_line import counted, listed, summary_line, validation_note
-from gosgd.trainers.data.text.token_files import JoinedTokens, inspect_file
-from gosgd.trainers.data.text.token_sequences import MOST_BYTES_CHECKED, NextTokenConfig, NextTokenData
+from gosgd.trainers.data.files.folder_listing import expand_glob, list_folder, skipped_files
+from gosgd.trainers.data.summary_line import name_list, pluralize, summary_line, validation_note
+from gosgd.trainers.data.text.token_files import ConcatenatedTokens, inspect_file
+from gosgd.trainers.data.text.token_sequences import MAX_BYTES_CHECKED, NextTokenConfig, NextTokenData
 from gosgd.utils.errors import UserError
 
 _SUFFIXES = (".bin", ".npy")
@@ -46,15 +46,15 @@ def tokens(config: TokensConfig) -> NextTokenData:
             vocabulary.
     """
     train_files, test_files, skipped = _select_files(config)
-    train = _join(train_files, config.dtype)
+    train = _concatenate_files(train_files, config.dtype)
     train_summary = f"{config.path}: {_describe(train)}"
     if test_files:
-        test = _join(test_files, config.dtype)
-        held_out = f"held out: {listed([path.name for path in test_files])} with {counted(len(test), 'token')}"
+        test = _concatenate_files(test_files, config.dtype)
+        held_out = f"held out: {name_list([path.name for path in test_files])} with {pluralize(len(test), 'token')}"
     else:
         train, test = train.split(len(train) - round(config.test_fraction * len(train)))
         held_out = f"held out: the last {len(test):,}"
-    vocab_size = config.vocab_size or _vocabulary(train, test)
+    vocab_size = config.vocab_size or _infer_vocab_size(train, test)
     if config.held_out == "validation":
         train, test = train.split(len(train) - config.validation_size(len(train)))
         held_out += f"; {validation_note(f'the last {len(test):,} tokens')}"
@@ -66,24 +66,24 @@ def tokens(config: TokensConfig) -> NextTokenData:
 def _select_files(config: TokensConfig) -> tuple[list[Path], list[Path], list[str]]:
     """Return the training files, the held-out files, which may be none, and descriptions of the skipped files."""
     path = Path(config.path).expanduser()
-    files, skipped = _find(path)
-    train, validation, test = _by_name(files)
+    files, skipped = _find_token_files(path)
+    train, validation, test = _group_by_split(files)
     if config.test_path is not None:
-        held_out, also_skipped = _find(Path(config.test_path).expanduser())
-        _, named_validation, named_test = _by_name(held_out)
+        held_out, also_skipped = _find_token_files(Path(config.test_path).expanduser())
+        _, named_validation, named_test = _group_by_split(held_out)
         held_out = named_validation or named_test or held_out
         skipped += also_skipped
     else:
-        held_out = validation or test or _beside(path)
+        held_out = validation or test or _sibling_val_files(path)
     if len(files) > 1:  # a pattern such as *.bin also matches the held-out files
         resolved = {file.resolve() for file in held_out}
         train = [file for file in train if file.resolve() not in resolved] or train
     if unused := sorted(set(files) - set(train) - set(held_out)):
-        skipped.append(f"{listed([file.name for file in unused])} (not for training)")
+        skipped.append(f"{name_list([file.name for file in unused])} (not for training)")
     return train, held_out, skipped
 
 
-def _find(path: Path) -> tuple[list[Path], list[str]]:
+def _find_token_files(path: Path) -> tuple[list[Path], list[str]]:
     """Return the token files that match a path or glob, and descriptions of any files skipped in a folder."""
     if path.is_dir():
         listing = list_folder(path, _SUFFIXES)
@@ -92,27 +92,27 @@ def _find(path: Path) -> tuple[list[Path], list[str]]:
                 f"found no .bin or .npy files in {path}; name other files with a pattern such as {path / '*.tokens'}"
             )
         return listing.files, skipped_files(listing.others, listing.hidden)
-    if files := _matches(path):
+    if files := _glob_files(path):
         return files, []
     raise UserError(f"found no file {path} (in {Path.cwd()}), expected token ids such as train.bin of nanoGPT")
 
 
-def _matches(pattern: Path) -> list[Path]:
-    return [path for path in matches(pattern) if path.is_file()]
+def _glob_files(pattern: Path) -> list[Path]:
+    return [path for path in expand_glob(pattern) if path.is_file()]
 
 
-def _beside(path: Path) -> list[Path]:
+def _sibling_val_files(path: Path) -> list[Path]:
     """Find the validation files by replacing `train` with `val` in the last component of a path or glob."""
     val_path = path.parent / path.name.replace("train", "val")
     if val_path == path:
         return []
-    return list_folder(val_path, _SUFFIXES).files if val_path.is_dir() else _matches(val_path)
+    return list_folder(val_path, _SUFFIXES).files if val_path.is_dir() else _glob_files(val_path)
 
 
-def _by_name(files: Sequence[Path]) -> tuple[list[Path], list[Path], list[Path]]:
+def _group_by_split(files: Sequence[Path]) -> tuple[list[Path], list[Path], list[Path]]:
     """Group files into (train, validation, test) by the words in their paths, ignoring words that all paths share."""
     folder = os.path.commonpath(files)
-    words_per_file = [set(split_names.words(str(file.relative_to(folder)))) for file in files]
+    words_per_file = [set(split_names.split_into_words(str(file.relative_to(folder)))) for file in files]
     common_words = set.intersection(*words_per_file)
     train, validation, test = [], [], []
     for file, file_words in zip(files, words_per_file, strict=True):
@@ -130,7 +130,7 @@ def _by_name(files: Sequence[Path]) -> tuple[list[Path], list[Path], list[Path]]
     return train, validation, test
 
 
-def _join(paths: Sequence[Path], dtype: str | None) -> JoinedTokens:
+def _concatenate_files(paths: Sequence[Path], dtype: str | None) -> ConcatenatedTokens:
     files = [inspect_file(path, dtype) for path in paths]
     headerless = {file.dtype: file.path for file in files if not file.offset}
     if len(headerless) > 1:
@@ -139,16 +139,16 @@ def _join(paths: Sequence[Path], dtype: str | None) -> JoinedTokens:
             f"the token files seem to have different types ({dtype_list}), expected the same type in all; set"
             " data.dtype"
         )
-    return JoinedTokens(files)
+    return ConcatenatedTokens(files)
 
 
-def _describe(tokens: JoinedTokens) -> str:
+def _describe(tokens: ConcatenatedTokens) -> str:
     formats = sorted({f"{file.format}, {file.dtype.name}" for file in tokens.files})
-    return f"{counted(len(tokens), 'token')} in {counted(len(tokens.files), 'file')} ({' and '.join(formats)})"
+    return f"{pluralize(len(tokens), 'token')} in {pluralize(len(tokens.files), 'file')} ({' and '.join(formats)})"
 
 
-def _vocabulary(train: JoinedTokens, test: JoinedTokens) -> int:
-    if max(train.nbytes, test.nbytes) > MOST_BYTES_CHECKED:
+def _infer_vocab_size(train: ConcatenatedTokens, test: ConcatenatedTokens) -> int:
+    if max(train.nbytes, test.nbytes) > MAX_BYTES_CHECKED:
         raise UserError(
             "data.vocab_size: got null for a file above 1 GiB, expected a number, such as 50257 for GPT-2, because"
             " a file of this size is not scanned for its largest token id"

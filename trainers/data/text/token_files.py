@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from gosgd.trainers.data.files.formats import NPY, describe_format
-from gosgd.trainers.data.files.read_errors import damaged
+from gosgd.trainers.data.files.read_errors import damaged_file_error
 from gosgd.trainers.data.text.token_sequences import map_file
 from gosgd.utils.errors import UserError
 
@@ -22,7 +22,7 @@ _LLMC_HEADER_BYTES = 1024
 _LLMC_TYPES = {20240520: "uint16", 20240801: "uint32"}
 _LLMC_MULTIPLE_CHOICE = 20240522
 # Each mapped file holds a file descriptor, and the per-process limit is often only 1,024.
-_MOST_MAPPED = 128
+_MAX_MAPPED_FILES = 128
 _BYTES_INSPECTED = 2**16
 
 
@@ -71,7 +71,7 @@ def _inspect_npy(path: Path) -> TokenFile:
     try:
         ids = np.load(path, mmap_mode="r")
     except Exception as error:  # a damaged file may raise anything
-        raise damaged(path, f"cannot be read as an array of numbers ({error})") from error
+        raise damaged_file_error(path, f"cannot be read as an array of numbers ({error})") from error
     if ids.dtype.kind not in "iu":
         raise UserError(f"{path}: got an array of {ids.dtype}, expected integers: save it with .astype(np.uint32)")
     if not ids.flags.c_contiguous:
@@ -85,7 +85,7 @@ def _with_checked_size(file: TokenFile) -> TokenFile:
     expected = file.offset + file.count * file.dtype.itemsize
     if size != expected:
         header_note = f"its header announces {file.count:,} ids of type {file.dtype}"
-        raise damaged(file.path, f"got {size:,} bytes, expected {expected:,}, as {header_note}")
+        raise damaged_file_error(file.path, f"got {size:,} bytes, expected {expected:,}, as {header_note}")
     return file
 
 
@@ -93,7 +93,7 @@ def _inspect_headerless(path: Path, dtype: str | None) -> TokenFile:
     size = path.stat().st_size
     token_dtype = np.dtype(dtype or _detect_type(path))
     if not size:
-        raise damaged(path, "is empty, expected token ids")
+        raise damaged_file_error(path, "is empty, expected token ids")
     if size % token_dtype.itemsize:
         raise UserError(
             f"{path}: got {size:,} bytes, expected a multiple of {token_dtype.itemsize}: token ids of type"
@@ -127,7 +127,7 @@ def _is_text(path: Path) -> bool:
     return has_utf16_bom or bool((start >= ord("\t")).all())
 
 
-class JoinedTokens:
+class ConcatenatedTokens:
     """A `TokenArray` that concatenates several token files without loading them into memory."""
 
     dtype = np.dtype(np.int64)
@@ -137,7 +137,7 @@ class JoinedTokens:
         self.nbytes = sum(file.count * file.dtype.itemsize for file in self.files)
         self._starts = np.cumsum([0, *(file.count for file in self.files)])
         self._folder = Path.cwd()
-        self._mapped = lru_cache(_MOST_MAPPED)(self._map)
+        self._cached_mmap = lru_cache(_MAX_MAPPED_FILES)(self._map)
 
     def __len__(self) -> int:
         return int(self._starts[-1])
@@ -147,32 +147,32 @@ class JoinedTokens:
         file_indices = np.searchsorted(self._starts, positions, side="right") - 1
         for file_index in np.flatnonzero(np.bincount(file_indices.ravel())).tolist():
             in_file = file_indices == file_index
-            ids = self._mapped(file_index)[positions[in_file] - self._starts[file_index]]
-            result[in_file] = self._without_negative(ids, file_index)
+            ids = self._cached_mmap(file_index)[positions[in_file] - self._starts[file_index]]
+            result[in_file] = self._check_non_negative(ids, file_index)
         return result
 
     def max(self) -> int:
         """Return the largest token id. This scans all files."""
         return max((int(ids.max()) for ids in self._all_ids()), default=0)
 
-    def split(self, cut: int) -> tuple[JoinedTokens, JoinedTokens]:
+    def split(self, cut: int) -> tuple[ConcatenatedTokens, ConcatenatedTokens]:
         """Split the tokens into `[:cut]` and `[cut:]` without copying."""
         before, after = [], []
         for file, start in zip(self.files, self._starts.tolist(), strict=False):
             local_cut = min(max(cut - start, 0), file.count)
             before.append(file.part(0, local_cut))
             after.append(file.part(local_cut, file.count))
-        return JoinedTokens(before), JoinedTokens(after)
+        return ConcatenatedTokens(before), ConcatenatedTokens(after)
 
     def _all_ids(self) -> Iterator[npt.NDArray[Any]]:
         for file_index in range(len(self.files)):
-            yield self._without_negative(self._mapped(file_index), file_index)
+            yield self._check_non_negative(self._cached_mmap(file_index), file_index)
 
     def _map(self, file_index: int) -> npt.NDArray[Any]:
         file = self.files[file_index]
         return np.frombuffer(map_file(self._folder / file.path, np.uint8), file.dtype, file.count, file.offset)
 
-    def _without_negative(self, ids: npt.NDArray[Any], file_index: int) -> npt.NDArray[Any]:
+    def _check_non_negative(self, ids: npt.NDArray[Any], file_index: int) -> npt.NDArray[Any]:
         if ids.dtype.kind == "i" and (smallest := ids.min()) < 0:
             raise UserError(
                 f"{self.files[file_index].path}: got token id {smallest}, expected 0 or more: save the ids without"

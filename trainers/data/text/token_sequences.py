@@ -15,21 +15,21 @@ import numpy.typing as npt
 import torch
 
 from gosgd.configs.schema_base import Field
-from gosgd.trainers.data.base import Batches, Data, LocatedBatch, SplitConfig
-from gosgd.trainers.data.batch import Batch, pinned_for, to_device
+from gosgd.trainers.data.base import Batches, BatchWithPosition, Data, SplitConfig
+from gosgd.trainers.data.batch import Batch, supports_pinned_memory, to_device
 from gosgd.trainers.data.sampling.evaluation_shard import UNSHARDED, EvaluationShard
-from gosgd.trainers.data.sampling.sample_order import Order, Reader
+from gosgd.trainers.data.sampling.sample_order import SampleOrder, SamplerSpec
 from gosgd.utils.errors import UserError
 
 Tokens = npt.NDArray[Any]
 """Token ids, unsigned integers [N]."""
 
 # Token arrays up to this size are fully range-checked at startup, which takes about 0.1 s.
-MOST_BYTES_CHECKED = 2**30
+MAX_BYTES_CHECKED = 2**30
 # Maximum number of sequences shuffled at once, because the permutation takes 8 bytes per sequence.
-_MOST_SHUFFLED = 2**20
+_MAX_SHUFFLE_SIZE = 2**20
 # Sequence boundaries shift by this fraction of the context each epoch. The golden ratio spreads the offsets evenly.
-_SHIFT = (5**0.5 - 1) / 2
+_EPOCH_SHIFT = (5**0.5 - 1) / 2
 
 
 class TokenArray(Protocol):
@@ -87,12 +87,12 @@ class NextTokenData(Data):
         self.bytes_per_token = 1.0 if train.dtype == np.uint8 else None
         self._train, self._test, self._test_tokens = train, test, config.test_tokens
         for tokens, name in ((train, "for training"), (test, "held out")):
-            self._check_part(tokens, name)
+            self._check_split(tokens, name)
 
-    def _check_part(self, tokens: TokenArray, name: str) -> None:
+    def _check_split(self, tokens: TokenArray, name: str) -> None:
         self._check_length(tokens, name)
-        if tokens.nbytes <= MOST_BYTES_CHECKED:
-            self._check(tokens)
+        if tokens.nbytes <= MAX_BYTES_CHECKED:
+            self._check_token_range(tokens)
 
     def _check_length(self, tokens: TokenArray, name: str) -> None:
         (context,) = self.shape
@@ -111,17 +111,17 @@ class NextTokenData(Data):
         data._subset = indices if self._subset is None else self._subset[indices]
         return data
 
-    def _batches(self, reader: Reader) -> Batches:
+    def _batches(self, reader: SamplerSpec) -> Batches:
         order, num_chunks = self._order(reader)
-        return Batches(self._training, reader, order.steps * num_chunks, self.batch_size)
+        return Batches(self._iter_training_batches, reader, order.steps * num_chunks, self.batch_size)
 
-    def _order(self, reader: Reader) -> tuple[Order, int]:
+    def _order(self, reader: SamplerSpec) -> tuple[SampleOrder, int]:
         """Return the sequence order within one shuffle chunk, and the number of chunks per epoch."""
         sequences = self.train_size()
-        num_chunks = -(-sequences // _MOST_SHUFFLED)
-        return Order(sequences // num_chunks, self.batch_size, reader), num_chunks
+        num_chunks = -(-sequences // _MAX_SHUFFLE_SIZE)
+        return SampleOrder(sequences // num_chunks, self.batch_size, reader), num_chunks
 
-    def _training(self, reader: Reader, epoch: int, position: int) -> Iterator[LocatedBatch]:
+    def _iter_training_batches(self, reader: SamplerSpec, epoch: int, position: int) -> Iterator[BatchWithPosition]:
         """Yield training batches forever. Each epoch consists of interleaved chunks that are shuffled separately."""
         order, num_chunks = self._order(reader)
         # A stride coprime to the world size gives each worker a different shard of each chunk in every epoch.
@@ -136,7 +136,7 @@ class NextTokenData(Data):
                 first_sequence = order.parts(epoch, num_chunks)[chunk]
             sequences = indices[offset * size : (offset + 1) * size] * num_chunks + first_sequence
             if self._subset is None:
-                starts = sequences * context + int(epoch * _SHIFT % 1 * context)
+                starts = sequences * context + int(epoch * _EPOCH_SHIFT % 1 * context)
             else:
                 starts = self._subset[sequences] * context
             yield (epoch, position), self._batch(self._train, starts % (len(self._train) - context))
@@ -161,13 +161,13 @@ class NextTokenData(Data):
     def _batch(self, tokens: TokenArray, starts: npt.NDArray[np.int64]) -> Batch:
         """Inputs and targets, int64 [B, context], of the sequences that begin at `starts` [B]."""
         windows = tokens[starts[:, None] + np.arange(self.shape[0] + 1)]
-        self._check(windows)
+        self._check_token_range(windows)
         inputs, targets = (torch.from_numpy(part.astype(np.int64)) for part in (windows[:, :-1], windows[:, 1:]))
-        if pinned_for(self.device):
+        if supports_pinned_memory(self.device):
             inputs, targets = inputs.pin_memory(), targets.pin_memory()
         return to_device((inputs, targets), self.device)
 
-    def _check(self, tokens: TokenArray) -> None:
+    def _check_token_range(self, tokens: TokenArray) -> None:
         if (largest := tokens.max()) >= self.classes:
             raise UserError(
                 f"got token id {largest}, expected ids below data.vocab_size = {self.classes}; raise data.vocab_size"
@@ -178,6 +178,6 @@ def map_file(path: Path, dtype: npt.DTypeLike) -> Tokens:
     """Map a file into memory; it must not be empty."""
     with path.open("rb") as file:
         mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-    if len(mapped) > MOST_BYTES_CHECKED:
+    if len(mapped) > MAX_BYTES_CHECKED:
         mapped.madvise(mmap.MADV_RANDOM)  # disable readahead, which would fetch 128 KiB for every sequence
     return np.frombuffer(mapped, dtype)

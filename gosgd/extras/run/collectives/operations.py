@@ -32,8 +32,8 @@ from gosgd.extras.run.collectives.plain_groups import plain_group
 from gosgd.extras.run.collectives.roll_call import Invitation, LostRankError, RollCalls, Team
 from gosgd.extras.run.ranks.ranks import RESTART_S, Presence, Ranks
 from gosgd.extras.run.ranks.status import START, Status
-from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, text_of
-from gosgd.launch.diagnosis.waits import Waiting
+from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, format_backend_error
+from gosgd.launch.diagnosis.waits import WaitContext
 from gosgd.utils.errors import UserError
 
 
@@ -103,7 +103,7 @@ class GroupState:
             self._position, self._counts = self.ranks.own.position, Counter()
         return self._counts
 
-    def count_operation(self, call: CollectiveCall) -> tuple[str, Waiting]:
+    def count_operation(self, call: CollectiveCall) -> tuple[str, WaitContext]:
         """Return the name of the next collective operation, which is the same on all ranks, and its wait."""
         counts = self.counts
         counts["collective"] += 1
@@ -221,7 +221,7 @@ class CollectiveWork(ScriptWork):
         try:
             work, values = self._launch(team, call)
         except (GroupBrokenError, dist.DistError) as error:
-            team.give_up(text_of(error))
+            team.give_up(format_backend_error(error))
             return False
         team.group.track(work, on_nccl=team.device_for(self._device) != CPU)
         team.count_operation()

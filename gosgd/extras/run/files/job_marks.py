@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.trainers.run_files.run_directory import RunDirectory, read_object
+from gosgd.trainers.run_files.run_directory import RunDirectory, read_json_object
 from gosgd.trainers.run_files.run_summary import RunSummary
-from gosgd.utils.atomic_files import to_json, write_atomically, write_text_in_job
+from gosgd.utils.atomic_files import to_json, write_atomically, write_shm_text
 
 
 class Stopped(SystemExit):
@@ -95,7 +95,7 @@ class JobMarks:
 
     def mark_failed_rows(self, reason: str) -> None:
         """Record that a worker ends with an error that may not return if its successor moves no rows."""
-        write_text_in_job(self._failed_rows, reason)
+        write_shm_text(self._failed_rows, reason)
 
     def failed_rows(self) -> str | None:
         """Return why a pass with moved rows has ended a worker of this host, or None."""
@@ -112,7 +112,7 @@ class JobMarks:
     def keep_stop_signal(self, number: int) -> None:
         """Record the signal that the launcher has got, before it sends SIGTERM to the workers."""
         with contextlib.suppress(OSError):  # they have to stop even if the shared memory is full
-            write_text_in_job(self._signal, str(int(number)))
+            write_shm_text(self._signal, str(int(number)))
 
     def stop_signal(self) -> int:
         """Return the stop signal that the launcher has got, or 0."""
@@ -144,8 +144,8 @@ class JobMarks:
 
     def keep_unwritten_summary(self, text: str) -> None:
         """Give the supervisor the summary of the job, which cannot be written to the run directory."""
-        write_text_in_job(self._unwritten_summary, text)
+        write_shm_text(self._unwritten_summary, text)
 
     def unwritten_summary(self) -> dict[str, Any] | None:
         """Return the summary of `keep_unwritten_summary`, or None."""
-        return read_object(self._unwritten_summary) or None
+        return read_json_object(self._unwritten_summary) or None

@@ -11,10 +11,10 @@ from typing import Any
 from gosgd.extras.run.config import Script, ScriptOptions, ScriptRun, SharedSettings
 from gosgd.extras.run.launcher.script_method import method_kind_of, with_method
 from gosgd.extras.run.launcher.script_plan import OPTIONS, check_script, stored_method
-from gosgd.launch.cluster.control_characters import refuse_control_characters
-from gosgd.launch.cluster.node_job import NodeJob, check_count
+from gosgd.launch.cluster.control_characters import reject_control_characters
+from gosgd.launch.cluster.node_job import NodeJob, check_positive_count
 from gosgd.launch.jobs.resources import CPUS_PER_GPU
-from gosgd.launch.supervisor.job_spec import limits_of
+from gosgd.launch.supervisor.job_spec import limits_from_options
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
 
@@ -33,7 +33,7 @@ class ScriptJob(NodeJob):
         """Return the method if the user has named it. Otherwise the first node chooses it, where the script is."""
         return str(self.run.run.exchange.get("method", "gosgd run"))
 
-    def folder_here(self) -> Path:
+    def local_run_dir(self) -> Path:
         return Path(self.folder)
 
     def check_local_files(self, has_setup: bool) -> None:
@@ -71,11 +71,11 @@ def check_script_job(
     Raises:
         UserError: a number is out of range, or a word contains a control character.
     """
-    check_count(nodes, "nodes")
-    check_count(workers_per_node, "workers on a node")
-    refuse_control_characters("script", script.path)
+    check_positive_count(nodes, "nodes")
+    check_positive_count(workers_per_node, "workers on a node")
+    reject_control_characters("script", script.path)
     for argument in script.arguments:
-        refuse_control_characters("argument of the script", argument)
+        reject_control_characters("argument of the script", argument)
     group_size = options.get("group_size", 1)
     if gpus:
         if workers_per_node % group_size:
@@ -85,13 +85,13 @@ def check_script_job(
             )
         workers_per_node //= group_size
     checked = ScriptOptions.of(**{"dir": f"runs/{script.name}", "workers": nodes * workers_per_node, **options})
-    refuse_control_characters("--run-dir", checked.dir)
+    reject_control_characters("--run-dir", checked.dir)
     at_start = checked.model_copy(update={"workers": workers_per_node}) if elastic else checked
     at_start = with_method(at_start, script, elastic, stored_method(RunDirectory(checked.dir)))
     return ScriptJob(
         run=ScriptRun(name=script.name, script=script, run=checked),
         method_traits=method_kind_of(at_start),
-        limits=limits_of(checked, threads=1),  # as under torchrun
+        limits=limits_from_options(checked, threads=1),  # as under torchrun
         nodes=nodes,
         workers_per_node=workers_per_node,
         processes_per_node=workers_per_node * group_size,

@@ -35,11 +35,11 @@ from gosgd.extras.run.worker import ScriptWorker
 from gosgd.gossip.communication.queue.first_weights import JobOverError
 from gosgd.gossip.communication.transports.cuda_ipc import use_host_memory
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.diagnosis.tracebacks import format_for_user, format_lines_of_user
+from gosgd.launch.diagnosis.tracebacks import format_for_user, format_user_frames
 from gosgd.launch.errors import DONE, FAILED, INVALID_INPUT, exit_code, print_message
 from gosgd.launch.process_setup import exit_on_signals
 from gosgd.launch.supervisor.job_spec import Command
-from gosgd.launch.supervisor.supervised_process import ATTEMPT
+from gosgd.launch.supervisor.supervised_process import ATTEMPT_ENV
 from gosgd.launch.workers.group_processes import group_processes, run_in_group
 from gosgd.launch.workers.worker_main import run_as_worker
 from gosgd.trainers.run_files.run_directory import RunDirectory
@@ -102,7 +102,7 @@ def _prepare_process(worker: ScriptWorker, options: ScriptOptions) -> None:
     environment["RANK"] = str(ranks.rank if worker.marks.is_attached() else ranks.visible_rank)
     environment["WORLD_SIZE"] = str(ranks.size)
     environment["ROLE_RANK"], environment["ROLE_WORLD_SIZE"] = environment["RANK"], environment["WORLD_SIZE"]
-    restarts = int(environment.get("TORCHELASTIC_RESTART_COUNT", "0")) + int(environment.pop(ATTEMPT, "0"))
+    restarts = int(environment.get("TORCHELASTIC_RESTART_COUNT", "0")) + int(environment.pop(ATTEMPT_ENV, "0"))
     environment["TORCHELASTIC_RESTART_COUNT"] = str(restarts)
     for name, value in _variables_without_torchrun(worker, options).items():
         environment.setdefault(name, value)
@@ -167,12 +167,12 @@ def _run_script(script: Script, worker: ScriptWorker, reporter: ScriptReporter) 
     except Stopped as end:
         return exit_code(end)
     except UserError as error:
-        _print_failure(format_lines_of_user(error))
+        _print_failure(format_user_frames(error))
         print_message(f"{error}{_place_in(script, error)}")
         return INVALID_INPUT
     except LostRankError as error:
         saved = worker.end_without_rank()
-        _print_failure(format_lines_of_user(error))
+        _print_failure(format_user_frames(error))
         print_message(f"{error}{_place_in(script, error)}; {saved}")
         return FAILED
     except Exception as error:

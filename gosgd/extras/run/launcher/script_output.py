@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gosgd.extras.run.terminal import CONTINUES
-from gosgd.launch.supervisor.growing_log import GrowingLog, show_lines
+from gosgd.launch.supervisor.growing_log import LogTailer, show_lines
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
 
 WARNING = "gosgd: warning: "
@@ -18,7 +18,7 @@ FAILURE = "The script has failed:"
 """Line in the log of a worker before the traceback with which its script has ended."""
 
 
-class _LogOfScript(GrowingLog):
+class _LogOfScript(LogTailer):
     """Ends before the traceback of a failure, which the supervisor shows if it ends the job."""
 
     _has_failed = continues = False

@@ -20,7 +20,7 @@ from gosgd.extras.run.ranks.running_ranks import RunningRanks
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.launch.jobs.job_definition import JobPlan, fallback_to_host_memory
 from gosgd.launch.jobs.local_files import LocalFiles
-from gosgd.launch.supervisor.job_spec import Command, Fallback, limits_of
+from gosgd.launch.supervisor.job_spec import Command, Fallback, limits_from_options
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import usable_processors
@@ -52,7 +52,9 @@ class ScriptPlan(JobPlan):
             description=SharedSettings.of_run(run).model_dump_json(),
             directory=directory,
             method_traits=method_kind_of(run.run),
-            limits=limits_of(run.run, threads=usable_processors() if workers * run.run.group_size == 1 else 1),
+            limits=limits_from_options(
+                run.run, threads=usable_processors() if workers * run.run.group_size == 1 else 1
+            ),
             workers=workers,
             accelerators=torch.accelerator.device_count() > 0,
         )
@@ -68,11 +70,9 @@ class ScriptPlan(JobPlan):
     def liveness_reports(self, directory: ShmDirectory) -> RunningRanks:
         return RunningRanks(directory)
 
-    def worker_command(self, further_arguments: Sequence[str]) -> Command:
+    def worker_command(self, extra_arguments: Sequence[str]) -> Command:
         """Return the command that runs the script of the run directory."""
-        return Command(
-            "gosgd.extras.run.launcher.script_main", [str(self.directory.path.absolute()), *further_arguments]
-        )
+        return Command("gosgd.extras.run.launcher.script_main", [str(self.directory.path.absolute()), *extra_arguments])
 
     def fallback(self, output: Sequence[str]) -> Fallback | None:
         """Return the argument that moves a worker's messages to host memory, if it has failed with a CUDA error."""
@@ -83,7 +83,7 @@ class ScriptPlan(JobPlan):
 
 
 def script_choices(given: Namespace) -> dict[str, Any]:
-    """Return the fields of `ScriptOptions` that `add_script_choices` has got.
+    """Return the fields of `ScriptOptions` that `add_script_options` has got.
 
     Raises:
         UserError: a value of `--exchange` is not KEY=VALUE.

@@ -19,7 +19,7 @@ from gosgd.gossip.runtime.devices.device_assignment import find_accelerators
 from gosgd.gossip.runtime.job import Job
 from gosgd.launch.argument_parser import NOT_RESUMED
 from gosgd.launch.jobs.job_definition import JobDefinition
-from gosgd.launch.jobs.join_handshake import JobDescription, Proposal
+from gosgd.launch.jobs.join_handshake import JobDescription, TorchrunJobInfo
 from gosgd.launch.supervisor.fork_server import ForkServer
 from gosgd.launch.supervisor.job_membership import JobMembership
 from gosgd.launch.supervisor.job_spec import JobSpec
@@ -90,7 +90,7 @@ class ScriptProgram(JobDefinition):
             stored_run(directory)
         return directory
 
-    def plan_to_add(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> ScriptPlan:
+    def plan_added_workers(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> ScriptPlan:
         return ScriptPlan.of(stored_run(directory), directory)
 
     def plan_to_join(self, job: JobDescription) -> tuple[ScriptPlan, int]:
@@ -114,7 +114,7 @@ class ScriptProgram(JobDefinition):
         )
         plan = in_job.plan_new()
         is_chosen = self.script is not None and not self.listens
-        if not is_chosen and (modules := plan.local_files().other_code(job.files)):
+        if not is_chosen and (modules := plan.local_files().mismatched_modules(job.files)):
             raise UserError(
                 f"got different code on this host than in the job, in {', '.join(modules)}; expected copies of the"
                 " first host's files. To run this host's code anyway, pass the script and its arguments after --join"
@@ -125,14 +125,14 @@ class ScriptProgram(JobDefinition):
     def _earlier_folder(self, job: JobDescription) -> str | None:
         """Return the run directory with which this host has been in the run before, if there is one."""
         if (named := self._named_folder()) is not None:
-            return named if job.has_used(RunDirectory(named)) else None
+            return named if job.owns_directory(RunDirectory(named)) else None
         for path in sorted(Path("runs").glob("*")):
             directory = RunDirectory(path)
-            if job.has_used(directory) and not directory.locked():
+            if job.owns_directory(directory) and not directory.locked():
                 return str(path)
         return None
 
-    def prepare_other_host(self, proposal: Proposal) -> RunDirectory:
+    def prepare_other_host(self, proposal: TorchrunJobInfo) -> RunDirectory:
         """Without a shared run directory, the script and the directory may have other paths on this host."""
         directory = RunDirectory(proposal.directory)
         is_shared = directory.identity == proposal.identity
@@ -150,7 +150,7 @@ class ScriptProgram(JobDefinition):
             plan.prepare_directory()
         return plan.directory
 
-    def plan_prepared(self, directory: RunDirectory, resume: bool, job: Job) -> ScriptPlan:
+    def plan_from_directory(self, directory: RunDirectory, resume: bool, job: Job) -> ScriptPlan:
         return ScriptPlan.of(stored_run(directory), directory)
 
     def supervise(self, plan: JobSpec, fork_server: ForkServer, membership: JobMembership) -> int:

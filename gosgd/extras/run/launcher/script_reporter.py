@@ -34,7 +34,7 @@ class ScriptReporter(Reporter):
         super().__init__(job)
         self._script = worker
         self._ranks = ranks = worker.ranks
-        self._own.ranks = ranks.size
+        self._base_state.ranks = ranks.size
         self._losses = LossWatch(ranks.rank)
         self._safeguard = Safeguard.with_warning(f"the diagnosis of rank {ranks.rank}")
         self._updates = 0
@@ -62,7 +62,7 @@ class ScriptReporter(Reporter):
                 self._losses.note_update(optimizer)
 
     def _while_waiting(self) -> None:
-        is_training_thread = threading.get_ident() == self._main or self._script.strategy.is_in_backward
+        is_training_thread = threading.get_ident() == self._main_thread_id or self._script.strategy.is_in_backward
         if is_training_thread:
             self._polled_at = time.monotonic()
             if self._is_deadlock and not self._is_saving:
@@ -74,8 +74,8 @@ class ScriptReporter(Reporter):
     def _save_and_stay(self) -> None:
         """Wait for the supervisor's kill. The script could catch an exception, and others would wait for a restart."""
         self._is_saving = True
-        self._own.saved = self._script.save_after_deadlock()
-        self._own.has_saved = True
+        self._base_state.saved = self._script.save_after_deadlock()
+        self._base_state.has_saved = True
         self.report()
         threading.Event().wait()
 
@@ -105,7 +105,9 @@ class ScriptReporter(Reporter):
             super().report()
             return
         with self._safeguard:  # without reports, the process would seem to hold the GIL
-            self._write(self._own.model_copy(update={"time": time.monotonic(), "activity": Activity.WORKS}), stacks="")
+            self._write(
+                self._base_state.model_copy(update={"time": time.monotonic(), "activity": Activity.WORKS}), stacks=""
+            )
 
     def _add_progress(self, state: RankState) -> None:
         script, ranks = self._script, self._ranks
@@ -137,8 +139,8 @@ class ScriptReporter(Reporter):
         # In this order, the counts are at least as new as the wait.
         state.wait = waits.present or (Wait("") if self._is_polling else None)
         if state.wait is None and not self._script.strategy.is_training:
-            self._add_wait_in_torch(state, stack)
+            self._add_pending_collective(state, stack)
         state.begun = state.begun | waits.begun.copy()
 
-    def _is_long_work(self, stack: Stack) -> bool:
-        return self._has_ended or self._script.strategy.is_outside_steps or super()._is_long_work(stack)
+    def _is_long_operation(self, stack: Stack) -> bool:
+        return self._has_ended or self._script.strategy.is_outside_steps or super()._is_long_operation(stack)

@@ -15,7 +15,7 @@ from gosgd.extras.run.launcher.script_output import FAILURE, WARNING, ScriptOutp
 from gosgd.launch.errors import INVALID_INPUT, RunFailedError
 from gosgd.launch.supervisor.exit_message import describe_ranks
 from gosgd.launch.supervisor.supervised_process import WorkerProcess
-from gosgd.launch.supervisor.supervisor import Exit, Supervisor
+from gosgd.launch.supervisor.supervisor import ProcessExit, Supervisor
 
 _SHOWN_DEVIATIONS = 10
 
@@ -29,9 +29,9 @@ class ScriptSupervisor(Supervisor):
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._output = ScriptOutput()
-        self._raised: dict[WorkerProcess, Exit] = {}
+        self._raised: dict[WorkerProcess, ProcessExit] = {}
         self._killed: set[WorkerProcess] = set()
-        self._failure_after_training: Exit | None = None
+        self._failure_after_training: ProcessExit | None = None
         self._is_saving = False
         self._has_reported_lost_output = False
         self._new_starts = 0
@@ -69,9 +69,9 @@ class ScriptSupervisor(Supervisor):
         if self._failure_after_training is not None and not self.interrupted:
             raise self._run_failed(self._failure_after_training, "the script has failed after the training")
 
-    def _let_workers_save(self) -> None:
+    def _shut_down_gracefully(self) -> None:
         self._marks.keep_stop_signal(self.interrupted)
-        super()._let_workers_save()
+        super()._shut_down_gracefully()
 
     def _has_ended(self) -> bool:
         if not all(worker.done for worker in self._workers):
@@ -95,7 +95,7 @@ class ScriptSupervisor(Supervisor):
         if not self._marks.has_completed(rank):
             super()._check_departure(worker, rank)
 
-    def _collect_exits(self) -> list[Exit]:
+    def _collect_exits(self) -> list[ProcessExit]:
         failures = super()._collect_exits()
         self._output.show_news(self._workers)
         self._report_full_disk()
@@ -119,7 +119,7 @@ class ScriptSupervisor(Supervisor):
         member = None if worker.rank is None else self._view.newest(worker.rank)
         return member is not None and self._view.trains(member) and self._view.status(member).process_steps > 0
 
-    def _handle_failures(self, failures: list[Exit]) -> None:
+    def _handle_failures(self, failures: list[ProcessExit]) -> None:
         """Do not restart a script whose error comes after an epoch or a training: that would only repeat it."""
         is_planned = self._marks.new_start()
         # A script that asks for a new start ends with an error, which is no death.
@@ -148,7 +148,7 @@ class ScriptSupervisor(Supervisor):
         if others := [failure for failure in failures if failure not in late]:
             super()._handle_failures(others)
 
-    def _why_plain_job_ends(self, failure: Exit) -> str:
+    def _why_plain_job_ends(self, failure: ProcessExit) -> str:
         """torch's own groups report a rank whose script has ended only as a closed connection."""
         ended = [rank for rank in self._ranks() if self._marks.has_completed(rank)]
         if ended and any("gloo/transport" in line for line in failure.process.output()[-3:]):
@@ -156,7 +156,7 @@ class ScriptSupervisor(Supervisor):
             return f"it has waited for {describe_ranks(ended)}, whose script has ended; {rule}"
         return "fault tolerance is off for this script, so the job ends as it would under torchrun"
 
-    def _start_all_again(self, failure: Exit, is_planned: bool) -> None:
+    def _start_all_again(self, failure: ProcessExit, is_planned: bool) -> None:
         """Start a new job from the checkpoint, because no worker has a state with which the training can go on."""
         self._output.show_news(self._workers)
         if not self._membership.is_whole_job:
@@ -167,7 +167,9 @@ class ScriptSupervisor(Supervisor):
         if not is_planned:
             self._new_starts += 1
             if self._new_starts > self.plan.limits.restarts:
-                raise self._run_failed(failure, f"no surviving worker has the weights, and {self._no_restart_left()}")
+                raise self._run_failed(
+                    failure, f"no surviving worker has the weights, and {self._restart_limit_message()}"
+                )
             self._progress.say(
                 "no surviving worker has the weights; restarting all workers, from the checkpoint if there is one"
             )
@@ -179,29 +181,29 @@ class ScriptSupervisor(Supervisor):
         self._begin_new_job(time.monotonic())
         self._marks.keep_deaths(self._deaths)
 
-    def _postpone_restart(self, failure: Exit) -> None:
+    def _postpone_restart(self, failure: ProcessExit) -> None:
         """Restart a worker even if the job is ending, because collective operations after the training wait for it."""
         if self._marks.is_attached() and self._marks.kept_summary() is None:  # it might train alone
             super()._postpone_restart(failure)
         else:
             self._restart(failure)
 
-    def _restart(self, failure: Exit) -> None:
+    def _restart(self, failure: ProcessExit) -> None:
         if len(self._raised) == len(self._workers) and failure.code > 0 and self._marks.failed_rows() is None:
             raise self._run_failed(failure, "the script has failed in every worker")
         self._show_traceback(failure)
         super()._restart(failure)
 
-    def _can_go_on_without(self, failure: Exit) -> bool:
+    def _can_continue_without(self, failure: ProcessExit) -> bool:
         """Return True also if a signal has begun the failures. Errors of the script itself end the job."""
         was_killed = failure.process in self._killed and self._is_dispensable(failure.process)
-        return not self._is_saving and (was_killed or super()._can_go_on_without(failure))
+        return not self._is_saving and (was_killed or super()._can_continue_without(failure))
 
-    def _give_up(self, failure: Exit) -> None:
+    def _give_up(self, failure: ProcessExit) -> None:
         self._job.give_up(failure.process.rank or 0)
         super()._give_up(failure)
 
-    def _show_traceback(self, failure: Exit) -> bool:
+    def _show_traceback(self, failure: ProcessExit) -> bool:
         """Show the traceback with which a script has ended, unless it repeats one. Return whether it is explained."""
         if failure.process.cause:  # torch's error about a dead loader process adds nothing to it
             return True
@@ -214,7 +216,7 @@ class ScriptSupervisor(Supervisor):
             self._progress.say(traceback)
         return True
 
-    def _run_failed(self, failure: Exit, why: str) -> RunFailedError:
+    def _run_failed(self, failure: ProcessExit, why: str) -> RunFailedError:
         if failure.process.logs is None or not self._show_traceback(failure):
             return super()._run_failed(failure, why)
         return RunFailedError(f"{failure}; {why}; its log: {failure.process.logs.stderr}")

@@ -16,7 +16,7 @@ from gosgd.extras.run.local_steps.training import Progress
 from gosgd.extras.run.ranks.status import Position
 from gosgd.gossip.methods import Exchange
 from gosgd.trainers.checkpoints import file_format
-from gosgd.trainers.run_files.run_directory import RunDirectory, packages
+from gosgd.trainers.run_files.run_directory import RunDirectory, package_versions
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
@@ -69,7 +69,7 @@ class ConsensusCheckpoint:
             optimizer="",
             fingerprint=exchange.flat.fingerprint,
             dimension=exchange.flat.dimension,
-            packages=packages(),
+            packages=package_versions(),
             job_step=exchange.job_step,
         )
         state = {
@@ -80,7 +80,7 @@ class ConsensusCheckpoint:
             "began_at": self._file.run_began_at,
             "decisions": exchange.options.decisions(),
         }
-        file_format.to_file(about, state).write(self.path)
+        file_format.to_tensor_file(about, state).write(self.path)
 
     def is_of(self, training: int, this_job: bool = False) -> bool:
         """Return whether the file exists and has the weights of a training, if asked for also of the current job."""

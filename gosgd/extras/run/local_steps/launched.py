@@ -62,13 +62,13 @@ class LaunchedSteps(LocalSteps):
     def save_after_error(self) -> None:
         training, exchange = self.trainings.active, self.trainings.exchange
         if training is not None and exchange is not None and self._ranks.own.has_weights and exchange.check_weights():
-            with contextlib.nullcontext() if training.meeting.in_model else exchange.consensus_weights():
+            with contextlib.nullcontext() if training.meeting.is_loaded else exchange.consensus_weights():
                 self.trainings.save(exchange)
 
     @property
     def is_outside_steps(self) -> bool:
         training = self.trainings.newest
-        is_between_epochs = training is not None and (training.phase is EpochPhase.OVER or training.meeting.in_model)
+        is_between_epochs = training is not None and (training.phase is EpochPhase.OVER or training.meeting.is_loaded)
         return is_between_epochs and not self._ranks.replays
 
     def close(self) -> None:
@@ -114,7 +114,7 @@ class LaunchedTrainings(Trainings, Listener):
             return job
         index = TRAINING_DIRECTORIES + number
         hosts = supervised_hosts(job.directory, job.rank, index)
-        return dataclasses.replace(job, directory=job.directory.of_shard(index), hosts=hosts)
+        return dataclasses.replace(job, directory=job.directory.shard_directory(index), hosts=hosts)
 
     def resumed_progress(self) -> Progress | None:
         """Return the progress in the checkpoint of an earlier job, unless the script resumes from one of its own."""

@@ -53,7 +53,7 @@ class ConsensusMeeting:
         exchange: None in the processes of a worker other than its first.
 
     Attributes:
-        in_model: whether the model has the consensus, or what the script has made of it.
+        is_loaded: whether the model has the consensus, or what the script has made of it.
     """
 
     def __init__(self, ranks: Ranks, model: nn.Module, exchange: Exchange | None) -> None:
@@ -68,7 +68,7 @@ class ConsensusMeeting:
         self._is_attending = False
         self._awaited: Position | None = None
         self._has_warned = False
-        self.in_model = False
+        self.is_loaded = False
 
     # ---- the model
 
@@ -89,7 +89,7 @@ class ConsensusMeeting:
         if not has_consensus and (consensus := self.read(position)) is not None:
             self.state.write(consensus)
         self._checksums = self.state.checksums()
-        self.in_model = True
+        self.is_loaded = True
         ranks.own.wants = None
         ranks.own.met = position
         ranks.announce()
@@ -101,7 +101,7 @@ class ConsensusMeeting:
         elif self._exchange is not None and self._exchange.kind.has_mass and self._ranks.own.has_weights:
             self._discard_old_weights(self._exchange)
         self._own = {}
-        self.in_model = False
+        self.is_loaded = False
 
     def _discard_old_weights(self, exchange: Exchange) -> None:
         """Receive pending gossip messages but keep the weights, so that they do not undo what the script loaded."""
@@ -156,7 +156,7 @@ class ConsensusMeeting:
     def answer_joiners(self) -> None:
         """Send weights to a restarted worker, which needs them to reach the operation that this rank waits in."""
         ranks = self._ranks
-        if not self.in_model and not self._is_attending:
+        if not self.is_loaded and not self._is_attending:
             others = ranks.others().items()
             if any(
                 one and one.in_exchange and not one.has_weights and ranks.responds(rank, one) for rank, one in others

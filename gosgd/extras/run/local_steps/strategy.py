@@ -128,7 +128,7 @@ class LocalSteps(Strategy):
 
     def _unhook_between_epochs(self) -> None:
         """Leave no hook in a model that the script may now save, copy or export."""
-        if (training := self.trainings.active) is not None and training.meeting.in_model:
+        if (training := self.trainings.active) is not None and training.meeting.is_loaded:
             self.trainings.models.unhook()
 
     # ---- one step

@@ -127,7 +127,7 @@ class Training(Listener):
     def meet(self, step: int, steps_left: int = 0) -> None:
         """Wait until all ranks have reached a step of the current epoch, and give the model their consensus."""
         self.division.before_meeting(steps_left)
-        if self.meeting.in_model:
+        if self.meeting.is_loaded:
             self.meeting.restore()
         self.ranks.move_to(Position(self.number, max(self._epoch, 0), step))
         self._load_consensus()
@@ -151,7 +151,7 @@ class Training(Listener):
 
     def step_scheduler(self, scheduler: Any, step: Callable[[], Any], held_back: int = 1) -> None:
         """Carry out `scheduler.step()` at the job's pace. The last step waits for the end of the epoch."""
-        if self.meeting.in_model:
+        if self.meeting.is_loaded:
             step()
         else:
             self.division.step_scheduler(scheduler, step, held_back)
@@ -168,7 +168,7 @@ class Training(Listener):
             UserError: it needs equal steps, and they differ already.
         """
         is_lockstep = self.mode.is_equal and self.division.is_lockstep
-        if self.meeting.in_model:
+        if self.meeting.is_loaded:
             return Situation(is_lockstep=is_lockstep)
         is_for_log = self._is_for_log(call, frame)
         if not self.division.is_lockstep:

@@ -98,7 +98,7 @@ class Trainings:
         """Return the job for the exchange of the next training. It removes its directory at its end."""
         job, index = self.process.job, TRAINING_DIRECTORIES + self.next_number
         hosts = job.hosts and dataclasses.replace(job.hosts, prefix=f"{job.hosts.prefix}/{index}")
-        return dataclasses.replace(job, directory=job.directory.of_shard(index), hosts=hosts)
+        return dataclasses.replace(job, directory=job.directory.shard_directory(index), hosts=hosts)
 
     def resumed_progress(self) -> Progress | None:
         """Return where an earlier job has left the next training, if this one continues it."""

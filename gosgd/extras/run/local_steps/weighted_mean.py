@@ -11,7 +11,7 @@ from torch import Tensor
 
 from gosgd.extras.run.collectives.roll_call import Team
 from gosgd.gossip.weights.tensor_pieces import as_integers, checksum, pieces
-from gosgd.gossip.weights.weight_means import mean_by_shares, summation_dtype
+from gosgd.gossip.weights.weight_means import summation_dtype, weighted_sum
 
 _BUCKET = 1 << 21
 """Elements in one all-reduce."""
@@ -97,7 +97,7 @@ def weighted_mean(
             elif piece.factor == 1:
                 view.copy_(piece.values)
             else:
-                mean_by_shares([piece.values], [piece.factor], out=view)
+                weighted_sum([piece.values], [piece.factor], out=view)
         running.append((team.group.begin_sum(flat), memory, views))
         if len(running) > _AHEAD:
             complete_oldest()

@@ -61,16 +61,16 @@ class AttachedTraining(Training):
         if self._records is not None:
             self._records.plans(total_steps)
 
-    def has_lent_consensus(self) -> bool:
-        return self.meeting.in_model
+    def has_loaded_consensus(self) -> bool:
+        return self.meeting.is_loaded
 
-    def leaves_evaluation_to_another(self) -> bool:
+    def peer_evaluates(self) -> bool:
         """Return whether a lower rank has got this consensus, or will get it after its restart.
 
         The script keeps its best result in that process, so another one would overwrite the best model.
         """
         ranks = self.ranks
-        return self.meeting.in_model and any(
+        return self.meeting.is_loaded and any(
             status is not None
             and rank < ranks.rank
             and (status.host == ranks.own.host or not self.exchange.job.elastic)
@@ -79,7 +79,7 @@ class AttachedTraining(Training):
         )
 
     def leaves(self) -> None:
-        if self.meeting.in_model:
+        if self.meeting.is_loaded:
             self.meeting.restore()
         self.division, self.current = EqualSteps(), None
         own = self.ranks.own
@@ -141,7 +141,7 @@ class AttachedTraining(Training):
             self.mode.choose_by_speed("because the script has a JobSampler")
             self.mode.note_unequal_steps()
         self._epoch, self.current, self.phase = max(epoch, self._epoch + 1), loader_pass, EpochPhase.HAS_UPDATED
-        if self.meeting.in_model:
+        if self.meeting.is_loaded:
             self.meeting.restore()
         ranks.move_to(Position(self.number, self._epoch, 1))
         self._stop_with_evaluating_rank()
@@ -193,7 +193,7 @@ class AttachedTraining(Training):
 
     def before_update(self, optimizer: Any) -> None:
         """Register an optimizer before its step, and put this rank's own weights back in place of the consensus."""
-        if self.meeting.in_model:
+        if self.meeting.is_loaded:
             self.meeting.restore()
         if optimizer not in self._optimizers:
             self._optimizers.append(optimizer)

@@ -105,7 +105,7 @@ class DDPTraining(Training):
         """End the exchange. The run directory gets the last consensus; the model stays as the script has left it."""
         if self.current is not None and self.mode.by_speed:
             self.end_epoch()
-        elif not self.meeting.in_model:
+        elif not self.meeting.is_loaded:
             self._load_consensus()
         self._membership.leave(self.meeting, self.end_position)
         self.close()
@@ -136,7 +136,7 @@ class DDPTraining(Training):
         ranks, current = self.ranks, self.current
         if current is not None and loader_pass not in (None, current) and self.loop.has_left(current, loader_pass):
             self.end_epoch()
-        if self.meeting.in_model:
+        if self.meeting.is_loaded:
             self.meeting.restore()
         self.mode.begin_step()
         begins_epoch = self.phase is EpochPhase.BETWEEN_EPOCHS
@@ -156,7 +156,7 @@ class DDPTraining(Training):
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Check whether the script has set the learning rate itself."""
-        if not self.meeting.in_model and self.division.objects_to_rate(optimizer):
+        if not self.meeting.is_loaded and self.division.objects_to_rate(optimizer):
             self.mode.meet_or_warn(by_hand("the loop"), _OWN_SCHEDULE)
 
     def after_update(self, optimizer: Optimizer, frame: FrameType) -> None:
@@ -172,7 +172,7 @@ class DDPTraining(Training):
         self.count_update(frame)
 
     def _exchange_weights(self) -> None:
-        if self.meeting.in_model:
+        if self.meeting.is_loaded:
             self.meeting.restore()
         if self._membership.state is ExchangeState.TRAINS:
             self.exchange.step()
@@ -192,7 +192,7 @@ class DDPTraining(Training):
         super().step_scheduler(scheduler, step, max(held_back, self.loop.fewest_steps_left))
 
     def after_scheduler(self, scheduler: Any, has_arguments: bool) -> None:
-        if has_arguments and isinstance(self.division, StepsBySpeed) and not self.meeting.in_model:
+        if has_arguments and isinstance(self.division, StepsBySpeed) and not self.meeting.is_loaded:
             self.mode.meet_or_warn(Obstacle("the loop passes a value to scheduler.step", ""), _OWN_SCHEDULE)
         self.division.remember_rates(self._optimizers)
 
@@ -268,7 +268,7 @@ class DDPTraining(Training):
         """Give the model the consensus, because the script is about to evaluate, save or load it."""
         self._notice_abandoned_pass()
         if (
-            self.meeting.in_model
+            self.meeting.is_loaded
             or self.phase is EpochPhase.BETWEEN_EPOCHS
             or not self.loop.pauses_at(frame, self._updates)
         ):
@@ -282,7 +282,7 @@ class DDPTraining(Training):
     def situation_of(self, call: CollectiveCall, frame: FrameType) -> Situation | None:
         self._notice_abandoned_pass()
         mode = self.mode
-        if self.meeting.in_model or self.phase is EpochPhase.BETWEEN_EPOCHS:
+        if self.meeting.is_loaded or self.phase is EpochPhase.BETWEEN_EPOCHS:
             # A replay may reach the first step after an evaluation that the others have made without this rank.
             counts_tokens = self.ranks.replays and any(
                 one.f_code.co_name == "get_batch_samples" for one in stack(frame)

@@ -31,7 +31,7 @@ from gosgd.extras.run.call_places import stack
 from gosgd.extras.run.process import current_process, current_strategy, in_main_thread
 from gosgd.extras.run.strategy import Forward, Function
 from gosgd.extras.run.watched_pass import WatchedPass, length_of
-from gosgd.gossip.weights.learning_rate_scaling import closure_in
+from gosgd.gossip.weights.learning_rate_scaling import find_closure
 from gosgd.utils.patches import patch, when_imported, wrap
 
 _wrap = functools.partial(wrap, "torch")
@@ -134,7 +134,7 @@ def patch_optimizers() -> None:
 
     @_uncompiled
     def before(optimizer: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        own = closure_in(arguments, options)
+        own = find_closure(arguments, options)
         closure = current_strategy().before_update(optimizer, own)
         if closure is own:
             return None

@@ -22,7 +22,7 @@ from enum import IntEnum
 from pathlib import Path
 
 from gosgd.extras.run.ranks.journal_names import is_versioned
-from gosgd.gossip.communication.membership.shm_directory import no_room
+from gosgd.gossip.communication.membership.shm_directory import out_of_space_message
 from gosgd.utils.errors import DISK_FULL, UserError
 from gosgd.utils.usable_memory import free_memory
 
@@ -136,12 +136,12 @@ class Board:
     def check_room(self, size: int) -> None:
         """Raise a `UserError` if an optional record would take the shared memory that essential ones need."""
         if shutil.disk_usage(self._prefix).free < size + _RESERVED_BYTES:
-            raise UserError(no_room(self.folder, size + _RESERVED_BYTES))
+            raise UserError(out_of_space_message(self.folder, size + _RESERVED_BYTES))
 
     def _draft_with_reserve(self, parts: Iterable[Data], size: int) -> str:
         if shutil.disk_usage(self.folder).free < size + _RESERVED_BYTES:
             of_disk = "" if self.spill is None else f"the disk of {self.spill.parent} is full, and so is the "
-            raise UserError(of_disk + no_room(self.folder, size + _RESERVED_BYTES))
+            raise UserError(of_disk + out_of_space_message(self.folder, size + _RESERVED_BYTES))
         return self._draft(parts, size)
 
     def replace(self, name: str, *parts: Data) -> None:
@@ -229,7 +229,7 @@ class Board:
         except BaseException as error:
             os.unlink(path)
             if isinstance(error, OSError) and error.errno in DISK_FULL:
-                raise UserError(no_room(Path(path).parent, size)) from None
+                raise UserError(out_of_space_message(Path(path).parent, size)) from None
             raise
         finally:
             os.close(descriptor)

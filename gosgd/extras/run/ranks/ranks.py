@@ -22,7 +22,7 @@ from gosgd.gossip.communication.membership.failure_detector import Address, Fail
 from gosgd.gossip.communication.membership.liveness_locks import try_lock, unlock
 from gosgd.gossip.communication.store.rendezvous import listening_address
 from gosgd.gossip.runtime.job import Job
-from gosgd.launch.diagnosis.waits import Wait, Waits
+from gosgd.launch.diagnosis.waits import Wait, WaitTracker
 
 RESTART_S = 30.0
 """Time for which the others wait, once, until a restarted process has caught up, with local steps."""
@@ -89,7 +89,7 @@ class Ranks:
         self.while_waiting: Callable[[], None] = lambda: None
         self.waiting: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self.before_missing_part: Callable[[], None] = lambda: None
-        self.waits = Waits()
+        self.waits = WaitTracker()
         self.behind_until = START
         self.on_announcement: Callable[[], None] = lambda: None
         self._directory = directory
@@ -222,13 +222,13 @@ class Ranks:
     def is_awaited_by(self, rank: int) -> bool:
         """Return whether a rank waits for this process, in an operation that this one has not begun."""
         wait = status.waits_in if (status := self.status(rank)) else None
-        return wait is not None and self.rank in wait.needs and not wait.is_among(self.waits.begun)
+        return wait is not None and self.rank in wait.needs and not wait.may_have_started(self.waits.begun)
 
     def ended_without(self, wait: Wait) -> int | None:
         """Return a rank whose script has run to its end without an operation that needs it."""
         statuses = {rank: self.status(rank) for rank in wait.needs}
         ended = {rank: one.all_begun for rank, one in statuses.items() if one and one.all_begun is not None}
-        return next((rank for rank, begun in ended.items() if not wait.is_among(begun)), None)
+        return next((rank for rank, begun in ended.items() if not wait.may_have_started(begun)), None)
 
     def is_running(self, rank: int, status: Status) -> bool:
         """Return False if the process with a status is proven to be dead. On other hosts only its silence shows it."""
@@ -249,7 +249,7 @@ class Ranks:
     def is_out_of_reach(self, rank: int) -> bool:
         """Return whether a test connection to a silent rank has ended without proving it dead or alive."""
         status = self.status(rank)
-        return status is not None and self._detector.has_tested(RankProcess.of(rank, status))
+        return status is not None and self._detector.has_probed(RankProcess.of(rank, status))
 
     def is_awaited(self, rank: int, status: Status | None, restart_s: float) -> bool:
         """Return whether to go on waiting for a rank.

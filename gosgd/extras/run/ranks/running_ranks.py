@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from gosgd.extras.run.ranks.board import BOARD_FOLDER, Board
 from gosgd.extras.run.ranks.signs_of_life import RankProcess, SignsOnBoard, is_stopped
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
-from gosgd.utils.atomic_files import write_text_in_job
+from gosgd.utils.atomic_files import write_shm_text
 
 _VALID_S = 8.0
 """Supervisors report more often than this. It is shorter than the silence after which a rank counts as dead."""
@@ -44,7 +44,7 @@ class RunningRanks:
     def write_remote(self, reported_at: Mapping[str, float]) -> None:
         """Store when each process of the other hosts was last reported, by the monotonic clock of this host."""
         with contextlib.suppress(OSError):  # the shared memory is full; the heartbeats remain
-            write_text_in_job(self._file, json.dumps(reported_at))
+            write_shm_text(self._file, json.dumps(reported_at))
 
     def is_reported(self, process: RankProcess) -> bool:
         """Return whether the supervisor of another host has recently seen a process run."""

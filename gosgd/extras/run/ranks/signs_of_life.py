@@ -44,7 +44,7 @@ class SignsOnBoard:
         """Replace the heartbeat of this rank."""
         self._board.replace(f"beat-{self._rank}", f"{os.getpid()} {next(self._beats)}".encode())
 
-    def beat_of(self, process: RankProcess) -> object:
+    def read_heartbeat(self, process: RankProcess) -> object:
         """Return the heartbeat of a process on another host. On this one, return the time unless it is stopped."""
         if not self.is_local(process):
             return self._board.get(f"beat-{process.rank}")

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from gosgd.launch.diagnosis.waits import Counts, Wait
+from gosgd.launch.diagnosis.waits import SequenceNumbers, Wait
 
 END = 2**62
 """Stands for the end of an epoch or of a training in a `Position`."""
@@ -46,7 +46,7 @@ class Status:
         holds_results: whether it has results of collective operations that are not on the board.
         operations: for each team, by its name, how many collective operations of the script this rank has begun.
         ended: whether its script has ended.
-        all_begun: if it has run to its end, all operations that it has begun; see `Waits`.
+        all_begun: if it has run to its end, all operations that it has begun; see `WaitTracker`.
         waits_in: the operation in which it was waiting at this announcement.
         wants: the position whose consensus it is waiting for. With `balanced_sync`: at which it asks to be admitted.
         met: the last position at which it has got the consensus. With `balanced_sync`: has begun a step as a member.
@@ -70,7 +70,7 @@ class Status:
     holds_results: bool = False
     operations: dict[str, int] = field(default_factory=dict)
     ended: bool = False
-    all_begun: Counts | None = None
+    all_begun: SequenceNumbers | None = None
     waits_in: Wait | None = None
     wants: Position | None = None
     met: Position = START

@@ -28,7 +28,7 @@ from typing import Any
 from gosgd.extras.run.ranks.board import Board
 from gosgd.extras.run.ranks.status import END
 from gosgd.extras.run.terminal import CONTINUES
-from gosgd.utils.atomic_files import private_folder
+from gosgd.utils.atomic_files import make_private_dir
 from gosgd.utils.patches import patch, wrap
 
 Function = Callable[..., Any]
@@ -416,7 +416,7 @@ class LogFiles:
         text = json.dumps({"logs": logs, "stopped_with": self.stopped_with, **facts}).encode()
         with contextlib.suppress(OSError):  # the job continues on a full disk
             if self._record is None:
-                private_folder(self._folder)
+                make_private_dir(self._folder)
                 self._record = os.open(self._path_of_record(self._rank), os.O_WRONLY | os.O_CREAT, 0o600)
                 self._record_bytes = os.fstat(self._record).st_size
             self._record_bytes = os.pwrite(self._record, text.ljust(self._record_bytes), 0)

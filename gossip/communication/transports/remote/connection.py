@@ -16,11 +16,11 @@ _log = logging.getLogger("gosgd")
 
 _RETRY_S = (1.0, 3.0)
 """Range of the random reconnect delay. Without jitter, two peers' simultaneous attempts would reset each other."""
-_RETRY_FRACTION, _LONGEST_RETRY_S = 1 / 20, 20.0
+_RETRY_FRACTION, _MAX_BACKOFF_S = 1 / 20, 20.0
 """Backoff: the reconnect delay grows by this fraction of the time since the peer's last message, up to this cap."""
-_FAILED_S = 60.0
+_FAILED_READ_TIMEOUT_S = 60.0
 """Timeout for abandoning a pending read on a failed connection."""
-_PIECE = 8 << 20
+_MAX_READ_BYTES = 8 << 20
 """Maximum bytes per read. Over TCP, status updates queue behind a read, so a long read would look like an outage."""
 
 
@@ -64,7 +64,7 @@ class Connection:
     def fail(self, now: float, silent_s: float = 0.0) -> None:
         """Mark the connection as failed. The retry delay grows with `silent_s`, the age of the peer's last message."""
         self.usable, self.changed_at = False, now
-        self._retry_at = now + random.uniform(*_RETRY_S) + min(_LONGEST_RETRY_S, _RETRY_FRACTION * silent_s)
+        self._retry_at = now + random.uniform(*_RETRY_S) + min(_MAX_BACKOFF_S, _RETRY_FRACTION * silent_s)
 
     def close_when_idle(self, now: float) -> bool:
         """Close a failed connection once its pending read ends or times out. Returns whether it is now closed."""
@@ -73,7 +73,7 @@ class Connection:
                 finished = self._read is None or self._agent.finished(self._read[0])
             except LinkError:
                 finished = True
-            if finished or now - self.changed_at > _FAILED_S:
+            if finished or now - self.changed_at > _FAILED_READ_TIMEOUT_S:
                 self.close()
                 self._retry_at = max(self._retry_at, now + _RETRY_S[0])
         return not self.name
@@ -97,9 +97,9 @@ class Connection:
         """Start an asynchronous read of `size` bytes of the peer's memory. `idle` calls `done` on completion.
 
         Args:
-            device: index of the remote GPU that `address` points into, or `IN_HOST` for host memory.
+            device: index of the remote GPU that `address` points into, or `HOST_DEVICE_INDEX` for host memory.
         """
-        chunk_bytes = min(size, _PIECE)
+        chunk_bytes = min(size, _MAX_READ_BYTES)
 
         def read_next_chunk() -> None:
             self.read(

@@ -17,15 +17,15 @@ from torch import Tensor
 from gosgd.gossip.communication.membership.member import FinalModel, JobPhase, WorkerId
 from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
-from gosgd.gossip.communication.transports.remote.nixl import whole_pages
+from gosgd.gossip.communication.transports.remote.nixl import page_aligned_tensor
 
 _log = logging.getLogger("gosgd")
 _PAUSE_S = 0.005
-_CLAIM = "final-model"
+_FINAL_MODEL_MARKER = "final-model"
 """Marker file in the shared-memory directory, created by the worker that holds this host's final model."""
-_SERVING_S = 60.0
-_SLOWEST_LINK = 1e5
-"""Worst-case bandwidth in bytes per second. The model is served for `_SERVING_S` plus one transfer at this rate."""
+_SERVE_TIMEOUT_S = 60.0
+_MIN_BYTES_PER_S = 1e5
+"""Worst-case bandwidth in bytes/s. The model is served for `_SERVE_TIMEOUT_S` plus one transfer at this rate."""
 
 
 class FinalModelSharing:
@@ -56,7 +56,7 @@ class FinalModelSharing:
             timeout_s: timeout for peers that make no progress.
         """
         if is_last:
-            return self._hold()
+            return self._offer_final_model()
         self._status.become_gone()
         if self._status.final_model != FinalModel.WANTED:
             return False
@@ -73,8 +73,8 @@ class FinalModelSharing:
             if self._arrived.is_set():
                 assert self._copy is not None
                 self._weights.copy_(self._copy)
-                return self._hold()
-            peers = self._present()
+                return self._offer_final_model()
+            peers = self._live_peers()
             offered = any(status.final_model == FinalModel.HELD for status in peers.values())
             waiting = {
                 worker_id: status for worker_id, status in peers.items() if status.final_model == FinalModel.WANTED
@@ -90,17 +90,17 @@ class FinalModelSharing:
                 ]
                 if overdue or not lower_ranked:
                     self._fetch()
-            elif overdue or (not busy and self._comes_before(waiting)):
+            elif overdue or (not busy and self._has_most_mass(waiting)):
                 _log.warning(
                     "worker %d: this worker's own weights become the final model, because the worker that was to"
                     " produce the final model has failed",
                     transport.me.rank,
                 )
-                return self._hold(own=True)
+                return self._offer_final_model(own=True)
             time.sleep(_PAUSE_S)
         return False
 
-    def _present(self) -> dict[WorkerId, WorkerStatus]:
+    def _live_peers(self) -> dict[WorkerId, WorkerStatus]:
         """Return the status of each peer that is neither dead nor long unreachable."""
         transport = self._transport
         peers = [worker_id for worker_id in transport.members() if worker_id != transport.me]
@@ -108,38 +108,38 @@ class FinalModelSharing:
 
     def _held_on_this_host(self) -> bool:
         directory = self._transport.directory.path
-        return (directory / _CLAIM).exists() or not directory.exists()
+        return (directory / _FINAL_MODEL_MARKER).exists() or not directory.exists()
 
-    def _comes_before(self, waiting: dict[WorkerId, WorkerStatus]) -> bool:
+    def _has_most_mass(self, waiting: dict[WorkerId, WorkerStatus]) -> bool:
         priority = -self._status.held_mass, self._transport.me
         return all(priority < (-status.held_mass, worker_id) for worker_id, status in waiting.items())
 
     def _fetch(self) -> None:
         if self._copy is None:
-            self._copy = whole_pages(len(self._weights), dtype=self._weights.dtype)
+            self._copy = page_aligned_tensor(len(self._weights), dtype=self._weights.dtype)
             self._transport.fetch_vector(self._copy, self._arrived.set, final=True)
 
-    def _hold(self, own: bool = False) -> bool:
+    def _offer_final_model(self, own: bool = False) -> bool:
         """Serve the weights as the final model. Returns whether this worker is the first on its host to do so."""
-        if self._wanted_elsewhere():
+        if self._requested_by_other_host():
             if own or self._copy is None:  # a pending read may still write to the old buffer
-                self._copy = whole_pages(len(self._weights), dtype=self._weights.dtype).copy_(self._weights)
+                self._copy = page_aligned_tensor(len(self._weights), dtype=self._weights.dtype).copy_(self._weights)
             self._transport.offer_vector(self._copy, final=True)
         self._status.set_job_phase(JobPhase.OVER)
         self._status.set_final_model(FinalModel.HELD)
-        return self._transport.directory.claim(_CLAIM)
+        return self._transport.directory.claim(_FINAL_MODEL_MARKER)
 
-    def _wanted_elsewhere(self) -> bool:
+    def _requested_by_other_host(self) -> bool:
         transport = self._transport
         return any(
             status.final_model == FinalModel.WANTED and not transport.same_host(worker_id, transport.me)
-            for worker_id, status in self._present().items()
+            for worker_id, status in self._live_peers().items()
         )
 
     def serve(self) -> None:
         """Wait until no other host needs this worker's copy of the final model."""
         if self._status.final_model != FinalModel.HELD:
             return
-        deadline = time.monotonic() + _SERVING_S + self._weights.nbytes / _SLOWEST_LINK
-        while self._wanted_elsewhere() and not self._interrupted() and time.monotonic() < deadline:
+        deadline = time.monotonic() + _SERVE_TIMEOUT_S + self._weights.nbytes / _MIN_BYTES_PER_S
+        while self._requested_by_other_host() and not self._interrupted() and time.monotonic() < deadline:
             time.sleep(_PAUSE_S)

@@ -12,38 +12,38 @@ from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.transports.base import ReplacedError
 from gosgd.gossip.communication.transports.join_policy import JoinPolicy
 from gosgd.gossip.communication.transports.remote.multi_host import MultiHost
-from gosgd.gossip.communication.transports.remote.network_thread import ABSENCE_S
-from gosgd.gossip.communication.transports.remote.sponsor import SponsorChoice
+from gosgd.gossip.communication.transports.remote.network_thread import ABSENCE_TIMEOUT_S
+from gosgd.gossip.communication.transports.remote.sponsor import BootstrapPeerSelector
 from gosgd.utils.errors import UserError
 
 _JOIN_S = 20.0
 """Timeout for the first response from a remote peer when a worker joins from a new host."""
 _SLOW_STEP_S = 0.25
 """A bootstrap peer with steps slower than this allocates extra slots, to send all weight blocks after one step."""
-_FOUNDED = "founded"
+_INITIAL_HOST_MARKER = "founded"
 """Marker file in the shared-memory directory of a host that has run one of the job's initial workers."""
 
 
-class HostJoining(JoinPolicy):
+class MultiHostJoinPolicy(JoinPolicy):
     """Multi-host join policy. Create it before calling `Transport.appear`.
 
     Args:
-        names_sponsor: whether to select a bootstrap peer. Pass False if the method requests weights by itself.
+        select_bootstrap_peer: whether to select a bootstrap peer. Pass False if the method requests weights by itself.
     """
 
-    def __init__(self, transport: MultiHost, names_sponsor: bool = True) -> None:
+    def __init__(self, transport: MultiHost, select_bootstrap_peer: bool = True) -> None:
         self._transport = transport
         self._status = transport.status
-        self._answered = False
+        self._peer_responded = False
         self._initial_requested = False
         self._last_step = 0, 0.0
         worker_id = transport.me
         if worker_id.generation == 0 and worker_id.rank < transport.directory.founders:
-            transport.directory.claim(_FOUNDED)
+            transport.directory.claim(_INITIAL_HOST_MARKER)
         nbytes = transport.spec.dimension * transport.spec.dtype.itemsize
-        self._sponsor = SponsorChoice(worker_id, self._status, transport.local_host.living, nbytes)
-        if names_sponsor:
-            transport.regular_tasks.append(self._serve_joining)
+        self._bootstrap_selector = BootstrapPeerSelector(worker_id, self._status, transport.local_host.living, nbytes)
+        if select_bootstrap_peer:
+            transport.poll_callbacks.append(self._update_bootstrap)
 
     def check_membership(self) -> None:
         transport = self._transport
@@ -53,12 +53,12 @@ class HostJoining(JoinPolicy):
                 f"worker {transport.me.rank} was unreachable for so long that the job has given its rank to another"
                 " worker, so this process cannot continue training"
             )
-        if self._answered:
+        if self._peer_responded:
             return
         remotes = transport.remotes()
-        self._answered = any(remote.serial for remote in remotes) or self._status.state >= State.ACTIVE
+        self._peer_responded = any(remote.serial for remote in remotes) or self._status.state >= State.ACTIVE
         waited = time.monotonic() - max((remote.heard_at for remote in remotes), default=math.inf)
-        if not self._answered and waited > _JOIN_S and not (history.steps or self.may_begin_with_own_weights()):
+        if not self._peer_responded and waited > _JOIN_S and not (history.steps or self.may_begin_with_own_weights()):
             ranks = sorted(remote.member.rank for remote in remotes)
             raise UserError(
                 f"got no answer from workers {ranks} within {_JOIN_S:.0f} s; the hosts must be able to connect to each"
@@ -69,11 +69,11 @@ class HostJoining(JoinPolicy):
     def awaits_members(self) -> bool:
         now = time.monotonic()
         silent = [remote for remote in self._transport.remotes() if not (remote.serial or remote.ended)]
-        return any(now - remote.heard_at < ABSENCE_S for remote in silent)
+        return any(now - remote.heard_at < ABSENCE_TIMEOUT_S for remote in silent)
 
     def may_begin_with_own_weights(self) -> bool:
         """Return False on a host that joined late, because unreachable hosts may still be training."""
-        return not self._transport.hosts.elastic or (self._transport.directory.path / _FOUNDED).exists()
+        return not self._transport.hosts.elastic or (self._transport.directory.path / _INITIAL_HOST_MARKER).exists()
 
     def may_send_first_weights(self, member: WorkerId) -> bool:
         """Return whether a joining worker is on this host, or has chosen this worker as its bootstrap peer."""
@@ -100,11 +100,11 @@ class HostJoining(JoinPolicy):
             self._initial_requested = True
             transport.fetch_vector(place(), arrived)
 
-    def _serve_joining(self, now: float) -> None:
+    def _update_bootstrap(self, now: float) -> None:
         """In the network thread, update our bootstrap peer, and add slots if a joining worker has chosen us."""
         transport = self._transport
         remotes = transport.remotes()
-        self._sponsor.update(remotes, now)
+        self._bootstrap_selector.update(remotes, now)
         steps, stepped_at = self._last_step
         if steps != self._status.process_steps:
             self._last_step = self._status.process_steps, now

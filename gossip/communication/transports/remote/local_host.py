@@ -11,8 +11,8 @@ from gosgd.gossip.communication.membership.job_history import JobHistory
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.membership.status import WorkerStatus
-from gosgd.gossip.communication.transports.remote.state_updates import MemberAddress
-from gosgd.utils.atomic_files import write_text_in_job
+from gosgd.gossip.communication.transports.remote.state_updates import WorkerAddress
+from gosgd.utils.atomic_files import write_shm_text
 
 _ADDRESS = "address"
 
@@ -51,16 +51,16 @@ class LocalHost:
             self.history.record(worker_id, self._members.status_of(worker_id), ended)
         self.history.save(self._directory)
 
-    def save_address(self, address: MemberAddress) -> None:
+    def save_address(self, address: WorkerAddress) -> None:
         """Cache a remote worker's address, so that a restarted worker can rejoin without the rendezvous store."""
-        write_text_in_job(self._directory.path / f"{_ADDRESS}-{address.member.rank}", json.dumps(address.to_record()))
+        write_shm_text(self._directory.path / f"{_ADDRESS}-{address.member.rank}", json.dumps(address.to_record()))
 
-    def saved_addresses(self) -> list[MemberAddress]:
+    def saved_addresses(self) -> list[WorkerAddress]:
         """Return the most recently cached address of each remote rank."""
         addresses = []
         for path in self._directory.path.glob(f"{_ADDRESS}-*"):
             with contextlib.suppress(FileNotFoundError):  # the job has ended
-                addresses.append(MemberAddress.from_record(json.loads(path.read_text())))
+                addresses.append(WorkerAddress.from_record(json.loads(path.read_text())))
         return addresses
 
     def close(self) -> None:

@@ -21,18 +21,24 @@ from gosgd.gossip.communication.store.rendezvous import Hosts
 from gosgd.gossip.communication.transports.cuda_driver import DriverError
 from gosgd.gossip.communication.transports.cuda_ipc import CudaIpc
 from gosgd.gossip.communication.transports.remote.local_host import LocalHost
-from gosgd.gossip.communication.transports.remote.network_thread import ABSENCE_S, NetworkThread
-from gosgd.gossip.communication.transports.remote.nixl import Agent, LinkError, check_installed, use_only, whole_pages
+from gosgd.gossip.communication.transports.remote.network_thread import ABSENCE_TIMEOUT_S, NetworkThread
+from gosgd.gossip.communication.transports.remote.nixl import (
+    Agent,
+    LinkError,
+    check_installed,
+    page_aligned_tensor,
+    restrict_to_interface,
+)
 from gosgd.gossip.communication.transports.remote.registrar import Registrar
-from gosgd.gossip.communication.transports.remote.remote_member import RemoteMember, RemoteWords
-from gosgd.gossip.communication.transports.remote.state_updates import Codec, MemberAddress, NoteUpdate
+from gosgd.gossip.communication.transports.remote.remote_member import RemoteControlBlock, RemotePeer
+from gosgd.gossip.communication.transports.remote.state_updates import Codec, NoteUpdate, WorkerAddress
 from gosgd.gossip.communication.transports.remote.weight_fetcher import WeightFetcher
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
-_UNREADABLE = (
+_REGISTRATION_ERROR = (
     "got memory that other hosts cannot read ({}), expected permission to lock the memory of the message buffers;"
     " raise the limit (ulimit -l unlimited)"
 )
@@ -48,7 +54,7 @@ class MultiHost(SharedMemory):
         buffers: number of receive buffers for remote messages. Defaults to the number of slots.
 
     Attributes:
-        regular_tasks: callbacks that the network thread calls with the current time on every iteration.
+        poll_callbacks: callbacks that the network thread calls with the current time on every iteration.
         reads_remote_publications: whether to download the weights that remote workers publish.
 
     Raises:
@@ -66,7 +72,7 @@ class MultiHost(SharedMemory):
     ) -> None:
         check_installed()
         if hosts.interface is not None:
-            use_only(hosts.interface)
+            restrict_to_interface(hosts.interface)
         self._agent: Agent | None = None
         self._network: NetworkThread | None = None
         self._registrar: Registrar | None = None
@@ -78,7 +84,7 @@ class MultiHost(SharedMemory):
         self._initial: Tensor | None = None
         self._registered: dict[str, int] = {}
         self._final: Tensor | None = None
-        self.regular_tasks: list[Callable[[float], None]] = []
+        self.poll_callbacks: list[Callable[[float], None]] = []
         self.reads_remote_publications = True
         self._metadata = b""
         codec = Codec(hosts.key)
@@ -91,12 +97,14 @@ class MultiHost(SharedMemory):
             self._buffers = self._allocate_buffers(self._agent, max(1, buffers or spec.slots))
             mailboxes = MailboxLayout(self.capacity, spec.blocks)
             self._fetcher = WeightFetcher(self.me, self._agent, words, mailboxes, spec, self._buffers)
-            self._network = NetworkThread(codec, self._fetcher, self.address, self._local_host, self._run_regular_tasks)
+            self._network = NetworkThread(
+                codec, self._fetcher, self.address, self._local_host, self._run_poll_callbacks
+            )
             for address in self._local_host.saved_addresses():
                 self.add_member(address)
         except LinkError as error:
             self.close()
-            raise UserError(_UNREADABLE.format(error)) from error
+            raise UserError(_REGISTRATION_ERROR.format(error)) from error
         except BaseException:
             self.close()
             raise
@@ -118,7 +126,7 @@ class MultiHost(SharedMemory):
                 )
                 self.status.set_reads_gpu(False)
                 self.reserve()
-        buffers = [whole_pages(spec.slot_size, dtype=spec.slot_dtype) for _ in range(count)]
+        buffers = [page_aligned_tensor(spec.slot_size, dtype=spec.slot_dtype) for _ in range(count)]
         agent.register(*buffers)
         return buffers
 
@@ -130,18 +138,18 @@ class MultiHost(SharedMemory):
         try:
             address = self.address()
         except LinkError as error:
-            raise UserError(_UNREADABLE.format(error)) from error
+            raise UserError(_REGISTRATION_ERROR.format(error)) from error
         super().appear()
         self._network.start()
         self._registrar = Registrar(self.hosts, self.capacity, address, self.add_member)
         self._registrar.start()
 
-    def add_member(self, address: MemberAddress) -> None:
+    def add_member(self, address: WorkerAddress) -> None:
         """Register a remote peer. Addresses of local workers are ignored."""
         if self._network is not None and not self.is_local(address.member):
             self._network.add_member(address)
 
-    def address(self) -> MemberAddress:
+    def address(self) -> WorkerAddress:
         """Register any newly allocated memory with NIXL, and return this worker's current address.
 
         Raises:
@@ -158,7 +166,7 @@ class MultiHost(SharedMemory):
         if not self._metadata:
             self._metadata = self._agent.metadata()
         device = self._buffers[0].get_device()
-        return MemberAddress(self.me, self._metadata, words, slots, published, initial, device, final=final)
+        return WorkerAddress(self.me, self._metadata, words, slots, published, initial, device, final=final)
 
     def _register(self, name: str, memory: Tensor | None) -> int:
         """Register a tensor with NIXL once and return its address, or 0 if it is None or cannot be registered."""
@@ -185,8 +193,8 @@ class MultiHost(SharedMemory):
             self._metadata = b""
         return self._registered[name]
 
-    def _run_regular_tasks(self, now: float) -> None:
-        for task in self.regular_tasks:
+    def _run_poll_callbacks(self, now: float) -> None:
+        for task in self.poll_callbacks:
             task(now)
 
     def grow_to(self, slots: int, reason: str) -> None:
@@ -196,7 +204,7 @@ class MultiHost(SharedMemory):
     def is_local(self, member: WorkerId) -> bool:
         return member == self.me or self.file(member, "lock").exists()
 
-    def _remote(self, worker_id: WorkerId) -> RemoteMember | None:
+    def _remote(self, worker_id: WorkerId) -> RemotePeer | None:
         return None if self._network is None else self._network.members.get(worker_id)
 
     @property
@@ -204,13 +212,13 @@ class MultiHost(SharedMemory):
         assert self._local_host is not None
         return self._local_host
 
-    def remotes(self) -> list[RemoteMember]:
+    def remotes(self) -> list[RemotePeer]:
         return [] if self._network is None else [*self._network.members.values()]
 
     # ---- this worker
 
     def ended_predecessors(self) -> list[WorkerId]:
-        return [member for member in self.members_with_file(self.me.rank, "lock") if member < self.me]
+        return [member for member in self.workers_with_file(self.me.rank, "lock") if member < self.me]
 
     # ---- local and remote peers
 
@@ -234,10 +242,12 @@ class MultiHost(SharedMemory):
     def _update_history(self) -> JobHistory:
         """Record the local workers' current steps in the history. The network thread records remote workers."""
         super().generations()
-        for members in self._of_rank.values():
+        for members in self._workers_by_rank.values():
             for worker_id in members:
                 self._history.record(worker_id, self.status_of(worker_id))
-        if self.me.rank not in self._of_rank or self._of_rank[self.me.rank][-1] != self.me:  # not visible yet
+        if (
+            self.me.rank not in self._workers_by_rank or self._workers_by_rank[self.me.rank][-1] != self.me
+        ):  # not visible yet
             self._history.record(self.me, self.status)
         return self._history
 
@@ -257,7 +267,7 @@ class MultiHost(SharedMemory):
         remote = self._remote(member)
         if remote is not None:
             return remote.words
-        return super().open(member) if member in self._words or self.is_local(member) else RemoteWords()
+        return super().open(member) if member in self._words or self.is_local(member) else RemoteControlBlock()
 
     def slot_word(self, slot: int, exact: bool, receiver: WorkerId) -> int | None:
         word = super().slot_word(slot, exact, receiver)
@@ -313,7 +323,7 @@ class MultiHost(SharedMemory):
         remote = self._remote(member)
         if remote is None:
             return not self.dead(member)
-        return not remote.ended and (remote.reachable or time.monotonic() - remote.heard_at <= ABSENCE_S)
+        return not remote.ended and (remote.reachable or time.monotonic() - remote.heard_at <= ABSENCE_TIMEOUT_S)
 
     def evaluated_here(self, member: WorkerId) -> bool:
         """In an elastic job, evaluate only local workers, to avoid sending every worker's weights to every host."""
@@ -321,7 +331,9 @@ class MultiHost(SharedMemory):
 
     def long_unreachable(self, member: WorkerId) -> bool:
         remote = self._remote(member)
-        return remote is not None and not self.reachable(member) and time.monotonic() - remote.heard_at > ABSENCE_S
+        return (
+            remote is not None and not self.reachable(member) and time.monotonic() - remote.heard_at > ABSENCE_TIMEOUT_S
+        )
 
     def acknowledgements_known(self, member: WorkerId) -> bool:
         remote = self._remote(member)
@@ -347,7 +359,7 @@ class MultiHost(SharedMemory):
 
     def ranks_with_unknown_words(self) -> set[int]:
         known = {member for member in self.all_members() if self.words_known(member)}
-        return self._update_history().ranks_with_others_than(known)
+        return self._update_history().ranks_with_other_workers(known)
 
     def link_throughput(self) -> float | None:
         return self._fetcher.throughput
@@ -358,15 +370,15 @@ class MultiHost(SharedMemory):
             super().discard(member)
         else:
             remote.discarded = True
-        self._forget_before(member)
+        self._drop_predecessors(member)
 
-    def _forget_before(self, worker_id: WorkerId) -> None:
+    def _drop_predecessors(self, worker_id: WorkerId) -> None:
         """Stop tracking the predecessors of an exited worker, and delete their leftover files on this host."""
         for remote in self.remotes():
             if remote.member.rank == worker_id.rank and remote.member < worker_id:
                 remote.forgotten = True
         self._update_history()
-        local_workers = self.members_with_file(worker_id.rank, "lock")
+        local_workers = self.workers_with_file(worker_id.rank, "lock")
         for old in local_workers:
             if old >= worker_id or self.directory.glob(f"{old.rank}-{old.generation}.*-*"):
                 continue  # remaining slot files may still hold unread messages

@@ -26,24 +26,24 @@ from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.remote.connection import Connection
 from gosgd.gossip.communication.transports.remote.local_host import LocalHost
 from gosgd.gossip.communication.transports.remote.nixl import LinkError
-from gosgd.gossip.communication.transports.remote.remote_member import RemoteMember
+from gosgd.gossip.communication.transports.remote.remote_member import RemotePeer
 from gosgd.gossip.communication.transports.remote.state_updates import (
     Codec,
     HistoryUpdate,
-    MemberAddress,
     NoteUpdate,
     StateUpdate,
-    words_for,
+    WorkerAddress,
+    control_words_for_peer,
 )
 from gosgd.gossip.communication.transports.remote.weight_fetcher import WeightFetcher
 
 _log = logging.getLogger("gosgd")
 
-ABSENCE_S = 15.0
+ABSENCE_TIMEOUT_S = 15.0
 """Leaving workers stop waiting for a peer that has been silent for this long."""
 SILENCE_S = 5.0
 """A peer that has been silent for this long is marked as unreachable."""
-_FIRST_ANSWER_S = 15.0
+_FIRST_RESPONSE_TIMEOUT_S = 15.0
 """A warning is logged if a new peer has not responded within this time."""
 _RECONNECT_S, _RECONNECT_FRACTION = 15.0, 0.25
 """A silent connection is reopened after this timeout or this fraction of the total silence, whichever is longer. With
@@ -52,26 +52,26 @@ _UPDATE_S, _TRAINING_UPDATE_S = 1.0, 0.25
 """Interval between periodic status updates to a peer, when idle and during training."""
 _UPDATE_COST_S = 0.002
 """The status update interval grows by this much per peer, which bounds the overhead in large jobs."""
-_BUSY_S, _IDLE_S, _IDLE_FRACTION = 0.002, 0.01, 1 / 8
+_MIN_POLL_S, _MAX_POLL_S, _IDLE_FRACTION = 0.002, 0.01, 1 / 8
 """Polling interval: its minimum, its maximum, and its size as a fraction of the time since the last message."""
 _BYTES_PER_ROUND = 32 << 10
 """Target bytes received per poll. Each poll interrupts the training thread, so slow links are polled less often."""
-_IMPORTANT = (
+_URGENT_FIELDS = (
     control_block.STATE,
-    control_block.FINISHED,
+    control_block.STOP_REASON,
     control_block.PUBLISHED,
     control_block.FINAL_MODEL,
-    control_block.SPONSOR,
+    control_block.BOOTSTRAP_PEER,
 )
 """Header fields whose changes are sent immediately, like announcements and acknowledgements."""
-_ERROR_S = 1.0
+_ERROR_BACKOFF_S = 1.0
 _DEATHS_S = 0.25
 _HISTORY_S = 1.0
 """Interval at which the job history is saved and gossiped to a random peer."""
-_FINAL_S = 1.0
-_AUDITORS = 8
+_FINAL_ACK_TIMEOUT_S = 1.0
+_MAX_AUDITORS = 8
 """Number of peers that get an exiting worker's complete control block. The lowest surviving rank audits the mass."""
-_LAST = 1 << 63
+_FINAL_SERIAL = 1 << 63
 
 
 def pause_between_rounds(quiet_s: float, throughput: float | None) -> float:
@@ -81,16 +81,16 @@ def pause_between_rounds(quiet_s: float, throughput: float | None) -> float:
         quiet_s: time since the last message, or 0 while a vector is being read.
         throughput: bytes per second of recent reads, if there were any.
     """
-    shortest = _BUSY_S if throughput is None else max(_BUSY_S, _BYTES_PER_ROUND / throughput)
-    return min(_IDLE_S, max(shortest, quiet_s * _IDLE_FRACTION))
+    shortest = _MIN_POLL_S if throughput is None else max(_MIN_POLL_S, _BYTES_PER_ROUND / throughput)
+    return min(_MAX_POLL_S, max(shortest, quiet_s * _IDLE_FRACTION))
 
 
 @cache
-def _read_important(rank: int, mailboxes: MailboxLayout) -> Callable[[ControlBlock], tuple[int, ...]]:
+def _urgent_fields_getter(rank: int, mailboxes: MailboxLayout) -> Callable[[ControlBlock], tuple[int, ...]]:
     """Return a getter for the fields whose changes are sent to `rank` immediately. Cached, as every poll needs it."""
     peer_mailboxes = [mailboxes.of(rank, block) for block in range(mailboxes.blocks)]
-    indices = [*_IMPORTANT, *map(control_block.announcement, peer_mailboxes)]
-    indices += [control_block.acknowledgement(mailboxes.total, mailbox) for mailbox in peer_mailboxes]
+    indices = [*_URGENT_FIELDS, *map(control_block.announcement_index, peer_mailboxes)]
+    indices += [control_block.acknowledgement_index(mailboxes.total, mailbox) for mailbox in peer_mailboxes]
     read: Callable[[ControlBlock], tuple[int, ...]] = itemgetter(*indices)
     return read
 
@@ -113,7 +113,7 @@ class NetworkThread(threading.Thread):
         self,
         codec: Codec,
         fetcher: WeightFetcher,
-        address: Callable[[], MemberAddress],
+        address: Callable[[], WorkerAddress],
         host: LocalHost,
         after_messages: Callable[[float], None],
     ) -> None:
@@ -126,25 +126,25 @@ class NetworkThread(threading.Thread):
         self._history = host.history
         self._worker_id = fetcher.me
         self._agent = fetcher.agent
-        self._words = fetcher.words
+        self._control_block = fetcher.words
         self._mailboxes = fetcher.mailboxes
-        self.members: dict[WorkerId, RemoteMember] = {}
+        self.members: dict[WorkerId, RemotePeer] = {}
         self.generations = [0] * self._mailboxes.capacity
         self.note = NoteUpdate(self._worker_id, 0, "")
-        self._new_addresses: list[MemberAddress] = []
+        self._new_addresses: list[WorkerAddress] = []
         self._stopping = threading.Event()
         self._warned = False
-        self._address: MemberAddress | None = None
+        self._address: WorkerAddress | None = None
         self._serial = 0
         self._reported: dict[WorkerId, ControlBlock] = {}
         self._replaced: dict[WorkerId, tuple[Connection, float]] = {}
         self._active_at = 0.0
         self._checked_at = 0.0
-        self._shared_at = 0.0
+        self._history_shared_at = 0.0
 
     # ---- called by other threads
 
-    def add_member(self, address: MemberAddress) -> None:
+    def add_member(self, address: WorkerAddress) -> None:
         self._new_addresses.append(address)
 
     def stop(self) -> None:
@@ -161,7 +161,7 @@ class NetworkThread(threading.Thread):
             try:
                 busy = self._exchange(time.monotonic())
             except Exception as error:
-                pause = _ERROR_S
+                pause = _ERROR_BACKOFF_S
                 if repr(error) != reported:
                     reported = repr(error)
                     _log.exception("worker %d: exchange with other hosts failed; retrying", self._worker_id.rank)
@@ -185,10 +185,10 @@ class NetworkThread(threading.Thread):
         self._after_messages(now)
         if now - self._checked_at > _DEATHS_S:
             self._checked_at = now
-            self._report_deaths()
+            self._report_exited_workers()
             self._drop_ended(now)
-        if now - self._shared_at > _HISTORY_S:
-            self._shared_at = now
+        if now - self._history_shared_at > _HISTORY_S:
+            self._history_shared_at = now
             self._share_history()
         address = self._current_address()
         if self._address is None or replace(address, edition=self._address.edition) != self._address:
@@ -199,17 +199,19 @@ class NetworkThread(threading.Thread):
                 remote.connection.close_when_idle(now)
                 continue
             try:
-                if self._connected(remote, now):
+                if self._ensure_connected(remote, now):
                     self._update(remote, now)
                 if remote.reachable:
-                    remote.unread = remote.unread and remote.may_read(self._worker_id, self._words, self._mailboxes)
+                    remote.unread = remote.unread and remote.may_read(
+                        self._worker_id, self._control_block, self._mailboxes
+                    )
                     busy |= self._fetcher.fetch(remote) or remote.unread
                     busy |= bool(address.final) and remote.status.final_model == FinalModel.WANTED
             except LinkError as error:
                 self._disconnect(remote, now, str(error))
         return busy
 
-    def _connected(self, remote: RemoteMember, now: float) -> bool:
+    def _ensure_connected(self, remote: RemotePeer, now: float) -> bool:
         """Reconnect if necessary, mark a silent peer as unreachable, and return whether the connection is open.
 
         Raises:
@@ -228,10 +230,10 @@ class NetworkThread(threading.Thread):
             raise LinkError(f"silent for {silent:.0f} s")
         return True
 
-    def _mark_unreachable(self, remote: RemoteMember, reason: str) -> None:
+    def _mark_unreachable(self, remote: RemotePeer, reason: str) -> None:
         if remote.reachable:
             _log.warning("worker %d: worker %d is unreachable: %s", self._worker_id.rank, remote.member.rank, reason)
-        elif not (remote.serial or self._warned) and self._ignores_this_member(remote):
+        elif not (remote.serial or self._warned) and self._first_response_overdue(remote):
             self._warned = True
             _log.warning(
                 "worker %d: worker %d has started on another host, but does not answer: %s; set UCX_NET_DEVICES to a"
@@ -243,15 +245,15 @@ class NetworkThread(threading.Thread):
             )
         remote.reachable = False
 
-    def _ignores_this_member(self, remote: RemoteMember) -> bool:
+    def _first_response_overdue(self, remote: RemotePeer) -> bool:
         """Return whether a peer's first response is overdue. A peer whose steps have stalled is presumed lost."""
         steps = self._history.steps_of(remote.member)
-        if remote.steps_at_first is None:
-            remote.steps_at_first = steps
-        alive = steps is None or steps != remote.steps_at_first
-        return alive and time.monotonic() - remote.heard_at > _FIRST_ANSWER_S
+        if remote.steps_at_discovery is None:
+            remote.steps_at_discovery = steps
+        alive = steps is None or steps != remote.steps_at_discovery
+        return alive and time.monotonic() - remote.heard_at > _FIRST_RESPONSE_TIMEOUT_S
 
-    def _disconnect(self, remote: RemoteMember, now: float, reason: str) -> None:
+    def _disconnect(self, remote: RemotePeer, now: float, reason: str) -> None:
         self._mark_unreachable(remote, reason)
         remote.connection.fail(now, silent_s=now - remote.heard_at)
 
@@ -272,7 +274,7 @@ class NetworkThread(threading.Thread):
                 connection.close()
                 del self._replaced[worker_id]
 
-    def _tell_replaced(self, address: MemberAddress, now: float) -> None:
+    def _notify_replaced_worker(self, address: WorkerAddress, now: float) -> None:
         """Send the job history to a worker whose rank was reassigned, so that it exits and its host can rejoin."""
         remote = self.members.get(address.member)
         if address.member in self._replaced or (remote is not None and remote.connection.name):
@@ -291,7 +293,7 @@ class NetworkThread(threading.Thread):
     def _share_history(self) -> None:
         """Save the job history and gossip it to a random peer. Peers also receive it when they connect."""
         self._host.save_history()
-        if peers := self._reached():
+        if peers := self._reachable_peers():
             self._try_to_send(random.choice(peers), self._history_message())
 
     # ---- incoming messages
@@ -312,22 +314,22 @@ class NetworkThread(threading.Thread):
                     self._history.merge(content.record)
             elif isinstance(content, NoteUpdate):
                 remote = self.members.get(content.member)
-                if remote is not None and content.edition > remote.note_edition:
-                    remote.note, remote.note_edition = content.text, content.edition
+                if remote is not None and content.edition > remote.note_version:
+                    remote.note, remote.note_version = content.text, content.edition
             elif self._history.has_ended(content.member):
-                self._tell_replaced(content, now)
+                self._notify_replaced_worker(content, now)
             else:
                 remote = self._add_or_update(content)
             if remote is not None:
                 remote.heard_at = now
                 remote.connection.retry_soon()
 
-    def _add_or_update(self, address: MemberAddress) -> RemoteMember | None:
+    def _add_or_update(self, address: WorkerAddress) -> RemotePeer | None:
         if address.member.rank == self._worker_id.rank or self._history.has_ended(address.member):
             return None
         remote = self.members.get(address.member)
         if remote is None:
-            remote = self.members[address.member] = RemoteMember(address.member, Connection(self._agent), address)
+            remote = self.members[address.member] = RemotePeer(address.member, Connection(self._agent), address)
             self._host.save_address(address)
         if remote.address is not None and address.edition > remote.address.edition:
             changed = address.metadata != remote.address.metadata
@@ -339,12 +341,12 @@ class NetworkThread(threading.Thread):
                     self._disconnect(remote, time.monotonic(), str(error))
         return remote
 
-    def _apply(self, update: StateUpdate, now: float) -> RemoteMember | None:
+    def _apply(self, update: StateUpdate, now: float) -> RemotePeer | None:
         remote = self.members.get(update.member)
         if update.member == self._worker_id or not (update.ended or (remote is not None and not remote.ended)):
             return None
         if remote is None:
-            remote = RemoteMember(update.member, Connection(self._agent), ended=True)
+            remote = RemotePeer(update.member, Connection(self._agent), ended=True)
         if not remote.apply(update, self._worker_id, self._mailboxes):
             return None
         self.members[update.member] = remote
@@ -362,15 +364,15 @@ class NetworkThread(threading.Thread):
 
     # ---- outgoing messages
 
-    def _update(self, remote: RemoteMember, now: float) -> None:
+    def _update(self, remote: RemotePeer, now: float) -> None:
         """Send this worker's state to a peer if an urgent field has changed or a periodic update is due.
 
         Raises:
             LinkError: the connection has failed.
         """
         assert self._address is not None
-        control_words = self._words
-        current = (*_read_important(remote.member.rank, self._mailboxes)(control_words), self._address.edition)
+        control_words = self._control_block
+        current = (*_urgent_fields_getter(remote.member.rank, self._mailboxes)(control_words), self._address.edition)
         remote.unread |= current != remote.last_sent
         pause = max(_UPDATE_S, _UPDATE_COST_S * len(self.members))
         if remote.reachable and WorkerStatus(control_words).state in (State.JOINING, State.ACTIVE, State.LEAVING):
@@ -389,76 +391,76 @@ class NetworkThread(threading.Thread):
             remote.last_sent, remote.answer, remote.updated_at = current, False, now
             self._send(remote, self._state_for(remote))
 
-    def _state_for(self, remote: RemoteMember) -> StateUpdate:
+    def _state_for(self, remote: RemotePeer) -> StateUpdate:
         self._serial += 1
-        control_words = words_for(remote.member.rank, self._words, self._mailboxes)
+        control_words = control_words_for_peer(remote.member.rank, self._control_block, self._mailboxes)
         # The final summary's mass audit needs the complete control block while this worker awaits the final model.
         gone = control_words[control_block.STATE] == State.GONE
         has_final_model = control_words[control_block.FINAL_MODEL] == FinalModel.HELD
         complete = has_final_model or (gone and remote in self._auditors())
         if complete:
-            control_words = self._all_words(self._words) | control_words
+            control_words = self._nonzero_words(self._control_block) | control_words
         return StateUpdate(self._worker_id, self._serial, remote.serial, False, complete, control_words)
 
-    def _all_words(self, control_words: ControlBlock) -> dict[int, int]:
+    def _nonzero_words(self, control_words: ControlBlock) -> dict[int, int]:
         """Return the nonzero words by index. Control blocks are sparse when many ranks are unused."""
         assert isinstance(control_words, memoryview)
         return {
             int(index): control_words[index] for index in np.flatnonzero(np.frombuffer(control_words, dtype=np.uint64))
         }
 
-    def _auditors(self) -> list[RemoteMember]:
-        return sorted(self._reached(), key=lambda remote: remote.member)[:_AUDITORS]
+    def _auditors(self) -> list[RemotePeer]:
+        return sorted(self._reachable_peers(), key=lambda remote: remote.member)[:_MAX_AUDITORS]
 
     def _last_state(
-        self, remote: RemoteMember, worker_id: WorkerId, control_words: ControlBlock, complete: bool
+        self, remote: RemotePeer, worker_id: WorkerId, control_words: ControlBlock, complete: bool
     ) -> StateUpdate:
-        payload = words_for(remote.member.rank, control_words, self._mailboxes)
+        payload = control_words_for_peer(remote.member.rank, control_words, self._mailboxes)
         if complete:
-            payload = self._all_words(control_words) | payload
-        return StateUpdate(worker_id, _LAST, 0, True, complete, payload)
+            payload = self._nonzero_words(control_words) | payload
+        return StateUpdate(worker_id, _FINAL_SERIAL, 0, True, complete, payload)
 
-    def _send(self, remote: RemoteMember, update: StateUpdate) -> None:
+    def _send(self, remote: RemotePeer, update: StateUpdate) -> None:
         remote.connection.send(self._codec.encode_update(update))
 
-    def _try_to_send(self, remote: RemoteMember, message: bytes) -> None:
+    def _try_to_send(self, remote: RemotePeer, message: bytes) -> None:
         try:
             if remote.connection.usable:
                 remote.connection.send(message)
         except LinkError as error:
             self._disconnect(remote, time.monotonic(), str(error))
 
-    def _reached(self) -> list[RemoteMember]:
+    def _reachable_peers(self) -> list[RemotePeer]:
         """Return the peers that can receive messages. `reachable` alone is not enough, as it stays set after exit."""
         return [remote for remote in [*self.members.values()] if remote.reachable and not remote.ended]
 
-    def _report(self, worker_id: WorkerId, control_words: ControlBlock) -> None:
+    def _broadcast_final_state(self, worker_id: WorkerId, control_words: ControlBlock) -> None:
         """Broadcast a local worker's final state. The peers that may audit the mass get its whole control block."""
         auditors = self._auditors()
-        for remote in self._reached():
+        for remote in self._reachable_peers():
             update = self._last_state(remote, worker_id, control_words, complete=remote in auditors)
             self._try_to_send(remote, self._codec.encode_update(update))
 
-    def _report_deaths(self) -> None:
+    def _report_exited_workers(self) -> None:
         ended = self._host.ended()
         for worker_id, control_words in ended.items():
             if worker_id not in self._reported:
-                self._report(worker_id, control_words)
+                self._broadcast_final_state(worker_id, control_words)
         self._reported = ended
 
     def _send_final_state(self) -> None:
         """Send this worker's final state, and wait briefly for the peers to confirm it."""
         expected = {}
-        for remote in self._reached():
+        for remote in self._reachable_peers():
             if self.note.edition != remote.note_sent:
                 self._try_to_send(remote, self._codec.encode_note(self.note))
             update = self._state_for(remote)
             self._try_to_send(remote, self._codec.encode_update(update))
             expected[remote] = update.serial
-        self._report(self._worker_id, self._words)
-        deadline = time.monotonic() + _FINAL_S
+        self._broadcast_final_state(self._worker_id, self._control_block)
+        deadline = time.monotonic() + _FINAL_ACK_TIMEOUT_S
         while time.monotonic() < deadline and any(
             remote.reachable and remote.confirmed < serial for remote, serial in expected.items()
         ):
             self._receive(time.monotonic())
-            time.sleep(_BUSY_S)
+            time.sleep(_MIN_POLL_S)

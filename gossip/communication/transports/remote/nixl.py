@@ -33,16 +33,16 @@ _DEFAULTS = {
     "NIXL_LOG_LEVEL": "FATAL",
 }
 
-IN_HOST = -1
+HOST_DEVICE_INDEX = -1
 """Device index of host memory, as returned by `Tensor.get_device`."""
-_DEVICES = Path("/sys/class/infiniband")
+_RDMA_DEVICES_DIR = Path("/sys/class/infiniband")
 
 
 class LinkError(Exception):
     """The other agent cannot be reached, or a request to it failed."""
 
 
-def rdma(devices: Path = _DEVICES) -> bool:
+def rdma(devices: Path = _RDMA_DEVICES_DIR) -> bool:
     """Return whether this host has an active RDMA device, which is needed to read GPU memory without the CPU."""
     try:
         return any("ACTIVE" in state.read_text() for state in devices.glob("*/ports/*/state"))
@@ -72,7 +72,7 @@ def _api() -> Any:
     return nixl._api
 
 
-def use_only(interface: str) -> None:
+def restrict_to_interface(interface: str) -> None:
     """Restrict UCX to one network interface, unless the user has set UCX_NET_DEVICES."""
     os.environ.setdefault("UCX_NET_DEVICES", interface)
     os.environ.setdefault("UCX_TCP_BRIDGE_ENABLE", "y")  # UCX rejects bridge interfaces by default
@@ -80,7 +80,7 @@ def use_only(interface: str) -> None:
     os.environ.setdefault("UCX_TLS", "^sm")
 
 
-def whole_pages(*shape: int, dtype: torch.dtype) -> Tensor:
+def page_aligned_tensor(*shape: int, dtype: torch.dtype) -> Tensor:
     """Allocate a tensor on dedicated pages, because registration pins pages and a page must not be pinned twice."""
     size = math.prod(shape) * dtype.itemsize
     return torch.frombuffer(mmap.mmap(-1, size), dtype=dtype).view(shape)
@@ -140,11 +140,11 @@ class Agent:
         """Return the messages received since the last call."""
         return [message for messages in self._call("get_new_notifs").values() for message in messages]
 
-    def read(self, name: str, destination: Tensor, address: int, size: int, device: int = IN_HOST) -> Any:
+    def read(self, name: str, destination: Tensor, address: int, size: int, device: int = HOST_DEVICE_INDEX) -> Any:
         """Start reading `size` bytes of a remote agent's memory into `destination`, and return the transfer handle.
 
         Args:
-            device: index of the remote GPU that `address` points into, or `IN_HOST` for host memory.
+            device: index of the remote GPU that `address` points into, or `HOST_DEVICE_INDEX` for host memory.
         """
         local = self._describe(destination.data_ptr(), size, destination.get_device())
         remote = self._describe(address, size, device)
@@ -153,7 +153,7 @@ class Agent:
         return handle
 
     def _describe(self, address: int, size: int, device: int) -> Any:
-        kind = "DRAM" if device == IN_HOST else "VRAM"
+        kind = "DRAM" if device == HOST_DEVICE_INDEX else "VRAM"
         return self._call("get_xfer_descs", [(address, size, max(0, device))], kind)
 
     def finished(self, handle: Any) -> bool:

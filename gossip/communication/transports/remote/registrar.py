@@ -12,11 +12,11 @@ from torch._C._distributed_c10d import Store
 from torch.distributed import DistError
 
 from gosgd.gossip.communication.store.rendezvous import Hosts
-from gosgd.gossip.communication.transports.remote.state_updates import MemberAddress
+from gosgd.gossip.communication.transports.remote.state_updates import WorkerAddress
 
 _log = logging.getLogger("gosgd")
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S, _IDLE_PAUSE_S = 0.05, 1.0, 5.0
-_RECORD_S = 10.0
+_FIRST_PAUSE_S, _MAX_PAUSE_S, _IDLE_PAUSE_S = 0.05, 1.0, 5.0
+_RECORD_TIMEOUT_S = 10.0
 
 
 class Registrar(threading.Thread):
@@ -33,12 +33,12 @@ class Registrar(threading.Thread):
     """
 
     def __init__(
-        self, hosts: Hosts, capacity: int, address: MemberAddress, add_member: Callable[[MemberAddress], None]
+        self, hosts: Hosts, capacity: int, address: WorkerAddress, add_member: Callable[[WorkerAddress], None]
     ) -> None:
         super().__init__(name="gosgd-registrar", daemon=True)
         self._hosts, self._address, self._add_member = hosts, address, add_member
         self._missing = set(range(capacity)) - {address.member.rank}
-        self._found: dict[int, int] = {}
+        self._known_generations: dict[int, int] = {}
         self.ended = threading.Event()
 
     def run(self) -> None:
@@ -50,8 +50,8 @@ class Registrar(threading.Thread):
             hosts.put(f"member/{rank}", self._address.to_record())
             while not self.ended.wait(pause):
                 for peer_rank in sorted(self._missing):
-                    self._look(hosts, peer_rank)
-                pause = min(1.2 * pause, _LONGEST_PAUSE_S) if self._missing else _IDLE_PAUSE_S
+                    self._discover_peer(hosts, peer_rank)
+                pause = min(1.2 * pause, _MAX_PAUSE_S) if self._missing else _IDLE_PAUSE_S
                 hosts.has("directory")  # raises if the store is lost
         except (DistError, RuntimeError) as error:
             if not self.ended.is_set():
@@ -64,13 +64,13 @@ class Registrar(threading.Thread):
                     " ".join(str(error).split())[:120],
                 )
 
-    def _look(self, hosts: Hosts, rank: int) -> None:
+    def _discover_peer(self, hosts: Hosts, rank: int) -> None:
         """Add a rank's latest process as a peer, if that process has published its address."""
         generation_count = hosts.generation_count(rank)
-        if generation_count <= self._found.get(rank, 0) or not hosts.has(f"member/{rank}"):
+        if generation_count <= self._known_generations.get(rank, 0) or not hosts.has(f"member/{rank}"):
             return
         try:
-            address = MemberAddress.from_record(hosts.get(f"member/{rank}", _RECORD_S))
+            address = WorkerAddress.from_record(hosts.get(f"member/{rank}", _RECORD_TIMEOUT_S))
         except (TimeoutError, ValueError) as error:  # a bad record must not stop the discovery of other peers
             _log.warning(
                 "worker %d: cannot connect to worker %d, because its published address is unreadable: %s",
@@ -84,7 +84,7 @@ class Registrar(threading.Thread):
             ):  # stale address: the restarted worker is still starting up
                 return
             self._add_member(address)
-        self._found[rank] = generation_count
+        self._known_generations[rank] = generation_count
         if not self._hosts.elastic:
             self._missing.discard(rank)
 

@@ -13,18 +13,18 @@ from gosgd.gossip.communication.membership.mailboxes import Announcement, Mailbo
 from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.transports.remote.connection import Connection
-from gosgd.gossip.communication.transports.remote.state_updates import MemberAddress, StateUpdate
+from gosgd.gossip.communication.transports.remote.state_updates import StateUpdate, WorkerAddress
 
 _SNAPSHOT_WORDS = {
     control_block.PUBLISHING,
     control_block.PUBLISHED,
     control_block.PUBLISHED_AT,
-    *range(control_block.PUBLICATION, control_block.HEADER),
+    *range(control_block.PUBLICATION, control_block.HEADER_SIZE),
 }
 """Header fields that describe published weights. They are replicated only after the weights have been downloaded."""
 
 
-class RemoteWords(dict[int, int]):
+class RemoteControlBlock(dict[int, int]):
     """Sparse replica of a remote control block. Words that have not been received read as 0."""
 
     def __missing__(self, index: int) -> int:
@@ -32,7 +32,7 @@ class RemoteWords(dict[int, int]):
 
 
 @dataclass(eq=False)
-class RemoteMember:
+class RemotePeer:
     """State of a remote peer. The network thread updates it, and the training thread reads it.
 
     Attributes:
@@ -45,7 +45,7 @@ class RemoteMember:
         complete: whether the peer's complete final control block has arrived.
         discarded: whether the peer's messages are no longer needed.
         forgotten: whether the training thread has stopped referring to the peer.
-        steps_at_first: the peer's step count in the job history shortly after discovery.
+        steps_at_discovery: the peer's step count in the job history shortly after discovery.
         announcements: announcements of messages that have not been downloaded yet, by weight block.
         published: number of weight blocks that the peer has published.
         fetched: sequence number of the last published block that was downloaded.
@@ -56,14 +56,14 @@ class RemoteMember:
         updated_at: time of our last update to the peer.
         last_sent: values of the urgent fields in our last update to the peer.
         unread: whether the peer may still have to read a message from this worker.
-        note, note_edition: the peer's latest membership message and its version.
+        note, note_version: the peer's latest membership message and its version.
         note_sent: version of our last membership message to the peer.
     """
 
     member: WorkerId
     connection: Connection
-    address: MemberAddress | None = None
-    words: RemoteWords = field(default_factory=RemoteWords)
+    address: WorkerAddress | None = None
+    words: RemoteControlBlock = field(default_factory=RemoteControlBlock)
     reachable: bool = False
     heard_at: float = field(default_factory=time.monotonic)
     ended: bool = False
@@ -71,7 +71,7 @@ class RemoteMember:
     complete: bool = False
     discarded: bool = False
     forgotten: bool = False
-    steps_at_first: int | None = None
+    steps_at_discovery: int | None = None
     announcements: dict[int, dict[int, int]] = field(default_factory=dict)
     published: int = 0
     fetched: int = 0
@@ -83,7 +83,7 @@ class RemoteMember:
     last_sent: tuple[int, ...] = ()
     unread: bool = False
     note: str = ""
-    note_edition: int = 0
+    note_version: int = 0
     note_sent: int = 0
 
     @property
@@ -100,7 +100,7 @@ class RemoteMember:
             return False
         self.serial = update.serial
         self.confirmed = max(self.confirmed, update.confirmed)
-        first = control_block.announcement(mailboxes.of(me.rank, 0))
+        first = control_block.announcement_index(mailboxes.of(me.rank, 0))
         inbox_indices = range(first, first + mailboxes.blocks * control_block.ANNOUNCEMENT_SIZE)
         for index in sorted(update.words, reverse=True):
             if index == control_block.STATE:

@@ -9,15 +9,15 @@ from collections.abc import Callable, Mapping, Sequence
 
 from gosgd.gossip.communication.membership.member import State, WorkerId
 from gosgd.gossip.communication.membership.status import OwnStatus, WorkerStatus
-from gosgd.gossip.communication.transports.remote.remote_member import RemoteMember
+from gosgd.gossip.communication.transports.remote.remote_member import RemotePeer
 
-_PATIENCE_S = 30.0
+_BOOTSTRAP_TIMEOUT_S = 30.0
 """Timeout after which a bootstrap peer that has sent nothing is replaced."""
-_SLOW_LINK = 2e6
+_MIN_BYTES_PER_S = 2e6
 """Minimum expected bandwidth, in bytes per second, when waiting for a local peer to download the weights."""
 
 
-class SponsorChoice:
+class BootstrapPeerSelector:
     """Selects this worker's bootstrap peer while it is joining. Only the network thread uses this class.
 
     No remote peer is selected if a local worker can provide the weights, so each host downloads only one copy.
@@ -33,16 +33,16 @@ class SponsorChoice:
         self._worker_id = me
         self._status = status
         self._neighbors = neighbors
-        self._copy_s = nbytes / _SLOW_LINK
+        self._copy_s = nbytes / _MIN_BYTES_PER_S
         self._joining_since: float | None = None
-        self._sponsor: RemoteMember | None = None
+        self._bootstrap_peer: RemotePeer | None = None
         self._progress_at = 0.0
 
-    def update(self, remotes: Sequence[RemoteMember], now: float) -> None:
+    def update(self, remotes: Sequence[RemotePeer], now: float) -> None:
         """Select a bootstrap peer, replace an unresponsive peer, or clear the selection once it is not needed."""
         if self._status.state != State.JOINING:
             self._joining_since = None
-            self._name(None, now)
+            self._select(None, now)
             return
         if self._joining_since is None:
             self._joining_since = now
@@ -51,30 +51,30 @@ class SponsorChoice:
             for remote in remotes
             if remote.reachable and not remote.ended and remote.status.state == State.ACTIVE
         ]
-        bootstrap_peer = self._sponsor
+        bootstrap_peer = self._bootstrap_peer
         if bootstrap_peer is not None and bootstrap_peer.announcements:
             self._progress_at = now
-        if not candidates or self._has_source_here(now - self._joining_since):
-            self._name(None, now)
-        elif bootstrap_peer not in candidates or now - self._progress_at > _PATIENCE_S:
+        if not candidates or self._has_local_source(now - self._joining_since):
+            self._select(None, now)
+        elif bootstrap_peer not in candidates or now - self._progress_at > _BOOTSTRAP_TIMEOUT_S:
             next_candidates = [
                 remote for remote in candidates if bootstrap_peer is not None and remote.member > bootstrap_peer.member
             ]
-            self._name(min(next_candidates or candidates, key=lambda remote: remote.member), now)
+            self._select(min(next_candidates or candidates, key=lambda remote: remote.member), now)
 
-    def _has_source_here(self, waited_s: float) -> bool:
+    def _has_local_source(self, waited_s: float) -> bool:
         """Return whether a local peer already has weights, or is responsible for downloading them."""
-        if waited_s > _PATIENCE_S + self._copy_s:  # the local peer may be suspended
+        if waited_s > _BOOTSTRAP_TIMEOUT_S + self._copy_s:  # the local peer may be suspended
             return False
-        priority = self._sponsor is None, self._worker_id
+        priority = self._bootstrap_peer is None, self._worker_id
         for worker_id, status in self._neighbors().items():
-            if status.state == State.ACTIVE and self._sponsor is None:
+            if status.state == State.ACTIVE and self._bootstrap_peer is None:
                 return True
             if status.state == State.JOINING and (status.bootstrap_peer is None, worker_id) < priority:
                 return True
         return False
 
-    def _name(self, bootstrap_peer: RemoteMember | None, now: float) -> None:
-        self._sponsor = bootstrap_peer
+    def _select(self, bootstrap_peer: RemotePeer | None, now: float) -> None:
+        self._bootstrap_peer = bootstrap_peer
         self._progress_at = now
         self._status.set_sponsor(None if bootstrap_peer is None else bootstrap_peer.member.rank)

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import ControlBlock, MailboxLayout, WorkerId
 from gosgd.gossip.communication.store.signed_records import sign, verify
-from gosgd.gossip.communication.transports.remote.nixl import IN_HOST
+from gosgd.gossip.communication.transports.remote.nixl import HOST_DEVICE_INDEX
 
 _TAG_BYTES = 8
 _ADDRESS, _HISTORY, _NOTE, _UPDATE = b"A", b"H", b"N", b"U"
@@ -25,7 +25,7 @@ _MAX_WORDS = 1 << 22
 
 
 @dataclass(frozen=True)
-class MemberAddress:
+class WorkerAddress:
     """Everything needed to connect to a worker and read its memory. Pointers refer to the worker's address space.
 
     Attributes:
@@ -34,7 +34,7 @@ class MemberAddress:
         slots: pointer to each message buffer, by slot index. The index has the ON_GPU flag for GPU memory.
         published: pointer to the published weights, or 0.
         initial: pointer to the job's initial weights, or 0 if they are not offered.
-        device: GPU index, or `IN_HOST` if the slots are in host memory.
+        device: GPU index, or `HOST_DEVICE_INDEX` if the slots are in host memory.
         edition: version number, incremented whenever a field changes. The highest version wins.
         final: pointer to the final model, or 0 if it is not offered.
     """
@@ -45,7 +45,7 @@ class MemberAddress:
     slots: Mapping[int, int] = field(default_factory=dict)
     published: int = 0
     initial: int = 0
-    device: int = IN_HOST
+    device: int = HOST_DEVICE_INDEX
     edition: int = 0
     final: int = 0
 
@@ -55,7 +55,7 @@ class MemberAddress:
         return {**asdict(self), "metadata": metadata, "slots": list(self.slots.items())}
 
     @classmethod
-    def from_record(cls, record: Mapping[str, Any]) -> MemberAddress:
+    def from_record(cls, record: Mapping[str, Any]) -> WorkerAddress:
         """Parse the output of `to_record`. Raises `ValueError` if an incompatible gosgd version wrote it."""
         try:
             worker_id, metadata = WorkerId(*record["member"]), base64.b64decode(record["metadata"])
@@ -101,7 +101,7 @@ class NoteUpdate(NamedTuple):
     text: str
 
 
-def words_for(rank: int, words: ControlBlock, mailboxes: MailboxLayout) -> dict[int, int]:
+def control_words_for_peer(rank: int, words: ControlBlock, mailboxes: MailboxLayout) -> dict[int, int]:
     """Extract the part of a control block that `rank` needs: the header and the mailboxes for that rank.
 
     Reading in ascending order gives a consistent copy: each word is read before the data that it points to, and that
@@ -109,9 +109,12 @@ def words_for(rank: int, words: ControlBlock, mailboxes: MailboxLayout) -> dict[
     """
     first = mailboxes.of(rank, 0)
     parts = (
-        (0, control_block.HEADER),
-        (control_block.announcement(first), mailboxes.blocks * control_block.ANNOUNCEMENT_SIZE),
-        (control_block.acknowledgement(mailboxes.total, first), mailboxes.blocks * control_block.ACKNOWLEDGEMENT_SIZE),
+        (0, control_block.HEADER_SIZE),
+        (control_block.announcement_index(first), mailboxes.blocks * control_block.ANNOUNCEMENT_SIZE),
+        (
+            control_block.acknowledgement_index(mailboxes.total, first),
+            mailboxes.blocks * control_block.ACKNOWLEDGEMENT_SIZE,
+        ),
     )
     return {index: words[index] for start, length in parts for index in range(start, start + length)}
 
@@ -123,7 +126,7 @@ class Codec:
         self._key = key
         self.tag = sign(key, "tag", None)[:_TAG_BYTES]
 
-    def encode_address(self, address: MemberAddress) -> bytes:
+    def encode_address(self, address: WorkerAddress) -> bytes:
         """Addresses are signed, because they determine which memory the receiver reads."""
         return self.tag + _ADDRESS + sign(self._key, "address", address.to_record())
 
@@ -140,11 +143,11 @@ class Codec:
         numbers = struct.pack(f"<{2 * len(words)}Q", *words, *words.values())
         return self.tag + _UPDATE + _HEADER.pack(*worker_id, *flags, len(words)) + zlib.compress(numbers, 1)
 
-    def decode(self, message: bytes) -> MemberAddress | HistoryUpdate | NoteUpdate | StateUpdate:
+    def decode(self, message: bytes) -> WorkerAddress | HistoryUpdate | NoteUpdate | StateUpdate:
         """Decode a control message. Raises `ValueError` if it is malformed or belongs to another job."""
         tag, kind, content = message[:_TAG_BYTES], message[_TAG_BYTES : _TAG_BYTES + 1], message[_TAG_BYTES + 1 :]
         if tag == self.tag and kind == _ADDRESS:
-            return MemberAddress.from_record(verify(self._key, "address", content))
+            return WorkerAddress.from_record(verify(self._key, "address", content))
         if tag == self.tag and kind == _HISTORY:
             sender, record = verify(self._key, "history", content)
             return HistoryUpdate(WorkerId(*sender), record)

@@ -15,11 +15,11 @@ from gosgd.gossip.communication.membership.control_block import ON_GPU, SLOT_IND
 from gosgd.gossip.communication.membership.mailboxes import MailboxReader
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.communication.membership.published_weights import newest
-from gosgd.gossip.communication.transports.remote.nixl import IN_HOST, Agent, whole_pages
-from gosgd.gossip.communication.transports.remote.remote_member import RemoteMember
+from gosgd.gossip.communication.transports.remote.nixl import HOST_DEVICE_INDEX, Agent, page_aligned_tensor
+from gosgd.gossip.communication.transports.remote.remote_member import RemotePeer
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
-_REMEMBERED_READS = 7
+_THROUGHPUT_WINDOW = 7
 
 
 class WeightFetcher:
@@ -53,17 +53,17 @@ class WeightFetcher:
         self.mailboxes = mailboxes
         self._spec = spec
         self._buffers = buffers
-        self._users: list[tuple[RemoteMember, int] | None] = [None] * len(buffers)
-        self._snapshots: dict[int, tuple[RemoteMember, Tensor, Tensor]] = {}
+        self._buffer_owners: list[tuple[RemotePeer, int] | None] = [None] * len(buffers)
+        self._snapshots: dict[int, tuple[RemotePeer, Tensor, Tensor]] = {}
         self._registered: Tensor | None = None
-        self._source: RemoteMember | None = None
-        self._throughputs: deque[float] = deque(maxlen=_REMEMBERED_READS)
+        self._source: RemotePeer | None = None
+        self._throughputs: deque[float] = deque(maxlen=_THROUGHPUT_WINDOW)
         self.throughput: float | None = None
         self.watching = False
         self.wants_final = False
         self.wanted: tuple[Tensor, Callable[[], None]] | None = None
 
-    def fetch(self, remote: RemoteMember) -> bool:
+    def fetch(self, remote: RemotePeer) -> bool:
         """Start the next pending download from a reachable peer. Returns whether a read is in progress.
 
         Raises:
@@ -80,16 +80,16 @@ class WeightFetcher:
                 source = self._source  # several peers may offer the same weights, so read from only one
                 if source is None or source.ended or not (source.reachable and source.connection.reading):
                     self._source = remote
-                    self._fetch_whole(remote, offered, *wanted)
+                    self._fetch_full_weights(remote, offered, *wanted)
             elif self.watching and address.published and remote.published > remote.fetched:
                 self._fetch_snapshot(remote, address.published, address.words)
         return remote.connection.reading
 
-    def _fetch_message(self, remote: RemoteMember, block: int, slots: Mapping[int, int], device: int) -> bool:
+    def _fetch_message(self, remote: RemotePeer, block: int, slots: Mapping[int, int], device: int) -> bool:
         """Start downloading a message. Returns False if its address is unknown or no receive buffer is free."""
         words, mailbox = remote.announcements[block], self.mailboxes.of(self.me.rank, block)
-        sequence = control_block.sequence_of(words[control_block.announcement(mailbox)])
-        slot_word_index = control_block.details(mailbox, sequence) + control_block.SLOT
+        sequence = control_block.unpack_sequence(words[control_block.announcement_index(mailbox)])
+        slot_word_index = control_block.details_index(mailbox, sequence) + control_block.SLOT
         slot = words[slot_word_index]
         address = slots.get(slot & (SLOT_INDEX | ON_GPU), 0)  # a new slot's address may not have arrived yet
         buffer = self._buffer_for((remote, block)) if address else None
@@ -100,7 +100,7 @@ class WeightFetcher:
 
         def on_complete() -> None:
             seconds = time.monotonic() - start_time
-            words[control_block.announcement(mailbox) + control_block.TRANSFER_NS] = round(seconds * 1e9)
+            words[control_block.announcement_index(mailbox) + control_block.TRANSFER_NS] = round(seconds * 1e9)
             self._throughputs.append(vector.nbytes / seconds)
             self.throughput = median(self._throughputs)
             words[slot_word_index] = buffer | slot & ~SLOT_INDEX
@@ -109,19 +109,23 @@ class WeightFetcher:
             del remote.announcements[block]
 
         vector = self._spec.decode(self._buffers[buffer], slot)
-        remote.connection.read(vector, address, vector.nbytes, on_complete, device if slot & ON_GPU else IN_HOST)
+        remote.connection.read(
+            vector, address, vector.nbytes, on_complete, device if slot & ON_GPU else HOST_DEVICE_INDEX
+        )
         return True
 
-    def _buffer_for(self, message: tuple[RemoteMember, int]) -> int | None:
-        if message in self._users:
-            return self._users.index(message)
-        free = (index for index, owner in enumerate(self._users) if owner is None or self._released(*owner))
+    def _buffer_for(self, message: tuple[RemotePeer, int]) -> int | None:
+        if message in self._buffer_owners:
+            return self._buffer_owners.index(message)
+        free = (
+            index for index, owner in enumerate(self._buffer_owners) if owner is None or self._is_buffer_free(*owner)
+        )
         index = next(free, None)
         if index is not None:
-            self._users[index] = message
+            self._buffer_owners[index] = message
         return index
 
-    def _released(self, owner: RemoteMember, block: int) -> bool:
+    def _is_buffer_free(self, owner: RemotePeer, block: int) -> bool:
         """Return whether a receive buffer can be reused, because its message was merged or its download failed."""
         if block in owner.announcements:
             return not owner.connection.name
@@ -134,7 +138,9 @@ class WeightFetcher:
         """Return whether this tensor is already registered with NIXL as a download destination."""
         return vector is self._registered
 
-    def _fetch_whole(self, remote: RemoteMember, address: int, vector: Tensor, arrived: Callable[[], None]) -> None:
+    def _fetch_full_weights(
+        self, remote: RemotePeer, address: int, vector: Tensor, arrived: Callable[[], None]
+    ) -> None:
         if vector is not self._registered:
             self.agent.register(vector)
             self._registered = vector
@@ -144,9 +150,9 @@ class WeightFetcher:
                 self.wanted = None
                 arrived()
 
-        remote.connection.read(vector, address, vector.nbytes, finish, IN_HOST)
+        remote.connection.read(vector, address, vector.nbytes, finish, HOST_DEVICE_INDEX)
 
-    def _fetch_snapshot(self, remote: RemoteMember, published: int, words: int) -> None:
+    def _fetch_snapshot(self, remote: RemotePeer, published: int, words: int) -> None:
         """Read the next published block, then the header, which shows whether the block was overwritten meanwhile."""
         snapshots, header = self._snapshot_buffers(remote)
         ring_size, local_sequence = len(snapshots), remote.words[control_block.PUBLISHED] + 1
@@ -155,7 +161,7 @@ class WeightFetcher:
         remote.words[control_block.PUBLISHING] = local_sequence
 
         def read_header() -> None:
-            remote.connection.read(header, words, header.nbytes, on_complete, IN_HOST)
+            remote.connection.read(header, words, header.nbytes, on_complete, HOST_DEVICE_INDEX)
 
         def on_complete() -> None:
             header_values = header.tolist()
@@ -171,10 +177,10 @@ class WeightFetcher:
                 remote.published = max(remote.published, header_values[control_block.PUBLISHED])
 
         remote.connection.read(
-            block, published + remote_sequence % ring_size * block.nbytes, block.nbytes, read_header, IN_HOST
+            block, published + remote_sequence % ring_size * block.nbytes, block.nbytes, read_header, HOST_DEVICE_INDEX
         )
 
-    def _snapshot_buffers(self, remote: RemoteMember) -> tuple[Tensor, Tensor]:
+    def _snapshot_buffers(self, remote: RemotePeer) -> tuple[Tensor, Tensor]:
         """Return buffers for a peer's published weights and header, reusing the rank's previous buffers if idle."""
         owner, snapshots, header = self._snapshots.get(remote.member.rank) or (None, *self._allocate_snapshots())
         if owner is not None and owner is not remote:
@@ -189,7 +195,7 @@ class WeightFetcher:
         return snapshots, header
 
     def _allocate_snapshots(self) -> tuple[Tensor, Tensor]:
-        snapshots = whole_pages(self._spec.blocks + 1, self._spec.block_size, dtype=self._spec.dtype)
-        header = whole_pages(control_block.HEADER, dtype=torch.int64)
+        snapshots = page_aligned_tensor(self._spec.blocks + 1, self._spec.block_size, dtype=self._spec.dtype)
+        header = page_aligned_tensor(control_block.HEADER_SIZE, dtype=torch.int64)
         self.agent.register(snapshots, header)
         return snapshots, header

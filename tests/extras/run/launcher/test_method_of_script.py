@@ -10,8 +10,8 @@ from support.stored_runs import STORED
 
 from gosgd.launch.cli import run
 from gosgd.launch.cli.parser import parse
-from gosgd.launch.jobs.join_handshake import Proposal
-from gosgd.launch.rendezvous.open_job import _record
+from gosgd.launch.jobs.join_handshake import TorchrunJobInfo
+from gosgd.launch.rendezvous.open_job import _make_job_description
 from gosgd.utils.errors import UserError
 
 BALANCED, GOSSIP = {"method": "balanced_sync"}, {"method": "gosgd"}
@@ -30,7 +30,7 @@ def write(files):
 
 
 def program(command):
-    return run._program(parse(["run", "--workers", "2", *command.split()]), {})
+    return run._job_definition(parse(["run", "--workers", "2", *command.split()]), {})
 
 
 def stored_exchange(plan):
@@ -120,7 +120,7 @@ def test_a_run_of_an_earlier_release_resumes_with_gossip():
 def test_a_host_that_joins_takes_the_method_of_the_job(options):
     first = program(f"--listen 127.0.0.1:1 {options} train.py").plan_new()
     expected = stored_exchange(first)
-    plan, _ = program("--join 127.0.0.1:1 --run-dir other").plan_to_join(_record(first, "run"))
+    plan, _ = program("--join 127.0.0.1:1 --run-dir other").plan_to_join(_make_job_description(first, "run"))
     assert stored_exchange(plan) == expected
 
 
@@ -128,7 +128,7 @@ def test_a_node_without_the_run_directory_takes_the_method_with_which_the_first_
     pytest.importorskip("nixl")
     exchange_of("--steps by-speed --run-dir first train.py")
     first = program("--resume first train.py").plan_new()
-    proposal = Proposal(config=first.loaded.text, versions={}, directory="first", identity="other", resume=False)
+    proposal = TorchrunJobInfo(config=first.loaded.text, versions={}, directory="first", identity="other", resume=False)
     directory = program("--resume auto --run-dir second train.py").prepare_other_host(proposal)
     directory.release()
     assert (directory.path.name, yaml.safe_load(directory.resolved.read_text())["run"]["exchange"]) == (

@@ -13,7 +13,7 @@ import gosgd
 from benchmarks.common.simulated_clock import simulated_job
 from benchmarks.common.simulated_gpu import BUSES, SimulatedGpu
 from benchmarks.common.simulated_link import SimulatedLinks
-from gosgd.gossip.communication.membership.host_members import make_partition
+from gosgd.gossip.communication.membership.host_members import enable_partition_simulation
 from gosgd.gossip.communication.membership.member import State
 from gosgd.gossip.communication.queue import copying
 from gosgd.gossip.communication.queue.copy_backends import GpuBackend
@@ -63,7 +63,7 @@ def assert_one_model(results):
 @pytest.fixture(autouse=True)
 def few_looks(monkeypatch):
     """Every look of a waiting worker costs processor time, also in simulated time."""
-    monkeypatch.setattr(peer_exchange, "_STAY_PERIOD_S", 0.05)
+    monkeypatch.setattr(peer_exchange, "_SHUTDOWN_POLL_S", 0.05)
 
 
 @pytest.mark.slow
@@ -151,7 +151,7 @@ def test_first_period_leaves_no_packet_backlog_on_slow_link():
 
 @pytest.mark.slow
 def test_worker_can_join_over_saturated_link_with_minimal_packet_log(monkeypatch):
-    monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
+    monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
     size = 8 * SIZE
 
     def train(job):
@@ -205,7 +205,7 @@ def test_period_too_short_for_bandwidth_is_increased_with_warning(caplog):
 @pytest.mark.slow
 @pytest.mark.parametrize("pause_steps", [30, 200])
 def test_paused_worker_catches_up_from_packets_or_refetches_global_weights(monkeypatch, caplog, pause_steps):
-    monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
+    monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
 
     def train(job):
         exchange = started(job, period=5)
@@ -245,7 +245,7 @@ def until_worker_1_asks_for_the_base(job):
 
 @pytest.mark.slow
 def test_worker_still_fetching_global_weights_at_close_gets_final_model(monkeypatch):
-    monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
+    monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
 
     def train(job):
         exchange = until_worker_1_asks_for_the_base(job)
@@ -260,8 +260,8 @@ def test_worker_still_fetching_global_weights_at_close_gets_final_model(monkeypa
 @pytest.mark.slow
 @pytest.mark.parametrize("wakes", [False, True])
 def test_worker_keeps_training_when_its_only_bootstrap_peer_hangs(monkeypatch, wakes):
-    monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
-    monkeypatch.setattr(delivery, "_PATIENCE_S", 1.0)
+    monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
+    monkeypatch.setattr(delivery, "_BOOTSTRAP_TIMEOUT_S", 1.0)
 
     def train(job):
         exchange = until_worker_1_asks_for_the_base(job)
@@ -287,14 +287,14 @@ def test_worker_keeps_training_when_its_only_bootstrap_peer_hangs(monkeypatch, w
 @pytest.mark.parametrize("both_yield", [False, True])
 @pytest.mark.in_ci("True")
 def test_workers_agree_on_one_model_after_long_network_partition(monkeypatch, both_yield):
-    monkeypatch.setattr(shared_base, "_SMALLEST_LOG", 0)
+    monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
     if both_yield:
-        monkeypatch.setattr(delivery, "_LOWER_YIELDS", 0.0)
+        monkeypatch.setattr(delivery, "_LOWER_RANK_YIELD_RATIO", 0.0)
     sides = []
 
     def train(job):
         if not sides:
-            sides.append(make_partition(job.directory))
+            sides.append(enable_partition_simulation(job.directory))
         exchange = started(job, period=2)
         drift(exchange, 5)
         sides[0][job.rank] = job.rank
@@ -487,7 +487,7 @@ def test_elastic_hosts_agree_on_final_model_without_reading_published_weights(mo
     remote = "gosgd.gossip.communication.transports.remote"
     for name in ("_UPDATE_S", "_TRAINING_UPDATE_S", "_DEATHS_S", "_HISTORY_S"):
         monkeypatch.setattr(f"{remote}.network_thread.{name}", 0.05)
-    monkeypatch.setattr(f"{remote}.multi_host.ABSENCE_S", 0.5)
+    monkeypatch.setattr(f"{remote}.multi_host.ABSENCE_TIMEOUT_S", 0.5)
     with elastic_job(founders=2, capacity=6, method="async_diloco", period=2) as job:
         first, second = job.start("A", 0, 1)
         job.train(5)

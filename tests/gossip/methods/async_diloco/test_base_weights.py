@@ -13,8 +13,14 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from gosgd.gossip.methods.async_diloco import host_vector, sign_compression
 from gosgd.gossip.methods.async_diloco.base_weights import BaseWeights
-from gosgd.gossip.methods.async_diloco.outer_step import OuterRule, matrices_of
-from gosgd.gossip.methods.async_diloco.packets import Header, Matrix, round_bytes, split_into_blocks, split_large
+from gosgd.gossip.methods.async_diloco.outer_step import OuterRule, find_hidden_matrices
+from gosgd.gossip.methods.async_diloco.packets import (
+    Header,
+    Matrix,
+    round_bytes,
+    split_into_blocks,
+    split_large_matrices,
+)
 from gosgd.gossip.methods.async_diloco.period import BlockSchedule
 from gosgd.gossip.weights.flat_parameters import FlatParameters
 
@@ -87,7 +93,7 @@ def add_all(base, packets):
     [(PLAIN, 1), (OuterRule(1, 0.5, 0.5), 1), (OuterRule(0.7, 0.9), 2), (ORTHOGONAL, 1), (ORTHOGONAL, 2)],
 )
 def test_update_packets_match_numpy_reference(monkeypatch, device, rule, planes):
-    monkeypatch.setattr(sign_compression, "_CPU_PIECE", 2048)
+    monkeypatch.setattr(sign_compression, "_CPU_CHUNK_NUMEL", 2048)
     weights = random_vector(0).to(device)
     base = BaseWeights(weights, PARAMETERS, MATRICES)
     hidden = np.zeros(PARAMETERS, bool)
@@ -155,7 +161,7 @@ def test_hidden_matrices_include_conv_and_lora_but_not_embedding_or_head():
         "output": nn.Linear(4, 4),
     }
     flat = FlatParameters(nn.ModuleDict(layers))
-    kernel, lora = (matrix.of(flat.vector) for matrix in matrices_of(flat))
+    kernel, lora = (matrix.of(flat.vector) for matrix in find_hidden_matrices(flat))
     assert torch.equal(kernel, layers["kernel"].weight.permute(0, 2, 3, 1).flatten(1))
     assert torch.equal(lora, layers["lora_A"].weight)
 
@@ -280,7 +286,9 @@ def test_blocks_cover_the_vector(parameters, buffers, count):
 )
 def test_blocks_align_with_matrices_and_split_large_matrix_by_rows(shapes):
     starts = [*itertools.accumulate((-(-rows * columns // 8) * 8 for rows, columns in shapes), initial=64)]
-    matrices = [*split_large([Matrix(start, *shape) for start, shape in zip(starts, shapes, strict=False)], starts[-1])]
+    matrices = [
+        *split_large_matrices([Matrix(start, *shape) for start, shape in zip(starts, shapes, strict=False)], starts[-1])
+    ]
     blocks = [block.parameters for block in split_into_blocks(starts[-1], 0, matrices)]
     assert sum(matrix.stop - matrix.start for matrix in matrices) == sum(rows * columns for rows, columns in shapes)
     assert all(any(block.start <= one.start and one.stop <= block.stop for block in blocks) for one in matrices)

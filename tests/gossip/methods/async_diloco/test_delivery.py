@@ -13,7 +13,7 @@ from support.model_transport import TAPE, ModelTransport, Scenario
 
 from gosgd.gossip.communication.membership.control_block import WorkerId
 from gosgd.gossip.communication.queue.channels import Channels
-from gosgd.gossip.methods.async_diloco.delivery import Sizes
+from gosgd.gossip.methods.async_diloco.delivery import DeliveryLimits
 from gosgd.gossip.methods.async_diloco.packet_log import PacketLog
 
 A, B, C = (WorkerId(rank, 0) for rank in range(3))
@@ -99,7 +99,7 @@ class DeliveryExplorer(Explorer):
 
     def __init__(self, programs, founders, log_bytes=1000, **options):
         super().__init__(Scenario(programs, founders, **options), self.survivors_agree)
-        sizes = Sizes(blocks=1, slot_bytes=0, timed_bytes=0, log_bytes=log_bytes, requests=1)
+        sizes = DeliveryLimits(blocks=1, slot_bytes=0, timed_bytes=0, log_bytes=log_bytes, requests=1)
         self.players = {member: Player(Lists(self.scenario, member), sizes, ListChannels) for member in programs}
         first = [player for member, player in self.players.items() if member.rank < founders]
         for player in first:

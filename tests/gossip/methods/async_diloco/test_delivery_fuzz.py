@@ -6,11 +6,11 @@ import random
 import pytest
 from counted_base import CountedMember
 
-from gosgd.gossip.communication.membership.host_members import make_partition
+from gosgd.gossip.communication.membership.host_members import enable_partition_simulation
 from gosgd.gossip.communication.membership.shm_directory import ShmDirectory
 from gosgd.gossip.communication.transports.shared_memory import SharedMemory
 from gosgd.gossip.communication.transports.vector_layout import VectorSpec
-from gosgd.gossip.methods.async_diloco.delivery import Sizes
+from gosgd.gossip.methods.async_diloco.delivery import DeliveryLimits
 
 RANKS, BLOCKS, SLOT_BYTES = 4, 3, 512
 SPEC = VectorSpec(8, slots=3 * (RANKS - 1), blocks=3, slot_bytes=SLOT_BYTES)
@@ -21,8 +21,8 @@ class Members:
         self.directory = ShmDirectory.create(RANKS, RANKS)
         stack.callback(self.directory.remove)
         stack.callback(lambda: [member.transport.close() for member in self.living])
-        self.sides = make_partition(self.directory)
-        self.sizes = Sizes(BLOCKS, SLOT_BYTES, 1, log_bytes, requests=2)
+        self.sides = enable_partition_simulation(self.directory)
+        self.sizes = DeliveryLimits(BLOCKS, SLOT_BYTES, 1, log_bytes, requests=2)
         self.living = []
         self.beginnings = 0
         self.now = 0.0

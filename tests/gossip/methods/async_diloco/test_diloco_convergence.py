@@ -15,7 +15,7 @@ from gosgd.gossip.methods.async_diloco.options import AsyncDiLoCoConfig
 
 @pytest.fixture(autouse=True)
 def few_looks(monkeypatch):
-    monkeypatch.setattr(peer_exchange, "_STAY_PERIOD_S", 0.5)
+    monkeypatch.setattr(peer_exchange, "_SHUTDOWN_POLL_S", 0.5)
 
 
 def final_error(seed, workers, steps, **options):

@@ -1,8 +1,9 @@
 """Explores every interleaving of a few members of `balanced_sync`, with faults at every point.
 
-The members run the real `Agreement`, `Commits`, `reconcile` and `Split`, in the order of gradient_sum.py. One move is
-what a member does between two waits: a poll of its agreement, or the end of a collective operation. An operation can
-succeed on a member once all have entered it, and can fail once one of them is lost, so every subset is tried.
+The members run the real `QuorumProtocol`, `CommitTracker`, `reconcile` and `Split`, in the order of gradient_sum.py.
+One move is what a member does between two waits: a poll of its agreement, or the end of a collective operation. An
+operation can succeed on a member once all have entered it, and can fail once one of them is lost, so every subset is
+tried.
 
 explorer.py schedules loads and stores. It has no operations of several members, and no faults that end.
 """
@@ -18,9 +19,9 @@ from typing import Any, NamedTuple
 
 from gosgd.gossip.communication.membership.failure_detector import Liveness
 from gosgd.gossip.communication.membership.member import WorkerId
-from gosgd.gossip.methods.balanced_sync.commits import Action, Commits, Standing, reconcile
-from gosgd.gossip.methods.balanced_sync.quorum import Agreement, Seat
-from gosgd.gossip.methods.balanced_sync.split import Split, gaps
+from gosgd.gossip.methods.balanced_sync.commits import CatchUpAction, CommitState, CommitTracker, reconcile
+from gosgd.gossip.methods.balanced_sync.quorum import QuorumEntry, QuorumProtocol
+from gosgd.gossip.methods.balanced_sync.split import Split, uncovered_ranges
 
 SAMPLES = 6
 GREET, TRANSFER, BARRIER, FIRST_SUM = range(4)
@@ -75,9 +76,9 @@ class Process:
 
     def __init__(self, member, has_state, notes):
         self.member = member
-        self.note = unique(Agreement(View(notes, ()), Seat(member, 0), has_state).note)
+        self.note = unique(QuorumProtocol(View(notes, ()), QuorumEntry(member, 0), has_state).note)
         self.passed_over = frozenset()
-        self.commits = Commits(str(member), 0)
+        self.commits = CommitTracker(str(member), 0)
         self.weights = ((None, member),)
         self.gradient = self.covered = self.greetings = ()
         self.sum = self.outcome = self.position = self.sent = self.quorum = None
@@ -100,11 +101,11 @@ class Process:
         return *(value for name, value in vars(self).items() if name != "commits"), *vars(self.commits).values()
 
     def agree(self, view, call):
-        """Call a function of the member's `Agreement`, and keep what it changes."""
-        agreement = Agreement(View((), ()), self.note.value.seat, False)
-        agreement._others, agreement.note, agreement._passed_over = view, self.note.value, {*self.passed_over}
+        """Call a function of the member's `QuorumProtocol`, and keep what it changes."""
+        agreement = QuorumProtocol(View((), ()), self.note.value.seat, False)
+        agreement._peers, agreement.note, agreement._excluded_workers = view, self.note.value, {*self.passed_over}
         result = call(agreement)
-        self.note, self.passed_over = unique(agreement.note), frozenset(agreement._passed_over)
+        self.note, self.passed_over = unique(agreement.note), frozenset(agreement._excluded_workers)
         return result
 
     # ---- moves
@@ -118,10 +119,10 @@ class Process:
         self.poll(view, patient=False)
 
     def pass_over_dissenter(self, view):
-        self.agree(view, Agreement.pass_over_dissenter)
+        self.agree(view, QuorumProtocol.pass_over_dissenter)
 
     def give_up(self, view):
-        self.agree(view, Agreement.give_up)
+        self.agree(view, QuorumProtocol.give_up)
         self.position = self.sent = self.quorum = None
         self.covered = self.greetings = ()
         self.admits = False
@@ -131,7 +132,7 @@ class Process:
         if self.position == GREET:
             self.greetings = parts
             source, actions, rank = self._reconciled()
-            if Action.RECEIVE in actions:
+            if CatchUpAction.RECEIVE in actions:
                 self._enter(TRANSFER, self.weights if rank == source else None)
             else:
                 self._enter(BARRIER)
@@ -141,7 +142,7 @@ class Process:
         elif self.position == BARRIER:
             self._begin_in_group(view)
         elif (self.position - FIRST_SUM) % 2 == 0:
-            self.sum_arrived(view, parts)
+            self.mark_pending(view, parts)
         else:
             self.commit(view, admits=all(parts))
 
@@ -154,7 +155,7 @@ class Process:
 
     def _receive(self, parts):
         source, actions, rank = self._reconciled()
-        if actions[rank] is Action.RECEIVE:
+        if actions[rank] is CatchUpAction.RECEIVE:
             standing, _, outcome = self.greetings[source]
             assert standing.steps >= self.steps, "a member goes back"
             self.weights, self.gradient = parts[source], ()
@@ -166,14 +167,14 @@ class Process:
 
     def _begin_in_group(self, view):
         source, actions, rank = self._reconciled()
-        self.agree(view, Agreement.confirm)
+        self.agree(view, QuorumProtocol.confirm)
         self.commits.enter_group(repr(self.quorum.value))
-        if actions[rank] is Action.COMMIT:
+        if actions[rank] is CatchUpAction.COMMIT:
             self._step(self.greetings[source][2])
         self.commits.discard()
         self.sum = None
         for index, ((_, gradient, _), action) in enumerate(zip(self.greetings, actions, strict=True)):
-            held = [sample for sample, _ in gradient] if action is Action.CONTINUE else []
+            held = [sample for sample, _ in gradient] if action is CatchUpAction.CONTINUE else []
             if {*held}.isdisjoint(self.covered):
                 self.covered += tuple(held)
             elif index == rank:
@@ -184,19 +185,19 @@ class Process:
     def _compute(self, position):
         members = self.quorum.value.members
         rank = members.index(self.member)
-        for gap in gaps(SAMPLES, [range(sample, sample + 1) for sample in self.covered]):
+        for gap in uncovered_ranges(SAMPLES, [range(sample, sample + 1) for sample in self.covered]):
             parts = Split("equal").parts(len(gap), [member.rank for member in members])
             self.gradient += tuple((sample, self.weights) for sample in gap[sum(parts[:rank]) :][: parts[rank]])
         self.gradient, self.covered = tuple(sorted(self.gradient)), ()
         self._enter(position, (self.weights, self.gradient))
 
-    def sum_arrived(self, view, parts):
+    def mark_pending(self, view, parts):
         assert {weights for weights, _ in parts} == {self.weights}, "members of a group have different states"
         terms = Counter(term for _, gradient in parts for term in gradient)
         assert terms == {(sample, self.weights): 1 for sample in range(SAMPLES)}, "a sample is not in a sum once"
-        self.commits.sum_arrived()
+        self.commits.mark_pending()
         self.sum = self.steps, (self.quorum, self.position)
-        self._enter(self.position + 1, self.agree(view, Agreement.has_applicant))
+        self._enter(self.position + 1, self.agree(view, QuorumProtocol.has_pending_joiner))
 
     def commit(self, view, admits):
         self._step(self.sum)
@@ -207,7 +208,7 @@ class Process:
 
     def follow(self, view, standing, outcome):
         """Commit the pending sum without a group, if the published standing of another member allows it."""
-        if reconcile([self.commits.standing, standing])[1][0] is Action.COMMIT:
+        if reconcile([self.commits.standing, standing])[1][0] is CatchUpAction.COMMIT:
             self._step(outcome)
 
     def _step(self, outcome):
@@ -220,7 +221,7 @@ class Process:
 
 
 class View(NamedTuple):
-    """What one member knows of the others; see `quorum.Others`."""
+    """What one member knows of the others; see `quorum.QuorumPeers`."""
 
     known: tuple[Unique | None, ...]
     seen: tuple[tuple[WorkerId, Liveness], ...]
@@ -255,7 +256,7 @@ class World(NamedTuple):
     sent: frozenset[tuple[Unique, int, int, Any]] = frozenset()
     frozen: frozenset[int] = frozenset()
     cut: frozenset[int] = frozenset()
-    published: frozenset[tuple[Standing, Any]] = frozenset()
+    published: frozenset[tuple[CommitState, Any]] = frozenset()
 
 
 @dataclass
@@ -268,7 +269,7 @@ class Report:
     """
 
     states: int = 0
-    actions: set[Action] = field(default_factory=set)
+    actions: set[CatchUpAction] = field(default_factory=set)
     lasting: set[tuple[tuple[int, ...], ...]] = field(default_factory=set)
 
 
@@ -376,7 +377,7 @@ class GroupExplorer:
             return
         if (parts := self._parts(world, place)) is not None and self._may_complete(world, process):
             yield self._move(world, place, "succeed", parts)
-        if self._answer(process, Agreement.reason_to_give_up, self._view(world, place)):
+        if self._answer(process, QuorumProtocol.abort_reason, self._view(world, place)):
             yield self._move(world, place, "give_up")
 
     def _parts(self, world, place):
@@ -397,7 +398,9 @@ class GroupExplorer:
         present = {place: other for place, other in seated.items() if other and other.quorum is process.quorum}
         if any(other.position > process.position for other in present.values()):
             return True
-        sees = [self._answer(one, Agreement.has_applicant, self._view(world, at)) for at, one in present.items()]
+        sees = [
+            self._answer(one, QuorumProtocol.has_pending_joiner, self._view(world, at)) for at, one in present.items()
+        ]
         return sum(sees) == len(seated)
 
     def _with(self, world, place, process):

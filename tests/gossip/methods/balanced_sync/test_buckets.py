@@ -66,7 +66,7 @@ def test_aborted_all_reduce_cannot_corrupt_next_one(buckets):
     send(buckets, 1.0)
     deliver(buckets)
     given_up = send(buckets, 2.0)
-    buckets.forget_sums()
+    buckets.discard_reductions()
     send(buckets, 3.0)
     given_up.fill_(-1)
     assert deliver(buckets).tolist() == [3.0] * 8

@@ -7,7 +7,7 @@ from group_explorer import GroupExplorer, Process, Scenario
 
 from gosgd.gossip.communication.membership.member import WorkerId
 from gosgd.gossip.methods.balanced_sync import quorum
-from gosgd.gossip.methods.balanced_sync.commits import Action
+from gosgd.gossip.methods.balanced_sync.commits import CatchUpAction
 
 RESTARTED, THIRD = WorkerId(0, 1), WorkerId(2, 0)
 WHILE_ONE_JOINS = Scenario(2, ("crash", "error"), THIRD, steps=0, joins_at_once=True)
@@ -58,12 +58,12 @@ def test_every_surviving_worker_applies_each_step_exactly_once(name):
 @pytest.mark.parametrize(("scenario", "lasting"), LASTING)
 def test_majority_trains_during_fault_and_all_workers_after_recovery(scenario, lasting):
     report = explore(scenario)
-    assert report.lasting == lasting and report.actions == {*Action}
+    assert report.lasting == lasting and report.actions == {*CatchUpAction}
 
 
 class WithoutSecondAllReduce(Process):
-    def sum_arrived(self, view, parts):
-        super().sum_arrived(view, parts)
+    def mark_pending(self, view, parts):
+        super().mark_pending(view, parts)
         self.position -= 1
         self._step(self.sum)
         self._compute(self.position + 2)
@@ -71,8 +71,8 @@ class WithoutSecondAllReduce(Process):
 
 def test_second_all_reduce_avoids_state_transfer_after_crash():
     scenario = Scenario(3, ("crash",))
-    assert explore(scenario).actions == {Action.CONTINUE, Action.COMMIT}
-    assert Action.RECEIVE in explore(scenario, WithoutSecondAllReduce).actions
+    assert explore(scenario).actions == {CatchUpAction.CONTINUE, CatchUpAction.COMMIT}
+    assert CatchUpAction.RECEIVE in explore(scenario, WithoutSecondAllReduce).actions
 
 
 class CommitsAfterFailure(Process):
@@ -122,7 +122,7 @@ def test_model_checker_detects_state_transfer_without_step_reports():
 
 @pytest.mark.parametrize(("rule", "message"), [(True, "two groups train"), (False, "deadlock")])
 def test_model_checker_detects_wrong_quorum_rule(monkeypatch, rule, message):
-    monkeypatch.setattr(quorum, "may_succeed", lambda *arguments: rule)
+    monkeypatch.setattr(quorum, "has_majority", lambda *arguments: rule)
     with pytest.raises(AssertionError, match=message):
         explore(Scenario(2, ("partition",)))
 

@@ -10,7 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gosgd.gossip.methods.balanced_sync.split import Split, SplitState, divide, gaps, passes
+from gosgd.gossip.methods.balanced_sync.split import (
+    Split,
+    SplitState,
+    divide,
+    split_into_micro_batches,
+    uncovered_ranges,
+)
 
 SEEDS = range(10)
 
@@ -26,7 +32,7 @@ class Job:
         self._random = random.Random(seed)
 
     def seconds(self, parts):
-        counts = [len(passes(range(part), self.largest_pass, self.smallest)) for part in parts]
+        counts = [len(split_into_micro_batches(range(part), self.largest_pass, self.smallest)) for part in parts]
         return [cost * (part + self.overhead * n) for cost, part, n in zip(self.costs, parts, counts, strict=True)]
 
     def steps(self, count):
@@ -207,7 +213,7 @@ def test_gaps_are_exactly_the_samples_that_are_not_covered(pieces, generator):
     ends = [0, *accumulate(size for size, _ in pieces)]
     covered = [range(*pair) for pair, (_, is_covered) in zip(pairwise(ends), pieces, strict=True) if is_covered]
     generator.shuffle(covered)
-    found = gaps(ends[-1], covered)
+    found = uncovered_ranges(ends[-1], covered)
     assert sorted(chain(*found, *covered)) == [*range(ends[-1])]
     assert all(found) and all(one.stop < other.start for one, other in pairwise(found))
 
@@ -215,7 +221,7 @@ def test_gaps_are_exactly_the_samples_that_are_not_covered(pieces, generator):
 @given(st.integers(0, 50), st.integers(1, 300), st.none() | st.integers(1, 70), st.integers(1, 9))
 def test_local_batch_is_cut_into_few_near_equal_micro_batches(start, size, largest, smallest):
     part = range(start, start + size)
-    made = passes(part, largest, smallest)
+    made = split_into_micro_batches(part, largest, smallest)
     sizes = [*map(len, made)]
     assert [*chain(*made)] == [*part]
     assert min(smallest, size) <= min(sizes) >= max(sizes) - 1

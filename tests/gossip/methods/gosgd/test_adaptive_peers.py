@@ -37,7 +37,7 @@ def test_mean_messages_per_step_equals_rho(rho):
     adaptive, steps, sent = AdaptiveRule(rho, generator), round(2000 / rho), 0
     for _ in range(steps):
         gain = generator.expovariate(1.0)
-        if adaptive.step() and adaptive.worth(gain):
+        if adaptive.step() and adaptive.should_send(gain):
             adaptive.sent(gain)
             sent += 1
     assert sent / steps == pytest.approx(rho, rel=0.05)
@@ -48,7 +48,7 @@ def test_missed_sends_do_not_cause_a_later_burst():
     for _ in range(1000):
         adaptive.step()
     burst = 0
-    while adaptive.step() and adaptive.worth(0.0):
+    while adaptive.step() and adaptive.should_send(0.0):
         adaptive.sent(0.0)
         burst += 1
     assert burst <= 4

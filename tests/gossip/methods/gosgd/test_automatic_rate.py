@@ -12,7 +12,7 @@ import gosgd
 from benchmarks.common.simulated_clock import simulated_job
 from benchmarks.common.simulated_link import SimulatedLinks
 from gosgd.gossip.communication.queue.mass import TOTAL
-from gosgd.gossip.methods.gosgd.automatic_rate import AutomaticRate, Limit, best_rho
+from gosgd.gossip.methods.gosgd.automatic_rate import AutomaticRate, RateBottleneck, best_rho
 from gosgd.gossip.methods.gosgd.link_pacer import LinkPacer
 from gosgd.gossip.methods.gosgd.options import GoSGDConfig
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
@@ -92,7 +92,7 @@ def test_rate_is_capped_at_peer_count_when_messages_are_cheap():
     workers = job([0] * 4)
     train(workers, [1.0] * 4, message_s=0.001)
     assert workers[0].automatic.rho == 3
-    assert workers[0].automatic.rate.limit is Limit.PEERS
+    assert workers[0].automatic.rate.limit is RateBottleneck.PEERS
 
 
 def test_rate_adapts_to_sustained_slowdown_but_ignores_one_pause():
@@ -115,7 +115,7 @@ def test_a_slow_link_limits_the_messages_to_other_hosts_only():
     first = workers[0]
     # Four pairs share the link in each direction, and 1.5 messages are under way.
     assert first.pacer.interval_s(first.peer(2)) == pytest.approx(8.0)
-    assert first.automatic.rate[:3] == (pytest.approx(1.25), pytest.approx(0.25), Limit.LINK)
+    assert first.automatic.rate[:3] == (pytest.approx(1.25), pytest.approx(0.25), RateBottleneck.LINK)
     sent = {1: 0, 2: 0, 3: 0}
     for now in range(800):
         for peer in first.pacer.allowed(first.queue.peers, now):

@@ -41,7 +41,7 @@ def speed_of_first_worker(disturb, capacity=None):
         return (fmean(weights[-20:]) - fmean(weights[-120:-100])) / 100
 
     # Finished workers look for messages until the last one ends, and each look is a switch of threads.
-    with mock.patch.object(peer_exchange, "_STAY_PERIOD_S", 0.1):
+    with mock.patch.object(peer_exchange, "_SHUTDOWN_POLL_S", 0.1):
         return simulated_job(4, train, capacity)[0]
 
 

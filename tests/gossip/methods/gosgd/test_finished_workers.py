@@ -7,7 +7,7 @@ import pytest
 from support.remote_objects import until
 from support.workers import Impatient
 
-from gosgd.gossip.communication.queue.mass import TOTAL, share_out
+from gosgd.gossip.communication.queue.mass import TOTAL, initial_masses
 
 
 @pytest.mark.slow
@@ -87,7 +87,7 @@ def test_close_before_start_blocks_no_worker(team):
     assert job.workers.pop(0).ask("close", 60.0, False) is False
     job.ask("start")
     ledger = job.audit()
-    assert (ledger.balanced, ledger.lost) == (True, share_out(3)[0])
+    assert (ledger.balanced, ledger.lost) == (True, initial_masses(3)[0])
     job.ask("steps", 3, 0.1)
     job.last(job.ask("close"))
 

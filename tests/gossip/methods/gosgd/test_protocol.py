@@ -8,7 +8,7 @@ from support.model_transport import Player, Scenario
 from gosgd.gossip.communication.membership import control_block
 from gosgd.gossip.communication.membership.control_block import State, WorkerId
 from gosgd.gossip.communication.queue import first_weights
-from gosgd.gossip.communication.queue.mass import MINT, TOTAL
+from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, TOTAL
 from gosgd.gossip.methods.gosgd import leaving, receiving
 from gosgd.gossip.methods.gosgd.protocol import MessageQueue
 
@@ -46,7 +46,7 @@ def begin(player: Player):
     """Continue the job if no peer has weights."""
     queue = player.queue
     joining = player.transport.words[control_block.STATE] == State.JOINING
-    if joining and first_weights.weights_are_lost(queue) and first_weights.must_begin(queue):
+    if joining and first_weights.weights_are_lost(queue) and first_weights.must_restart_training(queue):
         player.transport.words[control_block.STATE] = State.ACTIVE
         player.queue.mint()
         return "began"
@@ -275,7 +275,7 @@ def test_ledger_records_mass_reissued_by_depleted_worker():
     """A sends its whole mass, mints and bootstraps B's successor; any of them may die meanwhile."""
 
     def end(ends, ledger):
-        assert ledger.minted in (0, MINT)
+        assert ledger.minted in (0, MASS_TOP_UP)
         return held_is_what_the_words_say(ends, ledger)
 
     mine = [meet, push(1, whole=True), mint, meet, feed, poll]
@@ -290,7 +290,7 @@ def test_joining_workers_restart_job_after_all_weights_are_lost(crashes):
 
     def end(ends, ledger):
         outcomes = held_is_what_the_words_say(ends, ledger)
-        assert ledger.minted >= MINT * outcomes.count("began")
+        assert ledger.minted >= MASS_TOP_UP * outcomes.count("began")
         assert crashes or "began" in outcomes
         return outcomes
 
@@ -330,7 +330,7 @@ class AddsInPlace(MessageQueue):
     """Broken on purpose: the running total that an acknowledgement already selects is overwritten."""
 
     def _acknowledge(self, message_id, shares):
-        self._receipts[message_id.sender.rank] += 1
+        self._received_counts[message_id.sender.rank] += 1
         super()._acknowledge(message_id, shares)
 
 
@@ -344,7 +344,7 @@ class TakesBackTooSoon(MessageQueue):
 class FreesTooSoon(MessageQueue):
     """Broken on purpose: slots of dead members are freed with unread messages in them."""
 
-    def _discard(self, member):
+    def _free_worker_slots(self, member):
         self.transport.discard(member)
         return True
 

@@ -55,7 +55,7 @@ def train(members, policies, merges=1, slow=1, rounds=500):
             duration *= 0.1
         else:
             steps[rank] += 1
-            queue.transport.words[control_block.DONE] += 1
+            queue.transport.words[control_block.PROCESS_STEPS] += 1
             policy.push_next(steps[rank])
             policy.after_step(steps[rank])
             queue.poll()
@@ -113,7 +113,7 @@ def test_splitting_weights_into_blocks_does_not_change_push_steps():
         ]
         for step in range(1, 201):
             for queue, policy in zip(members, policies, strict=True):
-                queue.transport.words[control_block.DONE] = step
+                queue.transport.words[control_block.PROCESS_STEPS] = step
                 policy.push_next(step)
                 policy.after_step(step)
                 queue.poll()
@@ -192,4 +192,4 @@ def test_push_uses_buffer_added_concurrently_to_pool():
     for peer in queue.peers:
         assert queue.push(peer, 1, 1)
     words = members[0].words
-    assert [words[control_block.details(rank, 1) + control_block.SLOT] for rank in range(1, 5)] == [0, 1, 2, 3]
+    assert [words[control_block.details_index(rank, 1) + control_block.SLOT] for rank in range(1, 5)] == [0, 1, 2, 3]

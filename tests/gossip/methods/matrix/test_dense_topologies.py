@@ -11,7 +11,7 @@ from support.workers import Worker
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from gosgd.gossip.schedules import graphs, neighbour_exchange
-from gosgd.gossip.schedules.stochastic_matrices import checked, move_of
+from gosgd.gossip.schedules.stochastic_matrices import to_mixing_op, validate_matrix
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +38,7 @@ def test_dense_mixing_matches_matrix_product_and_reports_sent_bytes(team):
         (graphs.star(workers), [5, 1, 1, 1, 1, 1]),
         (random_matrix(workers + 1), [10, 5, 5, 5, 5, 5]),
     ]
-    matrices = [checked(matrix, workers, "") for matrix, _ in cases]
+    matrices = [validate_matrix(matrix, workers, "") for matrix, _ in cases]
     job = team("matrix", workers, {"schedule": matrices}, worker=SmallBuffer)
     job.ask("start")
     center, sent = job.vectors()[0], np.zeros(workers)
@@ -49,7 +49,7 @@ def test_dense_mixing_matches_matrix_product_and_reports_sent_bytes(team):
         np.testing.assert_allclose(job.vectors(), expected[1:], atol=1e-5)
         sent += 4 * len(center) * np.array(vectors)
         assert [stats["sent_bytes"] for stats in job.ask("stats")] == pytest.approx(sent, abs=2)
-        assert move_of(matrix, workers, "").vectors == pytest.approx(sum(vectors))
+        assert to_mixing_op(matrix, workers, "").vectors == pytest.approx(sum(vectors))
 
 
 class OneOf32(TorchDispatchMode):
@@ -70,7 +70,7 @@ class OneOf32(TorchDispatchMode):
         weights = torch.zeros(25_000_000)
         exchange = neighbour_exchange.NeighbourExchange(5, weights.device, lambda transfer: None)
         with self:
-            exchange.mix(move_of(matrix, 32, ""), {6: weights})
+            exchange.mix(to_mixing_op(matrix, 32, ""), {6: weights})
         return self.calls["c10d"]
 
 

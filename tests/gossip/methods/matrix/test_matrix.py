@@ -9,7 +9,7 @@ from support.workers import make_model
 
 import gosgd
 from gosgd.gossip.communication.membership.shm_directory import root
-from gosgd.gossip.methods.matrix.exchange import checked
+from gosgd.gossip.methods.matrix.exchange import validate_matrix
 
 
 def test_worker_weights_match_product_of_mixing_matrices(team):
@@ -22,7 +22,7 @@ def test_worker_weights_match_product_of_mixing_matrices(team):
         job.ask("steps", 1, 0.0)
         given = schedules.ring_and_center(step, 3)
         if given is not None:
-            stacked = checked(given, 3, "") @ stacked
+            stacked = validate_matrix(given, 3, "") @ stacked
         np.testing.assert_allclose(job.vectors(), stacked[1:], rtol=1e-5, atol=1e-6)
     np.testing.assert_allclose(job.workers[0].ask("central"), stacked[0], rtol=1e-5, atol=1e-6)
     assert job.last(job.ask("close")) is job.workers[0]
@@ -111,13 +111,13 @@ def test_invalid_mixing_schedule_is_rejected_by_first_step(monkeypatch, schedule
 
 
 def test_rounded_matrix_rows_are_renormalized_to_sum_to_one():
-    rounded = checked(np.full((3, 3), 0.3333333), 3, "mine")
+    rounded = validate_matrix(np.full((3, 3), 0.3333333), 3, "mine")
     assert abs(rounded.sum(1) - 1).max() < 1e-15
 
 
 def test_negative_matrix_entry_is_rejected():
     with pytest.raises(ValueError, match="got -1 in row 1, column 3, expected 0 or more"):
-        checked(schedules.negative(0, 3), 3, "mine")
+        validate_matrix(schedules.negative(0, 3), 3, "mine")
 
 
 def test_invalid_matrix_mid_training_is_reported_with_its_step(team):

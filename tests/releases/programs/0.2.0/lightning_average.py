@@ -6,10 +6,9 @@ from pathlib import Path
 
 import lightning
 import torch
+from gosgd.trainers.integrations.lightning import GossipCallback
 from support.line_model import Line
 from torch.utils.data import DataLoader
-
-from gosgd.trainers.integrations.lightning import GossipCallback
 
 
 class Module(lightning.LightningModule):

@@ -1,9 +1,8 @@
 import lightning as L
 import torch
+from gosgd.trainers.integrations.lightning import GossipCallback
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
-
-from gosgd.trainers.integrations.lightning import GossipCallback
 
 
 class Classifier(L.LightningModule):

@@ -45,9 +45,8 @@ def before_step(exchange):
 
 
 def with_transformers():
-    from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
-
     from gosgd.trainers.integrations.transformers import GossipCallback
+    from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 
     class Watch(TrainerCallback):
         def on_step_begin(self, args, state, control, **_):
@@ -82,7 +81,6 @@ def with_transformers():
 
 def with_lightning():
     import pytorch_lightning as pl
-
     from gosgd.trainers.integrations.lightning import GossipCallback
 
     class Module(pl.LightningModule):
@@ -130,7 +128,6 @@ def with_lightning():
 def with_a_stream():
     """A stream that asks torch.distributed for its part, and a collective operation during the training."""
     import lightning
-
     from gosgd.trainers.integrations.lightning import GossipCallback
 
     class Stream(IterableDataset):

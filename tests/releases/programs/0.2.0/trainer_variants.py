@@ -6,10 +6,9 @@ import sys
 from pathlib import Path
 
 import torch
+from gosgd.trainers.integrations.transformers import GossipCallback
 from support.line_model import Line
 from transformers import Trainer, TrainerCallback, TrainingArguments
-
-from gosgd.trainers.integrations.transformers import GossipCallback
 
 
 class ScheduleFreeSGD(torch.optim.Optimizer):

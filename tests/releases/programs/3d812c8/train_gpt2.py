@@ -2,9 +2,8 @@ import os
 from pathlib import Path
 
 import torch
-from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
-
 from gosgd.trainers.integrations.transformers import GossipCallback
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
 
 text = b"".join(path.read_bytes() for path in sorted(Path(os.__file__).parent.glob("a*.py")))
 rows = torch.frombuffer(bytearray(text), dtype=torch.uint8).long()[: len(text) // 64 * 64].view(-1, 64)

@@ -6,19 +6,19 @@ from collections.abc import Iterable, Iterator
 
 from gosgd.trainers.data.text.corpus.document_types import Document, ReadStats, Text
 
-_MOST_CHARACTERS = 2_000_000
-_MOST_CONVERSATIONS = 5000
+_MAX_CHARACTERS = 2_000_000
+_MAX_CONVERSATIONS = 5000
 """Conversations are also limited by count, because rendering a chat template is slow even for short chats."""
 
 
-def beginning_of(documents: Iterable[Document], stats: ReadStats) -> Iterator[Document]:
+def preview_documents(documents: Iterable[Document], stats: ReadStats) -> Iterator[Document]:
     """Yield documents up to the preview limits, and set `stats.is_partial` if the corpus was truncated."""
     characters = 0
 
     def first_blocks(text: Text) -> Iterator[str]:
         nonlocal characters
         for block in text.blocks:
-            kept = block[: _MOST_CHARACTERS - characters]
+            kept = block[: _MAX_CHARACTERS - characters]
             characters += len(kept)
             yield kept
             if len(kept) < len(block):
@@ -27,7 +27,7 @@ def beginning_of(documents: Iterable[Document], stats: ReadStats) -> Iterator[Do
 
     conversations = 0
     for document in documents:
-        if characters >= _MOST_CHARACTERS or conversations >= _MOST_CONVERSATIONS:
+        if characters >= _MAX_CHARACTERS or conversations >= _MAX_CONVERSATIONS:
             stats.is_partial = True
             return
         if isinstance(document, Text):

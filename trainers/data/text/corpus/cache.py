@@ -23,15 +23,15 @@ from tqdm import tqdm
 
 from gosgd.trainers.data.text.corpus.document_types import ReadStats
 from gosgd.trainers.data.text.token_sequences import map_file
-from gosgd.utils.atomic_files import private_folder, write_atomically
+from gosgd.utils.atomic_files import make_private_dir, write_atomically
 from gosgd.utils.errors import UserError
 
-FOLDER_VARIABLE = "GOSGD_CACHE_DIR"
+CACHE_DIR_ENV_VAR = "GOSGD_CACHE_DIR"
 CACHE_TAG = "CACHEDIR.TAG"
 """Marker file that tells backup programs and corpus file discovery to skip the cache directory."""
 _VERSION = 4
 """Cache format version. Increment it whenever the same input files would produce different arrays or warnings."""
-_ABOUT = "about.json"
+_METADATA_FILE = "about.json"
 
 Arrays = dict[str, npt.NDArray[Any]]
 """One-dimensional arrays by name."""
@@ -40,13 +40,13 @@ Tokenize = Callable[[ReadStats], Iterable[Arrays]]
 
 
 def cache_folder() -> Path:
-    if configured := os.environ.get(FOLDER_VARIABLE):
+    if configured := os.environ.get(CACHE_DIR_ENV_VAR):
         return Path(configured).expanduser() / "corpora"
     home = Path(os.path.expanduser("~"))  # noqa: PTH111 (pathlib raises an error for a user without a home)
     return Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache") / "gosgd" / "corpora"
 
 
-def cached(identity: Any, version: Any, tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
+def load_or_tokenize(identity: Any, version: Any, tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
     """Memory-map a tokenized corpus from the cache, tokenizing it first if the entry is missing or stale.
 
     Args:
@@ -56,10 +56,10 @@ def cached(identity: Any, version: Any, tokenize: Tokenize) -> tuple[Arrays, Rea
     Raises:
         UserError: the corpus cannot be read, or the disk is full.
     """
-    entry, version_hash = _entry(identity), _digest(version)
+    entry, version_hash = _entry_path(identity), _digest(version)
     with contextlib.ExitStack() as stack:
         try:
-            stack.enter_context(_locked(entry))
+            stack.enter_context(_lock_entry(entry))
         except OSError as error:
             return _open(entry, version_hash) or _without_cache(tokenize, error)
         return _open(entry, version_hash) or _write(entry, version_hash, tokenize)
@@ -67,16 +67,16 @@ def cached(identity: Any, version: Any, tokenize: Tokenize) -> tuple[Arrays, Rea
 
 def look_up(identity: Any, version: Any) -> tuple[Arrays, ReadStats] | None:
     """Memory-map a cached corpus, or return None on a cache miss. This does not wait for a concurrent writer."""
-    return _open(_entry(identity), _digest(version))
+    return _open(_entry_path(identity), _digest(version))
 
 
-def temporary(tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
+def tokenize_uncached(tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
     """Tokenize into temporary files, which stay mapped after their removal."""
     with tempfile.TemporaryDirectory(prefix="gosgd-corpus-") as folder:
         return _write(Path(folder), "", tokenize)
 
 
-def _entry(identity: Any) -> Path:
+def _entry_path(identity: Any) -> Path:
     return cache_folder() / _digest([_VERSION, identity])
 
 
@@ -85,23 +85,23 @@ def _digest(value: Any) -> str:
 
 
 @contextlib.contextmanager
-def _locked(entry: Path) -> Iterator[None]:
+def _lock_entry(entry: Path) -> Iterator[None]:
     """Hold an exclusive lock on a cache entry. The OS releases the lock if its holder is killed."""
-    tag = private_folder(entry.parent) / CACHE_TAG
+    tag = make_private_dir(entry.parent) / CACHE_TAG
     if not tag.exists():
         tag.write_text("Signature: 8a477f597d28d172789f06886806bc55\n")
-    with (private_folder(entry) / "lock").open("w") as lock:
+    with (make_private_dir(entry) / "lock").open("w") as lock:
         with contextlib.suppress(OSError):  # some network file systems have no locks
             fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
 
 def _without_cache(tokenize: Tokenize, error: OSError) -> tuple[Arrays, ReadStats]:
-    arrays, stats = temporary(tokenize)
+    arrays, stats = tokenize_uncached(tokenize)
     stats.warn(
         "cache",
         f"cannot write to {cache_folder()} ({error.strerror}), so every worker reads the corpus again; set"
-        f" {FOLDER_VARIABLE} to a writable folder",
+        f" {CACHE_DIR_ENV_VAR} to a writable folder",
     )
     return arrays, stats
 
@@ -109,7 +109,7 @@ def _without_cache(tokenize: Tokenize, error: OSError) -> tuple[Arrays, ReadStat
 def _open(entry: Path, version_hash: str) -> tuple[Arrays, ReadStats] | None:
     """Memory-map a cache entry. Return None if it is missing, stale or corrupt."""
     try:
-        metadata = json.loads((entry / _ABOUT).read_text())
+        metadata = json.loads((entry / _METADATA_FILE).read_text())
         if metadata["stamp"] != version_hash:
             return None
         arrays = {name: map_file(entry / name, dtype) for name, (dtype, _) in metadata["arrays"].items()}
@@ -126,13 +126,13 @@ def _write(entry: Path, version_hash: str, tokenize: Tokenize) -> tuple[Arrays, 
     try:
         shapes = _append_all(entry, tokenize(stats))
         metadata = json.dumps({"stamp": version_hash, "arrays": shapes, "account": dataclasses.asdict(stats)})
-        write_atomically(entry / _ABOUT, lambda path: path.write_text(metadata))
+        write_atomically(entry / _METADATA_FILE, lambda path: path.write_text(metadata))
     except BaseException as error:
         _clear(entry)
         if isinstance(error, OSError):
             raise UserError(
                 f"cannot write the tokenized corpus to {entry.parent} ({error.strerror}); free up disk space, or set"
-                f" {FOLDER_VARIABLE} to another folder"
+                f" {CACHE_DIR_ENV_VAR} to another folder"
             ) from error
         raise
     return {name: map_file(entry / name, dtype) for name, (dtype, _) in shapes.items()}, stats
@@ -140,7 +140,7 @@ def _write(entry: Path, version_hash: str, tokenize: Tokenize) -> tuple[Arrays, 
 
 def _clear(entry: Path) -> None:
     """Remove the files of an entry. They are never overwritten, because a running job may have mapped them."""
-    (entry / _ABOUT).unlink(missing_ok=True)
+    (entry / _METADATA_FILE).unlink(missing_ok=True)
     for path in entry.iterdir():
         if path.name != "lock":
             path.unlink(missing_ok=True)

@@ -12,10 +12,10 @@ from gosgd.utils.errors import UserError, clip, suggestion
 
 CHAT_COLUMNS = ("messages", "conversations")
 _RARE_CHAT_COLUMNS = ("conversation", "chat", "dialog", "dialogue", "contents")
-PLAIN_PAIR = ("prompt", "completion")
+PROMPT_COMPLETION_PAIR = ("prompt", "completion")
 """Prompt-completion columns, which are concatenated without a chat template."""
-_PAIRS = (
-    PLAIN_PAIR,
+_PROMPT_ANSWER_PAIRS = (
+    PROMPT_COMPLETION_PAIR,
     ("instruction", "output"),
     ("instruction", "response"),
     ("instruction", "answer"),
@@ -39,10 +39,10 @@ TEMPLATE_OPTIONS = ("chat_template_kwargs",)
 RATING = ("label", "kto_tag", "weight")
 CHOSEN = ("chosen",)
 """Column of preference datasets that holds the preferred answer."""
-COMPANIONS = (*INPUT, *HISTORY, *SYSTEM, *TOOLS, *TEMPLATE_OPTIONS, *RATING, *CHOSEN)
+AUXILIARY_COLUMNS = (*INPUT, *HISTORY, *SYSTEM, *TOOLS, *TEMPLATE_OPTIONS, *RATING, *CHOSEN)
 """Auxiliary columns that are read along with a conversation's messages."""
 _SIGNIFICANT_COLUMNS = (
-    *COMPANIONS,
+    *AUXILIARY_COLUMNS,
     *("rejected", "rejected_response", "score", "rating", "reward", "labels"),
     *("documents", "a", "b", "c", "d", "e"),  # multiple-choice options matter even if they are numeric
 )
@@ -50,8 +50,17 @@ _SIGNIFICANT_WORD = re.compile(
     r"(?<![a-z])(system|tool|function|reasoning|think|thought|cot(?![a-z])|weight|loss|mask|image|audio|video"
     r"|choice|option)"
 )
-_HARMLESS = ("parallel_tool_calls", "tool_choice", "tool_call_id", "tool_name", "system_fingerprint")
-_ABOUT_MESSAGE = (*_HARMLESS, "id", "name", "type", "model", "finish_reason", "stop_reason", "cache_control")
+_IGNORABLE_FIELDS = ("parallel_tool_calls", "tool_choice", "tool_call_id", "tool_name", "system_fingerprint")
+_MESSAGE_METADATA_FIELDS = (
+    *_IGNORABLE_FIELDS,
+    "id",
+    "name",
+    "type",
+    "model",
+    "finish_reason",
+    "stop_reason",
+    "cache_control",
+)
 """Metadata fields that LLM APIs add to messages, which can be ignored without a warning."""
 
 
@@ -78,7 +87,7 @@ class Columns(NamedTuple):
     @property
     def is_known_pair(self) -> bool:
         """Whether these are the prompt and answer columns of a known format such as Alpaca."""
-        return self.pair in _PAIRS
+        return self.pair in _PROMPT_ANSWER_PAIRS
 
 
 class MissingColumnError(UserError):
@@ -97,15 +106,15 @@ class MissingColumnError(UserError):
         )
         if {"role", "content"} <= set(names) or {"from", "value"} <= set(names):
             fix = 'these are single messages: save each conversation as {"messages": [...]}'
-        missing = next((name for name in wanted if not named(names, [name])), "text")
+        missing = next((name for name in wanted if not match_names(names, [name])), "text")
         # Exclude auxiliary columns, so that `context` is not suggested as a misspelling of `text`.
-        candidates = [name for name in names if wanted or normalize_name(name) not in COMPANIONS]
+        candidates = [name for name in names if wanted or normalize_name(name) not in AUXILIARY_COLUMNS]
         super().__init__(f"{where}: got {got}, expected {expected}; {fix}{suggestion(missing, candidates)}")
 
 
 def is_significant_field(name: str, value: Any) -> bool:
     """Return whether a message field could matter for training, so that ignoring it deserves a warning."""
-    return normalize_name(name) not in _ABOUT_MESSAGE and (has_text(value) or _has_significant_word(name))
+    return normalize_name(name) not in _MESSAGE_METADATA_FIELDS and (has_text(value) or _has_significant_word(name))
 
 
 def is_significant_column(name: str) -> bool:
@@ -114,10 +123,10 @@ def is_significant_column(name: str) -> bool:
 
 
 def _has_significant_word(name: str) -> bool:
-    return normalize_name(name) not in _HARMLESS and _SIGNIFICANT_WORD.search(normalize_name(name)) is not None
+    return normalize_name(name) not in _IGNORABLE_FIELDS and _SIGNIFICANT_WORD.search(normalize_name(name)) is not None
 
 
-def named(names: Iterable[str], wanted: Iterable[str]) -> list[str]:
+def match_names(names: Iterable[str], wanted: Iterable[str]) -> list[str]:
     """Return the `names` that match `wanted`, in the order of `wanted`. Exact matches win over normalized ones."""
     names = list(names)
     matches = []
@@ -131,26 +140,30 @@ def matching_columns(names: Iterable[str], options: ReadOptions) -> list[Columns
     """Return the candidate document columns, best match first."""
     names = list(names)
     if options.prompt_column is not None:
-        answers = [answer for _, answer in _PAIRS] if options.column is None else [options.column]
-        return _pairs(names, [(options.prompt_column, answer) for answer in answers])
+        answers = [answer for _, answer in _PROMPT_ANSWER_PAIRS] if options.column is None else [options.column]
+        return _match_pairs(names, [(options.prompt_column, answer) for answer in answers])
     if options.column is not None:
-        return [Columns(name) for name in named(names, [options.column])]
-    matches = [Columns(name) for name in named(names, ["text", *CHAT_COLUMNS])]
+        return [Columns(name) for name in match_names(names, [options.column])]
+    matches = [Columns(name) for name in match_names(names, ["text", *CHAT_COLUMNS])]
     if options.is_data_set:
         matches += known_pairs(names)
-        matches += [Columns(name) for name in named(names, _RARE_CHAT_COLUMNS)]
+        matches += [Columns(name) for name in match_names(names, _RARE_CHAT_COLUMNS)]
     return matches
 
 
 def known_pairs(names: Sequence[str]) -> list[Columns]:
     """Return the (prompt, answer) column pairs in `names` that match a known dataset format."""
-    return _pairs(names, _PAIRS)
+    return _match_pairs(names, _PROMPT_ANSWER_PAIRS)
 
 
-def _pairs(names: Sequence[str], wanted: Iterable[tuple[str, str]]) -> list[Columns]:
+def _match_pairs(names: Sequence[str], wanted: Iterable[tuple[str, str]]) -> list[Columns]:
     matches = []
     for prompt, answer in dict.fromkeys(wanted):
-        matches += [Columns(main, question) for question in named(names, [prompt]) for main in named(names, [answer])]
+        matches += [
+            Columns(main, question)
+            for question in match_names(names, [prompt])
+            for main in match_names(names, [answer])
+        ]
     return [columns for columns in matches if columns.main != columns.prompt]
 
 
@@ -163,5 +176,5 @@ def needed_columns(where: object, names: Sequence[str], options: ReadOptions) ->
     matches = matching_columns(names, options)
     if not matches:
         raise MissingColumnError(where, options, names)
-    needed = [*matches[0].names, *named(names, COMPANIONS)]
+    needed = [*matches[0].names, *match_names(names, AUXILIARY_COLUMNS)]
     return [name for name in names if name in needed]

@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from gosgd.trainers.data.files.data_file import DataFile
-from gosgd.trainers.data.files.formats import Format, format_of
-from gosgd.trainers.data.files.text_file import TextFile, wide_encoding
+from gosgd.trainers.data.files.formats import Format, detect_format
+from gosgd.trainers.data.files.text_file import TextFile, detect_utf16_or_utf32
 from gosgd.trainers.data.text.corpus.columns import matching_columns
 from gosgd.trainers.data.text.corpus.document_types import ReadOptions, ReadStats
 from gosgd.utils.errors import UserError
 
-_BINARY_WITHIN = 8000
+_BINARY_SNIFF_BYTES = 8000
 """As in git, a file counts as binary if it has a zero byte within this many leading bytes."""
 
 
@@ -24,33 +24,35 @@ class CorpusFile(DataFile):
     def __init__(self, path: Path, options: ReadOptions, stats: ReadStats) -> None:
         super().__init__(path)
         self._options = options
-        self._account = stats
-        self._unicode = "utf-8-sig" if self.head.startswith(codecs.BOM_UTF8) else wide_encoding(self.head)
-        self._is_decoded = self._unicode is not None or options.encoding is not None
+        self._stats = stats
+        self._unicode_encoding = (
+            "utf-8-sig" if self.head.startswith(codecs.BOM_UTF8) else detect_utf16_or_utf32(self.head)
+        )
+        self._needs_decoding = self._unicode_encoding is not None or options.encoding is not None
 
     @property
     def is_binary(self) -> bool:
-        if self._unicode is not None or (self._options.encoding or "").startswith(("utf-16", "utf-32")):
+        if self._unicode_encoding is not None or (self._options.encoding or "").startswith(("utf-16", "utf-32")):
             return False
-        return b"\0" in self.head[:_BINARY_WITHIN] or self.head.startswith(b"%PDF-")
+        return b"\0" in self.head[:_BINARY_SNIFF_BYTES] or self.head.startswith(b"%PDF-")
 
     @property
     def is_plain(self) -> bool:
         """Whether the file is uncompressed plain text whose bytes can be used without decoding."""
-        return self.compression is None and not self._is_decoded and self.format() == "text"
+        return self.compression is None and not self._needs_decoding and self.format() == "text"
 
     def format(self) -> Format:
         """Return the configured format, or else detect it from the content and the file name."""
         if self._options.format is not None:
             return self._options.format
-        detected = format_of(self.path, self.head)
+        detected = detect_format(self.path, self.head)
         return "json" if detected == "text" and self._begins_with_record() else detected
 
     def text(self) -> TextFile:
         """Open the file as text. Guess cp1252 only if it is plausible, because the model would learn garbled text."""
         text = TextFile(self, self._options.encoding, guess="if western", is_partial=self._options.is_partial)
         if text.warning is not None:
-            self._account.warn("guessed encoding", text.warning)
+            self._stats.warn("guessed encoding", text.warning)
         return text
 
     def blocks(self) -> Iterator[str]:
@@ -70,16 +72,16 @@ class CorpusFile(DataFile):
             got = f"{self.path}: got binary data, expected text, JSON Lines, CSV or Parquet"
             if not self._options.as_bytes:
                 raise UserError(f"{got}; for token ids use data.name=tokens")
-            self._account.warn(
+            self._stats.warn(
                 "binary", f"{got}; each byte is read as a token; if the file holds token ids, use data.name=tokens"
             )
-        elif self._options.as_bytes and not self._is_decoded and not self._begins_as_utf8():
+        elif self._options.as_bytes and not self._needs_decoding and not self._begins_as_utf8():
             warning = f"{self.path} is not UTF-8, and its bytes are used as they are; set data.encoding"
-            self._account.warn("encoding", warning)
+            self._stats.warn("encoding", warning)
 
     def _begins_with_record(self) -> bool:
         """Return whether the first line is a JSON object with a text or conversation column."""
-        line = self.head.decode(self._unicode or "utf-8", errors="replace").lstrip().partition("\n")[0]
+        line = self.head.decode(self._unicode_encoding or "utf-8", errors="replace").lstrip().partition("\n")[0]
         try:
             record = json.loads(line) if line.startswith("{") else {}
         except (ValueError, RecursionError):

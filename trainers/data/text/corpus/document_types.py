@@ -10,25 +10,27 @@ from enum import Enum, auto
 from typing import Any, Literal, NamedTuple
 
 from gosgd.trainers.data.files.formats import Format
-from gosgd.trainers.data.files.numbers import TRUTH_VALUES, is_number
-from gosgd.trainers.data.summary_line import counted, joined
+from gosgd.trainers.data.files.numbers import BOOLEAN_VALUES, is_number
+from gosgd.trainers.data.summary_line import join_with_and, pluralize
 from gosgd.utils.errors import describe
 
 Row = tuple[str, dict[str, Any]]
 """A row's location, such as `a.jsonl, line 3`, and its values by column name."""
 Message = dict[str, Any]
 """A chat message with `role` and `content`, and optionally `reasoning_content` and `tool_calls`."""
-Form = Literal["chat", "instruction", "completion"]
+ConversationFormat = Literal["chat", "instruction", "completion"]
 """The format of a row: chat messages, an instruction with its answer, or a prompt with its completion."""
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
-_MOST_DOUBTS = 20
-_MOST_UNUSED_COLUMNS = 200
+_MAX_CHAT_WARNINGS = 20
+_MAX_UNUSED_COLUMNS = 200
 """Cap on the unused columns that are tracked, because every JSON row may have different keys."""
-_ADD_OR_CHOOSE = "add what the model should see to a column that is used, or set data.prompt_column and data.column"
+_UNUSED_COLUMN_ADVICE = (
+    "add what the model should see to a column that is used, or set data.prompt_column and data.column"
+)
 
 
-class Unread(Enum):
+class UnreadValue(Enum):
     """Placeholder for the value of a Parquet or Arrow column that was not loaded because it may be large."""
 
     TEXT = auto()
@@ -48,7 +50,7 @@ class Conversation(NamedTuple):
     messages: list[Message]
     trained: frozenset[int]
     place: str
-    form: Form
+    form: ConversationFormat
     tools: list[Any] | None = None
     options: dict[str, Any] | None = None
 
@@ -106,16 +108,16 @@ class ReadStats:
     splits: list[str] = field(default_factory=list)
     is_partial: bool = False
 
-    def use_column(self, name: str) -> None:
+    def record_used_column(self, name: str) -> None:
         if name not in self.columns:
             self.columns.append(name)
 
-    def leave_unused(self, name: str, place: str, advice: str | None = None) -> None:
+    def record_unused_column(self, name: str, place: str, advice: str | None = None) -> None:
         """Record that a column is not used for training, in order to warn about it later."""
-        if len(self.unused) < _MOST_UNUSED_COLUMNS:
-            self.unused.setdefault(name, (place, advice or _ADD_OR_CHOOSE))
+        if len(self.unused) < _MAX_UNUSED_COLUMNS:
+            self.unused.setdefault(name, (place, advice or _UNUSED_COLUMN_ADVICE))
 
-    def use_template(self, description: str) -> None:
+    def record_template(self, description: str) -> None:
         if description not in self.templates:
             self.templates.append(description)
 
@@ -132,16 +134,16 @@ class ReadStats:
         """Keep the first warning of each kind."""
         self.warnings.setdefault(kind, warning)
 
-    def doubt(self, warning: str, place: str) -> None:
+    def add_chat_warning(self, warning: str, place: str) -> None:
         """Count a warning about a conversation. Distinct warnings are capped, because they may quote the data."""
-        if warning in self.doubts or len(self.doubts) < _MOST_DOUBTS:
+        if warning in self.doubts or len(self.doubts) < _MAX_CHAT_WARNINGS:
             count, first_location = self.doubts.get(warning, (0, place))
             self.doubts[warning] = (count + 1, first_location)
 
-    def describe_doubts(self) -> list[str]:
+    def describe_chat_warnings(self) -> list[str]:
         """Format each conversation warning with its count and first location."""
         return [
-            f"in {counted(count, 'conversation')} ({_example(count, first_location)}), {warning}"
+            f"in {pluralize(count, 'conversation')} ({_format_first_location(count, first_location)}), {warning}"
             for warning, (count, first_location) in self.doubts.items()
         ]
 
@@ -150,7 +152,7 @@ class ReadStats:
         parts = []
         for reason, (count, first_location) in self.skipped.items():
             noun, _, cause = reason.partition(" ")
-            parts.append(f"{counted(count, noun)} {cause} ({_example(count, first_location)})")
+            parts.append(f"{pluralize(count, noun)} {cause} ({_format_first_location(count, first_location)})")
         return f"; skipped {', '.join(parts)}" if parts else ""
 
 
@@ -164,13 +166,13 @@ def describe_unused(*all_stats: ReadStats) -> list[str]:
     for advice in dict.fromkeys(advice for _, advice in unused.values()):
         names = [name for name in unused if unused[name][1] == advice]
         first_location, _ = unused[names[0]]
-        quoted = joined([describe(name) for name in names])
+        quoted = join_with_and([describe(name) for name in names])
         subject = f"the column {quoted} is" if len(names) == 1 else f"the columns {quoted} are"
         warnings.append(f"{first_location}: {subject} not used; {advice}")
     return warnings
 
 
-def _example(count: int, first_location: str) -> str:
+def _format_first_location(count: int, first_location: str) -> str:
     return first_location if count == 1 else f"first: {first_location}"
 
 
@@ -184,12 +186,12 @@ def is_empty(value: Any) -> bool:
 def has_text(value: Any) -> bool:
     """Return whether a value is or contains text. Numbers and bools do not count, even as CSV strings."""
     if isinstance(value, str):
-        return not (is_empty(value) or is_number(value) or value.strip().lower() in TRUTH_VALUES)
+        return not (is_empty(value) or is_number(value) or value.strip().lower() in BOOLEAN_VALUES)
     if isinstance(value, dict):
         value = list(value.values())
     if isinstance(value, list):
         return any(not is_empty(item) if isinstance(item, str) else has_text(item) for item in value)
-    return value is Unread.TEXT or isinstance(value, bytes)
+    return value is UnreadValue.TEXT or isinstance(value, bytes)
 
 
 def without_surrogates(text: str) -> str:

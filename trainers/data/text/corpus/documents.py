@@ -6,11 +6,11 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from gosgd.trainers.data.files.column_names import normalize_name
-from gosgd.trainers.data.text.corpus.chats.chat_rows import conversation_in
+from gosgd.trainers.data.text.corpus.chats.chat_rows import row_to_conversation
 from gosgd.trainers.data.text.corpus.chats.messages import message_list
 from gosgd.trainers.data.text.corpus.columns import (
+    AUXILIARY_COLUMNS,
     CHAT_COLUMNS,
-    COMPANIONS,
     Columns,
     MissingColumnError,
     is_significant_column,
@@ -30,10 +30,10 @@ from gosgd.trainers.data.text.corpus.document_types import (
 )
 from gosgd.utils.errors import UserError, describe
 
-_MOST_ROWS_BEFORE_COLUMN = 100
+_MAX_ROWS_WITHOUT_COLUMN = 100
 
 
-def documents_in(rows: Iterable[Row], where: object, options: ReadOptions, stats: ReadStats) -> Iterator[Document]:
+def rows_to_documents(rows: Iterable[Row], where: object, options: ReadOptions, stats: ReadStats) -> Iterator[Document]:
     """Yield one document per row. The first row with recognized columns determines which columns are used.
 
     Raises:
@@ -50,14 +50,14 @@ def documents_in(rows: Iterable[Row], where: object, options: ReadOptions, stats
                 names |= dict.fromkeys(values)
                 text_locations = {name: location for name in values if has_text(values[name])} | text_locations
                 skipped_locations.append(location)
-                if len(skipped_locations) == _MOST_ROWS_BEFORE_COLUMN:
+                if len(skipped_locations) == _MAX_ROWS_WITHOUT_COLUMN:
                     break
                 continue
             reader = _RowReader(list(values), options, stats)
             for earlier_location in skipped_locations:
                 reader.skip_without_column(earlier_location)
             for name, earlier_location in text_locations.items():
-                stats.leave_unused(name, earlier_location)
+                stats.record_unused_column(name, earlier_location)
         if (document := reader.read(values, location)) is not None:
             yield document
     if reader is None and skipped_locations:
@@ -71,40 +71,42 @@ class _RowReader:
         self._columns = matching_columns(names, options)[0]
         self._advice = _advice_on_other_columns(names, options)
         self._options = options
-        self._account = stats
+        self._stats = stats
         self._has_chats: bool | None = None
         for name in self._columns.names:
-            stats.use_column(name)
+            stats.record_used_column(name)
 
     def read(self, values: dict[str, Any], place: str) -> Document | None:
         """Return the document of a row, or None if the row is skipped."""
         extras = {name: cell for name, cell in values.items() if name not in self._columns.names and not is_empty(cell)}
         document = self._document(values, extras, place)
         for name, value in extras.items():
-            if name in self._account.unused or (document is None and normalize_name(name) in COMPANIONS):
+            if name in self._stats.unused or (document is None and normalize_name(name) in AUXILIARY_COLUMNS):
                 continue
             if has_text(value) or (isinstance(document, Conversation) and is_significant_column(name)):
-                self._account.leave_unused(name, place, self._advice.get(name))
+                self._stats.record_unused_column(name, place, self._advice.get(name))
         return document
 
     def skip_without_column(self, place: str) -> None:
-        self._account.skip(f"row without the column {self._columns.main!r}", place)
+        self._stats.skip(f"row without the column {self._columns.main!r}", place)
 
     def _document(self, values: dict[str, Any], extras: dict[str, Any], location: str) -> Document | None:
         columns = self._columns
         if columns.main not in values:
             self.skip_without_column(location)
             return None
-        value = _decoded(values[columns.main], columns.main, location)
+        value = _decode_if_bytes(values[columns.main], columns.main, location)
         if is_empty(value):
-            self._account.skip("row without text" if columns.prompt is None else "row without an answer", location)
+            self._stats.skip("row without text" if columns.prompt is None else "row without an answer", location)
             return None
         if self._has_chats is None:
             self._has_chats = _has_chats(value, columns, location, self._options)
         if not self._has_chats:
-            return _text(value, columns.main, location)
-        prompt = None if columns.prompt is None else _decoded(values.get(columns.prompt), columns.prompt, location)
-        return conversation_in(value, prompt, extras, columns, location, self._account)
+            return _text_document(value, columns.main, location)
+        prompt = (
+            None if columns.prompt is None else _decode_if_bytes(values.get(columns.prompt), columns.prompt, location)
+        )
+        return row_to_conversation(value, prompt, extras, columns, location, self._stats)
 
 
 def _advice_on_other_columns(names: list[str], options: ReadOptions) -> dict[str, str]:
@@ -121,7 +123,7 @@ def _advice_on_other_columns(names: list[str], options: ReadOptions) -> dict[str
     return advice
 
 
-def _decoded(value: Any, column: str, location: str) -> Any:
+def _decode_if_bytes(value: Any, column: str, location: str) -> Any:
     try:
         return value.decode() if isinstance(value, bytes) else value
     except UnicodeDecodeError:
@@ -136,7 +138,7 @@ def _has_chats(value: Any, columns: Columns, location: str, options: ReadOptions
     return isinstance(value, list) or message_list(value, location) is not None
 
 
-def _text(value: Any, column: str, location: str) -> Text:
+def _text_document(value: Any, column: str, location: str) -> Text:
     if not isinstance(value, str):
         raise UserError(f"{location}: got {describe(value)} in {column!r}, expected text; check data.column")
     return Text([without_surrogates(value)])

@@ -9,8 +9,8 @@ from typing import Any
 from gosgd.trainers.data.text.corpus.cache import progress_bar
 from gosgd.trainers.data.text.corpus.columns import needed_columns
 from gosgd.trainers.data.text.corpus.document_types import Document, ReadOptions, ReadStats, Row
-from gosgd.trainers.data.text.corpus.documents import documents_in
-from gosgd.trainers.data.text.corpus.records import arrow_row, unread_values
+from gosgd.trainers.data.text.corpus.documents import rows_to_documents
+from gosgd.trainers.data.text.corpus.records import arrow_row, column_placeholders
 from gosgd.trainers.hub import hub_loading as hub
 from gosgd.utils.errors import UserError
 
@@ -52,7 +52,7 @@ class HubSplit:
         if self.split not in splits:
             raise UserError(f"data.split: got {self.split!r}, expected one of {', '.join(splits)} for {self.path}")
         table = splits[self.split]
-        placeholders = unread_values(table.features.arrow_schema)
+        placeholders = column_placeholders(table.features.arrow_schema)
         table = table.select_columns(needed_columns(self.name, table.column_names, options))
         with progress_bar(self.name, len(table), " rows") as bar:
 
@@ -61,7 +61,7 @@ class HubSplit:
                     yield f"{self.name}, row {number}", arrow_row(values, placeholders)
                     bar.update()
 
-            yield from documents_in(rows(), self.name, options, stats)
+            yield from rows_to_documents(rows(), self.name, options, stats)
 
     def _download(self) -> Any:
         datasets = hub.require(
@@ -69,7 +69,7 @@ class HubSplit:
         )
         hub.check_access("data.path", self.path, "dataset")
         repository, revision = hub.split_revision(self.path)
-        with hub.explained("data.path", self.path):
+        with hub.wrap_load_errors("data.path", self.path):
             try:
                 return datasets.load_dataset(repository, self.subset, revision=revision)
             except ValueError as error:

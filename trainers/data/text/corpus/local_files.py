@@ -12,22 +12,22 @@ from typing import Any, Literal
 from tqdm import tqdm
 
 from gosgd.trainers.data.files.data_file import ArchiveError
-from gosgd.trainers.data.files.folder_listing import is_hidden, matches, walk
-from gosgd.trainers.data.files.formats import format_by_name, suffix_of
-from gosgd.trainers.data.files.split_names import TEST, TRAINING, VALIDATION, words
+from gosgd.trainers.data.files.folder_listing import expand_glob, is_hidden, walk
+from gosgd.trainers.data.files.formats import data_suffix, format_by_name
+from gosgd.trainers.data.files.split_names import TEST, TRAINING, VALIDATION, split_into_words
 from gosgd.trainers.data.text.corpus.cache import CACHE_TAG, progress_bar
 from gosgd.trainers.data.text.corpus.columns import MissingColumnError
 from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
 from gosgd.trainers.data.text.corpus.document_types import Document, ReadOptions, ReadStats, Text
-from gosgd.trainers.data.text.corpus.documents import documents_in
-from gosgd.trainers.data.text.corpus.records import rows
+from gosgd.trainers.data.text.corpus.documents import rows_to_documents
+from gosgd.trainers.data.text.corpus.records import read_rows
 from gosgd.utils.errors import UserError
 
 HELD_OUT_SPLITS = (*VALIDATION, *TEST)
 """Names of held-out splits, in order of preference."""
-_RUN = "config.resolved.yaml"
+_RUN_MARKER_FILE = "config.resolved.yaml"
 """File that every run directory contains."""
-_DESCRIPTION = re.compile(
+_METADATA_FILE_PATTERN = re.compile(
     r"(readme|licen[sc]e|citation|changelog|notice)(\.(md|txt|rst|cff))?"
     r"|(dataset_infos?|dataset_dict|state)\.json|cache-\w+\.arrow",
     re.IGNORECASE,
@@ -81,22 +81,22 @@ class LocalFiles:
                         raise
                     stats.skip("archive of several files", str(path))
                 else:
-                    for document in self._documents_of(file, options, stats):
+                    for document in self._read_documents(file, options, stats):
                         if isinstance(document, Text):
                             document = Text(_with_progress(document, file, bar, bytes_done))
                         yield document
-                        _advance(bar, bytes_done + file.position)
+                        _advance_progress(bar, bytes_done + file.position)
                 bytes_done += size
 
-    def _documents_of(self, file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Iterator[Document]:
+    def _read_documents(self, file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Iterator[Document]:
         if not file.head:
             stats.skip("file without content", str(file.path))
             return
         if file.format() != "text":
             try:
-                yield from documents_in(rows(file, options, stats), file.path, options, stats)
+                yield from rows_to_documents(read_rows(file, options, stats), file.path, options, stats)
             except UserError as error:
-                if not self._tolerates(file, error, stats):
+                if not self._can_ignore_error(file, error, stats):
                     raise
                 if self.kind == "records":
                     stats.skip("file without the column", str(file.path))
@@ -111,22 +111,22 @@ class LocalFiles:
         stats.files += 1
         yield Text(file.blocks())
 
-    def _tolerates(self, file: CorpusFile, error: UserError, stats: ReadStats) -> bool:
+    def _can_ignore_error(self, file: CorpusFile, error: UserError, stats: ReadStats) -> bool:
         """Return whether a parse error is harmless because the file is probably not a dataset, but e.g. a config."""
         if self.kind == "texts":
             # A .json file may have comments, and a .csv file may have no header.
-            return isinstance(error, MissingColumnError) or (suffix_of(file.path) == ".json" and not stats.columns)
-        has_other_formats = any(format_by_name(path) != "text" and suffix_of(path) != ".json" for path in self.paths)
-        return isinstance(error, MissingColumnError) and suffix_of(file.path) == ".json" and has_other_formats
+            return isinstance(error, MissingColumnError) or (data_suffix(file.path) == ".json" and not stats.columns)
+        has_other_formats = any(format_by_name(path) != "text" and data_suffix(path) != ".json" for path in self.paths)
+        return isinstance(error, MissingColumnError) and data_suffix(file.path) == ".json" and has_other_formats
 
 
 def _with_progress(text: Text, file: CorpusFile, bar: tqdm[Any], bytes_done: int) -> Iterator[str]:
     for block in text.blocks:
         yield block
-        _advance(bar, bytes_done + file.position)
+        _advance_progress(bar, bytes_done + file.position)
 
 
-def _advance(bar: tqdm[Any], position: int) -> None:
+def _advance_progress(bar: tqdm[Any], position: int) -> None:
     if position > bar.n:
         bar.update(position - bar.n)
 
@@ -136,23 +136,23 @@ def find_files(name: str, options: ReadOptions) -> LocalFiles | None:
     path = Path(name).expanduser()
     if path.is_file():
         return LocalFiles(str(path), [path], "file")
-    paths = matches(path)
+    paths = expand_glob(path)
     if not paths:
         return None
-    files = {file for match in paths for file in (_files_in(match) if match.is_dir() else [match]) if file.is_file()}
-    return _classified(str(path), sorted(files), options)
+    files = {file for match in paths for file in (_list_files(match) if match.is_dir() else [match]) if file.is_file()}
+    return _classify_files(str(path), sorted(files), options)
 
 
-def _files_in(folder: Path) -> list[Path]:
+def _list_files(folder: Path) -> list[Path]:
     """List files recursively, skipping hidden files, caches and run directories, whose logs change during training."""
-    return [path for path in walk(folder, markers=(_RUN, CACHE_TAG)) if not is_hidden(path)]
+    return [path for path in walk(folder, markers=(_RUN_MARKER_FILE, CACHE_TAG)) if not is_hidden(path)]
 
 
-def _classified(name: str, paths: list[Path], options: ReadOptions) -> LocalFiles:
+def _classify_files(name: str, paths: list[Path], options: ReadOptions) -> LocalFiles:
     """Classify the files as records or plain texts. For records, skip metadata files and unrelated formats."""
     if options.format == "text":
         return LocalFiles(name, paths, "texts")
-    data = [path for path in paths if not _DESCRIPTION.fullmatch(path.name)]
+    data = [path for path in paths if not _METADATA_FILE_PATTERN.fullmatch(path.name)]
     tables = {path for path in data if options.format is not None or format_by_name(path) != "text"}
     table_bytes = sum(path.stat().st_size for path in tables)
     other_bytes = sum(path.stat().st_size for path in data if path not in tables)
@@ -161,21 +161,21 @@ def _classified(name: str, paths: list[Path], options: ReadOptions) -> LocalFile
     kept = []
     skipped = {}
     for path in paths:
-        if _DESCRIPTION.fullmatch(path.name):
+        if _METADATA_FILE_PATTERN.fullmatch(path.name):
             skipped[path] = "metadata file"
-        elif path in tables or suffix_of(path) in _PROSE_SUFFIXES:
+        elif path in tables or data_suffix(path) in _PROSE_SUFFIXES:
             kept.append(path)
         else:
             skipped[path] = "file of another format"
     return LocalFiles(name, kept, "records", skipped)
 
 
-def held_out_beside(files: LocalFiles, options: ReadOptions) -> LocalFiles | None:
+def find_held_out_siblings(files: LocalFiles, options: ReadOptions) -> LocalFiles | None:
     """Find the held-out files by replacing `train` in the name with a split name such as `val`; None if absent."""
     path = Path(files.name)
     if "train" not in path.name:
         return None
-    for split in HELD_OUT_SPLITS if _has_splits(files, options) else ("val",):
+    for split in HELD_OUT_SPLITS if _detects_split_names(files, options) else ("val",):
         if held_out := find_files(str(path.with_name(path.name.replace("train", split))), options):
             return held_out
     return None
@@ -183,10 +183,10 @@ def held_out_beside(files: LocalFiles, options: ReadOptions) -> LocalFiles | Non
 
 def split_by_names(files: LocalFiles, options: ReadOptions) -> tuple[LocalFiles, LocalFiles | None]:
     """Separate the held-out files of a folder or pattern that has files such as train-0.parquet and test-0.parquet."""
-    if len(files.paths) < 2 or not _has_splits(files, options):
+    if len(files.paths) < 2 or not _detects_split_names(files, options):
         return files, None
     root = os.path.commonpath([path.parent.absolute() for path in files.paths])
-    splits = {path: _split_of(path.absolute().relative_to(root)) for path in files.paths}
+    splits = {path: _infer_split(path.absolute().relative_to(root)) for path in files.paths}
     names = set(splits.values())
     held_out = next((split for split in HELD_OUT_SPLITS if split in names), None)
     # In a source code repository, names such as train.py and test_model.py do not indicate splits.
@@ -199,13 +199,13 @@ def split_by_names(files: LocalFiles, options: ReadOptions) -> tuple[LocalFiles,
     return train, LocalFiles(f"{files.name} ({held_out})", test, files.kind)
 
 
-def _has_splits(files: LocalFiles, options: ReadOptions) -> bool:
+def _detects_split_names(files: LocalFiles, options: ReadOptions) -> bool:
     """Return whether to detect all common split names. Byte-level plain text does not, for backward compatibility."""
     return not options.as_bytes or (files.kind != "texts" and format_by_name(files.paths[0]) != "text")
 
 
-def _split_of(relative: Path) -> str | None:
-    for word in words(str(relative)):
+def _infer_split(relative: Path) -> str | None:
+    for word in split_into_words(str(relative)):
         if word in TRAINING:
             return "train"
         if word in HELD_OUT_SPLITS:

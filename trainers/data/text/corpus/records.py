@@ -8,24 +8,24 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from gosgd.trainers.data.files.csv_layout import layout_by_names
-from gosgd.trainers.data.files.csv_rows import StrayQuotes, csv_rows, wrong_width
+from gosgd.trainers.data.files.csv_rows import StrayQuoteDetector, csv_rows, row_width_error
 from gosgd.trainers.data.files.formats import LFS_POINTER, describe_format
 from gosgd.trainers.data.files.json_records import json_records
 from gosgd.trainers.data.files.read_errors import require_pyarrow
-from gosgd.trainers.data.files.record_limits import is_too_deep, too_deep
-from gosgd.trainers.data.text.corpus.chats.messages import role_of
+from gosgd.trainers.data.files.record_limits import is_too_deep, nesting_too_deep_error
+from gosgd.trainers.data.text.corpus.chats.messages import get_role
 from gosgd.trainers.data.text.corpus.columns import MissingColumnError, matching_columns, needed_columns
 from gosgd.trainers.data.text.corpus.corpus_file import CorpusFile
-from gosgd.trainers.data.text.corpus.document_types import ReadOptions, ReadStats, Row, Unread, has_text
+from gosgd.trainers.data.text.corpus.document_types import ReadOptions, ReadStats, Row, UnreadValue, has_text
 from gosgd.utils.errors import UserError
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-_ROWS_AT_ONCE = 256
+_ROWS_PER_BATCH = 256
 
 
-def rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Iterator[Row]:
+def read_rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Iterator[Row]:
     """Stream the rows of a file. Raise a `UserError` if it is corrupt or has no usable column."""
     if describe_format(file.path, file.head) == LFS_POINTER:
         raise UserError(f"{file.path}: got {LFS_POINTER}, expected the data")
@@ -40,25 +40,25 @@ def rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Iterator[R
 def _json_rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Iterator[Row]:
     records = json_records(file.text())
     first_records = list(islice(records, 1))
-    if first_records and options.is_data_set and _lists_of_objects(first_records[0][1], options):
+    if first_records and options.is_data_set and _row_list_keys(first_records[0][1], options):
         first_records += islice(records, 1)
         if len(first_records) == 1:  # only a file with a single top-level object can be a wrapper around the rows
-            first_records = [_unwrapped(*first_records[0], options, stats)]
+            first_records = [_unwrap_rows(*first_records[0], options, stats)]
     for location, value in chain(first_records, records):
-        yield from _rows_in(value, location, options)
+        yield from _flatten_json_rows(value, location, options)
 
 
-def _lists_of_objects(value: Any, options: ReadOptions) -> list[str]:
+def _row_list_keys(value: Any, options: ReadOptions) -> list[str]:
     """Return the keys that may hold the list of rows in a wrapper object such as `{"version": 1, "data": [...]}`."""
     if not isinstance(value, dict) or matching_columns(value, options):
         return []
     first_entries = {key: item[0] for key, item in value.items() if isinstance(item, list) and item}
-    return [key for key, entry in first_entries.items() if isinstance(entry, dict) and role_of(entry) is None]
+    return [key for key, entry in first_entries.items() if isinstance(entry, dict) and get_role(entry) is None]
 
 
-def _unwrapped(location: str, document: dict[str, Any], options: ReadOptions, stats: ReadStats) -> tuple[str, Any]:
+def _unwrap_rows(location: str, document: dict[str, Any], options: ReadOptions, stats: ReadStats) -> tuple[str, Any]:
     """Extract (location, rows) from a JSON wrapper object. If no list of rows is found, return the object itself."""
-    list_keys = _lists_of_objects(document, options)
+    list_keys = _row_list_keys(document, options)
     matching_keys = [
         key
         for key in list_keys
@@ -71,15 +71,15 @@ def _unwrapped(location: str, document: dict[str, Any], options: ReadOptions, st
     (key,) = matching_keys
     for name, value in document.items():
         if name != key and has_text(value):
-            stats.leave_unused(name, location)
+            stats.record_unused_column(name, location)
     return f"{location}, {key!r}", document[key]
 
 
-def _rows_in(value: Any, location: str, options: ReadOptions) -> Iterator[Row]:
+def _flatten_json_rows(value: Any, location: str, options: ReadOptions) -> Iterator[Row]:
     """Return the rows in a JSON value: an object, a text, or an array of them."""
     if isinstance(value, list):
         for number, entry in enumerate(value, start=1):
-            yield from _rows_in(entry, f"{location}, entry {number}", options)
+            yield from _flatten_json_rows(entry, f"{location}, entry {number}", options)
     elif isinstance(value, dict):
         yield location, value
     else:
@@ -103,12 +103,12 @@ def _csv_rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Itera
     names = _distinct_names(header)
     for line in range(1, header_line):
         stats.skip("line above the header", f"{file.path}, line {line}")
-    quotes = StrayQuotes(file.path, delimiter, has_spaces=skip_spaces)
+    quotes = StrayQuoteDetector(file.path, delimiter, has_spaces=skip_spaces)
     for row in csv_rows(text, delimiter, header_line, strict=True, skip_spaces=skip_spaces):
         if row.cells == header:
             continue
         if len(row.cells) < num_named_columns or "".join(row.cells[len(header) :]).strip():
-            raise wrong_width(
+            raise row_width_error(
                 file.path,
                 row,
                 num_named_columns,
@@ -117,12 +117,12 @@ def _csv_rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Itera
             )
         quotes.check(row)
         if options.is_partial and len(header) > 1:  # warn now, because a preview may stop before the end of the file
-            _warn_of(quotes, file, stats)
+            _warn_about_stray_quotes(quotes, file, stats)
         yield f"{file.path}, line {row.line}", dict(zip(names, row.cells, strict=False))
-    _warn_of(quotes, file, stats)
+    _warn_about_stray_quotes(quotes, file, stats)
 
 
-def _warn_of(quotes: StrayQuotes, file: CorpusFile, stats: ReadStats) -> None:
+def _warn_about_stray_quotes(quotes: StrayQuoteDetector, file: CorpusFile, stats: ReadStats) -> None:
     if (warning := quotes.warning()) is not None:
         stats.warn(f"quotes in {file.path}", warning)
 
@@ -144,43 +144,45 @@ def _columnar_rows(file: CorpusFile, options: ReadOptions) -> Iterator[Row]:
     from gosgd.trainers.data.files.columnar_file import ColumnarFile  # lazy, so other corpora need no pyarrow
 
     table = ColumnarFile(file, is_parquet=file.format() == "parquet")
-    unread = unread_values(table.schema)
-    batches = table.batches(_ROWS_AT_ONCE, needed_columns(file.path, table.schema.names, options))
+    unread = column_placeholders(table.schema)
+    batches = table.batches(_ROWS_PER_BATCH, needed_columns(file.path, table.schema.names, options))
     all_values = (values for batch in batches for values in batch.to_pylist())
     for number, values in enumerate(all_values, start=1):
         location = f"{file.path}, row {number}"
         if is_too_deep(values):
-            raise too_deep(location)
+            raise nesting_too_deep_error(location)
         yield location, arrow_row(values, unread)
 
 
-def arrow_row(values: dict[str, Any], unread: dict[str, Unread | None]) -> dict[str, Any]:
+def arrow_row(values: dict[str, Any], unread: dict[str, UnreadValue | None]) -> dict[str, Any]:
     """Convert an Arrow row to JSON-like values, using the placeholders in `unread` for unloaded columns."""
-    return unread | {name: _as_written(value) for name, value in values.items()}
+    return unread | {name: _arrow_to_json_value(value) for name, value in values.items()}
 
 
-def unread_values(schema: pa.Schema) -> dict[str, Unread | None]:
+def column_placeholders(schema: pa.Schema) -> dict[str, UnreadValue | None]:
     """Return a placeholder for each column that tells whether its Arrow type can contain text."""
-    return {column.name: None if str(column.type) == "null" else _unread(column.type) for column in schema}
+    return {
+        column.name: None if str(column.type) == "null" else _placeholder_for_type(column.type) for column in schema
+    }
 
 
-def _unread(arrow_type: pa.DataType) -> Unread:
+def _placeholder_for_type(arrow_type: pa.DataType) -> UnreadValue:
     children = [arrow_type.field(index).type for index in range(arrow_type.num_fields)]
     children += [getattr(arrow_type, attr) for attr in ("value_type", "storage_type") if hasattr(arrow_type, attr)]
     is_text = (
-        Unread.TEXT in map(_unread, children)
+        UnreadValue.TEXT in map(_placeholder_for_type, children)
         if children
         else "string" in str(arrow_type) or "binary" in str(arrow_type)
     )
-    return Unread.TEXT if is_text else Unread.OTHER
+    return UnreadValue.TEXT if is_text else UnreadValue.OTHER
 
 
-def _as_written(value: Any) -> Any:
+def _arrow_to_json_value(value: Any) -> Any:
     """Undo Arrow's conversions: drop null struct fields, and turn maps back into dicts and dates into strings."""
     if isinstance(value, datetime.date):
         return value.isoformat().removesuffix("T00:00:00")
     if isinstance(value, list) and value and isinstance(value[0], tuple):
         value = dict(value)
     if isinstance(value, dict):
-        return {key: _as_written(item) for key, item in value.items() if item is not None}
-    return [_as_written(item) for item in value] if isinstance(value, list) else value
+        return {key: _arrow_to_json_value(item) for key, item in value.items() if item is not None}
+    return [_arrow_to_json_value(item) for item in value] if isinstance(value, list) else value

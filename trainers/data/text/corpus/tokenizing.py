@@ -9,24 +9,31 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gosgd.trainers.data.text.corpus.batching import batches_of
+from gosgd.trainers.data.text.corpus.batching import batch_by_size
 from gosgd.trainers.data.text.corpus.cache import Arrays
 from gosgd.trainers.data.text.corpus.chats.chat_tokens import conversation_arrays
 from gosgd.trainers.data.text.corpus.document_types import Conversation, Document, ReadStats, Text
-from gosgd.trainers.hub.tokenizer import Tokenizer, added_tokens, end_texts, plain_backend, start_ids, token_dtype
+from gosgd.trainers.hub.tokenizer import (
+    Tokenizer,
+    added_tokens,
+    bos_token_ids,
+    eos_token_strings,
+    plain_backend,
+    token_dtype,
+)
 from gosgd.utils.errors import UserError
 
-_PIECE = 1 << 14
+_MAX_PIECE_CHARS = 1 << 14
 """Long texts are split into pieces of at most this many characters, so that they can be tokenized in parallel."""
-_BATCH = 1 << 19
+_BATCH_CHARS = 1 << 19
 """Characters per tokenizer batch. The tokenizer needs about 100 bytes of memory per character."""
 _LAST_SPACE_BETWEEN_WORDS = re.compile(r".*\w(?= \w)", re.DOTALL)
 _LAST_LINE_BREAK = re.compile(r".*\w(?=\n)", re.DOTALL)
-_ANCHOR = "a"
+_DUMMY_PREFIX = "a"
 """Dummy word prepended to a mid-document piece, because many tokenizers treat the start of a text specially."""
 
 
-def arrays_of(
+def tokenize_documents(
     documents: Iterator[Document],
     tokenizer: Tokenizer | None,
     separator: str | None,
@@ -46,16 +53,16 @@ def arrays_of(
     first = next(documents, None)
     if first is None:
         return
-    checked_documents = _alike(itertools.chain([first], documents), type(first), stats)
+    checked_documents = _check_same_type(itertools.chain([first], documents), type(first), stats)
     if isinstance(first, Conversation):
         yield from conversation_arrays(checked_documents, tokenizer, has_custom_template, stats)
     elif tokenizer is None:
-        yield from _bytes(checked_documents, separator)
+        yield from _encode_as_bytes(checked_documents, separator)
     else:
-        yield from _tokens(checked_documents, tokenizer, separator)
+        yield from _encode_with_tokenizer(checked_documents, tokenizer, separator)
 
 
-def _alike(documents: Iterable[Document], document_type: type, stats: ReadStats) -> Iterator[Any]:
+def _check_same_type(documents: Iterable[Document], document_type: type, stats: ReadStats) -> Iterator[Any]:
     for document in documents:
         if not isinstance(document, document_type):
             raise UserError(
@@ -66,7 +73,7 @@ def _alike(documents: Iterable[Document], document_type: type, stats: ReadStats)
         yield document
 
 
-def _bytes(texts: Iterable[Text], separator: str | None) -> Iterator[Arrays]:
+def _encode_as_bytes(texts: Iterable[Text], separator: str | None) -> Iterator[Arrays]:
     pending = bytearray()
     last_block = None
     for text in texts:
@@ -76,7 +83,7 @@ def _bytes(texts: Iterable[Text], separator: str | None) -> Iterator[Arrays]:
             pending += b"\n"
         for last_block in text.blocks:
             pending += last_block.encode(errors="surrogateescape")
-            if len(pending) >= _BATCH:
+            if len(pending) >= _BATCH_CHARS:
                 yield {"tokens": np.frombuffer(pending, np.uint8)}
                 pending = bytearray()
     yield {"tokens": np.frombuffer(pending, np.uint8)}
@@ -88,31 +95,31 @@ class _Piece(NamedTuple):
     ends_document: bool
 
     @property
-    def needs_anchor(self) -> bool:
+    def needs_dummy_prefix(self) -> bool:
         return not self.begins_document and self.text[:1].isspace()
 
 
-def _tokens(texts: Iterable[Text], tokenizer: Tokenizer, separator: str | None) -> Iterator[Arrays]:
+def _encode_with_tokenizer(texts: Iterable[Text], tokenizer: Tokenizer, separator: str | None) -> Iterator[Arrays]:
     backend = plain_backend(tokenizer)
-    prefix_ids = backend.encode(_ANCHOR, add_special_tokens=False).ids
-    bos_ids = start_ids(tokenizer)
+    prefix_ids = backend.encode(_DUMMY_PREFIX, add_special_tokens=False).ids
+    bos_ids = bos_token_ids(tokenizer)
     if separator is None and tokenizer.eos_token_id is not None:
         eos_ids = [tokenizer.eos_token_id]
     else:
         eos_ids = backend.encode("\n" if separator is None else separator, add_special_tokens=False).ids
     if separator is None:
-        end_markers = end_texts(tokenizer)
+        end_markers = eos_token_strings(tokenizer)
     else:
         end_markers = (separator,) if separator in added_tokens(tokenizer) else ()
     if bos_ids == eos_ids:  # one token both ends a document and begins the next
         bos_ids = []
     last_id: list[int] = []
-    all_pieces = (piece for text in texts for piece in _pieces(text))
-    for pieces in batches_of(all_pieces, lambda piece: len(piece.text), _BATCH):
-        inputs = [_ANCHOR + piece.text if piece.needs_anchor else piece.text for piece in pieces]
+    all_pieces = (piece for text in texts for piece in _split_text(text))
+    for pieces in batch_by_size(all_pieces, lambda piece: len(piece.text), _BATCH_CHARS):
+        inputs = [_DUMMY_PREFIX + piece.text if piece.needs_dummy_prefix else piece.text for piece in pieces]
         ids: list[int] = []
         for piece, encoding in zip(pieces, backend.encode_batch_fast(inputs, add_special_tokens=False), strict=True):
-            piece_ids = encoding.ids[len(prefix_ids) :] if piece.needs_anchor else encoding.ids
+            piece_ids = encoding.ids[len(prefix_ids) :] if piece.needs_dummy_prefix else encoding.ids
             # Do not add a BOS or EOS token if the document already has it.
             if piece.begins_document and piece_ids[:1] == last_id == [tokenizer.bos_token_id]:
                 piece_ids = piece_ids[1:]
@@ -125,15 +132,15 @@ def _tokens(texts: Iterable[Text], tokenizer: Tokenizer, separator: str | None) 
         yield {"tokens": np.array(ids, token_dtype(tokenizer))}
 
 
-def _pieces(text: Text) -> Iterator[_Piece]:
+def _split_text(text: Text) -> Iterator[_Piece]:
     """Split a text at word boundaries, so that tokenizing the pieces gives the same ids as tokenizing it whole."""
     buffer = ""
     is_first_piece = True
     for block in text.blocks:
         buffer += block
         start = 0
-        while len(buffer) - start > _PIECE:
-            end = start + _PIECE
+        while len(buffer) - start > _MAX_PIECE_CHARS:
+            end = start + _MAX_PIECE_CHARS
             word = _LAST_SPACE_BETWEEN_WORDS.match(buffer, start, end) or _LAST_LINE_BREAK.match(buffer, start, end)
             cut = end if word is None else word.end()
             yield _Piece(buffer[start:cut], is_first_piece, ends_document=False)

@@ -29,7 +29,7 @@ from gosgd.gossip.runtime.job import Job
 from gosgd.gossip.weights.sharded_replicas import Part, Scattered
 from gosgd.trainers.checkpoints import file_format
 from gosgd.trainers.checkpoints.tensor_file import TensorFile
-from gosgd.trainers.run_files.run_directory import packages
+from gosgd.trainers.run_files.run_directory import package_versions
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_memory import free_memory
 
@@ -167,7 +167,7 @@ class ScriptCheckpointStore:
             optimizer="",
             fingerprint=0,
             dimension=vector.shape[0],
-            packages=packages(),
+            packages=package_versions(),
             job_step=saved.at.updates,
         )
         script = {
@@ -182,7 +182,7 @@ class ScriptCheckpointStore:
             "deviations": self._deviations.entries(),
         }
         content = {"vector": vector, "began_at": self._checkpoint.run_began_at, "script": script}
-        return file_format.to_file(about, content, copy=copies)
+        return file_format.to_tensor_file(about, content, copy=copies)
 
     def read(self, verifies: bool = True) -> Saved | None:
         """Return the checkpoint, or None if there is none of this method.

@@ -10,7 +10,7 @@ from gosgd.extras.run.ranks.status import Position, Status
 from gosgd.extras.run.ranks.tensor_records import decode, encode
 from gosgd.extras.run.synchronous.balancing.division import Plan
 from gosgd.extras.run.synchronous.step.step_group import GroupMember
-from gosgd.gossip.methods.balanced_sync.commits import Standing
+from gosgd.gossip.methods.balanced_sync.commits import CommitState
 from gosgd.gossip.weights.state_tree import from_tree, to_tree
 
 COMPLETE = "training-complete"
@@ -30,7 +30,7 @@ class GroupMembership(NamedTuple):
     updates: int
     used: set[int]
     seats: dict[int, GroupMember]
-    standing: Standing
+    standing: CommitState
     plan: Plan
     step_start: Position
     is_of_step_start: bool

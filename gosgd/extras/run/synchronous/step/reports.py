@@ -17,7 +17,7 @@ class StepReport(NamedTuple):
         has_moved: whether it has given work away.
         room: the batches whose activations fit into its memory at once; 0 until that is known.
         limit: the `Mode` beyond which it has found a reason not to go.
-        ledger: see `Ledger.checksum`.
+        ledger: see `MassLedger.checksum`.
         position: its `Position.step`. Ranks may accumulate different numbers of batches.
         applicant, generation: a process that has caught up; the rank is -1 if there is none.
         stops: whether it has got a stop signal.

@@ -31,10 +31,10 @@ from gosgd.extras.run.collectives.roll_call import Invitation, LostRankError, Ro
 from gosgd.extras.run.ranks.ranks import Ranks
 from gosgd.extras.run.ranks.status import START, Status
 from gosgd.gossip.communication.membership.failure_detector import Liveness
-from gosgd.gossip.methods.balanced_sync.commits import Action, Commits, Standing, reconcile
-from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, text_of
-from gosgd.gossip.methods.balanced_sync.quorum import may_succeed
-from gosgd.launch.diagnosis.waits import GRADIENTS
+from gosgd.gossip.methods.balanced_sync.commits import CatchUpAction, CommitState, CommitTracker, reconcile
+from gosgd.gossip.methods.balanced_sync.group import GroupBrokenError, format_backend_error
+from gosgd.gossip.methods.balanced_sync.quorum import has_majority
+from gosgd.launch.diagnosis.waits import GRADIENT_ALL_REDUCE
 
 _CONNECTED = "founders-connected"
 
@@ -159,7 +159,7 @@ class StepGroup:
         self.options: Any = None
         self._roll_calls: RollCalls | None = None
         self._team: Team | None = None
-        self._commits = Commits("start", 0)
+        self._commits = CommitTracker("start", 0)
         self._pending: list[StepWork] = []
         self._sums: _Sums | None = None
         self._has_gradients = self._expects_return = self._is_unpublished = False
@@ -181,7 +181,7 @@ class StepGroup:
         self._report = report
 
     @property
-    def standing(self) -> Standing:
+    def standing(self) -> CommitState:
         """The last commit of this member, and in `sums` the number of all commits so far."""
         return self._commits.standing._replace(pending=None)
 
@@ -252,7 +252,7 @@ class StepGroup:
             work.running = work.start_in_place(group) if on_nccl else work.call.start(group, CPU, self._spare)
             team.group.track(work.running[0], on_nccl)
         except (GroupBrokenError, dist.DistError) as error:
-            team.give_up(text_of(error))
+            team.give_up(format_backend_error(error))
 
     def finish(self) -> None:
         """Complete all operations that have begun. If the others have left this process behind, `members` is empty.
@@ -283,7 +283,7 @@ class StepGroup:
                     team.group.wait(work.running[0])
                 values.append(list(work.call.results) if work.running is None else work.running[1])
             self._sums = _Sums(team.ranks, values)
-            self._commits.sum_arrived()
+            self._commits.mark_pending()
             messages = team.group.gather_bytes(bytes([self._sees_return()]) + self._report())
         except GroupBrokenError as error:
             team.give_up(str(error))
@@ -336,7 +336,7 @@ class StepGroup:
 
     def _finish_in_new_team(self) -> None:
         self._began_at = time.monotonic()
-        name, subject = f"steps-{_short(self.standing.committed)}", GRADIENTS
+        name, subject = f"steps-{_short(self.standing.committed)}", GRADIENT_ALL_REDUCE
         invitation = Invitation(
             name,
             subject,
@@ -384,7 +384,7 @@ class StepGroup:
         """Return whether some ranks have a majority of each set of members since the last commit, as in YAML jobs."""
         for members in (*self._earlier_members, self.members):
             liveness = {rank: self._liveness(rank, seat, rank in present) for rank, seat in members.items()}
-            if not may_succeed(sorted(members), present, liveness, needs_member=False):
+            if not has_majority(sorted(members), present, liveness, needs_member=False):
                 missing = [rank for rank in members if rank not in present and liveness[rank] is not Liveness.ENDED]
                 if time.monotonic() - self._began_at > self.timeout_s:
                     raise LostRankError(f"the all-reduce of the gradients timed out waiting for rank {missing[0]}")
@@ -436,7 +436,7 @@ class StepGroup:
         if record is None:
             return None
         other, messages = pickle.loads(record)
-        return messages if reconcile([own, other])[1][0] is Action.COMMIT else None
+        return messages if reconcile([own, other])[1][0] is CatchUpAction.COMMIT else None
 
     def _seated_record(self, rank: int, generation: int) -> str:
         return f"seated-{rank}.{generation}-{_short(self.standing.committed)}"
@@ -495,7 +495,7 @@ class StepGroup:
         self.members[rank] = GroupMember(generation, self.standing.sums)
         self._leave_team()
 
-    def enter(self, members: dict[int, GroupMember], standing: Standing) -> None:
+    def enter(self, members: dict[int, GroupMember], standing: CommitState) -> None:
         """Join the group with the members and the last commit that a peer has sent."""
         ranks = self._ranks
         self._commits.received(standing)

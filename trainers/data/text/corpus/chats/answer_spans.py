@@ -9,37 +9,37 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from gosgd.trainers.data.text.corpus.chats.chat_template import ChatTemplate, Span, TemplateError
-from gosgd.trainers.data.text.corpus.chats.messages import ROLES, other_fields
+from gosgd.trainers.data.text.corpus.chats.messages import ROLES, extra_fields
 from gosgd.trainers.data.text.corpus.chats.passages import Passage, TaggedMessages
 from gosgd.trainers.data.text.corpus.columns import is_significant_field
 from gosgd.trainers.data.text.corpus.document_types import Conversation
 from gosgd.utils.errors import UserError, describe
 
-_OTHER_TEMPLATE = "choose another model, or set data.chat_template"
+_CHANGE_TEMPLATE_HINT = "choose another model, or set data.chat_template"
 _SPACE = re.compile(r"\s*")
 
 
-class Formatted(NamedTuple):
+class FormattedConversation(NamedTuple):
     """A conversation rendered as training text.
 
     Attributes:
         spans: the character ranges that are included in the loss.
-        doubts: warnings for the user.
+        warnings: warnings for the user.
     """
 
     text: str
     spans: list[Span]
-    doubts: Iterable[str] = ()
+    warnings: Iterable[str] = ()
 
 
-def format_conversation(conversation: Conversation, template: ChatTemplate) -> Formatted:
+def format_conversation(conversation: Conversation, template: ChatTemplate) -> FormattedConversation:
     """Render a conversation with a chat template, and locate the answers, including their end-of-turn tokens.
 
     Raises:
         UserError: the template rejects the conversation or drops a turn, or the answers cannot be located.
     """
     try:
-        return _Formatting(conversation, template).result()
+        return _AnswerSpanFinder(conversation, template).result()
     except TemplateError as error:
         raise UserError(
             f"{conversation.place}: the chat template rejects this conversation ({error}); change the conversation, or"
@@ -47,44 +47,46 @@ def format_conversation(conversation: Conversation, template: ChatTemplate) -> F
         ) from error
 
 
-class _Formatting:
+class _AnswerSpanFinder:
     def __init__(self, conversation: Conversation, template: ChatTemplate) -> None:
         self._conversation = conversation
         self._template = template
-        self._messages = template.adapted(conversation.messages)
-        self._text, self._marked = template.render(self._messages, conversation.tools)
+        self._messages = template.adapt_messages(conversation.messages)
+        self._text, self._generation_spans = template.render(self._messages, conversation.tools)
         self._tagged = TaggedMessages(self._messages)
         self._tagged.locate(self._text, template.render(self._tagged.messages, conversation.tools).text)
-        self._shown = [passage for passage in self._tagged.passages if passage.places]
+        self._rendered_passages = [passage for passage in self._tagged.passages if passage.places]
         self._answers: dict[int, list[Passage]] = defaultdict(list)
-        for passage in self._shown:
+        for passage in self._rendered_passages:
             if passage.message in conversation.trained:
                 self._answers[passage.message].append(passage)
-        self._doubts: dict[str, None] = {}
+        self._warnings: dict[str, None] = {}
 
-    def result(self) -> Formatted:
+    def result(self) -> FormattedConversation:
         self._check_text()
         self._check_fields()
         if len(self._messages) - 1 in self._answers:
-            self._text += self._template.missing_end(has_calls="tool_calls" in self._messages[-1])
-        spans = [] if self._template.marks_prompt else self._with_ends(self._marked_spans())
-        if self._misplaced(spans) is not None:  # the template's `generation` blocks are missing or wrong
-            spans = self._with_ends(map(self._compared_span, self._answers))
-        if (passage := self._misplaced(spans)) is not None:
+            self._text += self._template.missing_stop_token(has_calls="tool_calls" in self._messages[-1])
+        spans = (
+            [] if self._template.mask_includes_prompt else self._include_end_tokens(self._trained_generation_spans())
+        )
+        if self._find_wrongly_masked(spans) is not None:  # the template's `generation` blocks are missing or wrong
+            spans = self._include_end_tokens(map(self._infer_answer_span, self._answers))
+        if (passage := self._find_wrongly_masked(spans)) is not None:
             where = "excluded from" if passage.message in self._answers else "included in"
             raise UserError(
                 f"{self._conversation.place}: with this chat template, {self._describe(passage)} would be {where} the"
                 " loss; set data.chat_template to one that has each answer in a {% generation %} block"
             )
-        self._check_ends(spans)
-        return Formatted(self._text, spans, self._doubts)
+        self._check_stop_tokens(spans)
+        return FormattedConversation(self._text, spans, self._warnings)
 
     def _describe(self, passage: Passage) -> str:
         role = self._conversation.messages[passage.message]["role"]
         return f"the {passage.kind} {describe(passage.text)} of the role `{role}`"
 
-    def _doubt(self, warning: str) -> None:
-        self._doubts[warning] = None
+    def _warn(self, warning: str) -> None:
+        self._warnings[warning] = None
 
     def _check_text(self) -> None:
         """Raise an error if the template drops a turn. Smaller omissions also occur at inference, so only warn."""
@@ -92,30 +94,32 @@ class _Formatting:
         for passage in self._tagged.passages:
             if passage.places:
                 if self._is_shortened(passage):
-                    self._doubt(f"the chat template drops a part of a message; {_OTHER_TEMPLATE}")
+                    self._warn(f"the chat template drops a part of a message; {_CHANGE_TEMPLATE_HINT}")
             elif passage.kind == "reasoning":
                 if passage.message in self._conversation.trained:
-                    self._doubt(f"the chat template drops the reasoning of an answer; {_OTHER_TEMPLATE}")
+                    self._warn(f"the chat template drops the reasoning of an answer; {_CHANGE_TEMPLATE_HINT}")
             elif self._messages[passage.message]["role"] in ("system", "developer"):
-                self._doubt(f"the chat template drops or changes a system prompt; {_OTHER_TEMPLATE}")
-            elif passage.kind == "tool call" and not any(other.kind == "tool call" for other in self._shown):
+                self._warn(f"the chat template drops or changes a system prompt; {_CHANGE_TEMPLATE_HINT}")
+            elif passage.kind == "tool call" and not any(
+                other.kind == "tool call" for other in self._rendered_passages
+            ):
                 raise UserError(
-                    f"{location}: got a tool call, but the chat template writes no tool calls; {_OTHER_TEMPLATE}"
+                    f"{location}: got a tool call, but the chat template writes no tool calls; {_CHANGE_TEMPLATE_HINT}"
                 )
             else:
                 is_standard_role = self._messages[passage.message]["role"] in ROLES
-                fix = _OTHER_TEMPLATE if is_standard_role else f"use one of the roles {', '.join(ROLES)}"
+                fix = _CHANGE_TEMPLATE_HINT if is_standard_role else f"use one of the roles {', '.join(ROLES)}"
                 raise UserError(f"{location}: the chat template drops {self._describe(passage)}; {fix}")
-        if self._conversation.tools and not self._template.shows_tools:
-            self._doubt(f"the chat template drops the descriptions of the tools; {_OTHER_TEMPLATE}")
+        if self._conversation.tools and not self._template.renders_tools:
+            self._warn(f"the chat template drops the descriptions of the tools; {_CHANGE_TEMPLATE_HINT}")
         if self._answers and self._conversation.trained - self._answers.keys():
-            self._doubt("an answer is empty, and is excluded from the loss")
+            self._warn("an answer is empty, and is excluded from the loss")
 
     def _check_fields(self) -> None:
         for message in self._conversation.messages:
-            for key in other_fields(message):
-                if is_significant_field(key, message[key]) and not self._template.reads(key):
-                    self._doubt(
+            for key in extra_fields(message):
+                if is_significant_field(key, message[key]) and not self._template.reads_field(key):
+                    self._warn(
                         f"the field {describe(key)} of a message is not used; convert it to `content`, `tool_calls`,"
                         " `reasoning_content` or `weight`"
                     )
@@ -126,14 +130,16 @@ class _Formatting:
             return False
         return len("".join(self._text[start:end].split())) < len("".join(passage.text.split()))
 
-    def _marked_spans(self) -> list[Span]:
+    def _trained_generation_spans(self) -> list[Span]:
         """Return the spans of the template's `generation` blocks, except for answers excluded from the loss."""
-        spans = _merged(self._marked)
+        spans = _merge_spans(self._generation_spans)
         untrained_answers = {index for index, message in enumerate(self._messages) if message["role"] == "assistant"}
         untrained_answers -= self._answers.keys()
         if not untrained_answers:
             return spans
-        occurrences = sorted((start, passage.message) for passage in self._shown for start, _ in passage.places)
+        occurrences = sorted(
+            (start, passage.message) for passage in self._rendered_passages for start, _ in passage.places
+        )
         kept = []
         for start, end in spans:
             first, last = (bisect.bisect_left(occurrences, (position,)) for position in (start, end))
@@ -143,7 +149,7 @@ class _Formatting:
                 kept.append((start, end))
         return kept
 
-    def _compared_span(self, index: int) -> Span:
+    def _infer_answer_span(self, index: int) -> Span:
         """Locate an answer by comparing the rendered conversation with the generation prompt for that answer.
 
         Templates may rewrite earlier turns when a turn is added, so only the text after the last message is compared.
@@ -159,35 +165,37 @@ class _Formatting:
             prompt = self._template.render(prompt_messages, self._conversation.tools, asks=True).text
             position, suffix = self._tagged.after_last_passage(prompt)
             if position <= start:
-                start = min(start, self._template.agreement(suffix, self._text, position))
+                start = min(start, self._template.common_prefix_end(suffix, self._text, position))
         text_with_answer = self._template.render([*prompt_messages, messages[index]], self._conversation.tools).text
         position, suffix = self._tagged.after_last_passage(text_with_answer)
         if position >= end:
             for marker in self._template.stops:  # some templates always append a generation prompt
                 suffix = "".join(suffix.partition(marker)[:2])
-            end = self._template.agreement(suffix, self._text, position)
+            end = self._template.common_prefix_end(suffix, self._text, position)
         return start, end
 
-    def _with_ends(self, spans: Iterable[Span]) -> list[Span]:
+    def _include_end_tokens(self, spans: Iterable[Span]) -> list[Span]:
         """Extend each span to include its end-of-turn token, and trim any whitespace after a stop token."""
         extended_spans = []
-        ends = self._template.ends
-        for start, end in _merged(spans):
+        end_of_turn_tokens = self._template.end_of_turn_tokens
+        for start, end in _merge_spans(spans):
             span_text = self._text[start:end].rstrip()
-            if not span_text.endswith(ends):
+            if not span_text.endswith(end_of_turn_tokens):
                 space = _SPACE.match(self._text, end)
                 assert space is not None
-                if marker := next((token for token in ends if self._text.startswith(token, space.end())), None):
+                if marker := next(
+                    (token for token in end_of_turn_tokens if self._text.startswith(token, space.end())), None
+                ):
                     extended_spans.append((start, space.end() + len(marker)))
                     continue
-            ends_with_stop = span_text.endswith(ends) or span_text.endswith(self._template.special_tokens)
+            ends_with_stop = span_text.endswith(end_of_turn_tokens) or span_text.endswith(self._template.special_tokens)
             extended_spans.append((start, start + len(span_text) if ends_with_stop else end))
-        return _merged(extended_spans)
+        return _merge_spans(extended_spans)
 
-    def _misplaced(self, spans: list[Span]) -> Passage | None:
+    def _find_wrongly_masked(self, spans: list[Span]) -> Passage | None:
         """Return the first passage that `spans` wrongly includes in or excludes from the loss, or None."""
-        for passage in self._shown:
-            overlaps = [(char_range, _span_at(spans, char_range)) for char_range in passage.places]
+        for passage in self._rendered_passages:
+            overlaps = [(char_range, _overlapping_span(spans, char_range)) for char_range in passage.places]
             if passage.message in self._answers:
                 if not any(span is not None and span[0] <= start and end <= span[1] for (start, end), span in overlaps):
                     return passage
@@ -195,27 +203,29 @@ class _Formatting:
                 return passage
         return None
 
-    def _check_ends(self, spans: list[Span]) -> None:
+    def _check_stop_tokens(self, spans: list[Span]) -> None:
         for passages in self._answers.values():
-            occurrences = [(bounds, _span_at(spans, bounds)) for passage in passages for bounds in passage.places]
+            occurrences = [
+                (bounds, _overlapping_span(spans, bounds)) for passage in passages for bounds in passage.places
+            ]
             (_, last), (_, end) = max((bounds, span) for bounds, span in occurrences if span is not None)
             if self._text.endswith(self._template.special_tokens, 0, end):
                 continue
             markers = self._template.marker.findall(self._text, last, end)
             if not markers:
-                self._doubt(
+                self._warn(
                     "no stop token ends an answer, so the model will not learn to stop; let the chat template write {{"
                     " eos_token }} after each answer"
                 )
             elif markers[-1] not in self._template.special_tokens:
-                self._doubt(
+                self._warn(
                     f"the chat template ends an answer with {markers[-1]}, which is not a single token of this"
                     " tokenizer, so generation outside `gosgd sample` will not stop there; let the template write {{"
                     " eos_token }}"
                 )
 
 
-def _merged(spans: Iterable[Span]) -> list[Span]:
+def _merge_spans(spans: Iterable[Span]) -> list[Span]:
     """Sort spans, join those that touch, and remove empty ones."""
     merged: list[Span] = []
     for start, end in sorted(spans):
@@ -226,7 +236,7 @@ def _merged(spans: Iterable[Span]) -> list[Span]:
     return merged
 
 
-def _span_at(spans: list[Span], char_range: Span) -> Span | None:
+def _overlapping_span(spans: list[Span], char_range: Span) -> Span | None:
     """Return the last of the sorted, disjoint `spans` that overlaps the given character range, or None."""
     index = bisect.bisect_left(spans, (char_range[1],)) - 1
     return spans[index] if index >= 0 and spans[index][1] > char_range[0] else None

@@ -9,26 +9,32 @@ from typing import Any
 from gosgd.trainers.data.files.column_names import normalize_name
 from gosgd.trainers.data.text.corpus import columns as known
 from gosgd.trainers.data.text.corpus.chats.messages import (
-    ROLE_VARIANTS,
+    ROLE_FALLBACKS,
     ROLES,
     WEIGHT_KEYS,
-    is_answer,
+    convert_entry,
+    convert_tools,
+    get_role,
+    is_assistant_message,
     message_list,
-    messages_of,
-    parsed,
-    role_of,
-    tools_of,
+    parse_nested,
 )
 from gosgd.trainers.data.text.corpus.columns import Columns
-from gosgd.trainers.data.text.corpus.document_types import Conversation, Form, Message, ReadStats, is_empty
+from gosgd.trainers.data.text.corpus.document_types import (
+    Conversation,
+    ConversationFormat,
+    Message,
+    ReadStats,
+    is_empty,
+)
 from gosgd.utils.errors import UserError, describe
 
-MOST_MESSAGES = 10_000
+MAX_MESSAGES = 10_000
 """Maximum conversation length, because many chat templates take quadratic time in the number of messages."""
-_TRUTH_VALUES = {"true": True, "false": False}
+_BOOL_STRINGS = {"true": True, "false": False}
 
 
-def conversation_in(
+def row_to_conversation(
     main: Any, prompt: Any, others: dict[str, Any], columns: Columns, place: str, stats: ReadStats
 ) -> Conversation | None:
     """Return the conversation of a row, or None if the row is skipped.
@@ -40,20 +46,20 @@ def conversation_in(
     Raises:
         UserError: a value has the wrong form.
     """
-    row = _Row(others, place, stats)
+    row = _ConversationBuilder(others, place, stats)
     if row.is_rejected():
         stats.skip("row with a rejected answer", place)
         return None
     if columns.prompt is None:
-        return row.whole_chat(_entries(main, columns.main, place), columns)
+        return row.build_from_messages(_parse_message_list(main, columns.main, place), columns)
     if not row.has_prompt(prompt, columns):
         stats.skip("row without a prompt", place)
         return None
     return row.pair(prompt, main, columns)
 
 
-def _entries(value: Any, column: str, location: str) -> list[Any]:
-    entries = parsed(value, location)
+def _parse_message_list(value: Any, column: str, location: str) -> list[Any]:
+    entries = parse_nested(value, location)
     if not isinstance(entries, list):
         format_hint = " as JSON or as a Python literal" if isinstance(entries, str) else ""
         raise UserError(
@@ -63,82 +69,91 @@ def _entries(value: Any, column: str, location: str) -> list[Any]:
     return entries
 
 
-def _repeats(answer_messages: list[Any], prompt_messages: list[Any]) -> bool:
+def _answer_repeats_prompt(answer_messages: list[Any], prompt_messages: list[Any]) -> bool:
     """Return whether the answer column repeats the prompt messages, as in many preference datasets."""
-    return all(message in answer_messages for message in prompt_messages) and role_of(answer_messages[0]) != "assistant"
+    return (
+        all(message in answer_messages for message in prompt_messages) and get_role(answer_messages[0]) != "assistant"
+    )
 
 
-def _truth(value: Any) -> bool | None:
+def _parse_bool(value: Any) -> bool | None:
     """Parse a bool or a `true`/`false` string from CSV. Return None for any other value."""
-    return value if isinstance(value, bool) else _TRUTH_VALUES.get(str(value).strip().lower())
+    return value if isinstance(value, bool) else _BOOL_STRINGS.get(str(value).strip().lower())
 
 
-def _weight(value: Any) -> float | None:
-    flag = _truth(value)
+def _parse_weight(value: Any) -> float | None:
+    flag = _parse_bool(value)
     try:
         return float(value if flag is None else flag)
     except (TypeError, ValueError, OverflowError):
         return None
 
 
-class _Row:
+class _ConversationBuilder:
     """Builds a conversation, and removes the columns that it uses from `unused`."""
 
     def __init__(self, unused: dict[str, Any], place: str, stats: ReadStats) -> None:
-        self._unused = unused
-        self._place = place
-        self._account = stats
+        self._unused_columns = unused
+        self._location = place
+        self._stats = stats
 
-    def _find(self, names: Sequence[str]) -> str | None:
+    def _find_column(self, names: Sequence[str]) -> str | None:
         """Return the first non-empty, unconsumed column that matches `names`, as spelled in the file."""
-        return next(iter(known.named(self._unused, names)), None)
+        return next(iter(known.match_names(self._unused_columns, names)), None)
 
-    def _take(self, names: Sequence[str]) -> Any:
-        name = self._find(names)
+    def _pop_column(self, names: Sequence[str]) -> Any:
+        name = self._find_column(names)
         if name is None:
             return None
-        self._account.use_column(name)
-        return self._unused.pop(name)
+        self._stats.record_used_column(name)
+        return self._unused_columns.pop(name)
 
     def is_rejected(self) -> bool:
         """Return whether a rating column rejects the row. `label` must be `false` for that, as 0 may be a class."""
         rejected = False
-        for name in known.named(self._unused, known.RATING):
-            value = self._unused[name]
-            rating = _weight(value) if normalize_name(name) == "weight" else _truth(value)
+        for name in known.match_names(self._unused_columns, known.RATING):
+            value = self._unused_columns[name]
+            rating = _parse_weight(value) if normalize_name(name) == "weight" else _parse_bool(value)
             if rating in (0, 1):
-                self._take([name])
+                self._pop_column([name])
                 rejected = rejected or not rating
         return rejected
 
     def has_prompt(self, prompt: Any, columns: Columns) -> bool:
-        if columns.pair == known.PLAIN_PAIR and isinstance(prompt, str):
+        if columns.pair == known.PROMPT_COMPLETION_PAIR and isinstance(prompt, str):
             return True  # an empty prompt is valid and trains unconditional generation
         return not is_empty(prompt) or self._has_input(columns)
 
     def _has_input(self, columns: Columns) -> bool:
-        return columns.is_known_pair and self._find(known.INPUT) is not None
+        return columns.is_known_pair and self._find_column(known.INPUT) is not None
 
-    def whole_chat(self, entries: list[Any], columns: Columns) -> Conversation:
+    def build_from_messages(self, entries: list[Any], columns: Columns) -> Conversation:
         """Build a conversation from a message list, appending the `chosen` answer of a preference dataset."""
-        chosen = self._find(known.CHOSEN)
-        if chosen is not None and message_list(entries, self._place) and not is_answer(entries[-1]):
-            return self.pair(entries, self._take([chosen]), Columns(chosen, prompt=columns.main))
+        chosen = self._find_column(known.CHOSEN)
+        if chosen is not None and message_list(entries, self._location) and not is_assistant_message(entries[-1]):
+            return self.pair(entries, self._pop_column([chosen]), Columns(chosen, prompt=columns.main))
         return self.chat(entries, len(entries))
 
     def pair(self, prompt: Any, answer: Any, columns: Columns) -> Conversation:
         """Return the conversation of a prompt and its answer. Each is a text, a message or a list of messages."""
         prompt_messages = self._as_messages(prompt, columns)
         answer_messages = self._as_messages(answer, columns)
-        form: Form = "instruction" if prompt_messages is None and answer_messages is None else "chat"
-        if form == "instruction" and columns.pair == known.PLAIN_PAIR and self._find(known.SYSTEM) is None:
+        form: ConversationFormat = "instruction" if prompt_messages is None and answer_messages is None else "chat"
+        if (
+            form == "instruction"
+            and columns.pair == known.PROMPT_COMPLETION_PAIR
+            and self._find_column(known.SYSTEM) is None
+        ):
             form = "completion"
         if answer_messages is None:
             answer_messages = [{"role": "assistant", "content": self._text(answer, columns.main)}]
-        elif _repeats(answer_messages, prompt_messages or [{"role": "user", "content": prompt}]):
+        elif _answer_repeats_prompt(answer_messages, prompt_messages or [{"role": "user", "content": prompt}]):
             return self.chat(answer_messages, len(answer_messages))
         if prompt_messages is None:
-            parts = [prompt, self._take(known.INPUT) if form != "completion" and self._has_input(columns) else None]
+            parts = [
+                prompt,
+                self._pop_column(known.INPUT) if form != "completion" and self._has_input(columns) else None,
+            ]
             names = [columns.names[0], "input"]
             texts = [self._text(part, name) for part, name in zip(parts, names, strict=True) if not is_empty(part)]
             prompt_messages = [{"role": "user", "content": "\n\n".join(texts)}]
@@ -148,79 +163,85 @@ class _Row:
 
     def _as_messages(self, value: Any, columns: Columns) -> list[Any] | None:
         if not isinstance(value, str):
-            return message_list([value] if isinstance(value, dict) else value, self._place)
+            return message_list([value] if isinstance(value, dict) else value, self._location)
         if columns.pair[1] in known.CHOSEN and value.lstrip().startswith("{"):
             value = f"[{value}]"  # wrap a single JSON-encoded message from a CSV cell in a list
         # Strings may be JSON-encoded messages, as in CSV. In instruction data, however, JSON is kept as literal text.
-        entries = None if columns.pair[0] == "instruction" else message_list(value, self._place)
-        return entries if entries and role_of(entries[0]) in (*ROLES, *ROLE_VARIANTS) else None
+        entries = None if columns.pair[0] == "instruction" else message_list(value, self._location)
+        return entries if entries and get_role(entries[0]) in (*ROLES, *ROLE_FALLBACKS) else None
 
     def _text(self, value: Any, column: str) -> str:
         if not isinstance(value, str | int | float):
-            raise UserError(f"{self._place}: got {describe(value)} in {column!r}, expected text or messages")
+            raise UserError(f"{self._location}: got {describe(value)} in {column!r}, expected text or messages")
         return value if isinstance(value, str) else json.dumps(value)
 
     def _history(self) -> list[Any]:
         """Convert Alpaca's `history` column of [question, answer] pairs to messages."""
-        history = parsed(self._take(known.HISTORY), self._place) or []
-        if message_list(history, self._place):
+        history = parse_nested(self._pop_column(known.HISTORY), self._location) or []
+        if message_list(history, self._location):
             return list(history)
         if not isinstance(history, list) or not all(isinstance(pair, list) and len(pair) == 2 for pair in history):
-            raise UserError(f"{self._place}: got {describe(history)} in 'history', expected pairs [question, answer]")
+            raise UserError(
+                f"{self._location}: got {describe(history)} in 'history', expected pairs [question, answer]"
+            )
         roles = ("user", "assistant")
         return [{"role": role, "content": text} for pair in history for role, text in zip(roles, pair, strict=True)]
 
-    def chat(self, entries: list[Any], trained: int, form: Form = "chat") -> Conversation:
+    def chat(self, entries: list[Any], trained: int, form: ConversationFormat = "chat") -> Conversation:
         """Build a conversation from raw messages. Only answers in the last `trained` entries can enter the loss."""
-        location = self._place
-        if len(entries) > MOST_MESSAGES:
+        location = self._location
+        if len(entries) > MAX_MESSAGES:
             raise UserError(
-                f"{location}: got {len(entries):,} messages, expected at most {MOST_MESSAGES:,}; split the conversation"
+                f"{location}: got {len(entries):,} messages, expected at most {MAX_MESSAGES:,}; split the conversation"
             )
-        converted = [messages_of(entry, f"{location}, message {index}") for index, entry in enumerate(entries, start=1)]
+        converted = [
+            convert_entry(entry, f"{location}, message {index}") for index, entry in enumerate(entries, start=1)
+        ]
         messages = [message for entry_messages in converted for message in entry_messages]
         trained = sum(map(len, converted[len(entries) - trained :]))
         for role in dict.fromkeys(message["role"] for message in messages):
-            if role not in ROLES and role not in ROLE_VARIANTS:
-                self._account.doubt(
+            if role not in ROLES and role not in ROLE_FALLBACKS:
+                self._stats.add_chat_warning(
                     f"the role {describe(role)} is not in the loss; give answers the role `assistant`", location
                 )
         if form == "completion":
             return Conversation(messages, frozenset([1]), location, form)
         self._add_system_prompt(messages)
         is_share_gpt = any(isinstance(entry, dict) and "from" in entry for entry in entries)
-        has_bare_functions = is_share_gpt or form == "instruction" or self._find(["tools"]) is None
-        tools = tools_of(self._take(known.TOOLS), location, wrap=has_bare_functions)
+        has_bare_functions = is_share_gpt or form == "instruction" or self._find_column(["tools"]) is None
+        tools = convert_tools(self._pop_column(known.TOOLS), location, wrap=has_bare_functions)
         answers = self._trained_answers(messages, len(messages) - trained)
         return Conversation(messages, answers, location, form, tools, self._template_options())
 
     def _add_system_prompt(self, messages: list[Message]) -> None:
-        name = self._find(known.SYSTEM)
+        name = self._find_column(known.SYSTEM)
         if name is None:
             return
-        raw_prompt = self._unused[name]
+        raw_prompt = self._unused_columns[name]
         entry = raw_prompt if isinstance(raw_prompt, dict) else {"content": raw_prompt}
-        system, *_ = messages_of(entry | {"role": "system"}, f"{self._place}, column {name!r}")
+        system, *_ = convert_entry(entry | {"role": "system"}, f"{self._location}, column {name!r}")
         if not messages or messages[0]["role"] not in ("system", "developer"):
             messages.insert(0, system)
         if messages[0]["content"] == system["content"]:
-            self._take([name])
+            self._pop_column([name])
 
     def _trained_answers(self, messages: list[Message], first_trained: int) -> frozenset[int]:
         answers = set()
         weights: set[float | None] = set()
         for index, message in enumerate(messages):
             if message["role"] == "assistant" and index >= first_trained:
-                message_weights = {_weight(message[key]) for key in WEIGHT_KEYS if key in message}
+                message_weights = {_parse_weight(message[key]) for key in WEIGHT_KEYS if key in message}
                 weights |= message_weights
                 if 0 not in message_weights:
                     answers.add(index)
         if weights - {0, 1}:
-            self._account.doubt("an answer has a weight other than 0 or 1, and is trained with weight 1", self._place)
+            self._stats.add_chat_warning(
+                "an answer has a weight other than 0 or 1, and is trained with weight 1", self._location
+            )
         return frozenset(answers)
 
     def _template_options(self) -> dict[str, Any] | None:
-        options = parsed(self._take(known.TEMPLATE_OPTIONS), self._place)
+        options = parse_nested(self._pop_column(known.TEMPLATE_OPTIONS), self._location)
         if options is not None and not isinstance(options, dict):
-            raise UserError(f"{self._place}: got {describe(options)} in 'chat_template_kwargs', expected an object")
+            raise UserError(f"{self._location}: got {describe(options)} in 'chat_template_kwargs', expected an object")
         return options

@@ -7,17 +7,17 @@ import re
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from gosgd.trainers.data.text.corpus.chats.messages import REASONING_KEYS, ROLE_VARIANTS, parsed
+from gosgd.trainers.data.text.corpus.chats.messages import REASONING_KEYS, ROLE_FALLBACKS, parse_nested
 from gosgd.trainers.data.text.corpus.document_types import Message
 from gosgd.trainers.hub import hub_loading as hub
-from gosgd.trainers.hub.tokenizer import Tokenizer, added_tokens, chat_template, end_texts
+from gosgd.trainers.hub.tokenizer import Tokenizer, added_tokens, chat_template, eos_token_strings
 from gosgd.utils.errors import UserError, clip
 
 Span = tuple[int, int]
 """A half-open character range (start, end)."""
 
 _GENERATION_BLOCK = re.compile(r"\{%-?\s*generation\s*-?%\}")
-_MARKER = r"<[^<>\s]{1,40}>|\[/?[A-Z_]{1,40}\]"
+_SPECIAL_TOKEN_PATTERN = r"<[^<>\s]{1,40}>|\[/?[A-Z_]{1,40}\]"
 """Matches text that looks like a special token, even if the tokenizer does not have it as a single token."""
 _INLINE_REASONING = re.compile(r"\s*<think>(.*?)</think>(.*)", re.DOTALL)
 
@@ -25,13 +25,13 @@ _INLINE_REASONING = re.compile(r"\s*<think>(.*?)</think>(.*)", re.DOTALL)
 _QUESTION = {"role": "user", "content": "Probe-question"}
 _REPLY = "Probe-reply"
 _ANSWER = {"role": "assistant", "content": _REPLY}
-_THOUGHT = "Probe-thought"
+_PROBE_REASONING = "Probe-thought"
 _FUNCTION = "probe_function"
-_RESULT = {"role": "tool", "content": "Probe-result", "tool_call_id": "call00001", "name": _FUNCTION}
+_TOOL_RESULT_MESSAGE = {"role": "tool", "content": "Probe-result", "tool_call_id": "call00001", "name": _FUNCTION}
 _PARAMETERS = {"type": "object", "properties": {"key": {"type": "string", "description": "A key."}}, "required": []}
 _TOOL = {"type": "function", "function": {"name": _FUNCTION, "description": "A tool.", "parameters": _PARAMETERS}}
 _CALL = {"id": "call00001", "type": "function", "function": {"name": _FUNCTION, "arguments": {"key": "value"}}}
-_CALLING = {"role": "assistant", "content": "", "tool_calls": [_CALL]}
+_TOOL_CALL_MESSAGE = {"role": "assistant", "content": "", "tool_calls": [_CALL]}
 
 
 class TemplateError(Exception):
@@ -42,10 +42,10 @@ class Rendering(NamedTuple):
     """Rendered chat text, with the character spans of the template's `generation` blocks."""
 
     text: str
-    marked: list[Span]
+    generation_spans: list[Span]
 
 
-class _CallForm(NamedTuple):
+class _ToolCallFormat(NamedTuple):
     arguments_as_text: bool
     without_content: bool
 
@@ -53,7 +53,7 @@ class _CallForm(NamedTuple):
 class _AnswerStart(NamedTuple):
     follows_prompt: bool
     """Whether the rendered conversation starts with the complete generation prompt used at inference."""
-    mark: int
+    generation_offset: int
     """Offset of the first `generation` block relative to the end of the generation prompt."""
 
 
@@ -75,11 +75,13 @@ class ChatTemplate:
         self._variables = tokenizer.special_tokens_map | options
         # Bypass `apply_chat_template`, which returns only a token mask, because character spans are needed.
         self._render = hub.require("transformers.utils.chat_template_utils", "chats").render_jinja_template
-        self._has_marks = _GENERATION_BLOCK.search(source) is not None
+        self._has_generation_blocks = _GENERATION_BLOCK.search(source) is not None
         self.special_tokens = added_tokens(tokenizer)
-        self.stops = end_texts(tokenizer)
-        irregular_tokens = sorted((token for token in self.special_tokens if not re.fullmatch(_MARKER, token)), key=len)
-        self.marker = re.compile("|".join([*map(re.escape, reversed(irregular_tokens)), _MARKER]))
+        self.stops = eos_token_strings(tokenizer)
+        irregular_tokens = sorted(
+            (token for token in self.special_tokens if not re.fullmatch(_SPECIAL_TOKEN_PATTERN, token)), key=len
+        )
+        self.marker = re.compile("|".join([*map(re.escape, reversed(irregular_tokens)), _SPECIAL_TOKEN_PATTERN]))
 
     def render(self, messages: list[Message], tools: list[Any] | None = None, *, asks: bool = False) -> Rendering:
         """Render messages as text. With `asks`, append the prompt for the assistant's next turn.
@@ -88,17 +90,17 @@ class ChatTemplate:
             TemplateError: the template rejects the messages or has a bug.
         """
         try:
-            texts, marked = self._render(
+            texts, generation_spans = self._render(
                 conversations=[[_with_all_reasoning_keys(message) for message in messages]],
                 tools=tools,
                 chat_template=self._source,
-                return_assistant_tokens_mask=self._has_marks,
+                return_assistant_tokens_mask=self._has_generation_blocks,
                 add_generation_prompt=asks,
                 **self._variables,
             )
         except Exception as error:  # a template is a program, and may raise anything
             raise TemplateError(clip(" ".join(str(error).split()), 200)) from error
-        return Rendering(texts[0], marked[0] if marked else [])
+        return Rendering(texts[0], generation_spans[0] if generation_spans else [])
 
     def _probe(self, *messages: Message, tools: list[Any] | None = None) -> str:
         try:
@@ -106,7 +108,7 @@ class ChatTemplate:
         except TemplateError:
             return ""
 
-    def agreement(self, expected: str, text: str, start: int = 0) -> int:
+    def common_prefix_end(self, expected: str, text: str, start: int = 0) -> int:
         """Return the offset at which `text`, from `start`, stops matching `expected`, never inside a special token."""
         if text.startswith(expected, start):
             return start + len(expected)
@@ -122,61 +124,61 @@ class ChatTemplate:
     def _start(self) -> _AnswerStart:
         try:
             prompt = self.render([_QUESTION], asks=True).text
-            text, marked = self.render([_QUESTION, _ANSWER])
+            text, generation_spans = self.render([_QUESTION, _ANSWER])
         except TemplateError:
-            return _AnswerStart(follows_prompt=False, mark=0)
-        first_mark = next((start for start, end in marked if start < end), None)
-        mark = 0 if first_mark is None else first_mark - self.agreement(prompt, text)
-        return _AnswerStart(text.startswith(prompt), mark)
+            return _AnswerStart(follows_prompt=False, generation_offset=0)
+        first_mark = next((start for start, end in generation_spans if start < end), None)
+        generation_offset = 0 if first_mark is None else first_mark - self.common_prefix_end(prompt, text)
+        return _AnswerStart(text.startswith(prompt), generation_offset)
 
     @property
-    def marks_prompt(self) -> bool:
+    def mask_includes_prompt(self) -> bool:
         """Whether the `generation` blocks wrongly include prompt text, such as the assistant turn's header."""
-        return self._start.mark < 0
+        return self._start.generation_offset < 0
 
-    def is_replaced_by(self, other: ChatTemplate) -> bool:
+    def can_be_replaced_by(self, other: ChatTemplate) -> bool:
         """Return whether `other` gives plain chats the same text and loss mask, or fixes their generation prompt."""
         if other._start.follows_prompt and not self._start.follows_prompt:
             return True
-        return self.plain_text == other.plain_text and other._start.mark == 0
+        return self.plain_text == other.plain_text and other._start.generation_offset == 0
 
-    def reads(self, key: str) -> bool:
+    def reads_field(self, key: str) -> bool:
         """Return whether the template source appears to access the message field `key`."""
         return re.search(rf"[.'\"]{re.escape(key)}\b", self._source) is not None
 
-    def adapted(self, messages: list[Message]) -> list[Message]:
+    def adapt_messages(self, messages: list[Message]) -> list[Message]:
         """Convert the roles, reasoning and tool calls of `messages` to the format that this template expects."""
         converted = []
         for original in messages:
             message = dict(original)
             role = message["role"]
-            if role in ROLE_VARIANTS and not re.search(f"role.{{1,60}}['\"]{role}['\"]", self._source):
-                message["role"] = ROLE_VARIANTS[role]
+            if role in ROLE_FALLBACKS and not re.search(f"role.{{1,60}}['\"]{role}['\"]", self._source):
+                message["role"] = ROLE_FALLBACKS[role]
             if role == "assistant":
-                message["content"] = self._without_end(message["content"])
+                message["content"] = self._strip_end_token(message["content"])
                 message = self._with_reasoning(message)
             if "tool_calls" in message:
-                message = _with_calls(message, self._call_form)
+                message = _convert_tool_calls(message, self._tool_call_format)
             converted.append(message)
         bos_token = self._tokenizer.bos_token
         if bos_token and converted[0]["content"].startswith(bos_token) and bos_token in self.plain_text:
             converted[0]["content"] = converted[0]["content"].removeprefix(bos_token)
         return converted
 
-    def _without_end(self, answer: str) -> str:
+    def _strip_end_token(self, answer: str) -> str:
         """Strip a trailing end-of-turn token from an answer if the template appends its own."""
-        for end in self._removed_ends:
+        for end in self._end_tokens_to_strip:
             if answer.rstrip().endswith(end):
                 return answer.rstrip().removesuffix(end)
         return answer
 
     @cached_property
-    def _removed_ends(self) -> tuple[str, ...]:
-        return (*self.ends, *self.stops) if self.ends else ()
+    def _end_tokens_to_strip(self) -> tuple[str, ...]:
+        return (*self.end_of_turn_tokens, *self.stops) if self.end_of_turn_tokens else ()
 
     def _with_reasoning(self, message: Message) -> Message:
         if "reasoning_content" in message:
-            if _THOUGHT not in self._text_with_reasoning_key and "</think>" in self._source:
+            if _PROBE_REASONING not in self._text_with_reasoning_key and "</think>" in self._source:
                 reasoning = message.pop("reasoning_content").strip("\n")
                 message["content"] = f"<think>\n{reasoning}\n</think>\n\n{message['content']}"
         elif (inline := _INLINE_REASONING.fullmatch(message["content"])) and self._needs_reasoning_key:
@@ -187,26 +189,30 @@ class ChatTemplate:
 
     @cached_property
     def _text_with_reasoning_key(self) -> str:
-        return self._probe(_ANSWER | {"reasoning_content": _THOUGHT})
+        return self._probe(_ANSWER | {"reasoning_content": _PROBE_REASONING})
 
     @cached_property
     def _needs_reasoning_key(self) -> bool:
         """Whether inline `<think>` text must move to `reasoning_content` to avoid lost reasoning or duplicate tags."""
         keyed = self._text_with_reasoning_key
-        inline = self._probe(_ANSWER | {"content": f"<think>\n{_THOUGHT}\n</think>\n\n{_REPLY}"})
-        return _THOUGHT in keyed and (_THOUGHT not in inline or inline.count("</think>") > keyed.count("</think>"))
+        inline = self._probe(_ANSWER | {"content": f"<think>\n{_PROBE_REASONING}\n</think>\n\n{_REPLY}"})
+        return _PROBE_REASONING in keyed and (
+            _PROBE_REASONING not in inline or inline.count("</think>") > keyed.count("</think>")
+        )
 
     @cached_property
-    def _call_form(self) -> _CallForm:
-        call_formats = [_CallForm(as_text, omit_content) for omit_content in (False, True) for as_text in (False, True)]
+    def _tool_call_format(self) -> _ToolCallFormat:
+        call_formats = [
+            _ToolCallFormat(as_text, omit_content) for omit_content in (False, True) for as_text in (False, True)
+        ]
         for call_format in call_formats:
-            text = self._probe(_with_calls(_CALLING, call_format))
+            text = self._probe(_convert_tool_calls(_TOOL_CALL_MESSAGE, call_format))
             if _FUNCTION in text and "{'key'" not in text:  # single quotes mean a Python repr instead of JSON
                 return call_format
         return call_formats[0]
 
     @cached_property
-    def shows_tools(self) -> bool:
+    def renders_tools(self) -> bool:
         """Whether the template renders the tool schemas."""
         text = self._probe(_ANSWER, tools=[_TOOL])
         return not text or _FUNCTION in text
@@ -217,32 +223,34 @@ class ChatTemplate:
         return self._probe(_ANSWER, _QUESTION, _ANSWER)
 
     @cached_property
-    def ends(self) -> tuple[str, ...]:
+    def end_of_turn_tokens(self) -> tuple[str, ...]:
         """End-of-turn tokens of assistant messages. Some templates use a different token for the final answer."""
         markers = self._markers_after_replies(self.plain_text)
-        return tuple(filter(None, dict.fromkeys([*markers, self.missing_end(has_calls=True)])))
+        return tuple(filter(None, dict.fromkeys([*markers, self.missing_stop_token(has_calls=True)])))
 
     @property
-    def last_ends(self) -> list[str]:
+    def generation_stop_tokens(self) -> list[str]:
         """Stop tokens for generation."""
         markers = self._markers_after_replies(self._probe(_ANSWER))
-        return list(filter(None, dict.fromkeys([*markers, *self._next_turns])))
+        return list(filter(None, dict.fromkeys([*markers, *self._next_turn_markers])))
 
     def _markers_after_replies(self, text: str) -> list[str]:
         return re.findall(rf"{_REPLY}\s*({self.marker.pattern})", text)
 
-    def missing_end(self, *, has_calls: bool) -> str:
+    def missing_stop_token(self, *, has_calls: bool) -> str:
         """Return the stop token to append to the last answer, for templates that emit it only with the next turn."""
-        return self._next_turns[has_calls]
+        return self._next_turn_markers[has_calls]
 
     @cached_property
-    def _next_turns(self) -> tuple[str, str]:
+    def _next_turn_markers(self) -> tuple[str, str]:
         if not self.plain_text.rstrip().endswith(_REPLY):
             return "", ""
-        calling = _with_calls(_CALLING, self._call_form)
-        return self._next_turn(_ANSWER, _QUESTION, _REPLY), self._next_turn(calling, _RESULT, _FUNCTION)
+        calling = _convert_tool_calls(_TOOL_CALL_MESSAGE, self._tool_call_format)
+        return self._next_turn_marker(_ANSWER, _QUESTION, _REPLY), self._next_turn_marker(
+            calling, _TOOL_RESULT_MESSAGE, _FUNCTION
+        )
 
-    def _next_turn(self, answer: Message, next_message: Message, probe_text: str) -> str:
+    def _next_turn_marker(self, answer: Message, next_message: Message, probe_text: str) -> str:
         rest_of_answer = self._probe(answer).partition(probe_text)[2].rstrip()
         rest = self._probe(answer, next_message).partition(probe_text)[2]
         marker = self.marker.match(rest.removeprefix(rest_of_answer).lstrip())
@@ -257,7 +265,7 @@ def stop_markers(tokenizer: Tokenizer) -> list[str]:
         source = chat_template(tokenizer, has_tools=False)
     except UserError:  # the tokenizer has several templates and no default
         return []
-    return ChatTemplate(source, tokenizer, {}).last_ends
+    return ChatTemplate(source, tokenizer, {}).generation_stop_tokens
 
 
 def _with_all_reasoning_keys(message: Message) -> Message:
@@ -266,12 +274,12 @@ def _with_all_reasoning_keys(message: Message) -> Message:
     return message if reasoning is None else message | dict.fromkeys(REASONING_KEYS, reasoning)
 
 
-def _with_calls(message: Message, call_format: _CallForm) -> Message:
+def _convert_tool_calls(message: Message, call_format: _ToolCallFormat) -> Message:
     calls = []
     for call in message["tool_calls"]:
         arguments = call["function"]["arguments"]
         if not call_format.arguments_as_text:
-            arguments = parsed(arguments, "")
+            arguments = parse_nested(arguments, "")
         elif not isinstance(arguments, str):
             arguments = json.dumps(arguments, ensure_ascii=False, default=str)
         calls.append(call | {"function": call["function"] | {"arguments": arguments}})

@@ -10,9 +10,9 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from gosgd.trainers.data.text.corpus.batching import batches_of
+from gosgd.trainers.data.text.corpus.batching import batch_by_size
 from gosgd.trainers.data.text.corpus.cache import Arrays
-from gosgd.trainers.data.text.corpus.chats.answer_spans import Formatted, format_conversation
+from gosgd.trainers.data.text.corpus.chats.answer_spans import FormattedConversation, format_conversation
 from gosgd.trainers.data.text.corpus.chats.chat_template import ChatTemplate, Span
 from gosgd.trainers.data.text.corpus.document_types import Conversation, ReadStats, without_surrogates
 from gosgd.trainers.hub import tokenizer as tokenizers
@@ -21,10 +21,10 @@ from gosgd.utils.errors import UserError
 
 NO_TEMPLATE = "no template"
 INSTRUCTION_TEMPLATE = "a plain template for instructions"
-OWN_TEMPLATE = "the chat template"
+TOKENIZER_TEMPLATE = "the chat template"
 _TRAINING_TEMPLATE = "TRL's version of the chat template (it marks answers and may keep more reasoning)"
-_CHARACTERS_AT_ONCE = 1 << 16
-_TEMPLATES_KEPT = 16
+_BATCH_CHARS = 1 << 16
+_TEMPLATE_CACHE_SIZE = 16
 
 
 def conversation_arrays(
@@ -53,15 +53,17 @@ def conversation_arrays(
     position = 0
     samples = map(formatter.sample, conversations)
     # Count the location string too, so that a run of empty (answerless) samples cannot grow a batch without bound.
-    for batch in batches_of(samples, lambda item: len(item.formatted.text) + len(item.place), _CHARACTERS_AT_ONCE):
+    for batch in batch_by_size(samples, lambda item: len(item.formatted.text) + len(item.place), _BATCH_CHARS):
         texts = [without_surrogates(sample.formatted.text) for sample in batch]
         for sample, encoding in zip(batch, backend.encode_batch(texts, add_special_tokens=False), strict=True):
             ids = encoding.ids
             start = [] if ids[:1] == sample.start else sample.start
-            mask = np.concatenate([np.zeros(len(start), bool), _overlapping(encoding.offsets, sample.formatted.spans)])
+            mask = np.concatenate(
+                [np.zeros(len(start), bool), _spans_to_token_mask(encoding.offsets, sample.formatted.spans)]
+            )
             mask[:1] = False  # the first token has no context, so it cannot be a target
-            for warning in sample.formatted.doubts:
-                stats.doubt(warning, sample.place)
+            for warning in sample.formatted.warnings:
+                stats.add_chat_warning(warning, sample.place)
             if not mask.any():
                 stats.documents -= 1
                 stats.skip("conversation without an answer to train on", sample.place)
@@ -72,7 +74,7 @@ def conversation_arrays(
 
 
 class _Sample(NamedTuple):
-    formatted: Formatted
+    formatted: FormattedConversation
     place: str
     start: list[int]
     """Token ids to prepend to the text, such as BOS."""
@@ -83,18 +85,18 @@ class _Formatter:
 
     def __init__(self, tokenizer: Tokenizer, has_custom_template: bool, stats: ReadStats) -> None:
         self._tokenizer = tokenizer
-        self._has_given_template = has_custom_template
-        self._account = stats
-        self._start = tokenizers.start_ids(tokenizer)
-        self._ends = tokenizers.end_texts(tokenizer)
-        self._template = lru_cache(_TEMPLATES_KEPT)(self._make_template)
+        self._has_custom_template = has_custom_template
+        self._stats = stats
+        self._start = tokenizers.bos_token_ids(tokenizer)
+        self._eos_texts = tokenizers.eos_token_strings(tokenizer)
+        self._template = lru_cache(_TEMPLATE_CACHE_SIZE)(self._make_template)
         self._training_source = cache(partial(tokenizers.training_template, tokenizer))
 
     def sample(self, conversation: Conversation) -> _Sample:
         if not conversation.trained:
-            return _Sample(Formatted("", []), conversation.place, [])
-        if conversation.form == "completion" and not self._has_given_template:
-            return _Sample(self._joined(conversation), conversation.place, self._start)
+            return _Sample(FormattedConversation("", []), conversation.place, [])
+        if conversation.form == "completion" and not self._has_custom_template:
+            return _Sample(self._concatenate_completion(conversation), conversation.place, self._start)
         if conversation.form == "chat" and not self._tokenizer.chat_template:
             raise UserError(
                 f"got chat messages, but {self._tokenizer.name_or_path or 'the tokenizer'} has no chat template; choose"
@@ -102,29 +104,29 @@ class _Formatter:
             )
         return _Sample(format_conversation(conversation, self._template_for(conversation)), conversation.place, [])
 
-    def _joined(self, conversation: Conversation) -> Formatted:
-        self._account.use_template(NO_TEMPLATE)
+    def _concatenate_completion(self, conversation: Conversation) -> FormattedConversation:
+        self._stats.record_template(NO_TEMPLATE)
         prompt, completion = (message["content"] for message in conversation.messages)
-        if not completion.rstrip().endswith(self._ends):
+        if not completion.rstrip().endswith(self._eos_texts):
             completion += self._tokenizer.eos_token or ""
-        doubts = [] if self._tokenizer.eos_token else ["the tokenizer has no EOS token, so the model will not stop"]
-        return Formatted(prompt + completion, [(len(prompt), len(prompt) + len(completion))], doubts)
+        warnings = [] if self._tokenizer.eos_token else ["the tokenizer has no EOS token, so the model will not stop"]
+        return FormattedConversation(prompt + completion, [(len(prompt), len(prompt) + len(completion))], warnings)
 
     def _template_for(self, conversation: Conversation) -> ChatTemplate:
         options = json.dumps(conversation.options or {}, default=str)
         if not self._tokenizer.chat_template:
-            self._account.use_template(INSTRUCTION_TEMPLATE)
+            self._stats.record_template(INSTRUCTION_TEMPLATE)
             return self._template(tokenizers.instruction_template(self._tokenizer), options)
         source = tokenizers.chat_template(self._tokenizer, bool(conversation.tools))
         model_template = self._template(source, options)
         if (training_source := self._training_source(source)) is not None:
             trl_template = self._template(training_source, options)
             # TRL's training template alters some plain chats, so keep the model's template for those.
-            if not _is_plain(conversation) or model_template.is_replaced_by(trl_template):
+            if not _is_plain(conversation) or model_template.can_be_replaced_by(trl_template):
                 renders_same_text = _is_plain(conversation) and model_template.plain_text == trl_template.plain_text
-                self._account.use_template(OWN_TEMPLATE if renders_same_text else _TRAINING_TEMPLATE)
+                self._stats.record_template(TOKENIZER_TEMPLATE if renders_same_text else _TRAINING_TEMPLATE)
                 return trl_template
-        self._account.use_template(OWN_TEMPLATE)
+        self._stats.record_template(TOKENIZER_TEMPLATE)
         return model_template
 
     def _make_template(self, source: str, options: str) -> ChatTemplate:
@@ -139,7 +141,7 @@ def _is_plain(conversation: Conversation) -> bool:
     )
 
 
-def _overlapping(offsets: list[Span], spans: list[Span]) -> npt.NDArray[np.bool_]:
+def _spans_to_token_mask(offsets: list[Span], spans: list[Span]) -> npt.NDArray[np.bool_]:
     """Return a mask of the tokens that overlap any span, allowing for whitespace tokens with zero-width offsets."""
     starts, ends = np.array(offsets, np.int64).reshape(-1, 2).T
     mask = np.zeros(len(ends), bool)

@@ -10,14 +10,14 @@ import re
 import warnings
 from typing import Any
 
-from gosgd.trainers.data.files.record_limits import is_too_deep, too_deep
+from gosgd.trainers.data.files.record_limits import is_too_deep, nesting_too_deep_error
 from gosgd.trainers.data.text.corpus.document_types import Message, is_empty
 from gosgd.utils.errors import UserError, describe
 
 ROLES = ("system", "user", "assistant", "tool")
-ROLE_VARIANTS = {"developer": "system", "ipython": "tool", "function": "tool"}
+ROLE_FALLBACKS = {"developer": "system", "ipython": "tool", "function": "tool"}
 """Maps roles that only some templates support to the standard role used as a fallback."""
-_SYNONYMS = {
+_ROLE_SYNONYMS = {
     "human": "user",
     "prompter": "user",
     **dict.fromkeys(("gpt", "chatgpt", "model", "bot", "chatbot", "ai"), "assistant"),
@@ -37,7 +37,7 @@ _CALL_KEYS = ("id", "call_id", "index", "type", "name", "function", "description
 _LIST_OF_OBJECTS = re.compile(r"\s*\[\s*\{")
 
 
-def parsed(value: Any, place: str) -> Any:
+def parse_nested(value: Any, place: str) -> Any:
     """Parse a string that encodes a list or dict. Return any other value unchanged.
 
     CSV and some Parquet files store nested values as JSON, while pandas writes them as Python literals.
@@ -47,7 +47,7 @@ def parsed(value: Any, place: str) -> Any:
     try:
         value = json.loads(value)
     except RecursionError:
-        raise too_deep(place) from None
+        raise nesting_too_deep_error(place) from None
     except ValueError:
         with contextlib.suppress(ValueError, TypeError, SyntaxError, MemoryError, RecursionError):
             with warnings.catch_warnings():
@@ -55,33 +55,33 @@ def parsed(value: Any, place: str) -> Any:
                 literal = ast.literal_eval(value.strip().replace("}\n {", "}, {"))  # NumPy prints no commas
             value = json.loads(json.dumps(literal))  # the round trip leaves only JSON types
     if is_too_deep(value):
-        raise too_deep(place)
+        raise nesting_too_deep_error(place)
     return value
 
 
 def message_list(value: Any, place: str) -> list[Any] | None:
     """Return `value` as a list of messages, parsing it if it is a string, or None if it is not such a list."""
     if isinstance(value, str) and _LIST_OF_OBJECTS.match(value):
-        value = parsed(value, place)
+        value = parse_nested(value, place)
     first = value[0] if isinstance(value, list) and value else None
     is_message = isinstance(first, dict) and {*first} & {*_ROLE_KEYS} and {*first} & {*_CONTENT_KEYS, "tool_calls"}
     return value if is_message else None
 
 
-def role_of(entry: Any) -> str | None:
+def get_role(entry: Any) -> str | None:
     """Return a raw message's canonical role, such as `user` for `human`, or None if it has no role."""
     role = next((entry[key] for key in _ROLE_KEYS if entry.get(key)), None) if isinstance(entry, dict) else None
     if not isinstance(role, str):
         return None
     role = role.strip().lower()
-    return _SYNONYMS.get(role, role)
+    return _ROLE_SYNONYMS.get(role, role)
 
 
-def is_answer(entry: Any) -> bool:
-    return role_of(entry) in ("assistant", *_CALL_ROLES)
+def is_assistant_message(entry: Any) -> bool:
+    return get_role(entry) in ("assistant", *_CALL_ROLES)
 
 
-def messages_of(entry: Any, place: str) -> list[Message]:
+def convert_entry(entry: Any, place: str) -> list[Message]:
     """Convert a raw message to standard messages, moving any reasoning to `reasoning_content`.
 
     Anthropic and Gemini embed tool results in the user's turn. Each result becomes a separate message.
@@ -89,35 +89,35 @@ def messages_of(entry: Any, place: str) -> list[Message]:
     Raises:
         UserError: the entry is not a message, or has no text.
     """
-    entry = parsed(entry, place)
-    if role_of(entry) is None:
+    entry = parse_nested(entry, place)
+    if get_role(entry) is None:
         roles = [entry[key] for key in _ROLE_KEYS if key in entry] if isinstance(entry, dict) else []
         if roles:
             raise UserError(
                 f"{place}: got {describe(roles[0])} as the role, expected a string such as `user` or `assistant`"
             )
-        raise UserError(f"{place}: got {_with_keys(entry)}, expected an object with `role` and `content`")
+        raise UserError(f"{place}: got {_describe_keys(entry)}, expected an object with `role` and `content`")
     shared_fields = dict(entry)
     parts = _pop_first(shared_fields, _CONTENT_KEYS)
-    if is_answer(entry) or not isinstance(parts, list) or not any(map(_is_result, parts)):
-        return [_message(entry, place)]
+    if is_assistant_message(entry) or not isinstance(parts, list) or not any(map(_is_tool_result, parts)):
+        return [_convert_message(entry, place)]
     entries = []
-    for are_results, group in itertools.groupby(parts, _is_result):
+    for are_results, group in itertools.groupby(parts, _is_tool_result):
         if are_results:
-            entries += [shared_fields | _result_of(part, place) for part in group]
+            entries += [shared_fields | _tool_result_message(part, place) for part in group]
         else:
             entries.append(shared_fields | {"content": list(group)})
-    return [_message(split_entry, place) for split_entry in entries]
+    return [_convert_message(split_entry, place) for split_entry in entries]
 
 
-def other_fields(message: Message) -> list[str]:
+def extra_fields(message: Message) -> list[str]:
     """Return a message's non-empty, non-standard fields, which have no effect unless the template reads them."""
     used = ("role", "content", "tool_calls", *REASONING_KEYS, *WEIGHT_KEYS)
     return [key for key, value in message.items() if key not in used and not is_empty(value)]
 
 
-def _message(entry: dict[str, Any], location: str) -> Message:
-    role = role_of(entry)
+def _convert_message(entry: dict[str, Any], location: str) -> Message:
+    role = get_role(entry)
     assert role is not None
     # Drop null fields, because templates test whether a key is present.
     message = {key: value for key, value in entry.items() if value is not None and key not in _ROLE_KEYS}
@@ -125,24 +125,26 @@ def _message(entry: dict[str, Any], location: str) -> Message:
     calls = _pop_first(message, ("tool_calls", "function_call"))
     reasoning = _pop_first(message, REASONING_KEYS)
     if role == "assistant" and isinstance(content, list) and not reasoning:
-        reasoning = [_reasoning_of(part, location) for part in content if _is_reasoning(part)]
+        reasoning = [_extract_reasoning(part, location) for part in content if _is_reasoning(part)]
         content = [part for part in content if not _is_reasoning(part)]
     if role == "assistant" and isinstance(content, list) and not calls:
-        calls = [_call_of(part) for part in content if _is_call(part)]
-        content = [part for part in content if not _is_call(part)]
+        calls = [_extract_tool_call(part) for part in content if _is_tool_call(part)]
+        content = [part for part in content if not _is_tool_call(part)]
     if role in _CALL_ROLES:
         role, calls, content = "assistant", content, None
-    if calls := parsed(calls, location):
-        message["tool_calls"] = [_call(call, location) for call in (calls if isinstance(calls, list) else [calls])]
+    if calls := parse_nested(calls, location):
+        message["tool_calls"] = [
+            _convert_tool_call(call, location) for call in (calls if isinstance(calls, list) else [calls])
+        ]
     if reasoning and not isinstance(reasoning, bool):
-        message["reasoning_content"] = _text(reasoning, location)
+        message["reasoning_content"] = _content_to_text(reasoning, location)
     if content is None and (calls or reasoning):
         content = ""
     elif content is None:
-        raise UserError(f"{location}: got {_with_keys(entry)} and no text, expected text in `content`")
-    elif ROLE_VARIANTS.get(role, role) == "tool" and not isinstance(content, str) and not _has_parts(content):
+        raise UserError(f"{location}: got {_describe_keys(entry)} and no text, expected text in `content`")
+    elif ROLE_FALLBACKS.get(role, role) == "tool" and not isinstance(content, str) and not _has_parts(content):
         content = json.dumps(content, ensure_ascii=False, default=str)
-    return message | {"role": role, "content": _text(content, location)}
+    return message | {"role": role, "content": _content_to_text(content, location)}
 
 
 def _pop_first(message: Message, keys: tuple[str, ...]) -> Any:
@@ -156,20 +158,20 @@ def _is_reasoning(part: Any) -> bool:
     return isinstance(part, dict) and (part.get("type") in _REASONING_PARTS or part.get("thought") is True)
 
 
-def _reasoning_of(part: dict[str, Any], location: str) -> str:
+def _extract_reasoning(part: dict[str, Any], location: str) -> str:
     reasoning = _pop_first(dict(part), (*REASONING_KEYS, *_CONTENT_KEYS))
     if reasoning is None:
         raise UserError(
-            f"{location}: got {_with_keys(part)} in a reasoning block of the message, expected `type` and `text`"
+            f"{location}: got {_describe_keys(part)} in a reasoning block of the message, expected `type` and `text`"
         )
-    return _text(reasoning, location)
+    return _content_to_text(reasoning, location)
 
 
-def _is_call(part: Any) -> bool:
+def _is_tool_call(part: Any) -> bool:
     return isinstance(part, dict) and (part.get("type") in _CALL_PARTS or bool(part.get("functionCall")))
 
 
-def _call_of(part: dict[str, Any]) -> Any:
+def _extract_tool_call(part: dict[str, Any]) -> Any:
     """Extract the tool call from a content part, which either is the call or wraps it."""
     fields = {key: value for key, value in part.items() if key != "type"}
     if fields.get("name") or fields.get("function"):
@@ -177,23 +179,23 @@ def _call_of(part: dict[str, Any]) -> Any:
     return _pop_first(fields, ("functionCall", "tool_call", *_CONTENT_KEYS))
 
 
-def _is_result(part: Any) -> bool:
+def _is_tool_result(part: Any) -> bool:
     return isinstance(part, dict) and (
         part.get("type") == "tool_result" or isinstance(part.get("functionResponse"), dict)
     )
 
 
-def _result_of(part: dict[str, Any], location: str) -> dict[str, Any]:
+def _tool_result_message(part: dict[str, Any], location: str) -> dict[str, Any]:
     """Convert a tool-result content part to a raw message with the role `tool`."""
     fields = {key: value for key, value in (part.get("functionResponse") or part).items() if key != "type"}
     call_id = _pop_first(fields, ("tool_use_id", "id", "tool_call_id"))
     content = _pop_first(fields, (*_CONTENT_KEYS, "response"))
     if isinstance(content, list):
-        content = _text(content, location)
+        content = _content_to_text(content, location)
     return fields | {"role": "tool", "tool_call_id": call_id, "content": "" if content is None else content}
 
 
-def _with_keys(value: Any) -> str:
+def _describe_keys(value: Any) -> str:
     return f"the keys {describe(', '.join(map(str, value)))}" if isinstance(value, dict) and value else describe(value)
 
 
@@ -202,7 +204,7 @@ def _has_parts(content: Any) -> bool:
     return isinstance(first, dict) and first.get("type") in _TEXT_PARTS
 
 
-def _text(content: Any, location: str) -> str:
+def _content_to_text(content: Any, location: str) -> str:
     if isinstance(content, list):
         return "".join(_text_of_part(part, location) for part in content)
     if isinstance(content, bool) or not isinstance(content, str | int | float):
@@ -222,14 +224,14 @@ def _text_of_part(part: Any, location: str) -> str:
     texts = [part[key] for key in _CONTENT_KEYS if isinstance(part.get(key), str)] if isinstance(part, dict) else []
     if not texts:
         raise UserError(
-            f"{location}: got {_with_keys(part)} in a content part of the message, expected `type` and `text`"
+            f"{location}: got {_describe_keys(part)} in a content part of the message, expected `type` and `text`"
         )
     return str(texts[0])
 
 
-def _call(entry: Any, location: str) -> dict[str, Any]:
+def _convert_tool_call(entry: Any, location: str) -> dict[str, Any]:
     """Normalize a tool call. Its arguments stay a dict or a JSON string, because templates differ in what they need."""
-    call = parsed(entry, location)
+    call = parse_nested(entry, location)
     if isinstance(call, dict) and "function" not in call:
         call = {"function": call, **({"id": call["id"]} if "id" in call else {})}
     function = call["function"] if isinstance(call, dict) else None
@@ -238,16 +240,16 @@ def _call(entry: Any, location: str) -> dict[str, Any]:
     fields = call | function
     arguments: Any = next((fields[key] for key in _ARGUMENT_KEYS if fields.get(key)), {})
     if not fields.keys() & _ARGUMENT_KEYS and any(value for key, value in fields.items() if key not in _CALL_KEYS):
-        key_list = _with_keys({key: value for key, value in fields.items() if key != "function"})
+        key_list = _describe_keys({key: value for key, value in fields.items() if key != "function"})
         raise UserError(f"{location}: got {key_list} in a tool call, expected `name` and `arguments`")
-    if not isinstance(parsed(arguments, location), dict):
+    if not isinstance(parse_nested(arguments, location), dict):
         raise UserError(
             f"{location}: got {describe(arguments)} as the arguments of a tool call, expected a JSON object"
         )
     return {"type": "function", **call, "function": {"name": function["name"], "arguments": arguments}}
 
 
-def tools_of(value: Any, place: str, *, wrap: bool) -> list[Any] | None:
+def convert_tools(value: Any, place: str, *, wrap: bool) -> list[Any] | None:
     """Convert a row's tool schemas to the format that chat templates expect.
 
     Args:
@@ -256,17 +258,17 @@ def tools_of(value: Any, place: str, *, wrap: bool) -> list[Any] | None:
     Raises:
         UserError: the value is not a list of objects.
     """
-    tools = parsed(value, place)
+    tools = parse_nested(value, place)
     if not tools:
         return None
-    tools = [parsed(tool, place) for tool in (tools if isinstance(tools, list) else [tools])]
+    tools = [parse_nested(tool, place) for tool in (tools if isinstance(tools, list) else [tools])]
     for tool in tools:
         if not isinstance(tool, dict):
             raise UserError(f"{place}: got {describe(tool)} as a tool, expected a JSON object that describes it")
-    return [converted for tool in tools for converted in _in_common_form(tool, wrap)]
+    return [converted for tool in tools for converted in _normalize_tool(tool, wrap)]
 
 
-def _in_common_form(tool: dict[str, Any], wrap: bool) -> list[Any]:
+def _normalize_tool(tool: dict[str, Any], wrap: bool) -> list[Any]:
     if "input_schema" in tool:  # Anthropic format
         functions = [{"parameters" if key == "input_schema" else key: value for key, value in tool.items()}]
     elif isinstance(tool.get("functionDeclarations"), list):  # Gemini format

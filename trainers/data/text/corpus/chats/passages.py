@@ -15,13 +15,13 @@ from typing import Any, Literal
 from gosgd.trainers.data.text.corpus.chats.chat_template import Span
 from gosgd.trainers.data.text.corpus.document_types import Message
 
-Kind = Literal["content", "reasoning", "tool call", "argument"]
+PassageKind = Literal["content", "reasoning", "tool call", "argument"]
 
 # Tags consist of digits, which survive Jinja filters such as `tojson` and `upper`. The prefix's first digit occurs
 # only once in it, so adjacent digits in a message cannot shift a match.
-_PREFIX = "80319742650713"
-_TAG = re.compile(_PREFIX + r"(\d{8})([01])")
-_READ_BY_TEMPLATES = re.compile(r"(</?think>|</?tool_response>)")
+_TAG_PREFIX = "80319742650713"
+_TAG = re.compile(_TAG_PREFIX + r"(\d{8})([01])")
+_TEMPLATE_DELIMITERS = re.compile(r"(</?think>|</?tool_response>)")
 """Delimiters that templates split on or test for, so they must stay outside the tagged passages."""
 
 
@@ -35,7 +35,7 @@ class Passage:
     """
 
     message: int
-    kind: Kind
+    kind: PassageKind
     text: str
     places: list[Span] = field(default_factory=list)
 
@@ -61,25 +61,25 @@ class TaggedMessages:
         return tagged
 
     def _tagged_call(self, message_index: int, call: dict[str, Any]) -> dict[str, Any]:
-        name = self._tagged(message_index, "tool call", call["function"]["name"])
+        name = self._tag_passage(message_index, "tool call", call["function"]["name"])
         arguments = call["function"]["arguments"]
         if isinstance(arguments, dict):
             arguments = {
-                key: self._tagged(message_index, "argument", value) if isinstance(value, str) else value
+                key: self._tag_passage(message_index, "argument", value) if isinstance(value, str) else value
                 for key, value in arguments.items()
             }
         return call | {"function": {"name": name, "arguments": arguments}}
 
-    def _tagged_parts(self, message_index: int, kind: Kind, text: str) -> str:
-        parts = _READ_BY_TEMPLATES.split(text)
-        parts[::2] = [self._tagged(message_index, kind, part) for part in parts[::2]]
+    def _tagged_parts(self, message_index: int, kind: PassageKind, text: str) -> str:
+        parts = _TEMPLATE_DELIMITERS.split(text)
+        parts[::2] = [self._tag_passage(message_index, kind, part) for part in parts[::2]]
         return "".join(parts)
 
-    def _tagged(self, message_index: int, kind: Kind, text: str) -> str:
+    def _tag_passage(self, message_index: int, kind: PassageKind, text: str) -> str:
         stripped = text.strip()
         if not stripped:
             return text
-        tag = f"{_PREFIX}{len(self.passages):08d}"
+        tag = f"{_TAG_PREFIX}{len(self.passages):08d}"
         self.passages.append(Passage(message_index, kind, stripped))
         start = len(text) - len(text.lstrip())
         return f"{text[:start]}{tag}0{stripped}{tag}1{text[start + len(stripped) :]}"
@@ -88,11 +88,11 @@ class TaggedMessages:
         """Record each passage's spans in `text`, using `tagged_text`, the rendering of the tagged messages."""
         untagged = _TAG.sub("", tagged_text)
         # The two renderings can differ if the template prints the time or branches on message content.
-        prefix_length = len(text) if untagged == text else _common_length(text, untagged)
-        suffix_length = _common_length(text[prefix_length:][::-1], untagged[prefix_length:][::-1])
+        prefix_length = len(text) if untagged == text else _common_prefix_length(text, untagged)
+        suffix_length = _common_prefix_length(text[prefix_length:][::-1], untagged[prefix_length:][::-1])
         shift = len(text) - len(untagged)
         search_start = prefix_length
-        for passage, start, end in self._tagged_places(tagged_text):
+        for passage, start, end in self._iter_tagged_spans(tagged_text):
             if end <= prefix_length:
                 passage.places.append((start, end))
             elif start >= len(untagged) - suffix_length:
@@ -101,7 +101,7 @@ class TaggedMessages:
                 search_start = match_start + end - start
                 passage.places.append((match_start, search_start))
 
-    def _tagged_places(self, tagged_text: str) -> Iterator[tuple[Passage, int, int]]:
+    def _iter_tagged_spans(self, tagged_text: str) -> Iterator[tuple[Passage, int, int]]:
         """Yield (passage, start, end) for each complete pair of tags, with offsets into the untagged text."""
         removed_chars = 0
         open_index = None
@@ -119,7 +119,7 @@ class TaggedMessages:
 
         Return (0, tagged_text) if there is no such passage.
         """
-        tag = _TAG.match(tagged_text, max(0, tagged_text.rfind(_PREFIX)))
+        tag = _TAG.match(tagged_text, max(0, tagged_text.rfind(_TAG_PREFIX)))
         if tag is None or int(tag[1]) >= len(self.passages):
             return 0, tagged_text
         # Some templates render a tool name several times, so select the matching occurrence.
@@ -127,5 +127,5 @@ class TaggedMessages:
         return (places[-1][1], tagged_text[tag.end() :]) if places else (0, tagged_text)
 
 
-def _common_length(first: str, second: str) -> int:
+def _common_prefix_length(first: str, second: str) -> int:
     return len(os.path.commonprefix([first, second]))  # noqa: RUF071 (these are no paths)

@@ -17,7 +17,7 @@ from gosgd.extras.run.synchronous.balancing.rows.compilations import compiling_p
 from gosgd.extras.run.synchronous.balancing.rows.obstacle import NotDivisibleError
 from gosgd.extras.run.synchronous.step.models import DDPModel
 from gosgd.extras.run.trees import Parcel, Tree
-from gosgd.trainers.torch_settings.rng_state import comparable_states, seeded
+from gosgd.trainers.torch_settings.rng_state import comparable_rng_states, temporary_seed
 
 Gradients = Sequence[Tensor | None]
 
@@ -30,10 +30,10 @@ FOREIGN_DRAW = (
 @contextlib.contextmanager
 def seeded_work(seed: int, device: torch.device) -> Iterator[None]:
     """Seed the global generators in a block, and record a deviation if the block or another thread draws from them."""
-    with seeded(seed, device):
-        before = comparable_states(device)
+    with temporary_seed(seed, device):
+        before = comparable_rng_states(device)
         yield
-        if comparable_states(device) != before:
+        if comparable_rng_states(device) != before:
             deviations.record(FOREIGN_DRAW)
 
 
@@ -128,7 +128,7 @@ class Computation:
     def run_aside(self, inputs: Inputs, seed: int, keeps_activations: bool = True) -> Tree:
         """Make a forward pass that has the same result whenever it is repeated with the same seed."""
         dropping = torch.autograd.graph.saved_tensors_hooks(lambda tensor: None, _is_dropped)
-        seeding = seeded if self.key in self.guard.drawing_modules else seeded_work
+        seeding = temporary_seed if self.key in self.guard.drawing_modules else seeded_work
         with (
             self.aside(),
             seeding(seed, self.device),

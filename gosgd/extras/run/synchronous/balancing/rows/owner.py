@@ -26,7 +26,7 @@ from gosgd.extras.run.synchronous.balancing.rows.probe import check_leaves
 from gosgd.extras.run.synchronous.balancing.rows.remote_part import Absent, PartResult, RemotePart
 from gosgd.extras.run.synchronous.balancing.rows.verdicts import Verdict, Verdicts
 from gosgd.extras.run.trees import Tree
-from gosgd.gossip.methods.balanced_sync.split import passes
+from gosgd.gossip.methods.balanced_sync.split import split_into_micro_batches
 from gosgd.trainers.torch_settings import rng_state
 
 _EXPERIMENTS_IN_A_PASS = 3
@@ -118,10 +118,10 @@ class Owner:
             if size >= smallest:
                 # Without its activations beside its own, half a batch fits wherever a whole one has fitted.
                 largest = rows // 2 if helper.rank in division.plan.recomputing else None
-                cut += [(helper, one) for one in passes(range(end, end + size), largest, smallest)]
+                cut += [(helper, one) for one in split_into_micro_batches(range(end, end + size), largest, smallest)]
                 end += size
         if division.is_fixed and rows - end >= smallest:  # the full batch may not fit
-            return cut + [(None, one) for one in passes(range(end, rows), len(cut[0][1]), smallest)]
+            return cut + [(None, one) for one in split_into_micro_batches(range(end, rows), len(cut[0][1]), smallest)]
         shift = rows - end
         return [(None, range(cut[0][1].stop + shift))] + [
             (helper, range(one.start + shift, one.stop + shift)) for helper, one in cut[1:]
@@ -133,7 +133,7 @@ class Owner:
         if sizes not in self._sizes:  # a compiler or a library may prepare for the new shapes
             self._sizes.add(sizes)
             self._untime()
-        restore_generators, variables = rng_state.remember(call.device), Contents(verdict.variables)
+        restore_generators, variables = rng_state.snapshot_rng(call.device), Contents(verdict.variables)
         try:
             output = divided.run(helpers, self._ledger, division.is_fixed, self._note_local_gradient, variables)
         except (_SurpriseError, NotDivisibleError):

@@ -29,7 +29,7 @@ from gosgd.extras.run.synchronous.balancing.rows.module_state import Contents, M
 from gosgd.extras.run.synchronous.balancing.rows.obstacle import NotDivisibleError
 from gosgd.extras.run.synchronous.balancing.rows.sketches import SKETCH_SIZE, sketch, sketch_rows
 from gosgd.extras.run.trees import Tree
-from gosgd.trainers.torch_settings.rng_state import comparable_states, seeded
+from gosgd.trainers.torch_settings.rng_state import comparable_rng_states, temporary_seed
 from gosgd.utils.patches import patched
 
 ROWS = -1
@@ -90,12 +90,12 @@ def run_probe(
     try:
         with (
             call.aside(),
-            seeded(0, call.device),
+            temporary_seed(0, call.device),
             torch.compiler.set_stance("force_eager"),
             _without_tf32(),
             _rows_apart(watch, with_autocast),
         ):
-            before = comparable_states(call.device)
+            before = comparable_rng_states(call.device)
             probe = _differentiate(call, inputs, select, row_dim, watch)
             _check_draws(call, probe, before)
         has_leak = watch.has_kept_results()
@@ -118,7 +118,7 @@ def _check_autocast(dtype: torch.dtype | None) -> None:
 
 def _check_draws(call: Computation, probe: Probe, before: tuple[Any, Any]) -> None:
     """Record a deviation for draws that were not seen in the pass. They may be a thread's, and have had our seed."""
-    of_host, of_torch = comparable_states(call.device)
+    of_host, of_torch = comparable_rng_states(call.device)
     is_seen = bool(probe.differences & {"dropout", "random numbers"})
     if is_seen:
         call.guard.drawing_modules.add(call.key)

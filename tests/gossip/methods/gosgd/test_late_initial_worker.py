@@ -5,7 +5,7 @@ import pytest
 from support.remote_objects import until
 from support.workers import Impatient
 
-from gosgd.gossip.communication.queue.mass import MINT, share_out
+from gosgd.gossip.communication.queue.mass import MASS_TOP_UP, initial_masses
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def test_late_worker_resumes_from_published_weights_if_all_peers_died(half):
     late.answer()
     assert np.array_equal(late.ask("vector"), published)
     assert late.ask("steps", 1, 0.0) == 6
-    assert late.ask("mass") == share_out(2)[1]
+    assert late.ask("mass") == initial_masses(2)[1]
 
 
 def test_late_worker_adds_its_initial_mass_to_reissued_mass(half):
@@ -44,5 +44,5 @@ def test_late_worker_adds_its_initial_mass_to_reissued_mass(half):
     assert half.workers[1].answer() is True
     half.ask("steps", 50, 0.0, 0.001)
     ledger = half.audit()
-    assert (ledger.balanced, ledger.lost, ledger.minted) == (True, share_out(2)[0], MINT)
-    assert half.last(half.ask("close")).ask("mass") == share_out(2)[1] + MINT
+    assert (ledger.balanced, ledger.lost, ledger.minted) == (True, initial_masses(2)[0], MASS_TOP_UP)
+    assert half.last(half.ask("close")).ask("mass") == initial_masses(2)[1] + MASS_TOP_UP

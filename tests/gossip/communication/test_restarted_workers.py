@@ -84,17 +84,17 @@ def test_control_block_stays_readable_after_rank_is_reused(directory):
     for age in range(3):
         there = enter(directory, 1)
         words = view.open(there.me)
-        there.words[control_block.DONE] = age
-        assert words[control_block.DONE] == age
+        there.words[control_block.PROCESS_STEPS] = age
+        assert words[control_block.PROCESS_STEPS] == age
         there.words[control_block.STATE] = State.GONE
         there.close()
         del words
     last = enter(directory, 1)
     assert view.generations() == [1, 4]
-    assert [view.open(WorkerId(1, age))[control_block.DONE] for age in range(3)] == [0, 1, 2]
+    assert [view.open(WorkerId(1, age))[control_block.PROCESS_STEPS] for age in range(3)] == [0, 1, 2]
     assert [view.open(WorkerId(1, age)).readonly for age in range(4)] == [True, True, True, False]
-    last.words[control_block.DONE] = 7
-    assert view.open(last.me)[control_block.DONE] == 7
+    last.words[control_block.PROCESS_STEPS] = 7
+    assert view.open(last.me)[control_block.PROCESS_STEPS] == 7
     here.close()
     last.close()
 
