@@ -45,7 +45,7 @@ def test_custom_component_keeps_arbitrary_options() -> None:
 
 
 @pytest.mark.parametrize("written", ["on", "off", "yes", "no", "010", "1:30", "0x10", "1_000", "2024-01-01", "=", "<<"])
-def test_yaml_1_1_implicit_values_stay_strings(written: str) -> None:
+def test_values_that_yaml_1_1_would_implicitly_convert_stay_strings(written: str) -> None:
     assert read(GOOD, f"name={written}").config.name == written
 
 
@@ -86,7 +86,7 @@ def test_a_byte_order_mark_and_windows_line_ends_are_accepted() -> None:
     assert read(b"\xef\xbb\xbf" + GOOD.replace("\n", "\r\n").encode()).config == read(GOOD).config
 
 
-def test_switching_component_keeps_options_it_supports() -> None:
+def test_overriding_model_or_method_name_keeps_only_options_the_new_one_supports() -> None:
     text = "model: {name: mlp, width: 7}\nexchange: {method: gosgd, rho: 0.5}\ntrain: {steps: 1}\n"
     assert read(text, "exchange.method=none").config.exchange == NoneConfig()
     assert read(text, "exchange.method=gosgd").config.exchange == GossipConfig(rho=0.5)
@@ -135,12 +135,12 @@ def test_mutually_exclusive_overrides_are_rejected() -> None:
         load("digits", ["train.steps=100", "train.epochs=2"], RunConfig)
 
 
-def test_override_unsupported_by_later_selected_component_is_rejected() -> None:
+def test_option_override_is_rejected_if_later_override_selects_method_without_that_option() -> None:
     message = mistake(GOOD, "exchange.rho=0.5", "exchange.method=none")
     assert message.startswith("override 'exchange.rho=0.5': exchange.rho: got an unknown key")
 
 
-def test_overrides_set_replace_and_append() -> None:
+def test_overrides_can_set_nested_keys_replace_sections_and_append_list_items() -> None:
     text = "model: {name: mlp}\nextras: [{name: mlp, width: 1}, {name: cnn}]\ntrain: {steps: 1}\nlabels:\n"
     loaded = read(
         text,

@@ -55,7 +55,7 @@ def test_alias_expansion_beyond_size_limit_is_rejected():
     assert "got aliases that expand to more than 4 MiB" in mistake(f"a: &a {'x' * 10_000}\nb: [{'*a, ' * 500}]")
 
 
-def test_suggestion_search_is_bounded_for_many_unknown_keys(monkeypatch):
+def test_typo_suggestion_search_is_bounded_for_many_unknown_keys(monkeypatch):
     similar = calls_of(monkeypatch, difflib, "get_close_matches")
     walks = calls_of(monkeypatch, error_messages, "key_paths")
     work = []
@@ -68,7 +68,7 @@ def test_suggestion_search_is_bounded_for_many_unknown_keys(monkeypatch):
     assert work[0] == work[1]
 
 
-def test_key_line_lookup_avoids_linear_scan():
+def test_finding_line_number_of_config_key_avoids_linear_scan():
     comparisons = []
 
     class Key(str):

@@ -109,7 +109,7 @@ def test_mixing_ops_compose_by_left_multiplication(sequence, seed):
 
 
 @given(st.lists(moves, min_size=1, max_size=6))
-def test_a_consensus_with_empty_accumulators_is_a_fixed_point(sequence):
+def test_mixing_ops_leave_identical_worker_weights_unchanged(sequence):
     state = np.array([[0.0 if row == ROWS - 1 else 2.5] * DIMENSION for row in range(ROWS)])
     for move in sequence:
         move.apply(state)
@@ -136,7 +136,7 @@ def test_elastic_update_conserves_sum_of_worker_and_central_weights(chosen, alph
 
 @pytest.mark.slow
 @given(st.lists(st.tuples(rows, rows, st.booleans()), max_size=30), st.integers(0, 1000))
-def test_pushes_and_merges_keep_mass_and_the_weighted_sum(events, seed):
+def test_sends_and_merges_conserve_push_sum_mass_and_weighted_parameter_sum(events, seed):
     """Over any schedule of pushes, with messages in flight for any time: sum lambda and sum lambda w."""
     state = dict(enumerate(random_state(seed)))
     shares = [TOTAL // ROWS] * ROWS
@@ -183,7 +183,7 @@ def test_mixing_matrix_of_every_method_is_row_stochastic(config, workers):
 
 
 @given(st.sampled_from([PerSynConfig(tau=1), GoSGDConfig()]), many)
-def test_decentralized_methods_do_not_touch_central_row_or_column(config, workers):
+def test_decentralized_methods_neither_read_nor_write_central_weights(config, workers):
     k, unit = exchange(config, workers), np.eye(workers + 1)[0]
     assert np.array_equal(k[0], unit) and np.array_equal(k[:, 0], unit)
 
@@ -202,7 +202,7 @@ def test_the_matrix_of_easgd_has_the_published_entries():
 
 
 @given(many, st.floats(0.01, 1), st.floats(0.01, 1))
-def test_gosgd_keeps_the_weighted_sum(workers, sender_mass, receiver_mass):
+def test_gosgd_conserves_weighted_sum_of_worker_parameters(workers, sender_mass, receiver_mass):
     """K = I + a (e_r e_s^T - e_r e_r^T), a = lambda_s / (lambda_s + 2 lambda_r), with the masses before the push."""
     a = sender_mass / (sender_mass + 2 * receiver_mass)
     k = matrix([Merge(2, 1, a)], workers)
@@ -223,7 +223,7 @@ def test_symmetrized_matrix_is_mean_over_all_worker_pairs(workers, weight):
         np.testing.assert_allclose(symmetrized(matrix([move(1, 2)], workers)), mean, atol=1e-12)
 
 
-def test_a_push_of_downpour_adds_the_accumulator_and_clears_it():
+def test_downpour_push_adds_accumulated_updates_to_central_weights_and_resets_them():
     fetch, push = DownpourConfig().exchanges(2)
     state = np.array([10.0, 1.0, 2.0, 0.5, 0.25])
     push.move(2).apply(state[:, None])
@@ -232,7 +232,7 @@ def test_a_push_of_downpour_adds_the_accumulator_and_clears_it():
     np.testing.assert_allclose(state, [10.25, 10.25, 2.0, 0.5, 0.0])
 
 
-def test_message_count_excludes_transfers_local_to_first_worker():
+def test_message_count_excludes_transfers_between_central_weights_and_worker_hosting_them():
     assert Mix(range(4), np.eye(4)).vectors == 0
     assert Mix(range(4), matrix([Average(range(1, 4))], 3)).vectors == 2 * (3 - 1), "a ring all-reduce"
     elastic = matrix([Elastic(range(1, 4), 0, 0.1)], 3)
@@ -263,7 +263,7 @@ def test_unstable_easgd_alpha_is_rejected(options, says):
     [GoSGDConfig(rho=1.0), GoSGDConfig(rho=0.0), PerSynConfig(tau=1), PerSynConfig(rho=0.02), EASGDConfig(tau=1)],
     ids=format_method,
 )
-def test_suggested_alternative_configs_are_new_and_uniquely_named(config):
+def test_suggested_method_configs_differ_from_current_config_and_have_unique_names(config):
     found = list(alternatives(config, 4))
     assert config not in [other for _, other in found]
     names = [name for name, _ in found]

@@ -106,7 +106,7 @@ def gossip_while_busy(overlap, rounds=3):
     assert there.queue.counters.received > 1
 
 
-def test_message_is_announced_only_after_copy_completes(stand_in_log):
+def test_receiver_is_notified_of_message_only_after_copy_completes(stand_in_log):
     meeting, here, there = pair()
     stand_in_log.clear()
     with here.busy():
@@ -145,7 +145,7 @@ def test_message_is_acknowledged_and_buffer_freed_after_merge_completes(stand_in
     assert there.flat.vector[0] < 1
 
 
-def test_received_mass_is_forwarded_only_after_acknowledgement():
+def test_received_push_sum_mass_is_forwarded_only_after_acknowledgement():
     meeting, here, there = pair()
     here.send()
     during_merge = there.busy()
@@ -213,7 +213,7 @@ def test_staging_buffer_is_not_overwritten_during_copy_to_host(stand_in_log):
     assert [int(slot[0]) for slot in slots] == [0, 1, 2] and not stand_in_log.events("race")
 
 
-def test_compute_into_gpu_buffer_allocates_no_staging_memory():
+def test_writing_message_directly_to_gpu_buffer_allocates_no_staging_memory():
     backend, slot = GpuBackend(Streams(GPU)), torch.zeros(D, dtype=torch.int8, device=GPU)
     before = torch.cuda.memory_allocated(GPU)
     with blocked(torch.accelerator.current_stream(GPU)):
@@ -221,7 +221,7 @@ def test_compute_into_gpu_buffer_allocates_no_staging_memory():
     assert (slot.tolist(), torch.cuda.memory_allocated(GPU)) == ([7] * D, before)
 
 
-def test_removing_dead_peer_waits_for_pending_copy_and_reclaims_mass(stand_in_log):
+def test_removing_dead_peer_waits_for_pending_copy_and_reclaims_push_sum_mass(stand_in_log):
     """A message that is being copied is announced first, then taken back like any other."""
     meeting, here, there = pair()
     stand_in_log.clear()
@@ -240,7 +240,7 @@ def test_removing_dead_peer_waits_for_pending_copy_and_reclaims_mass(stand_in_lo
     assert ledger.balanced and here.queue.peers == []
 
 
-def test_unannounced_message_of_dead_sender_counts_as_lost_mass():
+def test_push_sum_mass_counts_as_lost_if_sender_dies_before_message_copy_finishes():
     meeting, here, there = pair()
     with here.busy():
         here.push()
@@ -309,7 +309,7 @@ def test_pinning_failure_is_logged_once(monkeypatch, caplog):
 # ---- the stand-in finds defects that are planted in gosgd
 
 
-def test_injected_wrong_device_buffer_is_detected(monkeypatch):
+def test_buffer_deliberately_allocated_on_wrong_device_raises(monkeypatch):
     monkeypatch.setattr(GpuBackend, "_allocate", lambda _, nbytes: torch.empty(nbytes, dtype=torch.uint8, device=GPU))
     with pytest.raises(RuntimeError, match="found at least two devices"):
         gossip_while_busy(overlap=True)
@@ -322,7 +322,7 @@ def test_injected_missing_stream_wait_is_detected_as_race(monkeypatch, stand_in_
 
 
 @pytest.mark.parametrize("leaks", [False, True])
-def test_gpu_memory_grows_only_with_injected_leak(monkeypatch, leaks):
+def test_receiving_messages_leaks_no_gpu_memory_and_deliberate_leak_is_detected(monkeypatch, leaks):
     fetch, kept = GpuBackend.fetch, []
     if leaks:
         monkeypatch.setattr(GpuBackend, "fetch", lambda *arguments: kept.append(fetch(*arguments).clone()) or kept[-1])

@@ -63,7 +63,7 @@ def test_resized_crops_equal_those_of_the_cpu_without_synchronization(crop):
     torch.testing.assert_close(batch, next(on_cpu), rtol=0, atol=1.01 / 255, check_device=False)
 
 
-def test_loading_counts_as_waiting_only_while_the_gpu_is_idle():
+def test_data_loading_time_counts_as_stall_only_while_gpu_is_idle():
     wait = DataWait(torch.device("cuda:0"), None)
     torch.cuda.synchronize()
     with wait.measure():

@@ -48,7 +48,7 @@ def three_steps(build, kind, options, device, dtype):
     ("kind", "options"),
     [(Shade, {}), (Shade, {"form": "sigmoid", "reduction": "sum"}), (VarianceConstancy, {"n": 2}), (MeanSquare, {})],
 )
-def test_bucketed_layers_match_per_layer_cpu_results(monkeypatch, bucket, build, kind, options):
+def test_regularizing_layers_in_batches_on_gpu_matches_per_layer_cpu_results(monkeypatch, bucket, build, kind, options):
     monkeypatch.setitem(layer_batching.BUCKET_ELEMENTS, "cuda", bucket)
     options = options | {"layer_weights": {"2": 0.3}}
     expected = three_steps(build, kind, options, "cpu", torch.float64)
@@ -59,7 +59,7 @@ def test_bucketed_layers_match_per_layer_cpu_results(monkeypatch, bucket, build,
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 @pytest.mark.parametrize("kind", [Shade, VarianceConstancy])
-def test_bucketed_half_precision_activations_match_cpu(kind, dtype):
+def test_regularizing_half_precision_activations_on_gpu_matches_cpu(kind, dtype):
     found, expected = (three_steps(padded_sequences, kind, {}, device, dtype) for device in ("cuda", "cpu"))
     torch.testing.assert_close(found, expected, rtol=0.05, atol=0.02)
 

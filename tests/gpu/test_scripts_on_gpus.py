@@ -79,7 +79,7 @@ def test_host_syncs_once_for_gradients_and_once_per_user_collective(job, traits,
 
 
 @pytest.mark.parametrize("traits", ["", "view"])
-def test_what_fits_under_torchrun_fits(job, with_torchrun, full, traits):
+def test_script_that_fits_in_gpu_memory_under_torchrun_also_fits_under_gosgd(job, with_torchrun, full, traits):
     job.under_gosgd(full(traits), "--restarts 0")
     check_weights(job, with_torchrun(f"train.py {traits}".strip()).result()["weights"])
 
@@ -99,7 +99,7 @@ def test_oom_in_backward_frees_gradient_backups_and_restarts_step(job, full):
 
 
 @pytest.mark.gpu(devices=2, only="stand-in")
-def test_gossip_buffers_leave_room_for_adam_and_move_to_host_on_cuda_error(job):
+def test_gossip_buffers_leave_gpu_memory_for_adam_state_and_move_to_cpu_on_cuda_error(job):
     """Four slots would fit beside the weights and the gradients."""
     job.under_gosgd("train.py fails=1", "--exchange method=gosgd", STANDIN_MIB="26")
     first, *_, last = (one.detail for one in job.log.events("script") if one.device == "1" and "slots" in one.detail)
@@ -119,7 +119,9 @@ def rows_of_last_step(job, rank):
 @pytest.mark.parametrize(
     ("is_full", "of_helper"), [(False, [256, 128]), (True, [128, 256, 128])], ids=["with room", "recomputed"]
 )
-def test_load_balancing_works_even_when_fast_gpu_memory_is_full(job, with_torchrun, full, is_full, of_helper):
+def test_load_balancing_matches_torchrun_weights_even_when_faster_gpu_has_no_free_memory(
+    job, with_torchrun, full, is_full, of_helper
+):
     job.under_gosgd(full("rows=256") if is_full else "train.py rows=256", "--restarts 0 --exchange split=[3,1]")
     check_weights(job, with_torchrun("train.py rows=256").result()["weights"], ranks=(0, 1))
     assert [rows_of_last_step(job, rank) for rank in (0, 1)] == [of_helper, [128]]
@@ -134,7 +136,7 @@ def test_oom_during_load_balancing_restarts_once_and_matches_torchrun(job, with_
 
 
 @pytest.mark.parametrize("rank", [0, 1], ids=["helper", "owner"])
-def test_rank_failure_loses_no_gradient_of_rebalanced_samples(job, with_torchrun, rank):
+def test_rank_failure_during_load_balancing_still_gives_same_weights_as_torchrun(job, with_torchrun, rank):
     job.under_gosgd(f"train.py rows=256 die={rank}", "--exchange split=[3,1]")
     check_weights(job, with_torchrun("train.py rows=256").result()["weights"], ranks=(0, 1))
 
@@ -151,7 +153,7 @@ def test_survivors_retry_all_reduce_with_full_gpu_memory(job, full, traits):
 
 
 @pytest.mark.parametrize("traits", ["view", "hook"])
-def test_a_survivor_has_a_backup_of_its_gradient_if_that_fits(job, traits):
+def test_surviving_rank_keeps_its_gradient_after_peer_failure_if_backup_fits_in_memory(job, traits):
     job.under_gosgd(f"train.py {traits} die=1", f"--restarts 0 {EQUAL}")
     check_weights(job, in_one_process(without_last_rank(2)))
 
@@ -162,7 +164,7 @@ def test_failure_without_gradient_backup_restarts_from_survivor_weights(job, ful
     check_weights(job, in_one_process(lambda step: range(2)), ranks=(0, 1))
 
 
-def test_failure_without_backup_or_restart_drops_one_gradient_and_logs_it(job, full):
+def test_rank_failure_drops_and_logs_one_gradient_if_backups_and_restarts_are_unavailable(job, full):
     job.under_gosgd(f"{full('view')} die=1", f"--restarts 0 {EQUAL}")
     assert f"step {FAULT_STEP} lacks the gradient of rank 0" in job.output
     check_weights(job, in_one_process(lambda step: [] if step == FAULT_STEP else without_last_rank(2)(step)))
@@ -173,7 +175,7 @@ def test_graceful_rank_shutdown_loses_no_gradient(job, full):
     check_weights(job, in_one_process(lambda step: range(2 - (step > FAULT_STEP))))
 
 
-def test_survivor_blocked_on_gpu_sync_in_backward_continues(job):
+def test_rank_blocked_on_gpu_sync_in_backward_continues_after_peer_dies(job):
     job.under_gosgd("train.py frees die=1", f"--restarts 0 {EQUAL}")
     check_weights(job, in_one_process(without_last_rank(2)))
 
@@ -192,7 +194,7 @@ def test_restart_and_resume_are_bitwise_identical_without_extra_memory(job, with
 
 
 @pytest.mark.gpu(devices=3, only="stand-in")
-def test_nccl_connects_in_ddp_constructor_and_reconnects_despite_full_cache(job, with_torchrun):
+def test_nccl_connects_in_ddp_constructor_and_reconnects_when_allocator_cache_fills_gpu(job, with_torchrun):
     """The communicator needs memory outside torch's cache. By the time of the death, the cache has taken it."""
     capacity = with_torchrun("train.py").result()["peak"] + 3 * WEIGHT_BYTES
     memory = {"STANDIN_MIB": str(capacity >> 20), "STANDIN_NCCL_MIB": "4"}

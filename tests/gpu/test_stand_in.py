@@ -33,7 +33,7 @@ def test_non_blocking_copy_to_host_is_visible_only_after_synchronize(stand_in_lo
 
 
 @pytest.mark.gpu(only="stand-in")
-def test_event_completes_only_after_awaited_streams_finish():
+def test_emulated_cuda_event_after_wait_stream_completes_only_when_other_stream_finishes():
     side = torch.cuda.Stream()
     with blocked(side):
         assert torch.cuda.current_stream().record_event().query()

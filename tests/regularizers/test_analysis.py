@@ -18,7 +18,7 @@ from gosgd.regularizers.edm import edm_loss, group_means
 
 
 @pytest.mark.parametrize("shape", [(30, 8), (6, 20), (2, 1)])
-def test_veca_is_the_variance_of_the_covariances_eigenvalues(shape):
+def test_veca_metric_equals_variance_of_activation_covariance_eigenvalues(shape):
     activations = np.random.default_rng(0).normal(size=shape) * np.arange(1, shape[1] + 1)
     eigenvalues = np.linalg.eigvalsh(np.atleast_2d(np.cov(activations, rowvar=False, ddof=1)))
     assert veca(torch.tensor(activations)).item() == pytest.approx(eigenvalues.var(ddof=0), rel=1e-10, abs=1e-12)
@@ -32,7 +32,7 @@ def edm_by_hand(activations, groups):
     return sum(covariance[i, j] ** 2 for i in range(groups) for j in range(groups) if i != j) / 2
 
 
-def test_edm_penalises_covariance_between_groups():
+def test_edm_regularizer_penalizes_covariance_between_neuron_groups():
     activations = np.random.default_rng(0).normal(size=(9, 7))
     x = torch.tensor(activations, requires_grad=True)
     assert edm_loss(group_means(x, 3)).item() == pytest.approx(edm_by_hand(activations, 3), rel=1e-10)
@@ -71,7 +71,7 @@ def test_linear_layer_tokens_are_treated_as_samples():
     assert torch.equal(found, flat)
 
 
-def test_edm_treats_positions_as_samples_and_skips_narrow_layers():
+def test_edm_regularizer_treats_pixels_as_samples_and_skips_layers_with_too_few_neurons():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(4 * 9, 3), nn.ReLU(), nn.Linear(3, 2))
     edm = Edm(model.double(), weight=0.5, groups=4)
@@ -95,7 +95,7 @@ def test_edm_treats_positions_as_samples_and_skips_narrow_layers():
         alone(torch.zeros(1, dtype=torch.long))
 
 
-def test_mode_fit_distinguishes_bimodal_from_unimodal_activations():
+def test_fitted_density_distinguishes_bimodal_from_unimodal_activations():
     generator = torch.Generator().manual_seed(0)
     upper = torch.rand(4000, generator=generator) < 0.3
     two = torch.where(upper, 3.0, -1.0) + 0.5 * torch.randn(4000, generator=generator)
@@ -116,7 +116,7 @@ def test_density_estimate_integrates_to_one_and_matches_gaussian():
     assert found[300] == pytest.approx(1 / math.sqrt(2 * math.pi), abs=0.03)
 
 
-def test_spread_out_picks_neurons_evenly_spaced_by_score():
+def test_selected_neurons_are_evenly_spaced_in_score_order():
     assert evenly_spaced_neurons(torch.tensor([3.0, 1, 2, 5, 4]), 3) == [3, 0, 1]
     assert evenly_spaced_neurons(torch.tensor([1.0, 2]), 6) == [1, 0]
     assert evenly_spaced_neurons(torch.tensor([1.0]), 1) == [0]
@@ -186,14 +186,14 @@ class Named(nn.Module):
         return Output(self.model(x))
 
 
-def test_tune_supports_model_output_with_named_logits():
+def test_fine_tune_updates_model_whose_output_has_logits_field():
     model, batch = network(), points(50)
     before = model[0].weight.detach().clone()
     fine_tune(Named(model), list(model.parameters()), [batch])
     assert not torch.equal(model[0].weight, before)
 
 
-def test_collect_uses_eval_mode_and_subsamples_positions_evenly():
+def test_activations_are_collected_in_eval_mode_at_evenly_spaced_spatial_positions():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Conv2d(1, 2, 1), nn.Dropout(), nn.Flatten(), nn.Linear(18, 3))
     x = torch.randn(4, 1, 3, 3)

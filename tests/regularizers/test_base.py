@@ -46,13 +46,13 @@ def test_default_layers_exclude_classifier():
         preactivation_layers(nn.Sequential(nn.Flatten(), nn.Linear(3, 2)))
 
 
-def test_default_layers_exclude_uncalled_attention_out_proj():
+def test_attention_out_proj_is_not_regularized_by_default():
     model = nn.Sequential(nn.TransformerEncoderLayer(4, 2, 8, batch_first=True), nn.Linear(4, 3))
     vcl = VarianceConstancy(model, at="layer", example_inputs=torch.randn(6, 5, 4))
     assert list(vcl.layers) == ["0.linear1", "0.linear2"]
 
 
-def test_shape_probe_ignores_cpu_autocast():
+def test_shape_inference_forward_pass_stays_float32_under_cpu_autocast():
     model = nn.Linear(3, 2)
     with torch.autocast("cpu", torch.bfloat16):
         ((_, output),) = probe(model, {"": model}, torch.randn(4, 3))[""]
@@ -119,7 +119,7 @@ def test_gradients_match_autograd_reference_despite_inplace_activations(inplace)
         torch.testing.assert_close(mine, parameter.grad, rtol=1e-10, atol=1e-13)
 
 
-def test_inplace_activations_do_not_change_the_gradients_with_pooled_critics():
+def test_inplace_activations_do_not_change_mutual_information_penalty_gradients():
     gradients = []
     for inplace in (False, True):
         model = network(inplace)
@@ -162,7 +162,7 @@ def test_penalty_alone_can_be_backpropagated_twice():
         torch.testing.assert_close(3 * one, other)
 
 
-def test_injected_gradient_adds_to_upstream_gradient():
+def test_loss_with_precomputed_gradient_passes_gradcheck():
     def function(x, parameter, rows):
         y = 2 * x
         value = (y.detach()[:rows].square() * parameter.detach()).sum()
@@ -219,7 +219,7 @@ def test_expert_with_empty_batch_adds_no_penalty(kind):
     assert both(TARGETS) == one(TARGETS)
 
 
-def test_activations_recomputed_by_checkpointing_are_not_recorded():
+def test_recomputation_by_activation_checkpointing_is_not_recorded_as_forward_pass():
     class Checkpointed(nn.Sequential):
         def forward(self, x):
             return self[1](checkpoint(self[0], x, use_reentrant=False))
@@ -372,7 +372,7 @@ def test_compile_failure_falls_back_to_eager_and_warns_once(caplog, monkeypatch)
     assert caplog.text.count("double could not be compiled and falls back to slower eager execution: no compiler") == 1
 
 
-def test_a_function_is_compiled_once_its_fallback_has_processed_enough_elements(monkeypatch):
+def test_function_runs_eagerly_until_enough_elements_are_processed_then_is_compiled(monkeypatch):
     monkeypatch.setattr(torch, "compile", lambda function, **options: function)
     fused = CompiledWithFallback(lambda x: "compiled", lambda x: "fallback", small=2, after=4)
     assert [fused(torch.ones(size)) for size in (2, 1, 2, 2, 1)] == ["fallback"] * 3 + ["compiled", "fallback"]

@@ -100,7 +100,7 @@ def test_feature_dimension_is_tracked_through_transpose():
         ({"layers": ["relu"]}, lambda m, x: m.mark("relu", m.relu(m.a(x)))),
     ],
 )
-def test_selected_layer_yields_preactivation_and_other_module_its_output(options, function):
+def test_regularizer_captures_preactivation_for_weight_layer_and_output_for_other_module(options, function):
     model = Model(function)
     keeper = Keeper(model, **options)
     model(torch.randn(6, 4, 4))

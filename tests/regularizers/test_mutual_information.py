@@ -67,7 +67,7 @@ def test_moving_average_changes_gradient_but_not_bound_value():
     np.testing.assert_allclose(later.grad.numpy(), -np.exp(2 * marginal) / marginal.size / expected, rtol=1e-12)
 
 
-def test_paired_splits_scores_into_diagonal_and_off_diagonal():
+def test_score_matrix_splits_into_diagonal_joint_and_off_diagonal_marginal_scores():
     matrix = torch.arange(16.0).view(4, 4)
     own, others = split_joint_marginal(matrix)
     assert own.tolist() == [0, 5, 10, 15]
@@ -106,7 +106,7 @@ def batch(count=16):
 
 
 @pytest.mark.parametrize("toward", ["input", "label"])
-def test_forward_returns_bound_on_noisy_features_then_updates_critic(toward):
+def test_forward_returns_mutual_information_bound_of_noisy_features_then_updates_critic(toward):
     model, (x, y) = network(), batch()
     regularizer = MutualInformation(model, weight=0.5, example_inputs=x, toward=toward, variance=0.25)
     assert list(regularizer.layers) == ["2"] and list(regularizer.parameters()) == []
@@ -185,7 +185,7 @@ def test_state_dict_round_trips_and_eval_does_not_change_state():
     assert results[0] == results[1] and results[2] == results[3] and results[0] != results[2]
 
 
-def test_the_critic_can_be_exchanged_but_only_its_own_optimizer_trains_it():
+def test_critic_shared_across_workers_is_stored_as_buffers_and_trained_by_own_optimizer():
     model, (x, y) = network(), batch()
     asked = MutualInformation(model, example_inputs=x, exchange_critic=True)
     before = [buffer.detach().clone() for buffer in asked.buffers()]

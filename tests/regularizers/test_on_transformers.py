@@ -58,7 +58,7 @@ def inputs_of_activations(model):
 
 @LORA
 @TRANSFORMERS
-def test_shade_and_vcl_match_formulas_on_token_preactivations(family, lora, caplog):
+def test_shade_and_vcl_penalties_match_reference_formulas_on_per_token_preactivations(family, lora, caplog):
     model, example, inputs = build(family, lora), inputs_for(family, 11), inputs_for(family)
     shade, vcl = (kind(model, weight=1.0, example_inputs=example) for kind in (Shade, VarianceConstancy))
     entering = inputs_of_activations(model)
@@ -75,7 +75,7 @@ def test_shade_and_vcl_match_formulas_on_token_preactivations(family, lora, capl
     assert not caplog.messages
 
 
-def test_shade_regularizes_resnet_after_residual_addition():
+def test_shade_penalty_is_applied_after_residual_addition_in_resnet():
     model, inputs = build("resnet"), inputs_for("resnet")
     shade, entering = Shade(model, weight=1.0, example_inputs=inputs), inputs_of_activations(model)
     model(**inputs)
@@ -85,7 +85,7 @@ def test_shade_regularizes_resnet_after_residual_addition():
 
 @pytest.mark.parametrize("at", ["activation", "layer"])
 @pytest.mark.parametrize("kind", [Shade, VarianceConstancy, MeanSquare, Edm, Reve, example_of_the_manual()])
-def test_more_padding_changes_neither_the_penalty_nor_the_averages(kind, at):
+def test_extra_padding_tokens_change_neither_penalty_nor_running_statistics(kind, at):
     model, penalties, buffers = build("llama"), [], []
     for length in (7, 12):
         regularizer = kind(model, weight=1.0, at=at, example_inputs=inputs_for("llama"))
@@ -100,7 +100,9 @@ def test_more_padding_changes_neither_the_penalty_nor_the_averages(kind, at):
 @pytest.mark.nightly
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:The .grad attribute")
 @pytest.mark.parametrize("change", ["checkpointing", "compiled model", "compiled kernel"])
-def test_shade_on_padded_lora_llama_agrees_across_execution_modes(change, monkeypatch, caplog):
+def test_shade_gradients_on_lora_llama_are_unchanged_by_compile_or_activation_checkpointing(
+    change, monkeypatch, caplog
+):
     results = []
     for way in ("plain", change):
         model = called = build("llama", lora=True)

@@ -103,7 +103,7 @@ WAYS = [
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.in_ci("compiled-shade", "compiled-vcl", "compiled-manual")
-def test_model_variants_match_baseline_penalty_gradients_and_state(name, way):
+def test_equivalent_ways_to_run_model_give_same_penalty_gradients_and_state(name, way):
     for got, expected in zip(three_passes(name, way), three_passes(name, Way()), strict=True):
         assert got.dtype == torch.float32
         assert (got - expected).norm() / expected.norm() < (0.15 if way.autocast else 1e-4)
@@ -123,7 +123,7 @@ def test_docs_example_penalizes_both_calls_of_reused_block():
 
 @pytest.mark.filterwarnings("ignore:None of the inputs have requires_grad")
 @pytest.mark.parametrize("name", [name for name in KINDS if name != "reve"])
-def test_reentrant_checkpointing_of_regularized_layer_is_rejected(name):
+def test_reentrant_activation_checkpointing_of_regularized_layer_is_rejected(name):
     with pytest.raises(ValueError, match="pass use_reentrant=False"):
         three_passes(name, Way(checkpointing=True, reentrant=True))
     assert not torch.overrides.has_torch_function((torch.ones(1),))

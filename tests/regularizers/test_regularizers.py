@@ -110,7 +110,7 @@ def test_functional_loss_passes_gradcheck(name):
 
 
 @pytest.mark.parametrize("name", [name for name, row in ROWS.items() if row.zero])
-def test_functional_loss_is_zero_on_analytic_zero_case(name):
+def test_each_penalty_is_zero_on_input_where_its_formula_vanishes(name):
     assert float(ROWS[name].zero()) == pytest.approx(0, abs=1e-12)
 
 
@@ -271,7 +271,7 @@ def test_all_regularizers_train_with_every_exchange_method(job, capsys, method):
         assert all(torch.equal(learned[0][name], learned[1][name]) for name in learned[0])
 
 
-def test_exchange_regularizer_state_option_syncs_moving_averages(job, capsys):
+def test_regularizer_moving_averages_are_synced_across_workers_when_enabled(job, capsys):
     wanted = ["exchange={method: persyn, tau: 1}", "train.exchange_regularizer_state=true", "run.dir=run"]
     assert main(["train", "job.yaml", *wanted]) == 0, capsys.readouterr().err
     one, other = (state["local"]["regularizers"][1] for state in states(job / "run"))

@@ -115,7 +115,7 @@ def test_log_density_matches_scipy_and_does_not_underflow():
     )
 
 
-def test_log_density_with_fixed_modes_passes_gradcheck():
+def test_log_density_with_fixed_mixture_components_passes_gradcheck():
     torch.manual_seed(0)
     z = torch.randn(5, 3, dtype=torch.double, requires_grad=True)
     alpha, *modes = torch.rand(5, 3, dtype=torch.double) + 0.5
@@ -130,7 +130,7 @@ def test_log_density_with_fixed_modes_passes_gradcheck():
     assert torch.autograd.gradcheck(lambda h, bias: classified(h, weight.detach(), bias), (h, bias))
 
 
-def test_log_density_is_finite_for_empty_mode_and_constant_feature():
+def test_log_density_is_finite_for_empty_mixture_component_and_constant_feature():
     z = torch.cat([torch.full((20, 1), 200.0), torch.zeros(20, 1), torch.randn(20, 1)], 1).requires_grad_()
     found = log_density(z)
     found.sum().backward()
@@ -139,7 +139,7 @@ def test_log_density_is_finite_for_empty_mode_and_constant_feature():
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize(("classes", "rank"), [(3, 3), (10, 9), (8, 2), (2, 0)])
-def test_the_basis_spans_the_row_space_whatever_its_rank(dtype, classes, rank):
+def test_computed_basis_spans_row_space_of_weight_matrix_of_any_rank(dtype, classes, rank):
     torch.manual_seed(0)
     weight = (torch.randn(classes, rank, dtype=torch.double) @ torch.randn(rank, 20, dtype=torch.double)).to(dtype)
     basis = row_space(weight).double()
@@ -201,7 +201,7 @@ def test_a_convolution_head_is_regularized_position_by_position():
     assert torch.allclose(reve(y), expected, rtol=1e-4)
 
 
-def test_learned_factors_stay_orthogonal_and_need_no_decomposition(monkeypatch):
+def test_factors_of_factored_classifier_stay_orthogonal_in_training_without_svd(monkeypatch):
     model = network()
     x, y = torch.randn(K, 5), torch.arange(K) % C
     before = model(x)
@@ -247,7 +247,7 @@ class WithoutFloat64(TorchDispatchMode):
 
 
 @pytest.mark.parametrize(("classes", "features"), [(3, 8), (8, 3)])
-def test_row_space_works_on_device_without_float64(classes, features):
+def test_row_space_returns_float32_basis_on_device_without_float64(classes, features):
     with FakeTensorMode(), WithoutFloat64():
         weight = torch.empty(classes, features, device="mps")
         with pytest.raises(TypeError, match="float64"):
@@ -256,7 +256,7 @@ def test_row_space_works_on_device_without_float64(classes, features):
     assert (basis.device, basis.dtype, tuple(basis.shape)) == (weight.device, torch.float32, (features, 3))
 
 
-def test_basis_is_refreshed_periodically_and_saved_in_state_dict():
+def test_classifier_row_space_basis_is_refreshed_periodically_and_saved_in_state_dict():
     model, x, y = network(), torch.randn(K, 5), torch.arange(K) % C
     reve = Reve(model, refresh=3, draws=2)
     bases = []
@@ -347,7 +347,7 @@ def test_a_warning_names_the_layer_whose_activations_are_not_finite(caplog):
     assert "activations of layer '2' are NaN" in caplog.text
 
 
-def test_variable_y_regularizes_full_representation_without_projection():
+def test_penalty_on_unprojected_features_matches_functional_loss():
     model, x, y = network(), torch.randn(K, 5), torch.arange(K) % C
     reve = Reve(model, variable="y", draws=3, variance=0.3, weight=1.0)
     model(x)

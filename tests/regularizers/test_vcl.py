@@ -64,7 +64,7 @@ def test_symmetric_bimodal_distribution_has_lowest_loss():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("p", "separates"), [(0.12, False), (0.5, True), (0.3, True)])
-def test_training_merges_rare_cluster_and_separates_balanced_clusters(p, separates):
+def test_minimizing_penalty_separates_two_clusters_only_if_their_sizes_are_balanced(p, separates):
     """Theorem 2: a unit on two Gaussians turns towards their difference for p above 0.2113, away from it below."""
     torch.manual_seed(3)
     weight = nn.Parameter(torch.tensor([1.0, 1.0]).double())
@@ -102,7 +102,7 @@ def test_beta_starts_at_one_is_learned_and_stays_positive():
     assert any((one != 1).any() for one in vcl.parameters())
 
 
-def test_only_first_two_sample_subsets_receive_gradient():
+def test_samples_outside_the_two_compared_batch_subsets_get_zero_gradient():
     model, x = nn.Sequential(nn.Linear(3, 4), nn.ReLU(), nn.Linear(4, 2)), torch.randn(9, 3, requires_grad=True)
     vcl = VarianceConstancy(model, n=3, weight=1.0, example_inputs=x)
     model(x)

@@ -54,7 +54,7 @@ def frozen_ledger(job: Processes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("dimension", "fewest"), [(4096, 200), (1_000_000, 10)])
-def test_no_torn_messages_or_lost_mass_under_load(processes, dimension, fewest, tmp_path):
+def test_no_torn_messages_or_lost_push_sum_mass_under_load(processes, dimension, fewest, tmp_path):
     job = processes(4, dimension=dimension)
     members = job.found()
     for seed, member in enumerate(members):
@@ -82,7 +82,7 @@ def test_no_torn_messages_or_lost_mass_under_load(processes, dimension, fewest, 
 
 
 @pytest.mark.slow
-def test_mass_is_accounted_for_when_workers_with_forked_children_are_killed(processes, tmp_path):
+def test_push_sum_mass_is_accounted_for_when_workers_with_forked_children_are_killed(processes, tmp_path):
     job = processes(4, dimension=20_000)
     generator = random.Random(11)
 

@@ -57,7 +57,7 @@ def runs(members, seconds, pause_s=0.001):
 
 @pytest.mark.slow
 @pytest.mark.in_ci("mixed*")
-def test_messages_arrive_in_order_and_mass_ledger_stays_balanced(hosts):
+def test_messages_arrive_in_order_and_all_push_sum_mass_is_accounted_for(hosts):
     job = hosts(3)
     here, there, beside = job.found()
     kept = here.ask("mass")
@@ -88,7 +88,7 @@ def test_messages_arrive_in_order_and_mass_ledger_stays_balanced(hosts):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hosts", [Hosts], ids=lambda kind: kind.kind, indirect=True)
-def test_leaving_worker_hands_mass_to_peer_on_same_host(hosts):
+def test_leaving_worker_hands_push_sum_mass_to_peer_on_same_host(hosts):
     """Otherwise all weights of a host would cross the network at the end of a job."""
     _, near, leaving = members = hosts(3, where=[0, 1, 1]).found()
     assert leaving.ask("leave_once") is None
@@ -113,7 +113,7 @@ def test_suspended_remote_peer_does_not_block_sender(hosts):
 
 @pytest.mark.slow
 @pytest.mark.in_ci("mixed*")
-def test_failure_reported_by_same_host_peer_returns_unread_messages(hosts):
+def test_sender_reclaims_unread_messages_when_remote_host_reports_receiver_dead(hosts):
     job = hosts(3)
     _, there, beside = job.found()
     before = there.ask("mass")

@@ -162,7 +162,7 @@ def test_worker_restarts_in_successive_jobs_use_different_sample_orders(source):
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.in_ci("gosgd", "easgd", "downpour")
-def test_checkpointing_does_not_change_final_weights(source, method):
+def test_saving_checkpoints_does_not_change_final_weights(source, method):
     exchange = f"exchange={METHODS[method].replace('n_push: 1', 'n_push: 5')}"
     whole, _ = alone(source, "whole", exchange)
     often, _ = alone(source, "often", exchange, "run.checkpoint_every=3")
@@ -331,7 +331,7 @@ def test_stale_server_snapshot_does_not_overwrite_progress_of_another_method(sou
     assert f"previous method is kept in {kept}; to continue from it, rename that folder to `server`" in caplog.text
 
 
-def test_global_step_survives_lost_worker_checkpoints_and_mode_change(source):
+def test_global_step_is_preserved_after_losing_worker_checkpoint_and_switching_to_sync(source):
     alone(source, "run", f"exchange={METHODS['easgd async']}", "train.steps=20")
     shutil.rmtree(source.parent / "run" / "checkpoints" / "worker-0")  # its local steps begin at 0 again
     for method, steps in (("easgd async", 30), ("easgd", 40)):

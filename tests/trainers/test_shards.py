@@ -72,7 +72,7 @@ def test_metrics_include_accuracy_of_each_local_model(source, run):
 
 
 @pytest.mark.slow
-def test_step_fractions_match_steps_taken_by_each_worker(source, run):
+def test_logged_share_of_steps_per_data_shard_matches_worker_step_counts(source, run):
     steps = [made for made, _ in train(source, run.path, 2, OWN, "exchange={method: gosgd, rho: 0.5}")]
     assert 60 <= sum(steps) <= 62
     assert lines(run.metrics)[-1]["step_shares"] == [made / sum(steps) for made in steps]

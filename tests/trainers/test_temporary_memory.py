@@ -187,5 +187,5 @@ def checkpoint(size, folder, restores):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("restores", [False, True], ids=["written", "read"])
-def test_checkpointing_does_not_copy_weights(check, restores):
+def test_checkpoint_save_and_restore_do_not_copy_weights(check, restores):
     check(checkpoint, restores)

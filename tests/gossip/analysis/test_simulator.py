@@ -72,7 +72,7 @@ def steps_of(simulation, updates=np.zeros_like):
 
 @settings(max_examples=60)
 @given(st.sampled_from(CONFIGS), worlds)
-def test_a_consensus_is_a_fixed_point_of_every_method(config, world):
+def test_every_method_leaves_identical_worker_weights_unchanged(config, world):
     simulation = config.simulation(world)
     simulation.state[:, : world.workers + 1] = 1.5  # accumulators are empty
     for _ in steps_of(simulation):
@@ -82,7 +82,7 @@ def test_a_consensus_is_a_fixed_point_of_every_method(config, world):
 
 @settings(max_examples=60)
 @given(worlds, st.sampled_from(["uniform", "ring", "exponential", "adaptive"]))
-def test_gosgd_conserves_total_mass_and_weighted_sum_at_every_step(world, peers):
+def test_gosgd_conserves_total_push_sum_mass_and_weighted_sum_at_every_step(world, peers):
     simulation = GoSGDConfig(rho=0.6, peers=peers).simulation(world)
     generator = np.random.default_rng(world.seed)
     simulation.state[:] = generator.standard_normal(simulation.state.shape)
@@ -101,7 +101,7 @@ def test_gosgd_conserves_total_mass_and_weighted_sum_at_every_step(world, peers)
 
 @settings(max_examples=30)
 @given(st.sampled_from([c for c in CONFIGS if not isinstance(c, MatrixConfig)]), worlds)
-def test_same_seed_gives_same_errors_regardless_of_measured_steps(config, world):
+def test_same_seed_gives_same_consensus_errors_whichever_steps_are_recorded(config, world):
     once, again = simulate(config, world), simulate(config, world, [world.steps])
     assert once.errors.shape == (world.repeats, world.steps)
     np.testing.assert_array_equal(once.errors[:, -1:], again.errors)
@@ -123,7 +123,7 @@ def receivers_of_worker_6(config, steps):
         yield {rank for rank, messages in simulation.inbox[0].items() if 6 in [message.sender for message in messages]}
 
 
-def test_rho_above_1_splits_mass_evenly_among_receivers():
+def test_multiple_messages_per_step_split_push_sum_mass_evenly_among_receivers():
     for rho, peers in ((3, "exponential"), (7, "exponential"), (64, "uniform")):
         config = GoSGDConfig(rho=rho, peers=peers)
         assert [len(receivers) for receivers in receivers_of_worker_6(config, 5)] == [min(rho, 7)] * 5
@@ -164,7 +164,7 @@ def test_adaptive_peers_lower_consensus_error_at_equal_message_rate(rho, deliver
 
 @pytest.mark.slow
 @pytest.mark.parametrize("clock", ["round", "tick"])
-def test_mass_accumulates_at_a_slow_worker_with_uniform_peers_only(clock):
+def test_push_sum_mass_accumulates_at_a_slow_worker_with_uniform_peers_only(clock):
     """A worker that is five times slower would hold five twelfths of the mass of eight."""
     steps = 800 if clock == "round" else 800 * 8
     settings = ConsensusSimConfig(8, 1, steps, clock=clock, repeats=8, slow=5)
@@ -177,7 +177,7 @@ def test_mass_accumulates_at_a_slow_worker_with_uniform_peers_only(clock):
 
 
 @given(st.integers(2, 30), st.data())
-def test_others_sequence_behaves_like_rank_list_without_own_rank(workers, data):
+def test_peer_ranks_behaves_like_list_of_all_other_ranks(workers, data):
     one = data.draw(st.integers(0, workers - 1))
     others, expected = PeerRanks(workers, one), [worker for worker in range(workers) if worker != one]
     assert list(others) == expected
@@ -204,7 +204,7 @@ def test_every_method_minimises_a_quadratic_loss(config, clock):
     assert np.abs(curvature * (simulation.weights[0].mean(0) - optimum)).max() < 0.02
 
 
-def test_easgd_before_gradient_order_mixes_pre_update_weights():
+def test_easgd_order_option_applies_elastic_update_before_or_after_gradient_step():
     for order, expected in (("after_step", 0.75 * (2.0 - 0.2)), ("before_gradient", 0.75 * 2.0 - 0.2)):
         simulation = EASGDConfig(alpha=0.25, tau=1, order=order).simulation(
             ConsensusSimConfig(2, 1, 1, dtype=np.float64)

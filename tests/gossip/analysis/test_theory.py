@@ -64,7 +64,7 @@ def persyn_variance(since, clock, variance):
 
 
 @pytest.mark.parametrize("clock", ["round", "tick"])
-def test_persyn_error_variance_between_syncs_matches_closed_form(clock):
+def test_local_sgd_matches_closed_form_variance_of_consensus_error_between_syncs(clock):
     since, repeats = (4, 4000) if clock == "round" else (4 * M, 2000)
     world = ConsensusSimConfig(M, D, since, clock=clock, variance=2.0, repeats=repeats, seed=6)
     errors = simulate(PerSynConfig(tau=5), world, [since]).errors[:, 0]
@@ -73,7 +73,7 @@ def test_persyn_error_variance_between_syncs_matches_closed_form(clock):
     assert abs(spread.mean() - expected) <= 3 * spread.std() / math.sqrt(repeats)
 
 
-def test_constant_weight_gossip_error_matches_per_tick_recursion():
+def test_gossip_with_fixed_mixing_weight_matches_analytic_consensus_error():
     """V' = V1 + rho [-2 a V1 + (1 - 1/M) a^2 (M x2 + V1)] / (M - 1), V1 = V + 1 - 1/M, x2 = V/M + (1 - 1/M)^2."""
     rho, a = 0.4, 0.3
     found = expected_error.expected(ConstantWeightConfig(rho=rho, weight=a), M, 1, 200, "tick")
@@ -94,7 +94,7 @@ def test_pairwise_gossip_error_matches_analytic_recursion():
 
 
 @pytest.mark.parametrize("order", ["after_step", "before_gradient"])
-def test_easgd_error_matches_covariance_recursion(order):
+def test_easgd_matches_covariance_recursion_for_consensus_error(order):
     """C <- K (C + Q) K^T, or K C K^T + Q, with K as printed and Q the workers' updates."""
     config = EASGDConfig(alpha=0.2, tau=2, order=order)
     k, update = communication_matrices.first_exchange(config.exchanges(M), M)[1], np.diag([0.0, *[1.0] * M])
@@ -151,7 +151,7 @@ def test_gosgd_stationary_error_is_estimated_by_simulation():
     assert expected_error.expected(EASGDConfig(mode="async", tau=2), M, D, 5, "tick") is None
 
 
-def test_stationary_error_is_none_for_slowly_mixing_large_ring():
+def test_slowly_mixing_large_ring_gets_no_steady_state_consensus_error_estimate():
     assert expected_error.stationary(GoSGDConfig(rho=0.4, peers="ring"), 64) is None
 
 

@@ -107,7 +107,7 @@ def explore(programs, founders, **options):
     return ChannelExplorer(Scenario(programs, founders, **options), acknowledged_records_have_arrived).run()
 
 
-def test_records_arrive_intact_and_in_order_when_mailboxes_are_reused():
+def test_records_arrive_intact_and_in_order_when_message_buffers_are_reused():
     sender = [meet, write, write, flush, poll, flush, poll]
     report = explore({A: sender, B: [meet, poll, poll, poll, remove_dead]}, 2, blocks=2)
     assert report.outcomes == {0, 1, 2}

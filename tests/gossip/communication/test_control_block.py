@@ -11,7 +11,7 @@ generations = st.integers(0, (1 << 22) - 1)
 
 
 @given(sequences, generations)
-def test_pack_round_trips_and_leaves_flag_bit_clear(sequence, generation):
+def test_packing_sequence_number_and_restart_count_round_trips_and_leaves_flag_bit_clear(sequence, generation):
     word = control_block.pack(sequence, generation)
     assert not word & FLAG
     for kept in (word, word | FLAG):
@@ -21,7 +21,7 @@ def test_pack_round_trips_and_leaves_flag_bit_clear(sequence, generation):
 
 
 @given(st.tuples(generations, sequences), st.tuples(generations, sequences))
-def test_packed_values_sort_by_generation_then_sequence(one, other):
+def test_packed_values_sort_by_restart_count_then_sequence_number(one, other):
     assert (control_block.pack(one[1], one[0]) < control_block.pack(other[1], other[0])) == (one < other)
 
 

@@ -14,7 +14,7 @@ from gosgd.gossip.weights.int8_format import Int8Layout
 D = 16  # elements of a weight matrix of 4 x 4, 64 bytes
 
 
-def test_host_waits_for_previous_step_and_snapshot_but_not_current_step():
+def test_cpu_waits_for_previous_gpu_step_and_weight_copy_but_not_current_step():
     def steps():
         gpu = SimulatedGpu(BUSES["host"], magnification=0.25 * BUSES["host"].bytes_per_s / (4 * D))
         backend = GpuBackend(gpu)

@@ -50,7 +50,9 @@ def test_float16_message_is_lossless_for_float16_model():
 @pytest.mark.parametrize("compile_after", [COMPILE_BREAK_EVEN_NUMEL, pytest.param(0, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("wire_dtype", [torch.float32, torch.int8])
 @pytest.mark.in_ci("wire_dtype1-*")
-def test_write_and_measure_covers_all_block_parameters_but_no_buffers(wire_dtype, compile_after, caplog, monkeypatch):
+def test_divergence_check_during_message_copy_covers_parameters_but_not_buffers(
+    wire_dtype, compile_after, caplog, monkeypatch
+):
     for module in ("copying", "int8_rounding"):
         monkeypatch.setattr(f"gosgd.gossip.communication.queue.{module}._SMALL", 1)
     model = nn.Linear(300, 300)

@@ -63,7 +63,7 @@ def test_joining_from_checkpoint_does_not_double_count_steps():
         assert (first.job_step, second.job_step) == (10, 10)
 
 
-def test_a_restarted_worker_finds_the_other_hosts_without_the_store():
+def test_restarted_worker_finds_other_hosts_after_rendezvous_store_is_lost():
     with elastic_job(founders=1, capacity=2) as job:
         (first,) = job.start("A", 0)
         (second,) = job.start("B", 1)
@@ -168,7 +168,7 @@ def ledger_of(worker):
 
 
 @pytest.mark.slow
-def test_each_host_ends_with_consensus_model_and_balanced_mass_ledger():
+def test_each_host_ends_with_consensus_model_and_all_push_sum_mass_accounted_for():
     with elastic_job(founders=2, capacity=6, rho=0.0) as job:
         lost = job.start("A", 0, 1)
         workers = [*job.start("B", 2, 3), *job.start("C", 4, 5)]
@@ -206,7 +206,7 @@ def test_departed_worker_sees_that_sender_reclaimed_unread_message():
 
 
 @pytest.mark.slow
-def test_hosts_agree_on_final_model_after_its_holder_fails():
+def test_hosts_agree_on_final_model_when_last_active_worker_fails():
     with elastic_job(founders=1, capacity=3) as job:
         (last,) = job.start("A", 0)
         others = [*job.start("B", 1), *job.start("C", 2)]

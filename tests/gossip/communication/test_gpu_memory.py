@@ -135,7 +135,7 @@ def test_late_worker_without_gpu_ipc_receives_via_new_host_buffers(directory, mo
     assert here.slot_word(0, False, there.me) & ON_GPU, "the others still read GPU memory"
 
 
-def test_peer_buffers_are_mapped_on_discovery_and_added_ones_on_first_read(directory):
+def test_peer_gpu_buffers_are_mapped_on_connect_and_later_buffers_on_first_read(directory):
     here, there = started(enter(directory, 0), enter(directory, 1))
     assert there._gpu._ipc.mapped == 2
     here.grow()
@@ -166,7 +166,7 @@ def test_dead_worker_buffer_is_readable_only_if_already_mapped(directory):
 
 @pytest.mark.gpu
 @pytest.mark.parametrize("first", ["memory", "all"])
-def test_joining_worker_gets_mass_of_message_whose_buffer_died_with_sender(first):
+def test_joining_worker_recovers_push_sum_mass_of_unreadable_message_from_dead_sender(first):
     """Otherwise the mass would stay in flight forever."""
     job = OnGpu(1, capacity=2)
     try:
@@ -298,7 +298,7 @@ def test_mapped_gpu_memory_stays_readable_after_owner_is_killed():
     here.kill()
 
 
-def test_delivered_block_is_merged_once_when_other_block_is_lost(directory, monkeypatch):
+def test_received_message_chunk_is_merged_once_when_other_chunk_is_lost(directory, monkeypatch):
     here, there = (enter(directory, rank, ipc=None, slots=4, blocks=2) for rank in range(2))
     started(here, there)
     merged = []

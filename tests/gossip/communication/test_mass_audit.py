@@ -67,7 +67,7 @@ events = st.lists(
 @pytest.mark.slow
 @settings(max_examples=150)
 @given(events, st.integers(1, 3))
-def test_ledger_balances_after_random_transfers_and_worker_failures(events, slots):
+def test_all_push_sum_mass_is_accounted_for_after_random_transfers_and_worker_failures(events, slots):
     job = Job(slots=slots)
     for event in events:
         match event:
@@ -91,7 +91,7 @@ def test_ledger_balances_after_random_transfers_and_worker_failures(events, slot
     assert job.audit().in_flight == 0, "all mail was read or taken back"
 
 
-def test_mass_of_worker_that_never_started_counts_as_lost():
+def test_push_sum_mass_of_worker_that_never_started_counts_as_lost():
     meeting = Meeting(2)
     transport = InProcess(meeting, 0, 1)
     transport.words[control_block.INITIAL_MASS] = initial_masses(2)[0]
@@ -102,7 +102,7 @@ def test_mass_of_worker_that_never_started_counts_as_lost():
     assert ledger.lost == initial_masses(2)[1]
 
 
-def test_mass_of_worker_that_died_during_startup_counts_as_lost():
+def test_push_sum_mass_of_worker_that_died_during_startup_counts_as_lost():
     meeting = Meeting(1)
     InProcess(meeting, 0, 1).close()
     InProcess(meeting, 0, 1).appear()
@@ -111,7 +111,7 @@ def test_mass_of_worker_that_died_during_startup_counts_as_lost():
     assert ledger.lost == TOTAL
 
 
-def test_survivor_reissues_mass_to_bootstrap_peers_after_many_failures():
+def test_survivor_replenishes_push_sum_mass_depleted_by_repeated_peer_failures():
     """In a job of two, each death loses about half of the mass: after 62 deaths none would be left to send."""
     job = Job(founders=2)
     survivor = job.queues[0]
@@ -127,7 +127,7 @@ def test_survivor_reissues_mass_to_bootstrap_peers_after_many_failures():
     assert job.audit().minted > 5 * MASS_TOP_UP
 
 
-def test_reissued_mass_is_negligible_next_to_late_initial_worker():
+def test_replenished_push_sum_mass_is_negligible_compared_to_that_of_late_starting_worker():
     job = Job(founders=2)
     job.meeting = Meeting(CAPACITY)
     job.start(0, initial_masses(2)[0], State.ACTIVE)
@@ -146,7 +146,7 @@ def test_reissued_mass_is_negligible_next_to_late_initial_worker():
     assert (ledger.balanced, ledger.minted, ledger.lost) == (True, MASS_TOP_UP, initial_masses(2)[0])
 
 
-def test_reissued_mass_is_capped_at_largest_peer_mass():
+def test_push_sum_mass_top_up_is_capped_at_largest_peer_mass():
     job = Job()
     job.meeting = Meeting(CAPACITY)
     for rank, mass in enumerate((LOW_MASS_THRESHOLD // 2, 3 * LOW_MASS_THRESHOLD, 4 * LOW_MASS_THRESHOLD)):
@@ -195,7 +195,7 @@ def twice_around(job: Job) -> None:
             queue.poll()
 
 
-def test_audit_balances_when_transfers_interleave_at_any_read():
+def test_audit_accounts_for_all_push_sum_mass_despite_concurrent_transfers():
     """Two: details and running totals are used in turn, so the second overwrites what a word read earlier selects."""
     moment, balanced = 0, 0
     while True:

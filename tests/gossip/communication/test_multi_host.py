@@ -147,7 +147,7 @@ def test_memory_registration_failure_at_startup_raises(hosts, monkeypatch):
     assert here.generations() == [0, 0]
 
 
-def test_restarted_peer_reuses_receive_buffer_for_published_weights(hosts):
+def test_receive_buffer_for_peer_weights_is_reused_after_peer_restarts(hosts):
     """Otherwise each restart of a remote worker would take two more vectors."""
     here, there = hosts(0), hosts(1)
     meet(here, there)
@@ -201,7 +201,7 @@ def test_close_before_joining_releases_sockets(hosts):
     until(lambda: sockets() <= before)
 
 
-def test_departure_becomes_visible_only_after_final_acknowledgement():
+def test_peer_is_seen_as_exited_only_after_its_last_acknowledgement_is_visible():
     """Otherwise the sender gives up a message that it can take back."""
     me, mailboxes = WorkerId(0, 0), MailboxLayout(2, 1)
     acknowledgement, last = control_block.acknowledgement_index(2, me.rank), control_block.pack(7, me.generation)
@@ -345,7 +345,7 @@ def test_host_rejoining_from_checkpoint_does_not_change_global_step(monkeypatch)
         assert (last.job_step, again.job_step) == (40, 40)
 
 
-def test_method_none_is_rejected_on_multiple_hosts(one_of_two):
+def test_training_without_weight_exchange_is_rejected_on_multiple_hosts(one_of_two):
     with pytest.raises(ValueError, match=r"exchange method none cannot run on several hosts, .*use one host"):
         gosgd.build("none", nn.Linear(3, 1), job=one_of_two)
 

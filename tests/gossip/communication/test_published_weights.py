@@ -119,7 +119,7 @@ def published(value: float, mass: int) -> PublishedWeights:
     return PublishedWeights(WorkerId(0, 0), torch.full((3,), float(value)), 1, mass)
 
 
-def test_consensus_is_mass_weighted_mean_or_plain_mean_at_zero_mass():
+def test_consensus_is_push_sum_mass_weighted_mean_or_plain_mean_at_zero_mass():
     assert consensus_of([published(1, 3 << 60), published(5, 1 << 60)]).tolist() == [2, 2, 2]
     assert consensus_of([published(1, 0), published(5, 0)]).tolist() == [3, 3, 3]
     assert consensus_of([published(1, 5), published(9, 0)]).tolist() == [1, 1, 1]

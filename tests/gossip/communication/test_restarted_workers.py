@@ -79,7 +79,7 @@ def test_close_releases_file_descriptors():
         job.end()
 
 
-def test_control_block_stays_readable_after_rank_is_reused(directory):
+def test_shared_state_of_exited_worker_stays_readable_after_its_rank_is_reused(directory):
     view, here = JobMembers(directory), enter(directory, 0)
     for age in range(3):
         there = enter(directory, 1)
@@ -145,7 +145,7 @@ def test_discarding_dead_worker_buffers_is_safe_during_pool_growth(directory):
     here.close()
 
 
-def test_memory_fence_runs_before_worker_becomes_visible(directory, monkeypatch):
+def test_memory_fence_runs_before_worker_announces_itself_to_peers(directory, monkeypatch):
     """This matters on processors that reorder stores."""
     order = []
     here = SharedMemory(directory, 0, VectorSpec(D, slots=1))
@@ -167,7 +167,7 @@ def test_too_many_open_files_is_not_mistaken_for_peer_failure(directory, monkeyp
     there.close()
 
 
-def test_too_many_open_files_does_not_mark_sender_invalid(directory, monkeypatch):
+def test_too_many_open_files_on_receive_raises_without_excluding_sender(directory, monkeypatch):
     def full(path, size, create=False, load=True):
         raise OSError(24, "Too many open files")
 

@@ -32,7 +32,7 @@ def created(folder, values: list[float], parameters: int = D, version: int = 0) 
     return CentralVariable.create(folder / "w.variable", start, ranks=3)
 
 
-def test_elastic_update_uses_pre_update_values_and_increments_version(tmp_path):
+def test_easgd_update_uses_old_worker_and_central_weights_and_increments_version(tmp_path):
     variable, buffer = created(tmp_path, [1.0, 2.0], version=4), torch.tensor([3.0, 2.0])
     assert variable.elastic(buffer, 0.25, rank=0, request=1) == 1
     assert (buffer.tolist(), variable.vector.tolist()) == ([2.0, 0.0], [1.5, 2.0])

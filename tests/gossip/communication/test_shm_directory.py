@@ -66,7 +66,7 @@ def test_insufficient_space_reports_required_bytes_and_leaves_no_file(job):
     assert not (job.path / "huge").exists()
 
 
-def test_failed_buffer_allocation_releases_rank(job):
+def test_rank_can_be_reused_after_buffer_allocation_fails(job):
     with pytest.raises(ValueError, match=r"shared memory: got .* bytes free"):
         SharedMemory(job, 0, VectorSpec(1 << 48, slots=1))
     SharedMemory(job, 0, VectorSpec(8, slots=1)).close()
@@ -97,7 +97,7 @@ def test_lock_is_acquired_before_lock_file_becomes_visible(tmp_path, monkeypatch
     unlock(tmp_path / "0-0.lock")
 
 
-def test_lock_survives_probes_and_is_released_when_its_owner_dies(tmp_path):
+def test_lock_stays_held_when_queried_and_is_released_when_owner_dies(tmp_path):
     """Forked children have the file open, too, but do not hold the lock."""
     path = tmp_path / "lock"
     with reaped([in_new_process(Holder, str(path))]) as (holder,):
@@ -160,7 +160,7 @@ def test_another_users_directory_is_never_touched(job, monkeypatch):
     assert remove_stale() == [stranger]
 
 
-def test_unallocated_control_block_of_dead_worker_reads_as_zeros(job):
+def test_unallocated_shared_state_of_dead_worker_reads_as_zeros(job):
     """The process was killed between the creation of the file and its allocation."""
     (job.path / "0-0.lock").touch()
     (job.path / "0-0.words").touch()
@@ -195,7 +195,7 @@ def test_keyboard_interrupt_during_create_leaves_no_directory(monkeypatch):
     assert list(root().iterdir()) == before
 
 
-def test_ranks_in_use_ignores_server_lock(job):
+def test_parameter_server_lock_file_is_not_counted_as_worker_rank(job):
     holders = [in_new_process(Holder, str(job.path / name)) for name in ("central.lock", "1-0.lock")]
     with reaped(holders):
         for holder in holders:

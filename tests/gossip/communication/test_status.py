@@ -47,7 +47,7 @@ def test_only_legal_transitions_change_the_state(before, after):
         assert words == words_in(before)
 
 
-def test_joining_worker_becomes_active_only_after_receiving_all_blocks():
+def test_joining_worker_becomes_active_only_after_receiving_all_weight_chunks():
     status = OwnStatus(words_in(State.JOINING), blocks=3)
     for block in (2, 0, 2):
         status.receive_block(block)
@@ -59,7 +59,7 @@ def test_joining_worker_becomes_active_only_after_receiving_all_blocks():
     assert status.state == State.ACTIVE
 
 
-def test_begin_again_activates_joining_worker_without_peer_weights():
+def test_joining_worker_can_be_forced_active_without_receiving_peer_weights():
     status = OwnStatus(words_in(State.JOINING), blocks=2)
     status.begin_again()
     assert status.state == State.ACTIVE

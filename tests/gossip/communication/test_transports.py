@@ -54,7 +54,7 @@ def test_all_messages_are_delivered_when_receiver_keeps_up(cluster):
         assert (counters["sent"], counters["received"], counters["skipped_unread"]) == (50, 50, 0)
 
 
-def test_push_is_skipped_and_keeps_mass_while_previous_message_is_unread(cluster):
+def test_push_is_skipped_and_keeps_push_sum_mass_while_previous_message_is_unread(cluster):
     here, there = cluster(2).found()
     assert here.ask("push", 1)
     kept = here.ask("mass")
@@ -67,7 +67,7 @@ def test_push_is_skipped_and_keeps_mass_while_previous_message_is_unread(cluster
     assert there.ask("push", 0), "each direction has its own limit"
 
 
-def test_push_with_zero_mass_sends_nothing(cluster):
+def test_push_with_zero_push_sum_mass_sends_nothing(cluster):
     here, there = cluster(2).found()
     assert not here.ask("push", 1, 0)
     assert there.ask("poll") == 0
@@ -109,7 +109,7 @@ def test_buffer_pool_grows_when_unread_message_holds_only_buffer(cluster):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_mass_ledger_balances_after_every_operation_and_worker_failure(cluster, seed):
+def test_all_push_sum_mass_is_accounted_for_after_every_operation_and_worker_failure(cluster, seed):
     job = cluster(3, capacity=3, slots=2)
     job.found()
     generator = random.Random(seed)
@@ -142,7 +142,7 @@ def test_mass_ledger_balances_after_every_operation_and_worker_failure(cluster, 
 
 
 @pytest.mark.slow
-def test_mass_ledger_balances_during_concurrent_pushes(cluster, tmp_path):
+def test_all_push_sum_mass_is_accounted_for_during_concurrent_sends(cluster, tmp_path):
     job = cluster(3, dimension=256)
     members = job.found()
     for seed, member in enumerate(members):
@@ -159,7 +159,7 @@ def test_mass_ledger_balances_during_concurrent_pushes(cluster, tmp_path):
 
 
 @pytest.mark.slow
-def test_simultaneous_leave_gives_all_mass_to_one_worker(cluster):
+def test_one_worker_ends_with_all_push_sum_mass_when_workers_leave_simultaneously(cluster):
     job = cluster(4)
     members = job.found()
     for seed, member in enumerate(members):
@@ -171,7 +171,7 @@ def test_simultaneous_leave_gives_all_mass_to_one_worker(cluster):
     assert job.ledger().in_flight == 0
 
 
-def test_leaving_worker_drains_inbox_and_hands_mass_to_remaining_peers(cluster):
+def test_leaving_worker_drains_inbox_and_hands_push_sum_mass_to_remaining_peers(cluster):
     job = cluster(3)
     here, there, other = job.found()
     assert other.ask("push", 0)
@@ -260,7 +260,7 @@ def test_message_sent_before_receiver_restart_returns_to_sender(cluster):
 
 
 @pytest.mark.slow
-def test_message_from_undiscovered_dead_worker_leaves_no_mass_in_flight(cluster):
+def test_push_sum_mass_is_recovered_from_sender_that_died_before_being_discovered(cluster):
     """A member can be stopped for longer than the lifetime of several members on another rank."""
     job = cluster(3)
     here, _, other = job.found()

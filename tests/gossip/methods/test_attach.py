@@ -64,7 +64,7 @@ def test_peer_finishes_training_after_one_worker_raises(script, at):
 
 
 @pytest.mark.slow
-def test_torchrun_job_yields_one_final_model_or_fails_on_exception(script):
+def test_torchrun_job_yields_one_final_model_and_exits_1_if_a_worker_raises(script):
     options = ["--standalone", "--nproc-per-node=2", str(script)]
     with (
         Command(Path.cwd(), [*options, "9", "0"], environment(), torchrun) as good,
@@ -112,7 +112,7 @@ def test_optimizer_hook_is_active_only_inside_context_manager(alone, method):
     assert not list(root().glob("*gosgd-*"))
 
 
-def test_attach_works_with_explicit_close_instead_of_context_manager(alone):
+def test_explicit_close_without_context_manager_yields_final_model_and_frees_shared_memory(alone):
     model = make_model("mlp")
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     exchange = gosgd.attach(model, optimizer)
@@ -121,7 +121,7 @@ def test_attach_works_with_explicit_close_instead_of_context_manager(alone):
     assert not list(root().glob("*gosgd-*"))
 
 
-def test_grad_scaler_steps_are_counted(alone):
+def test_optimizer_steps_through_grad_scaler_trigger_exchange_steps(alone):
     model = make_model("mlp")
     optimizer, scaler = torch.optim.SGD(model.parameters(), 0.01), torch.amp.GradScaler("cpu", init_scale=4.0)
     with gosgd.attach(model, optimizer) as exchange:
@@ -177,7 +177,7 @@ def test_unrelated_optimizer_and_data_parallel_model_are_rejected():
 
 
 @pytest.mark.slow
-def test_torch_compile_after_attach_is_supported(alone):
+def test_model_compiled_after_attach_still_triggers_exchange_steps(alone):
     model = make_model("mlp")
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     with gosgd.attach(model, optimizer) as exchange:
@@ -217,7 +217,7 @@ def test_closing_one_of_two_exchanges_keeps_process_group_alive(script):
     assert sorted(printed) == ["0.5", "0.5", "group left True", "group left True"]
 
 
-def test_accelerate_wrapped_optimizer_steps_are_counted(alone):
+def test_accelerate_wrapped_optimizer_triggers_exchange_steps(alone):
     accelerate = pytest.importorskip("accelerate")
     model = make_model("mlp")
     prepared = accelerate.Accelerator(cpu=True).prepare_optimizer(torch.optim.SGD(model.parameters(), 0.01))

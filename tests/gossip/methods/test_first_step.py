@@ -6,7 +6,7 @@ import pytest
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("method", "options"), [("persyn", {"tau": 1}), ("gosgd", {"rho": 0.0}), ("async_diloco", {})])
-def test_implicit_start_preserves_first_local_update_of_every_worker(team, method, options):
+def test_first_step_gives_same_weights_with_and_without_calling_start(team, method, options):
     job = team(method, 2, options, spread=1.0)
     begun = job.vectors()
     job.ask("steps", 1, 0.1)

@@ -58,7 +58,7 @@ def test_start_synchronizes_different_initial_weights(team, method):
     assert not np.allclose(vectors[0][: first.size], first), "the initial weights are those of a worker"
 
 
-def test_method_none_does_not_synchronize_weights(team):
+def test_weights_are_not_synchronized_when_exchange_is_disabled(team):
     job = team("none", 2, spread=1.0)
     job.ask("start")
     before = job.vectors()
@@ -194,7 +194,7 @@ def test_a_restarted_gossip_worker_gets_weights_and_step_count_from_its_peers(te
     assert before <= last.ask("mass") < TOTAL, "messages in flight were returned; the mass of the victim is lost"
 
 
-def test_mass_sent_to_worker_that_dies_while_joining_is_returned(team):
+def test_push_sum_mass_sent_to_worker_that_dies_while_joining_is_returned(team):
     job = team("gosgd", 2)
     job.ask("start")
     job.workers.pop().kill()
@@ -299,7 +299,7 @@ def test_gosgd_starts_without_late_worker_and_admits_it_later(late):
         job.end()
 
 
-def test_gosgd_stats_report_traffic_mass_and_staleness(team):
+def test_gosgd_stats_report_traffic_push_sum_mass_and_staleness(team):
     job = team("gosgd", 2)
     job.ask("start")
     for _ in range(20):  # keeps the workers within three steps of each other
@@ -315,7 +315,7 @@ def test_gosgd_stats_report_traffic_mass_and_staleness(team):
     job.last(job.ask("close"))
 
 
-def test_fully_sync_rejects_unwrapped_model(team):
+def test_fully_sync_step_raises_if_model_is_not_wrapped_for_gradient_averaging(team):
     job = team("fully_sync", 2, wrap=False)
     job.ask("start")
     with pytest.raises(RemoteError, match=r"unless the model is wrapped; call `model = exchange\.wrap"):
@@ -360,7 +360,7 @@ def test_single_worker_recovers_published_weights_after_repeated_crashes(team):
     job.last(job.ask("close"))
 
 
-def test_all_published_is_false_until_late_worker_publishes(team):
+def test_all_published_returns_false_until_every_worker_has_shared_its_weights(team):
     job = team("none", 2, absent=[1])
     first = job.workers[0]
     first.ask("start")

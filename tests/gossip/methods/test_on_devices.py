@@ -22,7 +22,7 @@ METHODS = {
 
 
 @pytest.mark.parametrize("worker", [GpuWorker, OverlappingWorker])
-def test_gosgd_on_gpu_matches_trace_replay_and_conserves_mass(team, tmp_path, stand_in_log, worker):
+def test_gosgd_on_gpu_matches_trace_replay_and_conserves_push_sum_mass(team, tmp_path, stand_in_log, worker):
     """A torn snapshot or a merge that is counted twice would change the final weights."""
     job = team("gosgd", 3, {"rho": 0.7}, kind="batch_norm", spread=1.0, trace=tmp_path, worker=worker)
     job.ask("start")

@@ -118,7 +118,7 @@ def started(team):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_weights_match_float64_reference_and_variances_stay_positive(started, case):
+def test_overlapped_exchange_matches_float64_reference_and_keeps_running_var_positive(started, case):
     workers = started(case)
     history = np.stack(workers.ask("descend", 30), axis=1)
     weights, mean = reference(case, 30)
@@ -176,7 +176,7 @@ def by_rank(step, workers):
     return PUSH if dist.get_rank() else CYCLE
 
 
-def test_different_matrices_are_an_error_on_every_worker(team):
+def test_mismatched_mixing_matrices_raise_on_every_worker(team):
     workers = team("matrix", M, {"schedule": by_rank, "overlap_steps": 1}, worker=Quadratic)
     workers.ask("start")
     for worker in workers.workers:
@@ -241,7 +241,7 @@ def test_unsupported_combinations_are_rejected_with_the_reason(method, options, 
         gosgd.METHODS.config(method).of(**options).check(M)
 
 
-def test_overlap_steps_is_forwarded_to_schedule_function_that_declares_it():
+def test_custom_schedule_function_receives_its_own_argument_named_overlap_steps():
     def schedule(step, workers, overlap_steps="none"):
         return {"none": COMPLETE, "many": CYCLE}[overlap_steps]
 

@@ -11,7 +11,7 @@ from gosgd.gossip.methods.persyn import PerSynConfig
 
 
 @given(st.decimals(0, 1, places=4), st.integers(0, 400))
-def test_sync_count_is_floor_of_steps_times_rho(rho, steps):
+def test_sync_count_is_floor_of_steps_times_sync_rate(rho, steps):
     options = PerSynConfig.of(rho=float(rho))
     assert sum(options.synchronises(step) for step in range(steps)) == floor(steps * rho)
 
@@ -26,20 +26,20 @@ def test_sync_count_has_no_floating_point_rounding_error(rho):
 
 
 @given(st.integers(1, 50), st.integers(0, 300))
-def test_syncs_every_tau_steps(tau, steps):
+def test_workers_sync_once_per_configured_period(tau, steps):
     options = PerSynConfig.of(tau=tau)
     assert [step + 1 for step in range(steps) if options.synchronises(step)] == list(range(tau, steps + 1, tau))
 
 
 @given(st.integers(1, 50))
-def test_tau_gives_same_schedule_as_reciprocal_rho(tau):
+def test_sync_period_gives_same_schedule_as_its_reciprocal_sync_rate(tau):
     if 10_000 % tau == 0:
         by_period, by_rate = PerSynConfig.of(tau=tau), PerSynConfig.of(rho=1 / tau)
         assert [by_period.synchronises(t) for t in range(200)] == [by_rate.synchronises(t) for t in range(200)]
 
 
 @pytest.mark.parametrize("options", [{}, {"tau": 3, "rho": 0.1}])
-def test_exactly_one_of_tau_and_rho_is_required(options):
+def test_exactly_one_of_sync_period_and_sync_rate_is_required(options):
     with pytest.raises(ValueError, match="expected exactly one of them"):
         PerSynConfig.of(**options)
 

@@ -42,7 +42,7 @@ def test_sent_bytes_match_cost_model(row):
 
 
 @pytest.mark.parametrize("row", ["gosgd", pytest.param("async_diloco", marks=pytest.mark.nightly)])
-def test_sent_bytes_cover_all_received_bytes(row):
+def test_total_received_bytes_do_not_exceed_total_sent_bytes(row):
     nbytes, stats = train(row)
     assert 0 < sum(one["merged_bytes"] for one in stats) <= sum(one["sent_bytes"] for one in stats)
     if row == "gosgd":

@@ -18,7 +18,7 @@ class FromWeights(Quadratic):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first_step", [0, 5], ids=["common weights", "resumed with different weights"])
-def test_choco_started_from_weights_matches_numpy_reference(team, first_step):
+def test_choco_sgd_with_estimates_initialized_from_weights_matches_numpy_reference(team, first_step):
     rule = {"name": "gosgd:ChocoSign", "start": "weights"}
     job = team("matrix", M, {"schedule": "ring", "rule": rule}, worker=FromWeights)
     x = public = START + first_step * np.arange(M)[:, None]
@@ -31,7 +31,7 @@ def test_choco_started_from_weights_matches_numpy_reference(team, first_step):
 
 
 @pytest.mark.parametrize("start", ["zero", "weights"])
-def test_init_from_with_zero_start_suggests_start_weights_option(tmp_path, capsys, start):
+def test_warm_start_warns_if_choco_sgd_weight_estimates_are_initialized_to_zero(tmp_path, capsys, start):
     run = STORED / "9dc2b88/choco"
     settings = [
         f"train.init_from={run}",

@@ -28,7 +28,7 @@ class Maximum(gosgd.UpdateRule):
 
 
 @pytest.mark.parametrize(("wire_dtype", "tolerance"), [("float32", 1e-6), ("int8", 0.02)])
-def test_the_rule_merges_parameters_while_buffers_and_the_final_average_bypass_it(team, wire_dtype, tolerance):
+def test_custom_merge_rule_applies_to_parameters_but_not_buffers_or_final_average(team, wire_dtype, tolerance):
     options = {"rho": 1, "peers": "uniform", "rule": Maximum, "wire_dtype": wire_dtype, "compensate": False}
     workers = team("gosgd", 2, options, kind="batch_norm")
     sender, receiver = workers.workers
@@ -87,7 +87,7 @@ class Median(gosgd.UpdateRule):
         return torch.stack(list(gathered.values())).median(0).values
 
 
-def test_mix_gather_supports_median_over_in_neighbours(team):
+def test_custom_rule_can_gather_neighbour_weights_and_take_their_median(team):
     matrix = sum(np.roll(np.eye(4), hop, 1) for hop in range(3)) / 3
     workers = team("matrix", 4, {"schedule": matrix, "rule": Median})
     workers.ask("start")
@@ -112,7 +112,7 @@ def test_options_without_effect_are_rejected(method, options, message):
         gosgd.METHODS.config(method).of(**options).check(4)
 
 
-def test_calling_mix_in_gradient_hook_raises_with_gosgd():
+def test_averaging_with_peers_inside_gradient_hook_raises_with_asynchronous_gossip():
     class Mixing(gosgd.UpdateRule):
         def gradient(self, gradient, weights, state, mix):
             return mix(gradient)

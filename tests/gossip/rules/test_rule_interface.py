@@ -120,7 +120,7 @@ def test_options_incompatible_with_rule_are_rejected(options, complaint):
         MatrixConfig(rule="gosgd:ChocoSign", **options).check(4)
 
 
-def test_raises_if_gradient_hook_would_be_skipped():
+def test_setup_that_bypasses_gradient_hook_of_update_rule_raises():
     model = nn.Linear(2, 2)
     with pytest.raises(ValueError, match="a second optimizer"):
         attach(model, [torch.optim.SGD([one], 0.1) for one in model.parameters()], Doubles)
@@ -165,7 +165,7 @@ def released_schedule(step, workers, rule="default", local="default"):
         ("rule: 'gosgd:FedProx'", ("default", "default")),
     ],
 )
-def test_options_named_rule_or_local_reach_schedule_function_declaring_them(tmp_path, keys, received):
+def test_schedule_function_receives_arguments_whose_names_clash_with_builtin_options(tmp_path, keys, received):
     given = load(
         "digits", [f"exchange={{method: matrix, schedule: '{__name__}:released_schedule', {keys}}}"], RunConfig
     )
@@ -176,7 +176,7 @@ def test_options_named_rule_or_local_reach_schedule_function_declaring_them(tmp_
     assert not options.local_patterns() and (options.update_rule() is not None) == ("FedProx" in keys)
 
 
-def test_custom_method_can_redefine_options_named_rule_and_local():
+def test_custom_method_options_can_shadow_builtin_option_names():
     class Options(MatrixConfig):
         rule: str = "mine"
         local: int = 3

@@ -165,7 +165,7 @@ def test_rule_matches_numpy_reference_across_resume_and_counts_sent_bytes(team, 
 @pytest.mark.parametrize(
     "case", ["sign", *(pytest.param(case, marks=pytest.mark.nightly) for case in ("scaffold", "top_k"))]
 )
-def test_rules_on_gpus_equal_numpy(team, tmp_path, stand_in_log, case):
+def test_update_rules_on_gpu_match_numpy_reference(team, tmp_path, stand_in_log, case):
     check_across_a_resume(team, tmp_path, case, device="cuda")
     assert not stand_in_log.events("race")
 
@@ -180,7 +180,7 @@ def test_drift_corrected_rules_reach_optimum_unlike_plain_mixing(team, rule, tau
     assert distance < 1e-6 if is_exact else distance > 0.1
 
 
-def test_model_buffers_are_averaged_without_the_rule(team):
+def test_model_buffers_are_plainly_averaged_and_bypass_update_rule(team):
     job = team("matrix", 2, CASES["sign"][0], worker=Quadratic)
     assert job.ask("mixed_buffer") == [0.5, 0.5]
 
@@ -213,7 +213,7 @@ class Disagrees(gosgd.UpdateRule):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("how", "notices"), [("gradient", 1), ("shape", 1), ("fewer", 2)])
-def test_mismatched_mix_calls_across_workers_raise(team, how, notices):
+def test_mismatched_averaging_calls_across_workers_raise(team, how, notices):
     job = team("matrix", 3, {"schedule": "complete", "rule": Disagrees(how)}, worker=Quadratic)
     for worker in job.workers:
         worker.begin("descend", 2)
@@ -222,7 +222,7 @@ def test_mismatched_mix_calls_across_workers_raise(team, how, notices):
 
 
 @pytest.mark.slow
-def test_mix_raises_after_peer_has_finished_training(team):
+def test_averaging_with_peer_that_finished_training_raises(team):
     job = team("matrix", 2, CASES["sign"][0], worker=Quadratic)
     job.ask("descend", 1)
     job.workers[1].begin("close")
@@ -231,7 +231,7 @@ def test_mix_raises_after_peer_has_finished_training(team):
 
 
 @pytest.mark.slow
-def test_rule_rejects_push_sum_matrix_from_schedule_function(team):
+def test_update_rule_combined_with_push_sum_mixing_matrix_raises(team):
     job = team("matrix", 3, {"schedule": schedules.push, "rule": gosgd.UpdateRule}, worker=Quadratic)
     with pytest.raises(RemoteError, match="do not support push-sum"):
         job.ask("descend", 1)

@@ -47,7 +47,7 @@ def in_turn(workers, rounds, lr=0.0):
 @pytest.mark.parametrize(
     ("method", "options"), [("gosgd", {"rho": 0, "blocks": 2}), ("async_diloco", {"period": 1000}), ("none", {})]
 )
-def test_context_loads_mean_weights_without_collective_call(team, method, options):
+def test_context_manager_temporarily_loads_mean_of_all_workers_without_collective_call(team, method, options):
     job = team(method, 3, options, worker=Evaluator, kind="batch_norm")
     job.ask("start")
     job.ask("perturb")
@@ -60,7 +60,7 @@ def test_context_loads_mean_weights_without_collective_call(team, method, option
     job.workers[0].ask("steps", 3, 0.1)
 
 
-def test_the_mean_is_weighted_by_mass_and_a_waiting_message_is_not_merged(team):
+def test_consensus_is_weighted_by_push_sum_mass_and_leaves_pending_messages_unmerged(team):
     job = team("gosgd", 2, {"rho": 1}, worker=Evaluator)
     job.ask("start")
     job.ask("perturb")
@@ -74,7 +74,7 @@ def test_the_mean_is_weighted_by_mass_and_a_waiting_message_is_not_merged(team):
     assert np.array_equal(job.vectors(), before)
 
 
-def test_stale_peer_weights_are_excluded_with_warning_unless_awaited(team):
+def test_average_omits_stale_peer_with_warning_but_includes_peer_it_waited_for(team):
     job = team("gosgd", 2, {"rho": 0}, worker=Evaluator)
     job.ask("start")
     job.ask("steps", 2, 0.1)
@@ -89,7 +89,7 @@ def test_stale_peer_weights_are_excluded_with_warning_unless_awaited(team):
     assert job.workers[0].ask("inside")[1] == [0, 1]
 
 
-def test_first_use_enables_weight_publishing_for_large_models(team):
+def test_peers_start_sharing_large_model_weights_only_after_first_consensus_request(team):
     job = team("gosgd", 2, {"rho": 0}, worker=Large)
     job.ask("start")
     in_turn(job.workers, 2)

@@ -70,7 +70,7 @@ def test_invalid_environment_variables_are_reported(environment, variables, comp
         Job.from_environment()
 
 
-def test_restarted_worker_rejoins_matching_exchange_among_several():
+def test_restarted_worker_finds_its_original_shm_directory_when_job_has_several():
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
     def meet(attempt: str) -> tuple[ShmDirectory, Hosts]:
@@ -121,7 +121,7 @@ def owns(process) -> bool:
     return any(map(leads_there, Path(f"/proc/{process.pid}/fd").iterdir()))
 
 
-def test_creator_releases_shm_directory_when_leaving_early(environment):
+def test_peer_keeps_training_after_creator_of_shm_directory_leaves_early(environment):
     environment()
     with launched(2) as environments, reaped([]) as workers:
         for rank, variables in enumerate(environments):

@@ -52,7 +52,7 @@ def test_all_workers_stop_after_the_same_step(barriers, seed):
     assert ended[0] >= 11
 
 
-def test_stop_takes_effect_after_furthest_step_already_started(barriers):
+def test_workers_stop_after_highest_step_that_any_worker_has_started(barriers):
     assert barriers[1].begin(5)
     barriers[0].request()
     assert [barriers[0].begin(step) for step in (4, 5, 6)] == [True, True, False]

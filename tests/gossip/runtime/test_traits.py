@@ -26,7 +26,7 @@ FLAGS = ("collective", "rejoins", "has_server", "gossips", "has_mass", "shards",
         ("async_diloco", {}, "rejoins gossips shards averages_published"),
     ],
 )
-def test_legacy_flags_of_builtin_methods_keep_their_values(name, options, flags):
+def test_builtin_methods_keep_values_of_legacy_capability_flags(name, options, flags):
     method = gosgd.gossip.METHODS.get(name)
     method = method.variant(method.Options.of(**options))
     assert [flag for flag in FLAGS if getattr(method, flag)] == flags.split()
@@ -42,7 +42,7 @@ def test_legacy_flags_of_builtin_methods_keep_their_values(name, options, flags)
         ({"collective": True, "shards": True}, LockstepTraits),
     ],
 )
-def test_traits_are_derived_from_legacy_flags_of_custom_method(flags, kind):
+def test_capabilities_of_custom_method_are_derived_from_its_legacy_class_flags(flags, kind):
     method = type("Own", (gosgd.NoExchange,), flags)
     found = method.supervision("own", method.Options())
     assert (type(found), found.method) == (kind, "own")
@@ -50,7 +50,7 @@ def test_traits_are_derived_from_legacy_flags_of_custom_method(flags, kind):
     assert type(gosgd.NoExchange.kind) is MethodTraits
 
 
-def test_legacy_coordination_and_supervision_overrides_still_work():
+def test_custom_method_can_override_resume_and_failure_policy_through_legacy_hooks():
     class NeverResumes(Coordination):
         def reads_checkpoint(self, resume, restarted):
             return self._exchange.me.rank > 0

@@ -38,14 +38,14 @@ def test_topologies_have_known_spectral_gaps(name, counts, gap):
         assert 1 - mixing_rate(exchanges(name, workers)).factor == pytest.approx(gap(workers), abs=1e-12)
 
 
-def test_one_peer_exponential_is_exact_only_for_powers_of_two():
+def test_one_peer_exponential_graph_averages_exactly_only_for_power_of_two_world_size():
     assert [mixing_rate(exchanges("one_peer_exponential", m)).exact_after for m in (2, 6, 8, 64)] == [1, None, 3, 6]
     product = np.linalg.multi_dot(graphs.one_peer_exponential(6))
     second = sorted(abs(np.linalg.eigvals(product)))[-2]
     assert mixing_rate(exchanges("one_peer_exponential", 6)).factor == pytest.approx(second ** (1 / 3))
 
 
-def test_base_graph_averages_exactly_with_one_peer_per_round():
+def test_base_graph_topology_reaches_exact_average_with_one_peer_per_round():
     for workers in range(1, 70):
         product, matrices = np.eye(workers), graphs.base_graph(workers)
         for matrix in matrices:
@@ -69,7 +69,7 @@ def test_push_sum_mixing_rate_matches_second_eigenvalue():
 
 
 @pytest.mark.parametrize(("period", "tau"), [(64, 1), (200, 1), (7, 30_000)])
-def test_infrequent_averaging_has_expected_period_traffic_and_error(period, tau):
+def test_periodic_averaging_message_count_and_consensus_error_match_closed_form(period, tau):
     config = MatrixConfig(schedule=schedules.average_every, period=period, tau=tau)
     schedule = config.exchanges(8)
     assert (schedule[0].exchanges.is_periodic, schedule[0].exchanges.steps) == (True, period * tau)
@@ -77,7 +77,7 @@ def test_infrequent_averaging_has_expected_period_traffic_and_error(period, tau)
     assert stationary(config, 8).value == pytest.approx(7 * (period * tau - 1) / 2)
 
 
-def test_period_search_handles_finite_schedules():
+def test_mixing_schedule_that_ends_is_detected_as_non_periodic():
     ending = exchanges(lambda step, workers: graphs.ring(workers) if step < 50 else None, 4)
     assert (ending.is_periodic, ending.searched) == (False, 100_000)
     assert exchanges(lambda step, workers: ([graphs.ring(workers)] * 120)[step], 4).searched == 120
@@ -85,7 +85,7 @@ def test_period_search_handles_finite_schedules():
 
 @pytest.mark.parametrize("clock", ["round", "tick"])
 @pytest.mark.parametrize("rate", [0.3, 0.4, 1.0])
-def test_complete_graph_has_same_consensus_error_as_persyn(rate, clock):
+def test_complete_graph_has_same_consensus_error_as_local_sgd(rate, clock):
     graph, persyn = MatrixConfig(schedule="complete", **MatrixConfig.at_rate(rate)), PerSynConfig(rho=rate)
     np.testing.assert_allclose(expected(graph, 5, 1, 99, clock), expected(persyn, 5, 1, 99, clock), atol=1e-12)
     assert stationary(graph, 5).value == pytest.approx(stationary(persyn, 5).value)

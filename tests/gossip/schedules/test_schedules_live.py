@@ -95,7 +95,7 @@ def check_training(job, after, mean, trace):
 @pytest.mark.parametrize(
     "case", [one if one in IN_CI else pytest.param(one, marks=pytest.mark.nightly) for one in CASES]
 )
-def test_weights_consensus_and_replay_match_numpy_reference(team, tmp_path, case):
+def test_real_workers_and_their_trace_replay_match_numpy_reference(team, tmp_path, case):
     options, matrices = CASES[case]
     check_training(team("matrix", M, options, worker=Descending, trace=tmp_path), *expected(matrices), tmp_path)
 
@@ -140,7 +140,7 @@ def test_start_fails_when_matrix_files_differ_across_workers(team, tmp_path):
         job.ask("start")
 
 
-def test_workers_may_differ_in_their_steps_after_the_last_exchange(team):
+def test_final_model_is_worker_mean_even_if_one_takes_extra_steps_after_last_sync(team):
     job = team("matrix", 2, {"schedule": schedules.average_every, "period": 5}, worker=Descending)
     job.ask("start")
     job.ask("descend", 5)

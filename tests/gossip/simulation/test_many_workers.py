@@ -86,7 +86,7 @@ class GlooRank:
 
 
 @pytest.mark.slow
-def test_the_central_all_reduce_is_bitwise_identical_to_that_of_gloo(tmp_path):
+def test_simulated_all_reduce_is_bitwise_identical_to_gloo(tmp_path):
     dtypes = torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.int64, torch.uint8
     cases = [(shape, dtype) for shape in ((), (7,), (13, 77)) for dtype in dtypes]
     store = tmp_path / "store"
@@ -116,7 +116,7 @@ SYNCHRONOUS = {
 @pytest.mark.slow
 @pytest.mark.parametrize("method", SYNCHRONOUS)
 @pytest.mark.in_ci("ring", "fully_sync")
-def test_large_scale_communication_path_gives_identical_result(method, tmp_path):
+def test_communication_optimized_for_large_simulations_gives_same_result_as_default(method, tmp_path):
     settings = f"exchange={SYNCHRONOUS[method]}", "run.workers=5"
     train("small", *settings)
     with commands.Command(tmp_path, command("large", *settings), commands.environment(), as_large_simulation) as large:
@@ -126,7 +126,7 @@ def test_large_scale_communication_path_gives_identical_result(method, tmp_path)
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_a_job_above_the_default_capacity_survives_a_failure(monkeypatch):
+def test_job_with_65_workers_survives_worker_kill(monkeypatch):
     monkeypatch.setenv("FAULT", "SIGKILL")
     result = train("run", "run.workers=65", "data.batch_size=4")
     assert [deviation["reason"][:9] for deviation in result["deviations"]] == ["worker 1 "]

@@ -115,7 +115,7 @@ def test_wall_clock_delays_do_not_change_result(method, monkeypatch):
 
 
 @pytest.mark.slow
-def test_worker_with_slow_clock_shutdown_is_not_marked_unresponsive(monkeypatch):
+def test_worker_that_is_slow_to_shut_down_is_not_marked_unresponsive(monkeypatch):
     close = AsynchronousClock.close
 
     def close_late(clock):

@@ -169,7 +169,7 @@ def test_restarted_worker_receives_layer_unfrozen_before_restart(team):
     assert np.all(restarted.ask("value") == 0.25)
 
 
-def test_persyn_warns_about_unexchanged_weight_copy_in_optimizer(team):
+def test_local_sgd_warns_that_weight_copy_in_optimizer_state_is_not_averaged(team):
     job = team("persyn", 2, {"tau": 2}, worker=Script, kind="kept")
     job.ask("train")
     (warning,) = job.workers[0].ask("warnings")

@@ -258,7 +258,7 @@ def move_a_parameter(model: nn.Module) -> None:
 
 
 @pytest.mark.parametrize(("move", "name"), [(assign_a_buffer, "1.running_mean"), (move_a_parameter, "4.weight")])
-def test_check_relinks_reallocated_tensor_and_keeps_its_values(move, name):
+def test_reallocated_tensor_is_made_a_view_of_flat_vector_again_and_keeps_its_values(move, name):
     model = convolutional()
     flat = FlatParameters(model)
     move(model)
@@ -302,7 +302,7 @@ def test_buffer_with_different_dtype_is_excluded_with_warning(caplog):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.complex128])
-def test_frozen_parameters_are_excluded_but_fingerprinted(dtype, caplog):
+def test_frozen_parameters_are_not_flattened_but_affect_model_fingerprint(dtype, caplog):
     def adapted(value: float) -> nn.Module:
         frozen = nn.Linear(40, 40, dtype=dtype).requires_grad_(False)
         nn.init.constant_(frozen.weight, value)
@@ -357,7 +357,7 @@ def test_lazy_module_is_rejected_before_first_forward():
     FlatParameters(model)
 
 
-def test_replaced_context_swaps_weights_and_restores_them_on_exception():
+def test_temporarily_swapped_weights_are_restored_on_exception():
     model = convolutional().eval()
     flat = FlatParameters(model)
     other, before = torch.zeros_like(flat.vector), flat.vector.clone()

@@ -66,7 +66,7 @@ def test_local_parameters_and_buffers_are_not_exchanged(team, row):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("adopt", [True, False])
-def test_gosgd_logs_and_exchanges_auto_detected_tensors_unless_disabled(team, adopt):
+def test_optimizer_tensors_outside_model_are_exchanged_and_logged_unless_disabled(team, adopt):
     job = team("gosgd", 2, {"rho": 1.0, "adopt": adopt}, worker=Personal, only_body=True)
     train(job)
     lines = [line for shown in job.ask("shown") for line in shown]
@@ -76,7 +76,7 @@ def test_gosgd_logs_and_exchanges_auto_detected_tensors_unless_disabled(team, ad
     assert ([values[1] for values in job.ask("values")] != [13, 25]) == adopt
 
 
-def test_local_patterns_cover_tied_weights_extra_modules_and_optimizer_state():
+def test_exclusion_patterns_also_match_tied_weights_extra_modules_and_optimizer_state():
     model = nn.ModuleDict({"embedding": nn.Linear(2, 2), "head": nn.Linear(2, 2)})
     model.head.weight = model.embedding.weight
     modules = [model, nn.ModuleDict({"head": nn.Linear(2, 2)})]
@@ -100,6 +100,6 @@ def test_local_patterns_cover_tied_weights_extra_modules_and_optimizer_state():
         ("balanced_sync", ["1.*"], "such as persyn"),
     ],
 )
-def test_local_option_is_rejected_where_it_has_no_effect(method, local, complaint):
+def test_excluding_tensors_from_exchange_is_rejected_where_it_has_no_effect(method, local, complaint):
     with pytest.raises(ValueError, match=complaint):
         gosgd.build(method, nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)), local=local)

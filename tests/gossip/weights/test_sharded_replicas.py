@@ -17,7 +17,7 @@ from gosgd.gossip.weights.sharded_replicas import find_shard
 
 
 @pytest.mark.slow
-def test_sharded_replicas_exchange_with_every_method():
+def test_fsdp_sharded_replicas_synchronize_weights_with_every_exchange_method():
     script = Path(__file__).parent / "sharded_loop.py"
     options = ["--standalone", "--nproc-per-node=4", str(script)]
     with Command(Path.cwd(), options, environment() | {"OMP_NUM_THREADS": "1"}, torchrun) as job:

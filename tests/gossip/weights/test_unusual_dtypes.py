@@ -47,7 +47,7 @@ class Training:
 
 @pytest.mark.parametrize("transposed", [False, True])
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-def test_frozen_weight_is_fingerprinted_and_checkpointed_only_if_modified(dtype, transposed):
+def test_frozen_weight_is_hashed_and_saved_in_checkpoint_only_if_modified(dtype, transposed):
     base = filled(dtype, 1)
     model = with_base(base.T if transposed else base)
     flat = FlatParameters(model)
@@ -69,7 +69,7 @@ def test_frozen_weight_is_fingerprinted_and_checkpointed_only_if_modified(dtype,
     ],
     ids=["sparse", "conjugated"],
 )
-def test_frozen_weight_with_special_layout_is_fingerprinted_not_checkpointed(make):
+def test_frozen_weight_with_special_layout_is_hashed_but_not_saved_in_checkpoint(make):
     model = with_base(make(1.0))
     flat = FlatParameters(model)
     assert flat.fingerprint != FlatParameters(with_base(make(2.0))).fingerprint

@@ -55,7 +55,7 @@ def gosgd(job):
 
 
 @pytest.mark.slow
-def test_new_method_works_with_explain_consensus_train_and_replay(gosgd):
+def test_custom_method_is_accepted_by_explain_consensus_train_and_replay_commands(gosgd):
     assert len(METHOD.splitlines()) == 10
     explained, alternatives, compared, _, replayed = gosgd(
         "explain small.yaml exchange.method=neighbours --workers 3 --json",

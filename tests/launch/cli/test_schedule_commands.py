@@ -17,7 +17,7 @@ def of(schedule):
 
 
 @pytest.mark.slow
-def test_explain_reports_schedule_period_and_plots_topology(job, capsys, monkeypatch):
+def test_explain_command_reports_mixing_schedule_period_and_plots_topology(job, capsys, monkeypatch):
     monkeypatch.setattr(expected_error, "_SIMULATED_REPEATS", 2)
     assert main(["explain", *of("base_graph"), "exchange.tau=2", "--workers", "6", "--plot", "graph.svg"]) == 0
     assert "period: 4 exchanges in 8 steps\nexact consensus after 4 exchanges" in capsys.readouterr().out
@@ -26,7 +26,7 @@ def test_explain_reports_schedule_period_and_plots_topology(job, capsys, monkeyp
     assert "does not repeat in the first 2,000 steps" in capsys.readouterr().out
 
 
-def test_consensus_accepts_named_graphs_matrix_files_and_schedule_functions(job, capsys):
+def test_consensus_command_accepts_named_graphs_matrix_files_and_schedule_functions(job, capsys):
     np.save("k.npy", schedules.push(0, 4))
     names = "ring,k.npy,support.schedules:average_every"
     small = ["consensus", "--methods", names, "--workers", "4", "--rhos", "0.5", "--steps", "24", "--repeats", "4"]
@@ -58,7 +58,7 @@ def test_disconnected_graph_warns_once(job, capsys):
 
 
 @pytest.mark.slow
-def test_push_sum_trains_replays_and_resumes(job):
+def test_push_sum_run_can_be_replayed_and_resumes_to_same_loss(job):
     train = ["train", *of("support.schedules:push"), "run.workers=3", "exchange.trace=events", "run.eval_every=0"]
     assert main([*train, "train.steps=9", "run.dir=whole"]) == 0
     assert main(["replay", "whole"]) == 0
@@ -78,7 +78,7 @@ def test_job_fails_if_workers_generate_different_mixing_matrices(job, capfd):
     assert "step 0: got different matrices on the workers" in capfd.readouterr().err
 
 
-def test_overriding_method_with_matrix_resets_tau_to_1():
+def test_switching_from_easgd_to_mixing_matrix_method_resets_sync_period_to_1():
     assert load("digits_easgd", [], RunConfig).config.exchange.tau > 1
     assert (
         load("digits_easgd", ["exchange.method=matrix", "exchange.schedule=ring"], RunConfig).config.exchange.tau == 1

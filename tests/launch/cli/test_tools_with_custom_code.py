@@ -34,7 +34,7 @@ def code(job):
 
 
 @pytest.mark.slow
-def test_consensus_runs_custom_update_rule_and_exchange_subclass(capsys):
+def test_consensus_command_runs_custom_update_rule_and_exchange_subclass(capsys):
     methods = [
         "--methods",
         "ring,none,custom_code:Silent",
@@ -52,7 +52,7 @@ def test_consensus_runs_custom_update_rule_and_exchange_subclass(capsys):
     assert "ring+custom_code:Halves: the rule Halves was executed" in output.err
 
 
-def test_consensus_rejects_options_unsupported_with_custom_code(capsys):
+def test_consensus_command_rejects_options_unsupported_with_custom_code(capsys):
     assert main(["consensus", "--methods", "custom_code:Silent", "--clock", "tick"]) == 2
     assert "the class Silent needs real worker processes: got --clock tick" in capsys.readouterr().err
     assert main(["consensus", "--methods", "gosgd", "--option", "rule=custom_code:Halves"]) == 2
@@ -63,7 +63,7 @@ def test_consensus_rejects_options_unsupported_with_custom_code(capsys):
 @pytest.mark.parametrize(
     "keys", ["method: 'custom_code:Silent'", "method: matrix, schedule: ring, rule: gosgd:FedProx"]
 )
-def test_explain_reports_estimates_as_unknown_for_custom_code(capsys, keys):
+def test_explain_command_reports_estimates_as_unknown_for_custom_code(capsys, keys):
     assert main(["explain", "small.yaml", f"exchange={{{keys}}}", "--workers", "4"]) == 0
     output = capsys.readouterr().out
     assert "cannot analyze the" in output and "- - not known" in " ".join(output.split())

@@ -83,7 +83,7 @@ end_process(3)
 
 
 @pytest.mark.slow
-def test_a_worker_joins_its_threads_and_runs_exit_handlers_but_skips_finalization():
+def test_exiting_worker_joins_threads_and_runs_atexit_but_skips_interpreter_teardown():
     done = subprocess.run([sys.executable, "-c", LEAVES], stdout=subprocess.PIPE, text=True, check=False)
     assert (done.returncode, done.stdout.splitlines()) == (3, ["a thread's work", "at the end"])
 
@@ -151,7 +151,7 @@ def test_resuming_finished_run_leaves_its_files_unchanged(job, capsys):
 
 
 @pytest.mark.slow
-def test_torchrun_restart_does_not_resume_rejected_nonempty_run_directory(job):
+def test_nonempty_run_directory_is_rejected_again_after_torchrun_restart(job):
     assert main(["train", "small.yaml", "train.steps=20", "run.dir=run"]) == 0
     before = contents(job / "run")
     options = ["--max-restarts=1", "--monitor-interval=0.1"]
@@ -162,7 +162,7 @@ def test_torchrun_restart_does_not_resume_rejected_nonempty_run_directory(job):
 
 
 @pytest.mark.slow
-def test_torchrun_restart_trains_and_resumes_after_rejected_first_attempt(job, monkeypatch):
+def test_torchrun_restart_succeeds_after_first_attempt_failed_on_missing_config(job, monkeypatch):
     """At the first start its configuration is not there yet."""
     errors = job / "log" / "attempt" / "0" / "error.json"
     errors.parent.mkdir(parents=True)

@@ -42,7 +42,7 @@ def test_validate_checks_remaining_settings_when_dataset_is_missing(job, capsys,
     assert main(["validate", words[0], "train.shard=2", "train.channels_last=true", *words[1:]]) == 2
 
 
-def test_a_stored_run_that_monitors_personalized_layers_resumes_with_a_warning(job, capsys):
+def test_resume_only_warns_if_best_model_tracking_is_combined_with_per_worker_layers(job, capsys):
     directory = RunDirectory("run")
     directory.prepare(load("small.yaml", MONITORED_HEADS, RunConfig), workers=2)
     directory.release()

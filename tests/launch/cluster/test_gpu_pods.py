@@ -101,7 +101,7 @@ def test_the_first_pod_hosts_the_rendezvous(job, monkeypatch, kind, variable):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_site_settings_are_merged_into_every_training_pod(job, kind):
+def test_pod_patches_are_merged_into_every_training_pod_spec(job, kind):
     (job / "site.yaml").write_text(SITE)
     patches = ["--pod-patch", "site.yaml", "--pod-patch", "spec: {tolerations: [{key: spot, operator: Exists}]}"]
     found = write(job, *ON_GPUS, "--kind", kind, *patches)
@@ -139,7 +139,7 @@ def test_a_replacement_pod_ends_at_once_if_the_run_is_finished(job):
 
 
 @pytest.mark.parametrize("name", ["9dc2b88/gosgd", "825c959/script"])
-def test_finished_run_check_fails_if_config_extends_training(job, name):
+def test_run_is_not_considered_finished_if_new_config_trains_longer(job, name):
     stored = STORED / name / "config.resolved.yaml"
     (job / "longer.yaml").write_text(stored.read_text().replace("12", "13"))
     assert finished_run.main(str(stored.parent), str(stored)) == 0

@@ -124,7 +124,7 @@ def test_single_worker_has_zero_consensus_error(here, capsys):
     assert all(run["mean"] == [0.0] * 40 for run in runs)
 
 
-def test_real_processes_have_the_simulated_consensus_error(here, capsys):
+def test_real_processes_match_simulated_consensus_error(here, capsys):
     """A file in the working directory does not hide a package of the same name."""
     (here / "launch.py").write_text("raise RuntimeError('theirs')\n")
     before = job_directories()
@@ -158,7 +158,7 @@ def test_real_processes_have_the_simulated_consensus_error(here, capsys):
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_real_processes_run_merge_rules_and_overlapped_exchanges(here, capsys):
+def test_custom_merge_rule_and_delayed_averaging_give_predicted_consensus_error(here, capsys):
     (here / "deaf.py").write_text(
         "import gosgd\n\nclass Deaf(gosgd.UpdateRule):\n    def merge(self, weights, message, state): return weights\n"
     )

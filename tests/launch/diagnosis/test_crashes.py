@@ -61,7 +61,7 @@ def test_repeated_exception_at_same_step_fails_job_and_hides_gosgd_frames(tmp_pa
 
 
 @pytest.mark.slow
-def test_repeated_exception_fails_yaml_job(tmp_path):
+def test_train_command_fails_when_same_exception_recurs_at_same_step(tmp_path):
     (tmp_path / "failing.py").write_text(FAILING_MODEL)
     given = ["model={name: 'failing:Failing'}", "exchange={method: fully_sync}", "run.dir=run", "run.tensorboard=false"]
     with launched(tmp_path, "train", "digits", *given, "--workers=2") as job:

@@ -11,7 +11,7 @@ NAN = "warning: the loss of step 9 was nan on rank 1, and its update has left we
 
 
 @pytest.mark.slow
-def test_nan_is_reported_again_after_summary_and_checkpoint_stays_finite(tmp_path):
+def test_nan_is_reported_again_at_job_end_and_never_saved_to_checkpoint(tmp_path):
     with troubled(tmp_path, "drift=5 nan=9 stuck=12", "--checkpoint-every=0.000001") as job:
         job.says(NAN)
         job.says("warning: after 8 steps the weights of rank 1 differ from those of rank 0, in 1.bias;")
@@ -50,5 +50,5 @@ def test_summary_distinguishes_slow_data_loading_from_slow_compute(tmp_path):
     ("values", "expected"),
     [([1, float("nan")], True), ([1, float("inf")], True), ([float("-inf")] * 2, True), ([1, float("-inf")], False)],
 )
-def test_mask_values_in_weights_are_not_flagged_as_corruption(values, expected):
+def test_non_finite_weights_count_as_corrupt_except_for_negative_inf_mask_entries(values, expected):
     assert is_damaged(torch.tensor(values)) is expected

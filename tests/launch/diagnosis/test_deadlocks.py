@@ -89,7 +89,7 @@ def test_slow_broadcast_receiver_is_not_a_deadlock():
     assert not is_deadlock(states((slow, receiving), (fast, fast.begin_sum(BOTH, 2))))
 
 
-def test_collectives_are_matched_by_call_order_or_by_training_position():
+def test_slow_rank_in_collective_that_peer_already_completed_is_not_a_deadlock():
     for earlier_operations, position in ((0, LATER), (3, STEP)):
         slow, fast = WaitTracker(), WaitTracker()
         for _ in range(earlier_operations):
@@ -108,7 +108,7 @@ def test_send_to_any_source_receiver_is_not_a_deadlock():
     assert not is_deadlock(states((sender, sending), (receiver, summing)))
 
 
-def test_no_deadlock_is_reported_while_a_rank_is_busy_catching_up_or_unknown():
+def test_no_deadlock_is_reported_unless_every_rank_is_known_to_be_blocked():
     first, second = WaitTracker(), WaitTracker()
     blocked = (first, first.begin("barrier", BOTH, "0", STEP)), (second, second.begin_sum(BOTH, 2))
     assert is_deadlock(states(*blocked))

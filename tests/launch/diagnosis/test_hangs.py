@@ -104,7 +104,7 @@ def test_long_evaluation_is_reported_once_and_not_as_deadlock(tmp_path, parallel
     ],
     ids=["fully_sync", "balanced_sync", "gosgd"],
 )
-def test_hung_yaml_job_worker_is_reported_with_source_line(tmp_path, method, options, wait):
+def test_hung_worker_of_train_command_is_reported_with_source_line(tmp_path, method, options, wait):
     """The options keep worker 0 from taking over the work of worker 1 before that hangs."""
     (tmp_path / "hanging.py").write_text(MODEL)
     os.mkfifo(tmp_path / "stuck")
@@ -181,7 +181,7 @@ def test_gpu_wait_weight_drift_and_nan_loss_are_reported(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.gpu(devices=2, only="stand-in")
-def test_load_balancing_copy_from_busy_gpu_is_reported_as_gpu_wait(tmp_path):
+def test_rank_blocked_on_busy_gpu_during_load_balancing_is_reported_as_waiting_for_gpu(tmp_path):
     with troubled(tmp_path, "gpu busy_gpu=6", "--exchange=split=[3,1]") as job:
         job.says(f"rank 1 * waits for its GPU at {line('forward')}")
         job.ends(0)

@@ -16,7 +16,7 @@ LINE = r"rho auto: \S+ messages per step, limited by the (cost of a message|numb
 @pytest.mark.slow
 @pytest.mark.parametrize("shard", [1, 2])
 @pytest.mark.in_ci("2")
-def test_auto_rho_is_recorded_and_its_bottleneck_is_logged_once(job, capsys, shard):
+def test_auto_message_rate_is_recorded_and_its_bottleneck_is_logged_once(job, capsys, shard):
     (job / "slowly").touch()  # no worker makes all steps before another has made its first
     given = ["exchange.rho=auto", "train.steps=80", "train.stop=each", "run.log_every=10", f"train.shard={shard}"]
     assert main(["train", "own.yaml", *given, "run.dir=run"]) == 0
@@ -29,7 +29,7 @@ def test_auto_rho_is_recorded_and_its_bottleneck_is_logged_once(job, capsys, sha
 
 
 @pytest.mark.slow
-def test_explain_reports_assumed_initial_value_of_auto_rho(job, capsys):
+def test_explain_command_reports_assumed_initial_value_of_auto_message_rate(job, capsys):
     assert main(["explain", "small.yaml", "exchange.rho=auto", "--workers", "2", "--json"]) == 0
     figures = json.loads(capsys.readouterr().out)
     assert figures["this"]["exchange"] == "method: gosgd, rho: auto"
@@ -38,7 +38,7 @@ def test_explain_reports_assumed_initial_value_of_auto_rho(job, capsys):
 
 
 @pytest.mark.slow
-def test_consensus_simulates_initial_rho_and_measures_adapted_rho(job, capsys):
+def test_consensus_command_states_that_simulation_assumes_initial_auto_message_rate(job, capsys):
     sizes = ["--workers", "2", "--dim", "10", "--steps", "40", "--repeats", "2"]
     assert main(["consensus", "--rhos", "auto", "--methods", "gosgd", "--real", *sizes]) == 0
     out = capsys.readouterr().out
@@ -46,6 +46,6 @@ def test_consensus_simulates_initial_rho_and_measures_adapted_rho(job, capsys):
     assert "assume the initial rate, 1" in out
 
 
-def test_rho_rejects_strings_other_than_auto(job, capsys):
+def test_message_rate_option_rejects_strings_other_than_auto(job, capsys):
     assert main(["validate", "small.yaml", "exchange.rho=automatic"]) == 2
     assert "expected a number or 'auto'" in capsys.readouterr().err

@@ -114,7 +114,7 @@ def test_language_model_with_muon_matches_single_process(job):
 @pytest.mark.slow
 @pytest.mark.parametrize("option", ["train.precision=fp16", "train.compile=true"])
 @pytest.mark.in_ci("train.precision=fp16")
-def test_loss_scaling_and_compilation_work_on_workers_with_and_without_samples(job, option):
+def test_loss_scaling_and_compile_match_single_process_when_a_worker_gets_no_samples(job, option):
     found = train(job, "small.yaml", "split", option, "train.steps=10", RATIO, "--workers=3", "data.batch_size=8")
     same_precision = [option] if "precision" in option else []
     assert_same(found, one_process(job, "small.yaml", 24, "train.steps=10", *same_precision), tolerance=1e-3)

@@ -263,7 +263,7 @@ def publish_twice_for_another_host(arguments):
     return 0
 
 
-def test_weight_server_survives_full_shared_memory(tmp_path):
+def test_sharing_weights_with_other_host_warns_once_when_shared_memory_is_full(tmp_path):
     with disk(500) as folder:
         code, error = run(tmp_path, [], environment() | {"GOSGD_SHM_DIR": str(folder)}, publish_twice_for_another_host)
     assert (code, error.count("cannot share its weights")) == (0, 1), error

@@ -61,7 +61,7 @@ def test_hosts_compare_only_code_and_data_files_in_use(tmp_path, monkeypatch, ca
 
 @pytest.mark.slow
 @needs_nixl
-def test_joining_host_with_different_script_is_rejected_unless_passed_explicitly(host, address):
+def test_joining_host_with_modified_script_is_rejected_unless_command_line_names_script(host, address):
     a, b = host("a"), host("b")
     (a.folder / "train.py").write_text(SCRIPT)
     (b.folder / "train.py").write_text(SCRIPT.replace("relu", "tanh"))

@@ -37,7 +37,7 @@ def train(job, *overrides):
     ],
     ids=" ".join,
 )
-def test_local_model_metrics_match_plain_pytorch(job, overrides):
+def test_per_worker_model_metrics_match_plain_pytorch(job, overrides):
     train(job, *overrides)
     check_summary(job / "run")
 
@@ -47,14 +47,14 @@ def test_balanced_sync_evaluates_local_models(job):
     check_summary(job / "run", shared=True)
 
 
-def test_an_early_stop_on_pooled_test_sets_ends_the_run(job):
+def test_run_stopped_early_on_combined_worker_test_sets_does_not_train_again_on_resume(job):
     for _ in range(2):
         train(job, "train={steps: 900, monitor: {metric: loss, patience: 1}}", "--resume", "auto")
     summary = check_summary(job / "run")
     assert (summary["stopped_early"], summary["job"]) == (True, 0)
 
 
-def test_evaluations_do_not_change_simulated_gossip(job):
+def test_evaluation_does_not_change_final_weights_of_simulated_gossip_run(job):
     simulated = [GOSSIP, "simulate={step_time: 0.1}"]
     train(job, *simulated)
     train(job, *simulated, "run.eval_local=false", "run.eval_every=0", "run.dir=plain")

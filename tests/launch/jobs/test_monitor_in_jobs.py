@@ -101,7 +101,7 @@ def test_evaluation_is_not_sharded_if_worker_models_or_data_differ(override):
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("method", ["persyn", "gosgd"])
-def test_early_stopping_works_with_sharded_workers(method):
+def test_job_with_fsdp_sharded_workers_stops_early(method):
     train(method, "train.shard=2")
 
 

@@ -113,7 +113,7 @@ def test_recipe_resumes_with_its_original_command_line(recipe, capsys, request):
         ("8", "false", None),
     ],
 )
-def test_lora_shorthand_on_resume_keeps_other_stored_options(started, resumed, expected, in_file):
+def test_overriding_lora_rank_on_resume_keeps_other_stored_lora_options(started, resumed, expected, in_file):
     directory = RunDirectory("runs/finetune")
     directory.prepare(read("finetune", [f"model.lora={started}"]), workers=2)
     directory.release()
@@ -127,7 +127,7 @@ def test_lora_shorthand_on_resume_keeps_other_stored_options(started, resumed, e
 
 
 @pytest.mark.parametrize(("short", "rank"), [("true", 16), ("false", 16), ("8", 8)])
-def test_nested_override_applies_to_lora_shorthand(short, rank):
+def test_lora_alpha_can_be_overridden_when_lora_is_configured_as_a_scalar(short, rank):
     lora = read("finetune", [f"model.lora={short}", "model.lora.alpha=32"]).config.model.lora
     assert (lora.rank, lora.alpha) == (rank, 32.0)
 

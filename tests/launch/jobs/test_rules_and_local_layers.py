@@ -113,7 +113,7 @@ def test_a_restarted_gossip_worker_takes_its_local_layers_from_its_own_checkpoin
 
 
 @pytest.mark.slow
-def test_job_fails_if_workers_make_mismatched_mix_calls(capfd):
+def test_job_fails_if_update_rule_makes_different_averaging_calls_across_workers(capfd):
     assert main(["train", "job.yaml", "exchange.rule=personal:OnlyOneMixes", "run.eval_every=1"]) == 2
     assert "expected the same calls of mix" in capfd.readouterr().err
 

@@ -69,7 +69,7 @@ def test_hierarchical_peers_stay_inside_their_simulated_node():
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_replicated_gosgd_is_reproducible(monkeypatch):
+def test_simulated_gossip_between_ddp_groups_is_reproducible(monkeypatch):
     train("plain", IRREGULAR, "train.replicate=2")
     monkeypatch.setenv("DELAYS", "1")
     train("delayed", IRREGULAR, "train.replicate=2")
@@ -95,7 +95,7 @@ def test_replicated_job_with_killed_process_matches_unreplicated_job(case, monke
     torch.testing.assert_close(outcome("replicated")[0], outcome("plain")[0], rtol=0, atol=1e-6)
 
 
-def test_explain_models_bucket_overlap_in_ddp_baseline():
+def test_explain_command_accounts_for_all_reduce_overlap_in_ddp_time_estimate():
     run = load("job.yaml", [RESNET, "exchange={method: persyn, tau: 1}", "run.workers=32"], RunConfig).config
     cluster = cluster_view.estimate_costs(run, run.exchange, run.simulate, None)
     ring = 2 * 31 / 32 * 102e6
@@ -104,14 +104,14 @@ def test_explain_models_bucket_overlap_in_ddp_baseline():
     assert 0.11 < cluster["ddp"]["step_s"] < 0.12
 
 
-def test_explain_omits_step_time_without_bandwidth(capsys):
+def test_explain_command_omits_step_time_if_bandwidth_is_not_given(capsys):
     assert main(["explain", "job.yaml", "simulate=null", "exchange={method: none}", "--workers=4", "--hosts=2"]) == 0
     *_, ddp, note = capsys.readouterr().out.splitlines()
     assert ddp.split() == ["DDP", "1.54", "kB", "1", "-"]
     assert "--bandwidth" in note
 
 
-def test_workers_per_node_given_as_gpu_count_is_rejected_with_replication(capsys):
+def test_workers_per_node_set_to_gpu_count_is_rejected_for_multi_gpu_workers(capsys):
     assert main(["validate", "job.yaml", LINKS, *REPLICATED, "simulate.workers_per_node=2"]) == 2
     assert "it counts workers, not GPUs" in capsys.readouterr().err
 

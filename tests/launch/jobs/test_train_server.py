@@ -131,7 +131,7 @@ def test_killed_server_restarts_without_losing_progress(job, capsys):
 
 
 @pytest.mark.slow
-def test_killed_server_fails_job_when_server_loss_is_set_to_stop(job, capsys):
+def test_killed_parameter_server_fails_job_when_configured_not_to_restart(job, capsys):
     def kill() -> None:
         until(lambda: steps_made(0) > 20 and steps_made(1) > 20)
         os.kill(server_of(job), signal.SIGKILL)

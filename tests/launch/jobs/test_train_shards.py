@@ -88,7 +88,7 @@ def test_result_is_unchanged_by_multi_process_workers_or_worker_kill(job):
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("exchange", [GOSSIP, "exchange={method: async_diloco}"])
-def test_per_shard_step_fractions_include_steps_of_killed_worker(job, exchange):
+def test_logged_share_of_steps_per_data_shard_includes_steps_of_killed_worker(job, exchange):
     (job / "kill").touch()
     assert "SIGKILL" in output_of(job, "train", "job.yaml", exchange, "train={epochs: 200}", "run.eval_every=0")
     total = json.loads((job / "run" / "final" / "summary.json").read_text())["steps_total"]

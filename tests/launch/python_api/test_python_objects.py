@@ -79,7 +79,7 @@ def test_class_digest_changes_when_a_dependency_changes(change):
     assert digest(run_cell(CELL.replace(*change))["Penalty"]) != digest(run_cell(CELL)["Penalty"])
 
 
-def test_unpickled_class_keeps_its_globals_without_modifying_notebook_class(store):
+def test_unpickled_notebook_class_and_original_have_independent_globals(store):
     cell = run_cell(CELL)
     loaded = import_object(store.path_of(cell["Penalty"]))
     cell["WIDTH"] = 10

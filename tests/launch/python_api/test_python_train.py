@@ -67,7 +67,7 @@ def test_function_defined_in_script_matches_imported_one_and_resumes_from_cli(jo
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_train_accepts_python_model_and_data_and_rejects_changed_finished_run(job):
+def test_train_accepts_python_objects_and_rejects_resuming_finished_run_with_new_seed(job):
     points = torch.randn(64, 4)
     samples = torch.utils.data.TensorDataset(points, (points.sum(1) > 0).long())
     model = torch.nn.Linear(4, 2)

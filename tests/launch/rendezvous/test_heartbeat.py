@@ -17,7 +17,7 @@ def hosts(monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_busy_rank_is_awaited_beyond_the_timeout(hosts, monkeypatch, capsys):
+def test_waiting_for_busy_rank_does_not_time_out_while_it_sends_heartbeats(hosts, monkeypatch, capsys):
     def download():
         with heartbeat.heartbeat(hosts, 0):
             time.sleep(3)

@@ -23,7 +23,7 @@ def net():
 
 
 @pytest.mark.slow
-def test_rank_0_of_independent_workers_waits_for_a_late_rank(job):
+def test_rank_0_waits_for_late_rank_even_when_weight_exchange_is_disabled(job):
     (job / "late.py").write_text(LATE)
     under_torchrun("small.yaml", "exchange={method: none}", "model={name: 'late:net'}", "train.steps=10")
     assert json.loads((job / "runs/small/final/summary.json").read_text())["interrupted"] is False

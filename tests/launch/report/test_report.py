@@ -212,7 +212,7 @@ def test_read_lines_sorts_by_time_and_skips_corrupt_records(tmp_path):
 
 
 @pytest.mark.slow
-def test_report_handles_run_that_diverged_before_logging_metrics(finished, tmp_path):
+def test_report_succeeds_without_training_plot_if_run_logged_no_finite_loss(finished, tmp_path):
     shutil.copytree(finished[0], tmp_path / "diverged", ignore=shutil.ignore_patterns("report*"))
     for path in (tmp_path / "diverged/workers").glob("*/metrics.jsonl"):
         found = [{**line, "loss": None, "accuracy": None} for line in read_lines(path)]

@@ -104,7 +104,7 @@ def test_group_mean_excludes_and_counts_runs_without_results(tmp_path):
     assert len(groups[0].plotted) == 3
 
 
-def test_mean_curve_ends_at_final_results_when_run_lengths_differ(tmp_path):
+def test_mean_curve_of_runs_with_different_lengths_ends_at_mean_of_final_values(tmp_path):
     write_run(tmp_path / "a", 1.0)
     write_run(tmp_path / "b", 3.0, steps=(10, 20, 32), times=(1, 4, 7), seed=1)
     mean, deviation = average_curves(
@@ -115,7 +115,7 @@ def test_mean_curve_ends_at_final_results_when_run_lengths_differ(tmp_path):
 
 
 @pytest.mark.parametrize(("event", "seconds"), [("leave", 3), ("restart_all", 500)])
-def test_elapsed_time_includes_gap_between_jobs_only_for_restarts(tmp_path, event, seconds):
+def test_elapsed_time_includes_downtime_of_automatic_restart_but_not_manual_resume(tmp_path, event, seconds):
     write_run(tmp_path, times=(1, 2, 500), summary={"job": 1, "seconds": 1.0})
     write_lines(tmp_path / "events.jsonl", [{"time": 1002.5, "event": event, "worker": 0}])
     (run,) = read_all([tmp_path])
@@ -244,7 +244,7 @@ def test_legends_match_curve_colors_and_do_not_overlap_axes(tmp_path):
 
 
 @pytest.mark.slow
-def test_shard_plots_show_class_counts_step_fractions_and_local_metrics(tmp_path):
+def test_data_partition_plots_show_class_counts_share_of_steps_and_per_worker_metrics(tmp_path):
     write_run(tmp_path)
     shards = [{"samples": 10, "classes": [9, 1, 0]}, {"samples": 30, "classes": [0, 5, 25]}]
     write_lines(tmp_path / "shards.json", [{"class_names": ["cat", "dog", "$^$"], "shards": shards}])

@@ -91,7 +91,7 @@ def test_killed_script_worker_restarts_immediately_and_job_completes(job, monkey
 
 
 @pytest.mark.slow
-def test_script_exceeding_restart_limit_reports_restarts_flag(job, monkeypatch, capsys):
+def test_exceeding_restart_limit_fails_with_message_naming_restarts_option(job, monkeypatch, capsys):
     with pytest.raises(RunFailedError, match=r"no restart is left \(--restarts = 2\)"):
         supervise(job, "raise", monkeypatch)
     said = capsys.readouterr().err

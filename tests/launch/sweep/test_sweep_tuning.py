@@ -55,13 +55,13 @@ def write_table(name, seed, labels=("no", "yes")):
 
 
 @pytest.mark.parametrize(("metric", "in_trials"), [("accuracy", None), ("local_accuracy", True)])
-def test_trials_evaluate_local_models_only_for_a_local_target(metric, in_trials):
+def test_tuning_trials_evaluate_per_worker_models_only_if_target_metric_needs_them(metric, in_trials):
     wanted = planned(f"{RATES}target: {metric}=0.9\nrun.eval_local: true")
     assert {trial.loaded.config.run.eval_local for trial in tuning_trials(wanted)} == {in_trials}
     assert wanted[0].loaded.config.run.eval_local
 
 
-def test_tuning_trials_are_shared_across_seeds_but_not_other_sweep_axes():
+def test_tuning_runs_once_for_all_seeds_but_separately_for_other_swept_values():
     wanted = planned(RATES + "data.held_out: validation", "seed=0,1", "run.workers=2,4")
     trials = [trial.loaded.config for trial in tuning_trials(wanted)]
     found = [(run.run.workers, run.optimizer.lr, run.seed, run.data.held_out) for run in trials]
@@ -114,13 +114,13 @@ def test_trials_are_ranked_by_mean_over_tuning_seeds():
 
 
 @pytest.mark.parametrize("outcomes", [["diverged"] * 3, ["failed", [0.5], [0.6]]])
-def test_variant_is_skipped_if_best_trial_cannot_be_determined(outcomes):
+def test_sweep_variant_is_skipped_if_its_best_tuning_trial_cannot_be_determined(outcomes):
     runs, (failure,) = selected(RATES + "variants: {a: {exchange.rho: 1}, b: {}}", *outcomes, [0.1], [0.2], [0.3])
     assert [run.variant for run in runs] == ["b"]
     assert failure.startswith("a is left out")
 
 
-def test_local_accuracy_target_enables_local_evaluation():
+def test_per_worker_accuracy_target_enables_evaluation_of_each_workers_model():
     assert planned("target: local_accuracy=0.9")[0].loaded.config.run.eval_local
 
 
@@ -157,7 +157,7 @@ def test_hyperparameter_selection_is_independent_of_test_labels():
 
 
 @pytest.mark.slow
-def test_a_monitored_model_is_selected_on_validation_data_and_then_tested(capsys):
+def test_best_checkpoint_is_selected_on_validation_set_and_evaluated_on_test_set(capsys):
     Path("study.yaml").write_text(TABLE + MONITOR + "run.eval_every: 10\ntune: {optimizer.lr: [0.3]}")
     write_table("train.csv", 0)
     write_table("test.csv", 1, labels=("yes", "no"))

@@ -201,7 +201,7 @@ def told(steps, down=(), waits=(), recoveries=(), workers=2) -> JobRecord:
     return JobRecord(workers, 100.0, snapshots, [], list(recoveries), list(down), list(waits), [True], summary)
 
 
-def test_the_metrics_of_a_comparison_equal_those_computed_by_hand():
+def test_metrics_comparing_faulty_and_fault_free_runs_match_known_values():
     """Two workers with ten steps per second each, for ten seconds; with faults one of them is down for four seconds."""
     undisturbed = told([20 * second for second in range(11)], waits=[(0, 100.0, 101.0, 3.0)])
     steps = [0, 20, 40, 50, 60, 70, 80, 100, 120, 140, 160]

@@ -142,7 +142,7 @@ def test_balanced_sync_status_shows_batch_split_and_global_step(job, status, cap
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
-def test_balanced_sync_status_by_address_shows_global_step(job, status, address, monkeypatch):
+def test_status_queried_over_network_shows_global_step_of_load_balanced_job(job, status, address, monkeypatch):
     monkeypatch.setenv("GOSGD_SECRET", "the secret of this job")
     monkeypatch.setenv("UCX_TLS", "tcp")
     (job / "slowly").touch()
@@ -156,7 +156,9 @@ def test_balanced_sync_status_by_address_shows_global_step(job, status, address,
 
 
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
-def test_status_by_address_works_until_host_becomes_unresponsive(job, status, address, capsys, monkeypatch):
+def test_status_queried_over_network_shows_workers_as_unknown_when_host_hangs(
+    job, status, address, capsys, monkeypatch
+):
     monkeypatch.setenv("GOSGD_SECRET", "the secret of this job")
     monkeypatch.setenv("UCX_TLS", "tcp")
     (job / "slowly").touch()

@@ -114,7 +114,7 @@ def test_worker_ignores_own_stale_checkpoint_from_earlier_job(tmp_path):
     assert (found[0].worker, found[0].step) == (1, 1001)
 
 
-def test_independent_worker_does_not_load_peer_checkpoint(tmp_path):
+def test_worker_without_weight_exchange_does_not_resume_from_peer_checkpoint(tmp_path):
     """Worker 1 was killed before its first checkpoint; worker 2 had made all its steps before the run was resumed."""
     save(tmp_path, 2, 1000)
     save(tmp_path, 0, 800, job=1)
@@ -122,7 +122,7 @@ def test_independent_worker_does_not_load_peer_checkpoint(tmp_path):
     assert [one and (one[0].worker, one[0].step) for one in found] == [(0, 800), None, (2, 1000), (0, 800)]
 
 
-def test_common_step_is_newest_step_saved_by_all_workers(tmp_path, caplog):
+def test_resume_step_is_newest_step_saved_by_all_workers(tmp_path, caplog):
     """Worker 2 was killed before it saved the last checkpoint of the others."""
     for worker, last in ((0, 30), (1, 30), (2, 20)):
         for step in range(10, last + 1, 10):
@@ -135,7 +135,7 @@ def test_common_step_is_newest_step_saved_by_all_workers(tmp_path, caplog):
     assert "no intact checkpoints of a common step" not in caplog.text
 
 
-def test_common_step_falls_back_to_newest_incomplete_step(tmp_path, caplog):
+def test_resume_uses_newest_step_if_no_step_was_saved_by_all_workers(tmp_path, caplog):
     assert find_common_step(tmp_path, 2) is None
     for worker, step in ((0, 20), (1, 20), (2, 10)):
         save(tmp_path, worker, step)
@@ -152,7 +152,7 @@ def test_changed_world_size_resumes_from_newest_checkpoint(tmp_path, caplog, wor
     assert "from step 30, with the checkpoints of workers 2" in caplog.text
 
 
-def test_common_step_requires_checkpoints_from_same_job(tmp_path):
+def test_resume_does_not_mix_same_step_checkpoints_from_different_jobs(tmp_path):
     """Worker 0 has a checkpoint of step 30 from an earlier job that was resumed from step 20."""
     for worker, step, job in ((0, 30, 0), (0, 20, 1), (1, 20, 1), (1, 30, 1)):
         about = replace(ABOUT, worker=worker, step=step, job=job, workers=2)
@@ -160,7 +160,7 @@ def test_common_step_requires_checkpoints_from_same_job(tmp_path):
     assert find_common_step(tmp_path, 2) == CommonStep(20, (0, 1))
 
 
-def test_retention_keeps_common_step_when_one_worker_is_far_ahead(tmp_path):
+def test_pruning_keeps_last_step_saved_by_all_workers_when_one_worker_is_far_ahead(tmp_path):
     for step in (1, 2):
         for worker in (0, 1):
             save(tmp_path, worker, step, workers=2, together=2)
@@ -230,7 +230,7 @@ def test_async_save_snapshots_state_and_logs_delay_of_next_save(tmp_path, caplog
     assert [float(checkpoints.read(step, 0)[1]["vector"][0]) for step in (1, 2)] == [1, 2]
 
 
-def test_later_job_with_different_world_size_supersedes_common_step(tmp_path):
+def test_resume_prefers_newer_checkpoints_even_if_saved_with_different_world_size(tmp_path):
     for worker in range(4):
         save(tmp_path, worker, 1000, workers=4, together=4)
     for worker in range(2):
@@ -238,14 +238,14 @@ def test_later_job_with_different_world_size_supersedes_common_step(tmp_path):
     assert find_common_step(tmp_path, 4) == CommonStep(2000, (0, 1, 0, 0))
 
 
-def test_later_asynchronous_job_supersedes_common_step(tmp_path):
+def test_resume_prefers_newer_async_checkpoints_over_older_step_saved_by_all_workers(tmp_path):
     for worker, step in ((0, 1900), (1, 2100)):
         save(tmp_path, worker, 1000, workers=2, job_step=1000)
         save(tmp_path, worker, step, workers=2, job=1, job_step=2000 - worker)
     assert find_common_step(tmp_path, 2) == CommonStep(1900, (0, 0))
 
 
-def test_later_job_checkpoint_wins_over_higher_local_step_of_earlier_job(tmp_path):
+def test_resume_prefers_checkpoint_of_latest_job_over_older_one_with_higher_local_step(tmp_path):
     save(tmp_path, 2, 2500, job_step=1000)
     save(tmp_path, 0, 1400, workers=2, job=1, job_step=1500)
     assert find_common_step(tmp_path, 2) == CommonStep(1400, (0, 0))

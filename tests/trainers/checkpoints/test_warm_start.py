@@ -67,7 +67,7 @@ def test_changed_target_scale_is_not_reported_as_changed_input_normalization(cap
     assert "the target normalization was recomputed" in said and "input normalization" not in said
 
 
-def test_the_encoding_of_a_table_can_be_kept_despite_a_new_category(capsys):
+def test_warm_start_can_keep_tabular_feature_encoding_despite_new_category(capsys):
     table = ["data={name: table, path: rows.csv, test_path: test.csv}", "model={name: mlp}", "task={name: regression}"]
     rows = "x,kind,y\n" + "".join(f"{x},{'bcd'[x % 3]},{x + x % 3}\n" for x in range(50))
     for name in ("rows.csv", "test.csv"):

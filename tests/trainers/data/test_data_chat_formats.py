@@ -399,7 +399,7 @@ def test_held_out_split_skips_conversations_exceeding_context_length():
     assert "1 cut, 2 skipped" in data.warnings[0]
 
 
-def test_summary_mentions_substituted_template_only_if_output_may_differ():
+def test_summary_mentions_use_of_trl_chat_template_only_if_rendered_text_may_differ():
     assert read([{"messages": CHAT, "system": "S"}], trl_template("qwen2_5")).summary.endswith(
         "2 conversations, columns 'messages' and 'system', 68 tokens; tokenizer tokenizer, context 4,000;"
         " 1 for training, the last 1 held out"

@@ -104,7 +104,7 @@ def without(role):
     return TEMPLATE.replace("in messages", f"in messages if m.role != '{role}'")
 
 
-def test_turn_dropped_by_template_is_detected_despite_duplicate_text():
+def test_template_that_drops_a_message_is_rejected_even_if_another_has_same_text():
     row = {"messages": [user("2"), {"role": "tool", "content": "2"}, assistant("2")]}
     for role in ("user", "tool", "assistant"):
         with pytest.raises(UserError, match=f"line 1: the chat template drops the content '2' of the role `{role}`"):

@@ -54,7 +54,7 @@ def test_text_column_is_read_from_every_file_format():
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-8-sig"])
-def test_text_encoding_is_handled_for_single_file_and_folder(encoding):
+def test_encoded_text_decodes_to_original_from_single_file_and_from_folder(encoding):
     Path("folder/a.txt").write_text("First\n")
     Path("folder/b.txt").write_text(JOINED, encoding)
     assert text_of(built("folder/b.txt")) == JOINED
@@ -114,7 +114,7 @@ def test_invalid_files_are_rejected_with_the_cause(name, content, message):
         built(name)
 
 
-def test_the_summary_counts_the_lines_above_the_header():
+def test_summary_reports_number_of_lines_skipped_above_csv_header():
     Path("a.csv").write_text("Export\n\nid,text\n" + "1,some words\n" * 40)
     assert "skipped 2 lines above the header (first: a.csv, line 1)" in built("a.csv").summary
 

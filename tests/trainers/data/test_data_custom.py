@@ -50,7 +50,7 @@ def test_labeled_train_test_pair_infers_classes_and_supports_balanced_subset():
     assert torch.bincount(whole(data.train_eval_batches())[1]).tolist() == [2] * 5
 
 
-def test_default_dataloader_supplies_dataset_and_batch_size_but_not_order():
+def test_plain_dataloader_keeps_its_batch_size_and_is_sharded_across_ranks():
     data = built("plain_loader")
     parts = [data.batches(rank=rank, world_size=2, seed=0, sampling="sharded") for rank in range(2)]
     drawn = whole([batch for part in parts for batch in take(part, part.steps_per_epoch)])[0][:, 0].tolist()
@@ -156,7 +156,7 @@ def test_custom_batch_sampler_is_preserved():
     assert data.batches(rank=0, world_size=1, seed=0).steps_per_epoch == 4
 
 
-def test_a_batch_sampler_may_lack_the_attributes_of_its_base_class():
+def test_batch_sampler_subclass_without_base_class_attributes_yields_its_batches():
     stream = built("loader_with_grouped_batches", classes=4).batches(rank=0, world_size=1, seed=0)
     assert [len(y) for _, y in take(stream, 3)] == [3, 2, 3]
 
@@ -180,7 +180,7 @@ def test_token_ids_are_not_converted_and_are_evaluated_in_small_batches():
         assert len(next(data.test_batches())[1]) == evaluated
 
 
-def test_variable_length_samples_work_with_padding_collate_fn():
+def test_variable_length_samples_are_batched_by_custom_padding_collate_fn():
     data = built("padded", classes=40)
     assert len(whole(data.train_eval_batches())[1]) == 30 and next(data.test_batches())[0].shape == (4, 2)
 
@@ -271,7 +271,7 @@ def test_pin_memory_is_disabled_without_gpu():
     assert next(iter(copy_loader(DataLoader(torch.arange(4), pin_memory=True)))).tolist() == [0]  # without a warning
 
 
-def test_map_style_train_set_works_with_iterable_test_set():
+def test_map_style_train_set_can_be_combined_with_iterable_test_set():
     data = built("mixed", batch_size=4, classes=5)
     assert sizes(data)[0] == 30 and len(whole(data.test_batches())[1]) == 7
 

@@ -139,7 +139,7 @@ def test_a_file_of_labels_must_give_each_image_one_class(tmp_path, text, says):
         with_labels(tmp_path, text)
 
 
-def test_preview_finds_a_corrupt_image_that_training_does_not_inspect(tmp_path, capsys):
+def test_preview_command_reports_corrupt_image_missed_by_startup_check(tmp_path, capsys):
     folder(tmp_path, {"a": 101, "b": 101})
     (tmp_path / "a/1.png").write_text("damaged")
     assert not built(name="image_folder", root=str(tmp_path), in_memory=False, normalize=False).warnings

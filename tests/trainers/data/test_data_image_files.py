@@ -57,7 +57,7 @@ def test_high_bit_depth_image_is_rescaled_without_clipping(tmp_path, values, nam
     assert not any("data.white" in warning for warning in data.warnings)
 
 
-def test_16_bit_images_share_one_white_level(tmp_path):
+def test_all_16_bit_images_are_scaled_by_same_maximum_pixel_value(tmp_path):
     for name, value in (("a", 255), ("b", 65535)):
         (tmp_path / name).mkdir()
         for number in range(3):
@@ -66,7 +66,7 @@ def test_16_bit_images_share_one_white_level(tmp_path):
     assert x[:, 0, 0, 0].tolist() == y.tolist()
 
 
-def test_nonstandard_pixel_range_asks_user_to_set_white_level(tmp_path):
+def test_nonstandard_pixel_range_asks_user_to_configure_maximum_pixel_value(tmp_path):
     twelve_bits = Image.fromarray(GRADIENT.astype(np.uint16) * 16)
     assert (
         "4080 of 65535, so the images are nearly black; set data.white"

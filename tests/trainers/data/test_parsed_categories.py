@@ -28,7 +28,7 @@ def test_dataframe_and_csv_file_give_identical_features(values, caplog):
     assert "categories" not in caplog.text
 
 
-def test_categories_that_pandas_has_merged_are_reported(caplog):
+def test_warns_when_pandas_parses_distinct_categories_as_same_number(caplog):
     trained_on(["01", "1", "2"]).preprocess(pd.read_csv("rows.csv"))
     assert "cannot tell the categories '01' and '1' apart" in caplog.text
 

@@ -55,7 +55,7 @@ def test_local_evaluation_is_optional_and_changes_no_weights():
 @pytest.mark.slow
 @pytest.mark.in_ci("data.private*")
 @pytest.mark.parametrize("override", ["data.private=true", GOSSIP])
-def test_best_model_selection_pools_test_sets_and_resets_if_one_changes(override):
+def test_best_model_is_chosen_on_combined_worker_test_sets_and_reset_if_one_changes(override):
     monitor = [override, "train.monitor={metric: loss, patience: 1}", "train.steps=900", "run.eval_samples=16"]
     train(*monitor, pause_s=0.002)
     summary = check_summary("run")

@@ -90,7 +90,7 @@ def test_changing_eval_samples_resets_best_model_tracking(caplog):
     assert "starts over after a change of eval_samples" in caplog.text
 
 
-def test_a_model_that_cannot_be_saved_is_reported_and_still_counts_as_an_improvement(caplog):
+def test_failed_save_of_best_model_is_logged_and_still_resets_early_stopping_patience(caplog):
     train("train.steps=10")
     Path("run/.best-of-worker-0").touch()  # in place of the folder for the draft
     summary = train("train.steps=35", "train.monitor.patience=1")
@@ -126,7 +126,7 @@ def test_invalid_monitor_config_is_rejected_before_training(override, message):
         plan(override)
 
 
-def test_the_table_of_local_models_has_metrics_after_an_early_stop():
+def test_summary_table_shows_loss_after_early_stopping_with_partitioned_data():
     summary = train("data.partition.name=iid")
     assert summary["stopped_early"]
     assert format_summary(summary, Path("run")).splitlines()[2].endswith(f"{summary['loss']:.4f}")

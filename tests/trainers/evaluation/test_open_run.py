@@ -203,7 +203,7 @@ def test_evaluating_legacy_run_reproduces_stored_loss(name):
     assert run.evaluate()["loss"] == pytest.approx(json_of(STORED / name / "final/summary.json")["loss"], rel=1e-4)
 
 
-def test_script_run_exposes_summary_but_cannot_load_model():
+def test_run_of_custom_training_script_has_summary_but_load_model_raises():
     run = gosgd.open_run(STORED / SCRIPT_RUNS[0])
     assert run.summary["steps"] > 0
     with pytest.raises(ValueError, match="a run of a script"):

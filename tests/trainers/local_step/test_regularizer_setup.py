@@ -85,7 +85,7 @@ def test_invalid_regularizer_class_is_rejected(tmp_path, written, said):
     ("at", "seen"),
     [("activation", "8 units, the output of head.hidden1.normalization (BatchNorm1d)"), ("layer", "its own output")],
 )
-def test_regularizer_without_options_receives_hook_point_and_example_batch(tmp_path, capsys, at, seen):
+def test_custom_regularizer_without_options_class_hooks_configured_layer_or_activation(tmp_path, capsys, at, seen):
     (tmp_path / "run.yaml").write_text(RUN + f"regularizers: [{{name: '{__name__}:Narrow', at: {at}}}]")
     assert main(["validate", str(tmp_path / "run.yaml"), "model.normalization=batch"]) == 0
     assert f"regularizes 1 layer:\n  head.hidden1.layer  {seen}\n" in capsys.readouterr().out
@@ -102,7 +102,7 @@ def test_legacy_run_keeps_regularizing_layer_outputs_on_resume(tmp_path, monkeyp
     assert places == ["activation", "layer", "activation"]
 
 
-def test_stored_config_preserves_hook_point_of_custom_regularizer(tmp_path):
+def test_custom_regularizer_hooks_layer_in_legacy_config_and_activation_in_new_config(tmp_path):
     file, places = tmp_path / "run.yaml", []
     file.write_text(RUN + f"regularizers: [{{name: '{__name__}:Own'}}]")  # as earlier releases stored it
     for _ in range(2):

@@ -71,7 +71,7 @@ def test_autocast_does_not_round_the_weights_of_a_factored_classifier(dtype):
     torch.testing.assert_close(layer.weight, before, rtol=0, atol=1e-6)
 
 
-def test_frozen_factors_are_not_orthogonalized():
+def test_forward_does_not_reorthogonalize_frozen_factored_linear_layer():
     layer = FactoredLinear(nn.Linear(32, 5)).requires_grad_(False)
     before = layer.right.mul_(0.9).clone()
     layer(torch.randn(2, 32))

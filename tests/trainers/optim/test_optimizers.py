@@ -71,7 +71,7 @@ def test_fused_kernels_are_used_where_torch_has_them(name):
 
 
 @pytest.mark.parametrize("config", [{"name": "sgd", "momentum": 0.9, "nesterov": True}, {"name": "adam"}])
-def test_optimizer_handles_parameter_whose_first_gradient_arrives_late(config):
+def test_fused_optimizer_matches_unfused_when_parameter_gets_first_gradient_in_later_step(config):
     ends = []
     for fused in (True, False):
         parameters = [nn.Parameter(torch.ones(3)), nn.Parameter(torch.ones(2))]

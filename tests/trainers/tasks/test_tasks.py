@@ -294,7 +294,7 @@ def test_gossip_job_is_marked_finished_even_if_final_evaluation_fails(tmp_path, 
 
 
 @pytest.mark.slow
-def test_multi_input_model_supports_vcl_but_not_analyze_or_mutual_information(capsys):
+def test_multi_input_model_trains_but_is_rejected_by_features_needing_one_input_tensor(capsys):
     custom = f"data={{name: '{HERE}:Sentences', batch_size: 8}}", f"model={{name: '{HERE}:Net'}}", "train.steps=2"
     assert main.main(["train", "text.yaml", *custom, "regularizers=[{name: vcl}]", "run.dir=run"]) == 0
     assert main.main(["analyze", "run"]) == 2

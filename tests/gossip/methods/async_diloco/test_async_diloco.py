@@ -69,7 +69,7 @@ def few_looks(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("late_events", [False, True])
 @pytest.mark.in_ci("False")
-def test_model_advances_one_update_per_global_step_with_unequal_speeds(monkeypatch, late_events):
+def test_final_model_averages_all_updates_of_workers_with_unequal_speeds(monkeypatch, late_events):
     if late_events:  # as on a GPU
         monkeypatch.setattr(copying, "backend_for", late_backend)
 
@@ -101,7 +101,7 @@ def test_model_advances_one_update_per_global_step_with_unequal_speeds(monkeypat
     ],
 )
 @pytest.mark.in_ci("*-options1-*", "*-options2-*", "*-options5-*", "*-options6-*")
-def test_auto_period_and_bit_width_adapt_to_bandwidth(copies_per_s, options, period, bits):
+def test_sync_period_and_quantization_bits_adapt_to_bandwidth(copies_per_s, options, period, bits):
     """Three packets of 1.03 bits per weight are 0.097 copies, and 0.135 with reports. They may take 0.9 periods."""
 
     def train(job):
@@ -117,7 +117,7 @@ def test_auto_period_and_bit_width_adapt_to_bandwidth(copies_per_s, options, per
 
 
 @pytest.mark.slow
-def test_traffic_of_many_workers_stays_near_planned_bytes():
+def test_bytes_sent_by_many_workers_stay_close_to_estimate():
     """On a full link the packets become ever later, and the base swings."""
     links = SimulatedLinks(12, COPY_BYTES)
 
@@ -135,7 +135,7 @@ def test_traffic_of_many_workers_stays_near_planned_bytes():
 
 
 @pytest.mark.slow
-def test_first_period_leaves_no_packet_backlog_on_slow_link():
+def test_updates_do_not_queue_up_on_slow_link_at_start_of_training():
     def train(job):
         exchange = started(job, 16 * SIZE)
         drift(exchange, 100, step_s=1.0)
@@ -150,7 +150,7 @@ def test_first_period_leaves_no_packet_backlog_on_slow_link():
 
 
 @pytest.mark.slow
-def test_worker_can_join_over_saturated_link_with_minimal_packet_log(monkeypatch):
+def test_worker_can_join_over_saturated_link_with_minimal_retransmit_buffer(monkeypatch):
     monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
     size = 8 * SIZE
 
@@ -167,7 +167,7 @@ def test_worker_can_join_over_saturated_link_with_minimal_packet_log(monkeypatch
         assert 40 < simulated_job(3, train, capacity=4)[3] < 80, "one copy alone takes 40 s"
 
 
-def test_async_kernel_launches_neither_skew_period_nor_idle_gpu():
+def test_auto_sync_period_is_based_on_gpu_step_time_without_stalling_gpu():
     def train(job):
         gpu = SimulatedGpu()
         with gpu.in_use():
@@ -189,7 +189,7 @@ def test_async_kernel_launches_neither_skew_period_nor_idle_gpu():
 
 
 @pytest.mark.slow
-def test_period_too_short_for_bandwidth_is_increased_with_warning(caplog):
+def test_sync_period_too_short_for_bandwidth_is_increased_with_warning(caplog):
     def train(job):
         exchange = started(job, period=1)
         drift(exchange, 60, step_s=1.0)
@@ -204,7 +204,7 @@ def test_period_too_short_for_bandwidth_is_increased_with_warning(caplog):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pause_steps", [30, 200])
-def test_paused_worker_catches_up_from_packets_or_refetches_global_weights(monkeypatch, caplog, pause_steps):
+def test_paused_worker_applies_missed_updates_or_refetches_global_weights(monkeypatch, caplog, pause_steps):
     monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
 
     def train(job):
@@ -259,7 +259,7 @@ def test_worker_still_fetching_global_weights_at_close_gets_final_model(monkeypa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wakes", [False, True])
-def test_worker_keeps_training_when_its_only_bootstrap_peer_hangs(monkeypatch, wakes):
+def test_worker_keeps_training_when_only_peer_that_can_send_it_weights_hangs(monkeypatch, wakes):
     monkeypatch.setattr(shared_base, "_SMALL_MODEL_LOG_BYTES", 0)
     monkeypatch.setattr(delivery, "_BOOTSTRAP_TIMEOUT_S", 1.0)
 
@@ -308,7 +308,7 @@ def test_workers_agree_on_one_model_after_long_network_partition(monkeypatch, bo
     assert round(float(results[0][1].mean()) / 50) in ((1, 2) if both_yield else (1,)), "the progress of one side"
 
 
-def test_single_worker_trains_losslessly_and_bootstraps_joining_worker():
+def test_single_worker_applies_exact_updates_and_sends_weights_to_joining_worker():
     update = torch.randn(SIZE, generator=torch.Generator().manual_seed(0))
 
     def train(job):
@@ -398,7 +398,7 @@ def test_early_close_returns_promptly_while_peers_keep_sending(caplog):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hanging", [0, 2])
-def test_hung_worker_does_not_hold_final_model_after_peers_leave(hanging):
+def test_final_model_comes_from_healthy_worker_when_another_hangs(hanging):
     def train(job):
         exchange = started(job, period=2)
         drift(exchange, 3)
@@ -438,7 +438,7 @@ def test_resumed_workers_start_from_rank_0_weights():
         ({"orthogonalize": True}, {"job_step": 3}, True),
     ],
 )
-def test_orthogonalize_defaults_on_unless_outer_options_or_checkpoint_override(options, stored, orthogonal):
+def test_updates_are_orthogonalized_unless_options_or_checkpoint_disable_it(options, stored, orthogonal):
     """Under the plain rule a constant update moves a matrix as far as a bias."""
 
     def train(job):
@@ -466,13 +466,13 @@ def test_orthogonalize_defaults_on_unless_outer_options_or_checkpoint_override(o
         (gosgd.MuonAdamW, {"orthogonalize": True}, True),
     ],
 )
-def test_orthogonalize_defaults_off_with_muon(optimizer, options, orthogonal):
+def test_outer_updates_are_not_orthogonalized_by_default_with_muon_optimizer(optimizer, options, orthogonal):
     model = nn.Sequential(nn.Linear(4, 4, bias=False), nn.Linear(4, 4, bias=False))
     with gosgd.attach(model, optimizer(model), method="async_diloco", **options) as exchange:
         assert exchange.state_dict()["orthogonalize"] == orthogonal
 
 
-def test_tracing_is_rejected(tmp_path):
+def test_recording_a_replay_trace_is_rejected_as_unsupported(tmp_path):
     with pytest.raises(UserError, match="got trace=events with async_diloco, expected off"):
         gosgd.build("async_diloco", Weights(), trace="events")
     with gosgd.build("async_diloco", Weights()) as exchange, pytest.raises(UserError, match="cannot record a trace"):
@@ -481,7 +481,7 @@ def test_tracing_is_rejected(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.skipif(bool(why_no_nixl()), reason=why_no_nixl())
-def test_elastic_hosts_agree_on_final_model_without_reading_published_weights(monkeypatch):
+def test_elastic_hosts_agree_on_final_model_without_fetching_weight_snapshots(monkeypatch):
     monkeypatch.setenv("UCX_TLS", "tcp")
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     remote = "gosgd.gossip.communication.transports.remote"

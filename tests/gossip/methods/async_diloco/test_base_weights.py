@@ -92,7 +92,7 @@ def add_all(base, packets):
     ("rule", "planes"),
     [(PLAIN, 1), (OuterRule(1, 0.5, 0.5), 1), (OuterRule(0.7, 0.9), 2), (ORTHOGONAL, 1), (ORTHOGONAL, 2)],
 )
-def test_update_packets_match_numpy_reference(monkeypatch, device, rule, planes):
+def test_compressed_updates_match_numpy_reference(monkeypatch, device, rule, planes):
     monkeypatch.setattr(sign_compression, "_CPU_CHUNK_NUMEL", 2048)
     weights = random_vector(0).to(device)
     base = BaseWeights(weights, PARAMETERS, MATRICES)
@@ -132,7 +132,7 @@ def test_cpu_and_gpu_decompression_paths_are_bitwise_identical():
 
 
 @pytest.mark.parametrize("large", [1, 2, 5, 40, 512])
-def test_compression_keeps_half_the_energy_of_sparse_update(large):
+def test_compressing_sparse_update_has_relative_squared_error_below_one_half(large):
     weights = torch.zeros(PARAMETERS)
     base = BaseWeights(weights, PARAMETERS)
     update = random_vector(1) * torch.where(torch.arange(PARAMETERS) % 512 < large, 1e4, 1.0)
@@ -141,7 +141,7 @@ def test_compression_keeps_half_the_energy_of_sparse_update(large):
     assert (base.vector - update).square().sum() < 0.5 * update.square().sum()
 
 
-def test_error_feedback_delivers_a_constant_update_less_than_two_periods_late():
+def test_compressed_updates_lag_by_under_two_sync_periods_with_error_feedback():
     weights = torch.zeros(PARAMETERS)
     base = BaseWeights(weights, PARAMETERS)
     update = random_vector(1) ** 5
@@ -151,7 +151,7 @@ def test_error_feedback_delivers_a_constant_update_less_than_two_periods_late():
     assert (base.vector - 40 * update).norm() < 2 * update.norm()
 
 
-def test_hidden_matrices_include_conv_and_lora_but_not_embedding_or_head():
+def test_orthogonalization_selects_conv_and_lora_weights_but_not_embedding_or_head():
     layers = {
         "embedding": nn.Embedding(8, 4),
         "kernel": nn.Conv2d(4, 8, 3, groups=2).to(memory_format=torch.channels_last),
@@ -167,7 +167,7 @@ def test_hidden_matrices_include_conv_and_lora_but_not_embedding_or_head():
 
 
 @pytest.mark.parametrize("size", [0.0, 1e-15, 1e12])
-def test_orthogonalization_preserves_projection_on_update_at_any_scale(size):
+def test_orthogonalized_update_keeps_its_magnitude_along_original_direction(size):
     weights = torch.zeros(PARAMETERS)
     base = BaseWeights(weights, PARAMETERS, MATRICES)
     weights += size * random_vector(1)
@@ -194,7 +194,7 @@ def test_pinned_memory_chunks_waste_under_2_percent_on_power_of_two_padding():
     assert sum(1 << (length - 1).bit_length() for length in lengths) < 1.02 * sum(lengths)
 
 
-def test_applying_packets_is_order_independent_and_keeps_local_progress():
+def test_applying_peer_updates_is_order_independent_and_keeps_local_progress():
     def worker(seed):
         weights = random_vector(0)
         base = BaseWeights(weights, PARAMETERS)
@@ -238,7 +238,7 @@ def test_running_variance_stays_positive_when_all_workers_lower_it():
     assert all(weights[16:].min() > 0.009 for weights in workers)
 
 
-def test_load_block_overwrites_base_and_local_weights():
+def test_loading_peer_weights_overwrites_global_and_local_weights():
     source = BaseWeights(random_vector(1, PARAMETERS + 48), PARAMETERS)
     weights = torch.full((PARAMETERS + 48,), torch.nan)
     target = BaseWeights(weights, PARAMETERS)
@@ -268,7 +268,7 @@ def test_outer_step_needs_no_host_device_sync(rule):
 
 
 @pytest.mark.parametrize(("parameters", "buffers", "count"), [(8, 0, 1), (100_000, 48, 8), (124_440_000, 0, 16)])
-def test_blocks_cover_the_vector(parameters, buffers, count):
+def test_blocks_partition_flat_weight_vector_without_gaps_or_overlap(parameters, buffers, count):
     blocks = split_into_blocks(parameters, buffers)
     parts = [block.parameters for block in blocks] + [block.buffers for block in blocks]
     assert len(blocks) == count
@@ -301,7 +301,7 @@ def test_compression_uses_about_one_bit_per_parameter():
 
 
 @pytest.mark.parametrize("period", [1, 3, 10, 40])
-def test_schedule_sends_each_block_once_per_period_spread_evenly(period):
+def test_each_weight_block_is_sent_once_per_sync_period_at_even_intervals(period):
     schedule = BlockSchedule([100] * 8, rank=1, workers=4)
     due = [schedule.after_step(period) for _ in range(30 * period)]
     assert all(29 <= sum(blocks.count(block) for blocks in due) <= 30 for block in range(8))

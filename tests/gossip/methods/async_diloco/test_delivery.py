@@ -155,7 +155,7 @@ def meet(player):
     player.delivery.channels.discover()
 
 
-def test_packet_received_by_one_survivor_reaches_all_exactly_once():
+def test_update_received_by_one_survivor_reaches_all_workers_exactly_once():
     programs = {A: [send, exchange, send, exchange], B: [exchange, remove_dead, exchange], C: [remove_dead, exchange]}
     outcomes = DeliveryExplorer(programs, 3, mortal=frozenset({A})).run().outcomes
     assert outcomes == {(packets, 0, 0) for packets in (0, 1, 2)}
@@ -169,7 +169,7 @@ def test_survivors_agree_when_any_one_sender_crashes():
 
 
 @pytest.mark.slow
-def test_joining_worker_loses_no_packet_if_bootstrap_peer_crashes():
+def test_joining_worker_misses_no_update_if_peer_sending_it_weights_crashes():
     programs = {
         A: [meet, exchange, exchange],
         B: [send, exchange, meet, exchange],
@@ -179,20 +179,20 @@ def test_joining_worker_loses_no_packet_if_bootstrap_peer_crashes():
     assert {(packets, lost) for packets, lost, _ in outcomes} == {(1, 0)}
 
 
-def test_lagging_worker_refetches_weights_and_reapplies_its_own_packet():
+def test_lagging_worker_refetches_weights_and_reapplies_its_own_update():
     programs = {A: [send, send, exchange, exchange, exchange], B: [send, exchange, exchange, exchange]}
     outcomes = DeliveryExplorer(programs, 2, log_bytes=ONE_PACKET, crashes=0).run().outcomes
     assert outcomes == {(3, 0, 1)}
 
 
-def test_abandoning_bootstrap_peer_loses_no_packet(caplog):
+def test_aborting_weight_download_from_peer_loses_no_update(caplog):
     programs = {A: [send, send, exchange, exchange, exchange], B: [exchange, give_up_sponsor, send, exchange]}
     outcomes = DeliveryExplorer(programs, 2, log_bytes=ONE_PACKET, crashes=0).run().outcomes
     assert {(packets, lost) for packets, lost, _ in outcomes} == {(2, 0), (3, 0)}, "without a base it makes no packet"
     assert "keeping the local copy" in caplog.text
 
 
-def test_model_checker_detects_premature_packet_log_trimming(monkeypatch):
+def test_model_checker_detects_updates_discarded_before_all_peers_received_them(monkeypatch):
     trim = PacketLog.trim
     monkeypatch.setattr(PacketLog, "trim", lambda log, everywhere: trim(log, lambda origin: everywhere(origin) + 1))
     programs = {A: [send, exchange], B: [exchange], C: [exchange]}

@@ -88,7 +88,7 @@ def run(members, generator, events, splits):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_survivor_packets_apply_exactly_once_with_large_packet_log(seed):
+def test_updates_of_surviving_workers_apply_exactly_once_with_large_retransmit_buffer(seed):
     with contextlib.ExitStack() as stack:
         members = Members(stack, log_bytes=1 << 20)
         run(members, random.Random(seed), 600, splits=True)
@@ -101,7 +101,7 @@ def test_survivor_packets_apply_exactly_once_with_large_packet_log(seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
-def test_workers_agree_on_weights_when_packet_log_overflows(seed):
+def test_workers_agree_on_weights_when_retransmit_buffer_overflows(seed):
     with contextlib.ExitStack() as stack:
         members = Members(stack, log_bytes=100)
         run(members, random.Random(seed), 600, splits=True)
@@ -109,7 +109,7 @@ def test_workers_agree_on_weights_when_packet_log_overflows(seed):
 
 
 @pytest.mark.parametrize(("alone", "packets_alone", "stays"), [(0, 10, False), (3, 10, False), (3, 90, True)])
-def test_side_with_more_updates_wins_after_long_partition(alone, packets_alone, stays):
+def test_weights_of_side_with_more_updates_win_after_long_network_partition(alone, packets_alone, stays):
     with contextlib.ExitStack() as stack:
         members = Members(stack, log_bytes=100)
         for member in 2 * members.living:
@@ -124,7 +124,7 @@ def test_side_with_more_updates_wins_after_long_partition(alone, packets_alone, 
         assert len(base[0]) == 1 + (packets_alone if stays else 30)
 
 
-def test_dead_bootstrap_peer_is_replaced_by_a_responsive_peer():
+def test_weight_download_switches_to_responsive_peer_when_source_dies():
     with contextlib.ExitStack() as stack:
         members = Members(stack, log_bytes=100)
         for member in 2 * members.living:

@@ -63,7 +63,7 @@ def test_converges_with_higher_default_momentum_for_many_workers():
 
 
 @pytest.mark.slow
-def test_converges_on_slow_link_with_single_block():
+def test_converges_on_slow_link_when_weights_are_sent_as_one_chunk():
     with SimulatedLinks(4, bytes_per_s=200).in_use():
         assert final_error(6, workers=4, steps=700) < 0.02
 

@@ -62,7 +62,7 @@ def test_any_batch_split_matches_single_process_training(team, split, largest_pa
     assert job.ask("close") == [True, False, False]
 
 
-def test_reference_comparison_detects_one_dropped_sample():
+def test_dropping_one_sample_measurably_changes_single_process_reference_weights():
     lost = one_process(12, lambda step: slice(1 if step == 5 else 0, None))
     assert np.abs(lost - one_process(12)).max() > 1e-5
 
@@ -90,7 +90,7 @@ def test_survivors_recompute_only_samples_of_failed_worker(team, moment, victim)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("losers", [[0], [1, 2], [0, 1, 2]])
-def test_partially_committed_all_reduce_is_applied_once_on_every_worker(team, losers):
+def test_step_is_applied_once_everywhere_when_some_workers_fail_to_commit_it(team, losers):
     job = team(3, PATIENT | {"split": "equal"})
     for rank in losers:
         job.workers[rank].ask("plan", 3, "commits", "lose")
@@ -99,7 +99,7 @@ def test_partially_committed_all_reduce_is_applied_once_on_every_worker(team, lo
     assert min(stats["groups"] for stats in job.ask("stats")) >= 2
 
 
-def test_a_worker_whose_last_commit_fails_completes_the_job(team):
+def test_worker_that_fails_to_commit_last_step_still_ends_with_correct_weights(team):
     job = team(2)
     job.workers[1].ask("plan", 4, "commits", "lose")
     begin(job.workers, "train", 5)
@@ -132,7 +132,7 @@ def test_restarted_and_new_workers_receive_model_optimizer_and_scheduler_state(t
 
 
 @pytest.mark.slow
-def test_pending_step_commits_using_reports_held_by_restarted_worker(team):
+def test_weights_match_single_process_when_worker_rejoins_during_interrupted_step(team):
     job = team(3, PATIENT | {"split": "equal"})
     first, *others = job.workers
     first.ask("plan", 3, "has stepped", "SIGKILL")
@@ -162,7 +162,7 @@ def test_joining_worker_with_different_model_is_rejected_and_job_continues(team)
 
 
 @pytest.mark.slow
-def test_joining_worker_with_unshared_scheduler_is_rejected_and_job_continues(team):
+def test_joining_worker_with_out_of_sync_lr_scheduler_is_rejected_and_job_continues(team):
     job = team(1, capacity=2, shares_scheduler=False)
     (first,) = job.workers
     first.ask("train", 4)
@@ -207,7 +207,7 @@ def test_suspended_worker_resuming_after_job_end_raises(team):
         sleeper.answer()
 
 
-def test_only_one_worker_holds_final_model_when_close_notice_is_lost(team):
+def test_only_one_worker_returns_final_model_when_shutdown_message_is_lost(team):
     job = team(2)
     first, second = job.workers
     job.ask("train", 2)

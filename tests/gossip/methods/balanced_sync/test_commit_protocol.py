@@ -69,7 +69,7 @@ class WithoutSecondAllReduce(Process):
         self._compute(self.position + 2)
 
 
-def test_second_all_reduce_avoids_state_transfer_after_crash():
+def test_confirmation_all_reduce_lets_survivors_recover_without_copying_model_state():
     scenario = Scenario(3, ("crash",))
     assert explore(scenario).actions == {CatchUpAction.CONTINUE, CatchUpAction.COMMIT}
     assert CatchUpAction.RECEIVE in explore(scenario, WithoutSecondAllReduce).actions
@@ -103,7 +103,7 @@ class FollowsAnyCommit(Process):
             self._step(outcome)
 
 
-def test_model_checker_detects_following_commit_of_another_all_reduce():
+def test_model_checker_detects_committing_step_with_results_of_different_all_reduce():
     with pytest.raises(AssertionError, match="reports of another one"):
         explore(Scenario(2, ("error",), steps=2, publishes=True), FollowsAnyCommit)
 
@@ -115,19 +115,19 @@ class TakesNoReports(Process):
 
 @pytest.mark.slow
 @pytest.mark.nightly
-def test_model_checker_detects_state_transfer_without_step_reports():
+def test_model_checker_detects_joining_worker_that_skips_step_metadata():
     with pytest.raises(AssertionError, match="reports of another one"):
         explore(WHILE_ONE_JOINS, TakesNoReports)
 
 
 @pytest.mark.parametrize(("rule", "message"), [(True, "two groups train"), (False, "deadlock")])
-def test_model_checker_detects_wrong_quorum_rule(monkeypatch, rule, message):
+def test_model_checker_detects_broken_majority_check_during_network_partition(monkeypatch, rule, message):
     monkeypatch.setattr(quorum, "has_majority", lambda *arguments: rule)
     with pytest.raises(AssertionError, match=message):
         explore(Scenario(2, ("partition",)))
 
 
-def test_freeze_followed_by_partition_can_cause_split_brain():
+def test_suspended_worker_followed_by_network_partition_can_cause_split_brain():
     """The limit that the manual names: the others have not counted it, and it cannot know."""
     with pytest.raises(AssertionError, match="two groups train"):
         explore(Scenario(2, ("freeze", "partition")))

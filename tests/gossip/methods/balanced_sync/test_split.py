@@ -80,7 +80,7 @@ def test_batch_split_adapts_to_large_speed_change(before, after, noise, steps, e
 
 
 @pytest.mark.parametrize("period", [3, 20])
-def test_batch_split_tracks_rotating_straggler(period):
+def test_batch_split_adapts_when_a_different_worker_becomes_the_straggler(period):
     job = Job([1, 1, 2, 5], noise=0.02)
     job.steps(20)
     for _ in range(8):
@@ -116,7 +116,7 @@ def test_uneven_batch_split_is_stable_under_timing_noise(noise, excess):
     assert changes(made) <= 5 and job.excess(made[-1]) < excess
 
 
-def test_speed_drift_is_tracked_with_few_distinct_batch_sizes():
+def test_batch_split_follows_gradual_speed_change_with_few_distinct_batch_sizes():
     job, made = Job([1] * 4, samples=4096, noise=0.02), []
     for step in range(1000):
         job.costs[3] = 1.5 - 0.5 * math.cos(step / 80)
@@ -204,12 +204,12 @@ def test_local_batch_sizes_sum_to_global_batch_and_respect_minimum(costs, sample
 
 
 @given(COSTS, st.integers(1, 100))
-def test_divide_minimizes_time_of_slowest_worker(costs, samples):
+def test_batch_split_minimizes_step_time_of_slowest_worker(costs, samples):
     assert Job(costs, samples).excess(divide(samples, tuple(costs))) == pytest.approx(1)
 
 
 @given(st.lists(st.tuples(st.integers(1, 5), st.booleans())), st.randoms())
-def test_gaps_are_exactly_the_samples_that_are_not_covered(pieces, generator):
+def test_uncovered_ranges_returns_complement_of_given_sample_ranges(pieces, generator):
     ends = [0, *accumulate(size for size, _ in pieces)]
     covered = [range(*pair) for pair, (_, is_covered) in zip(pairwise(ends), pieces, strict=True) if is_covered]
     generator.shuffle(covered)

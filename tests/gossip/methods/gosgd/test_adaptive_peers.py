@@ -12,7 +12,7 @@ POSITIVE = st.floats(0, 1e6)
 
 
 @given(st.integers(1, 2**61), st.integers(0, 2**61), POSITIVE, POSITIVE)
-def test_message_gain_equals_reduction_in_receiver_drift(shares, mass, theirs, mine):
+def test_predicted_benefit_of_message_equals_drop_in_receivers_estimated_weight_drift(shares, mass, theirs, mine):
     sender, receiver = AdaptiveRule(0.1, random.Random(0)), AdaptiveRule(0.1, random.Random(0))
     sender.drift, receiver.drift = mine, theirs
     (gain,) = sender.gains(shares, [PeerState(mass, theirs)])
@@ -20,18 +20,18 @@ def test_message_gain_equals_reduction_in_receiver_drift(shares, mass, theirs, m
     assert theirs - receiver.drift == pytest.approx(gain, rel=1e-9, abs=1e-6 * (theirs + mine))
 
 
-def test_peer_with_largest_drift_is_preferred_at_equal_mass():
+def test_peer_with_largest_weight_drift_is_preferred_at_equal_push_sum_mass():
     gains = AdaptiveRule(0.1, random.Random(0)).gains(1, [PeerState(2, 3.0), PeerState(2, 9.0), PeerState(2, 0.0)])
     assert max(range(3), key=gains.__getitem__) == 1
 
 
-def test_peer_with_least_mass_is_preferred_at_equal_drift():
+def test_peer_with_least_push_sum_mass_is_preferred_at_equal_weight_drift():
     gains = AdaptiveRule(0.1, random.Random(0)).gains(5, [PeerState(50, 3.0), PeerState(5, 3.0), PeerState(500, 3.0)])
     assert max(range(3), key=gains.__getitem__) == 1
 
 
 @pytest.mark.parametrize("rho", [0.01, 0.1, 0.4, 1.0])
-def test_mean_messages_per_step_equals_rho(rho):
+def test_mean_messages_per_step_equals_configured_rate(rho):
     """The rule waits for a larger gain, but not for long."""
     generator = random.Random(1)
     adaptive, steps, sent = AdaptiveRule(rho, generator), round(2000 / rho), 0

@@ -72,13 +72,13 @@ def train(workers, step_times, message_s, steps=24):
 
 
 @pytest.mark.parametrize("cost", [0.001, 0.02, 0.5, 10.0])
-def test_best_rho_minimizes_modeled_training_time(cost):
+def test_chosen_message_rate_minimizes_modeled_training_time(cost):
     rates = [10 ** (exponent / 100) for exponent in range(-300, 300)]
     best = min(rates, key=lambda rho: (1 + 0.1 / rho) * (1 + rho * cost))
     assert best_rho([1.0], [cost]) == pytest.approx(best, rel=0.02)
 
 
-def test_workers_of_different_speed_choose_the_same_rate():
+def test_workers_of_different_speed_choose_same_message_rate():
     workers = job([0] * 4)
     train(workers, [0.01, 0.01, 0.02, 0.05], message_s=0.002)
     step_s = 4 / (100 + 100 + 50 + 20)
@@ -88,14 +88,14 @@ def test_workers_of_different_speed_choose_the_same_rate():
     )
 
 
-def test_rate_is_capped_at_peer_count_when_messages_are_cheap():
+def test_message_rate_is_capped_at_peer_count_when_messages_are_cheap():
     workers = job([0] * 4)
     train(workers, [1.0] * 4, message_s=0.001)
     assert workers[0].automatic.rho == 3
     assert workers[0].automatic.rate.limit is RateBottleneck.PEERS
 
 
-def test_rate_adapts_to_sustained_slowdown_but_ignores_one_pause():
+def test_message_rate_adapts_to_sustained_slowdown_but_ignores_one_pause():
     workers = job([0] * 4)
     train(workers, [0.01] * 4, message_s=0.004)
     assert workers[0].automatic.rho == pytest.approx(0.5)
@@ -140,7 +140,7 @@ def test_send_intervals_are_symmetric_and_longer_only_for_slow_host():
 
 
 @pytest.mark.slow
-def test_single_worker_hosts_use_most_bandwidth_of_slow_link():
+def test_auto_message_rate_uses_over_70_percent_of_slow_link_bandwidth():
     size = 8 * 4096
     bytes_per_s = 0.04 * 4 * size
     links = SimulatedLinks(4, bytes_per_s)
@@ -159,7 +159,7 @@ def test_single_worker_hosts_use_most_bandwidth_of_slow_link():
         assert min(simulated_job(4, train)) > 0.7
 
 
-def test_rate_is_not_settled_until_bandwidth_is_measured():
+def test_message_rate_tuning_does_not_finish_until_bandwidth_is_measured():
     workers = job([0, 1])
     train(workers, [1.0] * 2, message_s=0.001)
     assert not workers[0].automatic.settled
@@ -169,7 +169,7 @@ def test_rate_is_not_settled_until_bandwidth_is_measured():
     assert "(0.25 to other hosts), limited by the link between the hosts" in workers[0].automatic.rate.describe()
 
 
-def test_buffer_limit_is_exceeded_only_for_unresponsive_peer():
+def test_send_buffer_pool_exceeds_its_limit_only_when_a_peer_stops_reading():
     sender, *_ = job([0] * 3, slots=1, slot_limit=1, patience=10)
     assert sender.queue.push(sender.peer(1), 1000, step=1)
     assert not sender.queue.push(sender.peer(2), 1000, step=11)

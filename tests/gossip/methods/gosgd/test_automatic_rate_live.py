@@ -25,7 +25,7 @@ def in_turns(job, rounds):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("peers", ["exponential", "adaptive"])
-def test_one_worker_reports_the_rate_and_no_mass_is_lost(team, peers):
+def test_auto_message_rate_is_logged_by_one_worker_and_conserves_push_sum_mass(team, peers):
     job = team("gosgd", 3, {"rho": "auto", "peers": peers}, worker=Listening)
     job.ask("start")
     in_turns(job, 140)
@@ -41,7 +41,7 @@ def test_one_worker_reports_the_rate_and_no_mass_is_lost(team, peers):
     assert np.isfinite(job.last(job.ask("close")).ask("vector")).all()
 
 
-def test_rho_can_switch_between_fixed_and_auto_during_training(team):
+def test_message_rate_can_switch_between_fixed_and_auto_during_training(team):
     job = team("gosgd", 2, {"rho": "auto"}, worker=Listening)
     job.ask("start")
     job.ask("change_rate", 0.0)

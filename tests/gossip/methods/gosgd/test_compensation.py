@@ -64,7 +64,7 @@ def test_stalled_worker_does_not_inflate_effective_learning_rate():
 
 
 @pytest.mark.slow
-def test_workers_that_join_without_mass_do_not_change_the_learning_rate():
+def test_workers_that_join_without_push_sum_mass_do_not_change_the_learning_rate():
     assert speed_of_first_worker(lambda exchange: False, capacity=7) == pytest.approx(1, abs=0.03)
 
 

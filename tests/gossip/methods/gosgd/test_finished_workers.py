@@ -36,7 +36,7 @@ def test_finished_worker_keeps_gossiping_with_training_peers(team):
 
 
 @pytest.mark.slow
-def test_paused_worker_forwards_mass_and_tracks_peer_weights(team):
+def test_paused_worker_forwards_push_sum_mass_and_tracks_peer_weights(team):
     job = team("gosgd", 4, {"rho": 0.5})
     job.ask("start")
     paused, *others = job.workers
@@ -71,7 +71,7 @@ def test_final_model_stays_close_to_only_worker_that_kept_training(team):
     assert np.linalg.norm(final - alone) < 0.5 * np.linalg.norm(alone), "the model is close to the trained weights"
 
 
-def test_close_without_stay_hands_over_mass_immediately(team):
+def test_worker_closing_without_waiting_for_peers_hands_over_its_push_sum_mass_at_once(team):
     job = team("gosgd", 2, {"rho": 0.5})
     job.ask("start")
     job.ask("steps", 5, 0.1)
@@ -114,7 +114,7 @@ def test_close_times_out_waiting_for_stalled_peer(team):
     assert job.workers[1].ask("close") is True
 
 
-def test_paused_worker_forwards_only_above_average_mass_with_blocks(team):
+def test_paused_worker_sends_only_when_its_push_sum_mass_is_above_average(team):
     job = team("gosgd", 4, {"rho": 0.0, "blocks": 4})
     job.ask("start")
     job.ask("answer_messages")
@@ -127,7 +127,7 @@ def test_paused_worker_forwards_only_above_average_mass_with_blocks(team):
     assert heir.ask("stats")["sent"] == 1
 
 
-def test_paused_worker_forwards_mass_after_peer_failure_halved_total(team):
+def test_paused_worker_still_forwards_excess_push_sum_mass_after_peer_failure(team):
     job = team("gosgd", 2, {"rho": 0.0, "peers": "uniform"})
     job.ask("start")
     job.workers.pop().kill()
@@ -144,7 +144,7 @@ def test_paused_worker_forwards_mass_after_peer_failure_halved_total(team):
     assert paused.ask("stats")["sent"] == before + 1
 
 
-def test_message_between_peers_does_not_make_paused_worker_send(team):
+def test_paused_worker_sends_nothing_while_message_between_other_peers_is_in_flight(team):
     job = team("gosgd", 4, {"rho": 0.0, "peers": "ring"})
     job.ask("start")
     sender, _, *paused = job.workers

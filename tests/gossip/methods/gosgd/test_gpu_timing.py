@@ -35,7 +35,7 @@ def test_effective_learning_rate_matches_ddp(timing, rho, blocks):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("timing", "low", "high"), [(CPU, 1.4, 1.7), ("never-waits", 0.7, 0.9)])
-def test_uncompensated_effective_learning_rate_depends_on_timing(timing, low, high):
+def test_effective_learning_rate_depends_on_gpu_timing_without_lr_compensation(timing, low, high):
     assert low < on_simulated_devices(Case(timing, {"rho": 3, "compensate": False}, steps=60)).move < high
 
 
@@ -69,18 +69,18 @@ def test_buffer_pool_does_not_grow_for_pending_gpu_copies(rho, slots):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("bus", "message_s"), [("nvlink", 0.0025), ("pcie", 0.0205), ("host", 0.0405)])
-def test_auto_rho_measures_message_time_separately_from_step_time(bus, message_s):
+def test_message_rate_tuning_measures_message_time_separately_from_step_time(bus, message_s):
     for worker in run("never-waits", "auto", 8, bus, LARGE).workers:
         assert worker.message_s == pytest.approx(message_s, rel=0.1)
         assert worker.step_s == pytest.approx(0.1, rel=0.05)
 
 
-def test_a_slow_bus_lowers_the_automatic_rate():
+def test_slow_pcie_transfers_lower_auto_tuned_message_rate():
     result = run("never-waits", "auto", 8, "pcie", LARGE)
     assert result.workers[0].stats["rho"] == pytest.approx(math.sqrt(0.1 * 0.1 / 0.0205), rel=0.2)
 
 
-def test_reported_rho_matches_achieved_message_rate():
+def test_reported_message_rate_matches_achieved_rate():
     result = run("never-waits", "auto", 1, "nvlink")
     assert [worker.stats["rho"] for worker in result.workers] == pytest.approx([result.messages] * 4, rel=0.15)
     assert "limited by the delay of a message between GPUs" in result.workers[0].lines[0]

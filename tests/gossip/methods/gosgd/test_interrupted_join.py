@@ -29,7 +29,7 @@ def job(team):
     return job
 
 
-def test_interrupted_worker_stays_joining_with_zero_mass(job):
+def test_worker_interrupted_while_joining_stays_inactive_with_zero_push_sum_mass(job):
     assert job.workers[1].ask("state") == State.JOINING
     assert job.workers[1].ask("mass") == 0
     assert job.audit().minted == 0

@@ -35,7 +35,7 @@ def test_late_worker_resumes_from_published_weights_if_all_peers_died(half):
     assert late.ask("mass") == initial_masses(2)[1]
 
 
-def test_late_worker_adds_its_initial_mass_to_reissued_mass(half):
+def test_late_worker_still_contributes_its_initial_push_sum_mass_after_peer_restart(half):
     half.workers.pop().kill()
     come(half, 0)
     half.workers[0].answer()

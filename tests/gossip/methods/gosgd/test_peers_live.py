@@ -38,7 +38,7 @@ def test_a_worker_sees_that_a_peer_has_an_unread_message(team):
     job.ask("close")
 
 
-def test_staleness_ignores_step_count_gap_between_workers(team):
+def test_message_from_worker_with_fewer_steps_is_not_counted_as_stale(team):
     job = team("gosgd", 2, {"rho": 0.0, "peers": "uniform"})
     job.ask("start")
     slow, fast = job.workers
@@ -65,7 +65,7 @@ def test_custom_peer_selector_determines_receivers(team):
 
 @pytest.mark.parametrize("peers", ["uniform", "adaptive"])
 @pytest.mark.slow
-def test_the_rate_may_be_changed_while_training(team, peers):
+def test_message_rate_can_be_changed_during_training(team, peers):
     job = team("gosgd", 2, {"rho": 0.0, "peers": peers})
     job.ask("start")
     job.ask("steps", 50, 0.0)
@@ -80,7 +80,7 @@ def test_the_rate_may_be_changed_while_training(team, peers):
     job.ask("close")
 
 
-def test_rho_above_1_sends_one_buffer_to_multiple_peers_per_step(team):
+def test_message_rate_above_1_sends_one_buffer_to_multiple_peers_per_step(team):
     job = team("gosgd", 4, {"rho": 3.0, "slots": 1})
     job.ask("start")
     sender, *others = job.workers

@@ -65,7 +65,7 @@ def explore(programs, founders, check_end=held_is_what_the_words_say, **options)
     return Explorer(Scenario(programs, founders, **options), check_end).run()
 
 
-def test_mass_is_conserved_when_two_workers_push_to_each_other():
+def test_push_sum_mass_is_conserved_when_two_workers_push_to_each_other():
     mine = [meet, push(1), poll, push(1), poll]
     theirs = [meet, push(0), poll, push(0), poll]
     assert explore({A: mine, B: theirs}, 2, crashes=1).states > 1000
@@ -83,19 +83,19 @@ def test_message_buffer_is_not_reused_before_it_is_read():
 
 
 @pytest.mark.slow
-def test_mass_is_accounted_for_when_worker_in_ring_dies():
+def test_push_sum_mass_is_accounted_for_when_worker_in_ring_dies():
     programs = {A: [meet, push(1), poll, remove_dead], B: [meet, push(2), poll], C: [meet, push(0), poll]}
     assert explore(programs, 3, crashes=1).states > 10_000
 
 
 @pytest.mark.slow
-def test_mass_is_accounted_for_when_the_receiver_of_two_senders_dies():
+def test_push_sum_mass_is_accounted_for_when_the_receiver_of_two_senders_dies():
     programs = {A: [meet, push(1), remove_dead], B: [meet, poll, poll], C: [meet, push(1), remove_dead]}
     assert explore(programs, 3, crashes=1).ends > 10
 
 
 @pytest.mark.slow
-def test_buffer_pool_grows_safely_while_unread_message_holds_a_buffer():
+def test_push_sum_mass_is_accounted_for_when_unread_message_forces_new_send_buffer():
     """B reads late or dies while A's only slot is in use; A continues with a new slot, or skips the message."""
     mine = [meet, push(1), push(2), push(2), remove_dead, push(2)]
     programs = {A: mine, B: [meet, poll], C: [meet, poll, poll]}
@@ -103,18 +103,18 @@ def test_buffer_pool_grows_safely_while_unread_message_holds_a_buffer():
 
 
 @pytest.mark.slow
-def test_buffer_shared_by_two_receivers_is_safe_under_crashes():
+def test_push_sum_mass_is_accounted_for_on_crash_when_two_receivers_share_a_buffer():
     programs = {A: [meet, push_one_copy, push_one_copy, remove_dead], B: [meet, poll], C: [meet, poll]}
     assert explore(programs, 3, crashes=1).states > 1000
 
 
 @pytest.mark.slow
-def test_two_receivers_share_one_buffer_per_block():
+def test_push_sum_mass_is_conserved_when_two_receivers_share_buffers_of_chunked_message():
     programs = {A: [meet, push_one_copy], B: [meet, poll], C: [meet, poll]}
     assert explore(programs, 3, crashes=0, blocks=2, slots=3).states > 1000
 
 
-def test_mass_is_accounted_for_during_temporary_partition():
+def test_push_sum_mass_is_accounted_for_during_temporary_partition():
     programs = {A: [meet, push(1), remove_dead, poll, push(1)], B: [meet, poll, push(0), remove_dead]}
     assert explore(programs, 2, crashes=1, cut=True).ends > 10
 
@@ -127,7 +127,7 @@ def test_restarted_worker_ignores_stale_messages_and_receives_weights():
     assert ("fed",) in report.outcomes
 
 
-def test_mass_is_accounted_for_when_restarted_worker_dies_in_bootstrap():
+def test_push_sum_mass_is_accounted_for_when_restarted_worker_dies_fetching_weights():
     mine = [meet, push(1), meet, push(1), remove_dead]
     programs = {A: mine, B: [meet], B1: join(2)}
     options = {"crashes": 2, "mortal": frozenset({B, B1}), "born_later": frozenset({B1})}
@@ -135,7 +135,7 @@ def test_mass_is_accounted_for_when_restarted_worker_dies_in_bootstrap():
 
 
 @pytest.mark.slow
-def test_message_is_reclaimed_after_multiple_unnoticed_peer_restarts():
+def test_sender_reclaims_unread_message_after_receiver_restarts_twice_unnoticed():
     """A is stopped while B and its successor run and die, with or without reading A's message or sending one."""
     mine = [meet, push(1), meet, push(1), meet, push(1)]
     programs = {A: mine, B: [meet, poll], B1: [*join(1)[:-1], push(0)], WorkerId(1, 2): join(1)}
@@ -145,21 +145,21 @@ def test_message_is_reclaimed_after_multiple_unnoticed_peer_restarts():
 
 
 @pytest.mark.slow
-def test_mass_is_accounted_for_when_joining_worker_or_bootstrap_peer_dies():
+def test_push_sum_mass_is_accounted_for_when_joining_worker_or_its_weight_source_dies():
     feeder = [meet, feed, remove_dead]
     report = explore({A: feeder, B: feeder, C: join(2)}, 2, crashes=1, born_later=frozenset({C}))
     assert {("fed",), ("hungry",), ()} <= report.outcomes
 
 
 @pytest.mark.slow
-def test_worker_killed_during_bootstrap_receives_weights_after_restart():
+def test_worker_killed_while_joining_receives_weights_after_restart():
     feeder = [meet, feed, meet, feed]
     programs = {A: feeder, B: [meet, feed, remove_dead], C: join(1), C1: join(1)}
     report = explore(programs, 2, crashes=1, mortal=frozenset({C}), born_later=frozenset({C, C1}))
     assert ("fed",) in report.outcomes
 
 
-def test_mass_forwarded_by_new_worker_is_accounted_for_under_crashes():
+def test_push_sum_mass_forwarded_by_new_worker_is_accounted_for_under_crashes():
     programs = {A: [meet, feed, poll, remove_dead], B1: [*join(1)[:-1], push(0), remove_dead], B: []}
     options = {"dead": frozenset({B}), "born_later": frozenset({B1})}
     assert explore(programs, 2, crashes=2, mortal=frozenset({A, B1}), **options).ends > 10
@@ -187,13 +187,13 @@ def finish(player: Player):
 
 
 @pytest.mark.parametrize("late", [False, True])
-def test_message_failing_divergence_check_leaves_mailbox_unchanged(late):
+def test_message_with_diverged_weights_is_not_delivered(late):
     mine = [meet, spoil, push(1), poll, finish, heal, push(1), finish]
     theirs = [meet, push(0), poll, finish]
     assert explore({A: mine, B: theirs}, 2, crashes=1, late=late).ends > 10
 
 
-def test_rejoining_worker_keeps_its_mass_and_receives_weights_again():
+def test_rejoining_worker_keeps_its_push_sum_mass_and_receives_weights_again():
     def state(player: Player):
         return "active" if player.queue.status.state == State.ACTIVE else "joining"
 
@@ -209,7 +209,7 @@ def test_rejoining_worker_keeps_its_mass_and_receives_weights_again():
 
 
 @pytest.mark.slow
-def test_last_worker_holds_all_mass_after_all_workers_leave():
+def test_last_worker_holds_all_push_sum_mass_after_all_workers_leave():
     def end(ends, ledger):
         results = tuple(one.outcome for one in ends.values())
         if "gave up" not in results:
@@ -222,7 +222,7 @@ def test_last_worker_holds_all_mass_after_all_workers_leave():
 
 
 @pytest.mark.slow
-def test_all_weight_blocks_end_on_same_worker_at_shutdown():
+def test_one_worker_ends_with_all_weight_chunks_when_workers_leave_concurrently():
     """With one slot, a member needs two attempts to hand them over; meanwhile the other begins to leave."""
 
     def end(ends, ledger):
@@ -233,7 +233,7 @@ def test_all_weight_blocks_end_on_same_worker_at_shutdown():
     assert ("gone", "last") in report.outcomes
 
 
-def test_joining_worker_is_active_only_after_receiving_all_blocks():
+def test_joining_worker_is_active_only_after_receiving_all_weight_chunks():
     def state(player: Player):
         active = player.transport.words[control_block.STATE] == State.ACTIVE
         assert active == all(player.queue.masses)
@@ -246,32 +246,32 @@ def test_joining_worker_is_active_only_after_receiving_all_blocks():
 
 
 @pytest.mark.slow
-def test_concurrent_leave_completes_when_one_worker_crashes():
+def test_simultaneous_shutdown_completes_when_one_worker_crashes():
     report = explore({A: [meet, push(1), *leave(4)], B: leave(4)}, 2, crashes=1)
     assert {("last",), ("gone",), ("gone", "last")} <= report.outcomes
 
 
-def test_leave_completes_when_handover_receiver_crashes():
+def test_worker_shutdown_completes_when_peer_receiving_its_push_sum_mass_crashes():
     programs = {A: [meet, poll], B: [meet, *leave(3)], C: [meet, poll]}
     report = explore(programs, 3, crashes=1, mortal=frozenset({A}))
     assert ("gone",) in report.outcomes
 
 
 @pytest.mark.slow
-def test_concurrent_handover_to_third_worker_tolerates_sender_crash():
+def test_push_sum_mass_is_accounted_for_when_one_of_two_leaving_workers_crashes():
     programs = {A: leave(2), B: leave(2), C: [meet, poll]}
     report = explore(programs, 3, crashes=1, mortal=frozenset({B}))
     assert ("gone", "gone") in report.outcomes
 
 
-def test_handover_to_joining_worker_tolerates_its_crash():
+def test_leaving_worker_exits_even_if_joining_peer_receiving_its_weights_crashes():
     programs = {A: [meet, *leave(3)], B: [], B1: join(1)}
     options = {"dead": frozenset({B}), "mortal": frozenset({B1}), "born_later": frozenset({B1})}
     report = explore(programs, 2, crashes=1, **options)
     assert {("fed", "gone"), ("last",), ("gone",)} <= report.outcomes
 
 
-def test_ledger_records_mass_reissued_by_depleted_worker():
+def test_push_sum_mass_is_accounted_for_when_worker_runs_out_and_replenishes_it():
     """A sends its whole mass, mints and bootstraps B's successor; any of them may die meanwhile."""
 
     def end(ends, ledger):
@@ -370,7 +370,7 @@ def test_model_checker_detects_injected_protocol_bugs(monkeypatch, broken, compl
         explore(programs, 3, slots=1, mortal=frozenset({A}))
 
 
-def test_push_with_zero_mass_sends_nothing():
+def test_push_with_zero_push_sum_mass_sends_nothing():
     """Halving leaves the odd share with the sender, so a member with one share sends no message."""
 
     def mine(player: Player):

@@ -29,23 +29,23 @@ def explore(programs, founders, **options):
     return Explorer(Scenario(ended, founders, late=True, **options), held_is_what_the_words_say).run()
 
 
-def test_unfinished_copy_is_neither_announced_nor_overwritten():
+def test_message_is_neither_visible_to_receiver_nor_overwritten_during_gpu_copy():
     programs = {A: [meet, push(1), poll, push(1), poll, push(1)], B: [meet, poll, poll]}
     assert explore(programs, 2, slots=1).states > 500
 
 
-def test_shared_buffer_is_announced_to_both_receivers_after_copy_finishes():
+def test_both_receivers_are_notified_of_message_after_gpu_copy_finishes():
     programs = {A: [meet, push_one_copy, push_one_copy], B: [meet, poll], C: [meet, poll]}
     assert explore(programs, 3, crashes=1, mortal=frozenset({C})).states > 500
 
 
-def test_mass_is_conserved_when_two_workers_push_to_each_other():
+def test_push_sum_mass_is_conserved_when_two_workers_push_to_each_other():
     mine = [meet, push(1), poll, push(1)]
     theirs = [meet, push(0), poll, poll]
     assert explore({A: mine, B: theirs}, 2, crashes=1).states > 1000
 
 
-def test_merged_mass_is_not_forwarded_before_acknowledgement():
+def test_received_push_sum_mass_is_not_forwarded_before_message_is_acknowledged():
     programs = {A: [meet, push(1)], B: [meet, poll, push(2), poll], C: [meet, poll]}
     assert explore(programs, 3, crashes=1, mortal=frozenset({B})).states > 500
 
@@ -63,7 +63,7 @@ def test_receiver_dying_during_copy_gets_weights_after_restart():
     assert ("fed",) in report.outcomes
 
 
-def test_mass_is_accounted_for_when_sender_dies_before_announcing_message():
+def test_push_sum_mass_is_accounted_for_when_sender_dies_before_notifying_receiver():
     programs = {A: [meet, push(1), poll, push(1), poll], B: [meet, poll, remove_dead]}
     assert explore(programs, 2, crashes=1, mortal=frozenset({A})).ends > 5
 

@@ -68,7 +68,7 @@ def train(members, policies, merges=1, slow=1, rounds=500):
 @pytest.mark.slow
 @pytest.mark.parametrize("slow", [1, 5])
 @pytest.mark.parametrize("workers, rho, merges", [(2, 0.1, 1), (5, 0.1, 1), (2, 0.1, 2), (5, 0.1, 2), (5, 0.4, 2)])
-def test_proportional_policy_keeps_rate_and_avoids_mass_buildup_on_straggler(workers, rho, merges, slow):
+def test_proportional_sends_keep_message_rate_and_straggler_gains_no_excess_push_sum_mass(workers, rho, merges, slow):
     members = queues(workers)
     budget, choose = ByteBudget(None, MESSAGE), chooser("exponential")
     policies = [ProportionalPushes(one, rho, random.Random(rank), budget, choose) for rank, one in enumerate(members)]
@@ -81,7 +81,7 @@ def test_proportional_policy_keeps_rate_and_avoids_mass_buildup_on_straggler(wor
 @pytest.mark.parametrize("merges", [1, 2])
 @pytest.mark.parametrize("rho, least", [(1.0, 0.97), (2.5, 2.4), (4.0, 3.8), (7.0, 6.2)])
 @pytest.mark.parametrize("kind, peers", [(ProportionalPushes, "exponential"), (RandomPushes, "uniform")])
-def test_rho_above_1_sends_multiple_messages_per_step(kind, peers, rho, least, merges):
+def test_message_rate_above_1_sends_multiple_messages_per_step(kind, peers, rho, least, merges):
     """At rho = 7 some are skipped, because a worker has not read the last one."""
     members = queues(8)
     budget, choose = ByteBudget(None, MESSAGE), chooser(peers)
@@ -102,7 +102,7 @@ def test_skipped_messages_are_counted():
     assert (sender.counters.sent, sender.counters.skipped_unread) == (7, 2)
 
 
-def test_splitting_weights_into_blocks_does_not_change_push_steps():
+def test_messages_are_sent_at_same_steps_with_and_without_chunking():
     """So the consensus error is the same: the mass of the later blocks would delay the next push."""
 
     def pushes(blocks):
@@ -133,7 +133,7 @@ def test_unresponsive_peer_does_not_block_pushes_to_other_peers():
     assert [queue.counters.received for queue in others] == [13, 0, 13], "at distances 2 and 4"
 
 
-def test_bandwidth_limit_skips_messages_without_losing_mass(monkeypatch):
+def test_bandwidth_limit_skips_messages_without_losing_push_sum_mass(monkeypatch):
     steps = 0
     monkeypatch.setattr("gosgd.gossip.communication.clock.time", SimpleNamespace(monotonic=lambda: steps / 1024))
     sender, receiver = queues(2)
@@ -181,7 +181,7 @@ class GrowingMeanwhile(InProcess):
         return count
 
 
-def test_push_uses_buffer_added_concurrently_to_pool():
+def test_send_uses_buffer_that_was_added_to_pool_concurrently():
     meeting = Meeting(5)
     members = [GrowingMeanwhile(meeting, 0, 1, slots=1), *(InProcess(meeting, rank, 1) for rank in range(1, 5))]
     for member in members:

@@ -100,7 +100,7 @@ def test_model_smaller_than_quantization_group_is_sent_losslessly(workers, block
     assert torch.equal(receiver.flat.vector, expected)
 
 
-def test_int8_send_buffers_are_shared_by_receivers_of_any_wire_dtype(workers):
+def test_receivers_share_one_int8_message_regardless_of_their_own_message_dtype(workers):
     sender, first, second = workers(INT8 | {"blocks": 3}, INT8 | {"blocks": 3}, {"blocks": 3})
     second.flat.vector.copy_(first.flat.vector)
     expected = first.flat.vector.lerp(sender.flat.vector, 1 / 4)

@@ -29,7 +29,7 @@ def test_worker_weights_match_product_of_mixing_matrices(team):
     np.testing.assert_allclose(job.vectors()[0], stacked[0], rtol=1e-5, atol=1e-6)
 
 
-def test_final_model_is_worker_mean_without_central_weights(team):
+def test_final_model_is_mean_of_workers_for_decentralized_mixing_matrix(team):
     job = team("matrix", 2, {"schedule": "support.schedules:averaging"})
     job.ask("start")
     job.ask("perturb")
