@@ -151,12 +151,12 @@ def attach(
     for optim in outer_optimizers:
         exchange.watch(optim)
     exchange.step_after(optimizers[-1])
-    num_unexchanged = len(optimizer_param_ids - model_param_ids)
-    if num_unexchanged and not exchange.exchanges_further_tensors:
+    num_unexchanged_params = len(optimizer_param_ids - model_param_ids)
+    if num_unexchanged_params and not exchange.exchanges_further_tensors:
         _log.warning(
             "%d optimizer parameters are outside the exchanged modules, so each worker keeps its own; to exchange"
             " them, pass attach([model, other], optimizer)",
-            num_unexchanged,
+            num_unexchanged_params,
         )
     return exchange
 
@@ -164,9 +164,9 @@ def attach(
 def _has_master_copies(models: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -> bool:
     """Return whether the optimizers update higher-precision master copies of the parameters."""
     weights = [parameter for module in models for parameter in module.parameters() if parameter.requires_grad]
-    copies = [tensor for item in optimizers for group in item.param_groups for tensor in group["params"]]
-    same_size = sum(map(torch.numel, weights)) == sum(map(torch.numel, copies))
-    return same_size and min(item.element_size() for item in copies) > min(item.element_size() for item in weights)
+    masters = [tensor for item in optimizers for group in item.param_groups for tensor in group["params"]]
+    same_numel = sum(map(torch.numel, weights)) == sum(map(torch.numel, masters))
+    return same_numel and min(item.element_size() for item in masters) > min(item.element_size() for item in weights)
 
 
 def _is_wrapper(optimizer: Any) -> bool:

@@ -25,9 +25,9 @@ from gosgd.gossip import periods
 
 Matrix = NDArray[np.float64]
 Row = Hashable
-"""Row index into the stacked weights. Trace replay uses worker and message names as indices."""
+"""Identifies one weight vector: a row index of the stacked weights or, in a trace replay, a worker or message name."""
 CENTER = 0
-"""Index of the row that holds the central weights."""
+"""Index of the row of the stacked weights that holds the central (parameter server's) weights."""
 _TOLERANCE = 1e-6
 
 
@@ -52,12 +52,12 @@ class MixingOp(ABC):
 
     @property
     def entries(self) -> int:
-        """Number of stored coefficients."""
+        """Number of mixing coefficients that this operation stores. Period detection uses it to bound its memory."""
         return 1
 
     @property
     def is_identity(self) -> bool:
-        """Whether the operation is known to be a no-op."""
+        """Whether the operation is known to leave all weights unchanged. The default is False."""
         return False
 
     @abstractmethod
@@ -103,7 +103,7 @@ class Average(MixingOp):
 
     @property
     def vectors(self) -> int:
-        """A ring all-reduce sends 2 (M - 1) / M vectors per worker."""
+        """Total weight vectors sent in a ring all-reduce, in which each of the M workers sends 2 (M - 1) / M."""
         return 2 * (len(self.rows) - 1)
 
     def apply(self, state: StackedState) -> None:
@@ -136,11 +136,11 @@ class Elastic(MixingOp):
 
     def apply(self, state: StackedState) -> None:
         center = state[self.center]
-        forces = [self.alpha * (state[row] - center) for row in self.rows]
-        for row, force in zip(self.rows, forces, strict=True):
-            worker = state[row]
-            worker -= force
-            center += force
+        displacements = [self.alpha * (state[row] - center) for row in self.rows]
+        for row, displacement in zip(self.rows, displacements, strict=True):
+            worker_weights = state[row]
+            worker_weights -= displacement
+            center += displacement
 
 
 @dataclass(frozen=True)
@@ -158,7 +158,7 @@ class Flush(MixingOp):
 
 @dataclass(frozen=True)
 class ShareUpdate(MixingOp):
-    """An async DiLoCo update: delta = sender - center, sender <- center, then center and `rows` += share * delta."""
+    """An async DiLoCo update: takes the sender's local progress, and adds `share` of it to `center` and `rows`."""
 
     sender: Row
     rows: Sequence[Row]
@@ -192,13 +192,16 @@ class Mix(MixingOp):
 
     @functools.cached_property
     def all_reduce_coefficients(self) -> Matrix | None:
-        """Coefficients c [M] if a weighted all-reduce can apply K (K[r, s] = c[s] > 0 for all r != s), else None."""
+        """Each worker's coefficient if one weighted all-reduce can apply the mixing matrix, otherwise None.
+
+        This requires that the off-diagonal entries of each column are equal and positive.
+        """
         workers = len(self.rows) - 1
         if workers <= 2 or list(self.rows) != list(range(workers + 1)) or self.uses_center or isinstance(self, Push):
             return None
-        columns = self.matrix[1:, 1:].T[~np.eye(workers, dtype=bool)].reshape(workers, -1)
-        shares: Matrix = columns[:, 0]
-        return shares if shares.all() and np.allclose(columns, shares[:, None], rtol=1e-14, atol=0) else None
+        off_diagonals = self.matrix[1:, 1:].T[~np.eye(workers, dtype=bool)].reshape(workers, -1)
+        coeffs: Matrix = off_diagonals[:, 0]
+        return coeffs if coeffs.all() and np.allclose(off_diagonals, coeffs[:, None], rtol=1e-14, atol=0) else None
 
     @functools.cached_property
     def messages(self) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
@@ -207,13 +210,13 @@ class Mix(MixingOp):
         Worker r receives row s if K[r, s] is nonzero. Worker 1 also stores the central weights (row 0).
         """
         rows = np.array(self.rows, int)
-        owners = np.maximum(rows, 1)
+        owner_rows = np.maximum(rows, 1)
         targets, sources = np.nonzero(self.matrix)
-        needs = np.zeros((owners.max() + 1, owners.max() + 1), bool)
-        needs[owners[targets], rows[sources]] = True
-        needs[owners, rows] = False
-        readers, source_rows = np.nonzero(needs)
-        return readers, source_rows
+        receives_row = np.zeros((owner_rows.max() + 1, owner_rows.max() + 1), bool)
+        receives_row[owner_rows[targets], rows[sources]] = True
+        receives_row[owner_rows, rows] = False
+        receivers, source_rows = np.nonzero(receives_row)
+        return receivers, source_rows
 
     @functools.cached_property
     def key(self) -> Hashable:
@@ -229,27 +232,27 @@ class Mix(MixingOp):
 
     @functools.cached_property
     def preserves_mean(self) -> bool:
-        """Whether the columns sum to 1."""
+        """Whether mixing leaves the mean of the weights unchanged, which holds if every column sums to 1."""
         return all_close_to_one(self.matrix.sum(0))
 
     @property
     def uses_center(self) -> bool:
-        """Whether row 0, the central weights in a full-size matrix, is mixed with any other row."""
+        """Whether the matrix mixes the central weights (row 0) with any worker's weights."""
         return bool(self.matrix[0, 1:].any() or self.matrix[1:, 0].any())
 
     def apply(self, state: StackedState) -> None:
         if isinstance(state, np.ndarray) and list(self.rows) == list(range(len(self.rows))):
             matrix = np.asarray(self.matrix, state.dtype)
             # The simulator's state is [rows, repeats, D]. One matmul per repeat keeps the data in the CPU cache.
-            for block in state.swapaxes(0, 1) if state.ndim == 3 else [state]:
-                block[: len(matrix)] = matrix @ block[: len(matrix)]
+            for repeat_state in state.swapaxes(0, 1) if state.ndim == 3 else [state]:
+                repeat_state[: len(matrix)] = matrix @ repeat_state[: len(matrix)]
             return
-        mixed = {
+        mixed_rows = {
             target: sum(float(k) * state[row] for row, k in zip(self.rows, coefficients, strict=True) if k)
-            for target, coefficients, unit in zip(self.rows, self.matrix, np.eye(len(self.rows)), strict=True)
-            if not np.array_equal(coefficients, unit)
+            for target, coefficients, identity_row in zip(self.rows, self.matrix, np.eye(len(self.rows)), strict=True)
+            if not np.array_equal(coefficients, identity_row)
         }
-        for target, value in mixed.items():
+        for target, value in mixed_rows.items():
             state[target][...] = value
 
 
@@ -287,12 +290,12 @@ class MixingRule(ABC):
     def next_due(self, step: int) -> int:
         """Return the first step at or after `step` that has an exchange. The rate must be positive."""
         numerator, denominator = self.rate.as_integer_ratio()
-        count = (step + self.offset) * numerator // denominator + 1
-        return -(-count * denominator // numerator) - 1 - self.offset
+        next_exchange_number = (step + self.offset) * numerator // denominator + 1
+        return -(-next_exchange_number * denominator // numerator) - 1 - self.offset
 
     @abstractmethod
     def moves(self) -> list[tuple[float, MixingOp]]:
-        """Return (frequency per step, mixing operation) pairs. Asynchronous rules use worker 1 as a representative."""
+        """Return (frequency per step, mixing operation) pairs. An asynchronous rule returns only those of worker 1."""
 
 
 @dataclass(frozen=True)
@@ -400,22 +403,22 @@ def matrix_at(schedule: Schedule, step: int, workers: int) -> Matrix | None:
 def combine_rules(schedule: Schedule, workers: int) -> SyncMixing:
     """Combine a synchronous schedule into one rule that applies a single full-size mixing matrix per step."""
     rows = range(workers + 1)
-    first = schedule[0] if len(schedule) == 1 else None
-    if not isinstance(first, SyncMixing) or first.before:
+    only_rule = schedule[0] if len(schedule) == 1 else None
+    if not isinstance(only_rule, SyncMixing) or only_rule.before:
 
-        def product(step: int) -> Mix | None:
+        def combined_op(step: int) -> Mix | None:
             step_matrix = matrix_at(schedule, step, workers)
             return None if step_matrix is None else Mix(rows, step_matrix)
 
-        return SyncMixing("the first exchange", product)
+        return SyncMixing("the first exchange", combined_op)
 
     def full_size_op(step: int) -> Mix | None:
-        op = first.at(step)
+        op = only_rule.at(step)
         if op is None or (isinstance(op, Mix) and isinstance(op.rows, range) and op.rows == rows):
             return op
         return Mix(rows, matrix([op], workers))
 
-    return replace(first, move=full_size_op)
+    return replace(only_rule, move=full_size_op)
 
 
 def is_sequence_of_matrices(schedule: Schedule) -> bool:
@@ -425,7 +428,6 @@ def is_sequence_of_matrices(schedule: Schedule) -> bool:
 
 
 def all_close_to_one(sums: NDArray[Any]) -> bool:
-    """Return whether the sums of rows or columns are 1, up to the rounding of float32."""
     return bool(np.abs(sums - 1).max() <= _TOLERANCE)
 
 
@@ -439,14 +441,14 @@ def first_exchange(schedule: Schedule, workers: int) -> tuple[str, Matrix]:
 
 def expected_matrix(schedule: Schedule, workers: int) -> Matrix:
     """Return the expected mixing matrix E[K] for one step of every worker, averaged over random choices and steps."""
-    identity = total = np.eye(workers + 1)
+    identity = product = np.eye(workers + 1)
     for rule in schedule:
-        changes = (rate * (matrix([op], workers) - identity) for rate, op in rule.moves())
-        step = sum(changes, start=identity)
-        if not isinstance(rule, SyncMixing):  # model an asynchronous round as M steps by randomly chosen workers
-            step = np.linalg.matrix_power(symmetrized(step), workers)
-        total = step @ total
-    return total
+        weighted_deltas = (rate * (matrix([op], workers) - identity) for rate, op in rule.moves())
+        step_matrix = sum(weighted_deltas, start=identity)
+        if not isinstance(rule, SyncMixing):  # approximate asynchrony by `workers` steps, each by a random worker
+            step_matrix = np.linalg.matrix_power(symmetrized(step_matrix), workers)
+        product = step_matrix @ product
+    return product
 
 
 def symmetrized(matrix: Matrix) -> Matrix:
@@ -461,11 +463,11 @@ def symmetrized(matrix: Matrix) -> Matrix:
 
 def messages(schedule: Schedule, workers: int) -> float:
     """Mean number of weight vectors that a worker sends, or receives from a server, per local step."""
-    total = 0.0
+    vectors_per_worker = 0.0
     for rule in schedule:
-        sent = sum(rate * op.vectors for rate, op in rule.moves())
-        total += sent / workers if isinstance(rule, SyncMixing) else sent
-    return total
+        vectors_per_step = sum(rate * op.vectors for rate, op in rule.moves())
+        vectors_per_worker += vectors_per_step / workers if isinstance(rule, SyncMixing) else vectors_per_step
+    return vectors_per_worker
 
 
 def spectral_gap(matrix: Matrix) -> float:
@@ -473,6 +475,6 @@ def spectral_gap(matrix: Matrix) -> float:
 
     The gap is 0 for the identity and 1 for an exact average. The central weights are ignored if no worker reads them.
     """
-    block = matrix if matrix[1:, 0].any() else matrix[1:, 1:]
-    moduli = np.sort(np.abs(np.linalg.eigvals(block)))[::-1]
-    return max(0.0, round(float(1.0 - moduli[1]), 13)) if len(moduli) > 1 else 1.0
+    relevant_matrix = matrix if matrix[1:, 0].any() else matrix[1:, 1:]
+    eigenvalue_magnitudes = np.sort(np.abs(np.linalg.eigvals(relevant_matrix)))[::-1]
+    return max(0.0, round(float(1.0 - eigenvalue_magnitudes[1]), 13)) if len(eigenvalue_magnitudes) > 1 else 1.0

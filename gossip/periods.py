@@ -12,14 +12,13 @@ from gosgd.utils.errors import UserError
 
 MAX_MIXING_OPS = 10_000
 _MAX_STEPS_PER_OP = 10
-"""Steps without an exchange are cheap to inspect, so the step limit is this multiple of the operation limit."""
+"""Steps inspected per allowed mixing operation. More steps are affordable because those without mixing are cheap."""
 _MAX_CHANGES = 2000
-"""Limit on how often the matrix may change. It stops the search early for random schedules, which are slow to build."""
+"""Period detection gives up after the matrix has changed this often, because random matrices are slow to generate."""
 _MAX_ENTRIES = 30_000_000
 """Limit on the total number of matrix entries inspected, which bounds time and memory with many workers."""
 _MIN_MIXING_OPS = 64
 _MIN_REPETITIONS = 3
-"""Number of times that a pattern must repeat to count as the period."""
 
 
 class ScheduleEndedError(UserError):
@@ -71,34 +70,36 @@ def exchanges_in_period(
 def search(
     op_at: Callable[[int], MixingOpT | None], steps: Iterable[int], most_moves: int
 ) -> ExchangeSequence[MixingOpT]:
-    """Inspect a prefix of `steps`, which must be ascending, and return the exchanges of the shortest period."""
-    ops: dict[int, MixingOpT] = {}
+    """Evaluate the schedule at the first `steps` (ascending), and return the exchanges of its shortest period."""
+    op_by_step: dict[int, MixingOpT] = {}
     unique_ops: dict[Hashable, MixingOpT] = {}
-    searched = count = changes = entries = 0
+    num_steps = num_ops = num_changes = num_entries = 0
     last_key: Hashable = None
     with contextlib.suppress(ScheduleEndedError):
         for step in itertools.islice(steps, _MAX_STEPS_PER_OP * most_moves):
             op = op_at(step)
-            searched = step + 1
+            num_steps = step + 1
             if op is None:
                 continue
             if not op.is_identity:
-                ops[step] = unique_ops.setdefault(op.key, op)
-            count += 1
-            changes += op.key != last_key
+                op_by_step[step] = unique_ops.setdefault(op.key, op)
+            num_ops += 1
+            num_changes += op.key != last_key
             last_key = op.key
-            entries += op.entries
-            is_too_large = entries > _MAX_ENTRIES and count >= _MIN_MIXING_OPS
-            if is_too_large or count >= most_moves or changes >= _MAX_CHANGES:
+            num_entries += op.entries
+            is_too_large = num_entries > _MAX_ENTRIES and num_ops >= _MIN_MIXING_OPS
+            if is_too_large or num_ops >= most_moves or num_changes >= _MAX_CHANGES:
                 break
-    seen, intervals = list(ops.values()), _intervals(ops, searched)
-    # The end of the search truncates the last interval, so it may be shorter than the period predicts.
-    length = _shortest_period([(op.key, interval) for op, interval in zip(seen[:-1], intervals, strict=False)])
-    if 0 < _MIN_REPETITIONS * length <= len(seen):
-        tail_matches = seen[-1] is seen[-1 - length] and intervals[-1] <= intervals[-1 - length]
+    op_list, intervals = list(op_by_step.values()), _intervals(op_by_step, num_steps)
+    # Leave out the last exchange, because the interval after it was cut short when the search ended.
+    period_ops = _shortest_period([(op.key, interval) for op, interval in zip(op_list[:-1], intervals, strict=False)])
+    if 0 < _MIN_REPETITIONS * period_ops <= len(op_list):
+        tail_matches = op_list[-1] is op_list[-1 - period_ops] and intervals[-1] <= intervals[-1 - period_ops]
         if tail_matches:
-            return ExchangeSequence(seen[:length], intervals[:length], sum(intervals[:length]), True, searched)
-    return ExchangeSequence(seen, intervals, searched, False, searched)
+            return ExchangeSequence(
+                op_list[:period_ops], intervals[:period_ops], sum(intervals[:period_ops]), True, num_steps
+            )
+    return ExchangeSequence(op_list, intervals, num_steps, False, num_steps)
 
 
 def _intervals(steps: Iterable[int], end: int) -> list[int]:

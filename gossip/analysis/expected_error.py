@@ -2,10 +2,10 @@
 
 The error is sum_m ||w_m - mean||^2, starting from equal weights, with N(0, sigma^2) updates (thesis section 2.5.1).
 
-All coordinates have the same covariance C [n, n] over the rows of the stacked weights, and a step computes
-C <- K (C + Q) K^T. Workers are exchangeable, so C has at most nine distinct entries and a step is an affine map of
-them, found by applying the mixing operations to the rows and columns of C. On general graphs the workers are not
-exchangeable, so gosgd.gossip.analysis.matrix_error tracks the full covariance matrix instead.
+All coordinates have the same covariance C between the rows of the stacked weights. A step computes C <- K (C + Q) K^T,
+where K is the mixing matrix and Q the covariance of the updates. If the method treats all workers alike, C has at most
+nine distinct entries and a step is an affine map of them. General graphs lack this symmetry, so
+gosgd.gossip.analysis.matrix_error tracks the full covariance matrix instead.
 """
 
 from __future__ import annotations
@@ -40,15 +40,14 @@ from gosgd.gossip.communication_matrices import (
 
 _MAX_PERIOD = 100_000
 _MAX_WORKERS = 2000
-"""Maximum number of workers for which the [M + 1, M + 1] covariance matrix is computed."""
 _MAX_PAIRWISE_WORKERS = 64
-"""Maximum number of workers for which all M (M - 1) pairwise exchanges are enumerated."""
+"""Maximum number of workers for which the exact computation enumerates every (sender, receiver) pair."""
 _MAX_SQUARINGS = 40
 _CONVERGENCE_RTOL = 1e-9
 _SIMULATED_DIMENSION = 16
 _SIMULATED_REPEATS = 32
 _SIMULATED_WORKERS = 256
-"""Target for workers * repeats. More workers per run reduce the sampling noise just as more repeats do."""
+"""Target for workers * repeats. Larger jobs get fewer repeats, because averaging over workers also reduces noise."""
 _MAX_EVENTS = 12_000_000
 
 
@@ -77,8 +76,8 @@ def expected(
     what a step is (see gosgd.gossip.analysis.simulator).
     """
     schedule = method.exchanges(workers)
-    if (averages := _averaging_rules(schedule)) is not None:
-        errors = (workers - 1) * _steps_since_average(averages, workers, steps, clock)
+    if (averaging_rules := _averaging_rules(schedule)) is not None:
+        errors = (workers - 1) * _steps_since_average(averaging_rules, workers, steps, clock)
     elif _has_exact_recursion(schedule, workers, clock):
         errors = CovarianceRecursion(schedule, workers, clock).expected(steps)
     elif is_sequence_of_matrices(schedule) and workers <= matrix_error.MAX_WORKERS:
@@ -98,19 +97,19 @@ def stationary(
     if workers == 1:
         return SteadyStateError(0.0, None)
     if is_sequence_of_matrices(schedule) and workers <= matrix_error.MAX_WORKERS and clock == "round":
-        combined = combine_rules(schedule, workers)
-        level = matrix_error.stationary(combined.exchanges, workers, combined.delay)
-        return None if level is None else SteadyStateError(*level)
+        combined_rule = combine_rules(schedule, workers)
+        steady_error = matrix_error.stationary(combined_rule.exchanges, workers, combined_rule.delay)
+        return None if steady_error is None else SteadyStateError(*steady_error)
     rates = [sum(rate for rate, _ in rule.moves()) for rule in schedule]
     if not any(rates):
         return SteadyStateError(math.inf, None)
-    if (averages := _averaging_rules(schedule)) is not None:
+    if (averaging_rules := _averaging_rules(schedule)) is not None:
         if min(rates) * _MAX_PERIOD < 1:
             return None
         steps = min(_MAX_PERIOD, _period(schedule)) * (workers if clock == "tick" else 1)
-        start = max(rule.delay for rule in averages) * (workers if clock == "tick" else 1)
-        ages = _steps_since_average(averages, workers, start + steps, clock)[start:]
-        return SteadyStateError(float((workers - 1) * ages.mean()), None)
+        start = max(rule.delay for rule in averaging_rules) * (workers if clock == "tick" else 1)
+        steps_since_average = _steps_since_average(averaging_rules, workers, start + steps, clock)[start:]
+        return SteadyStateError(float((workers - 1) * steps_since_average.mean()), None)
     if _has_exact_recursion(schedule, workers, clock) and _period(schedule) <= _MAX_PERIOD:
         return SteadyStateError(CovarianceRecursion(schedule, workers, clock).stationary(), None)
     return _simulate_steady_state(method, workers, clock, delivery, min(rates))
@@ -119,14 +118,14 @@ def stationary(
 def _simulate_steady_state(
     method: Method, workers: int, clock: Clock, delivery: DeliveryName, rate: float
 ) -> SteadyStateError | None:
-    """Estimate the steady-state error from the second half of a simulation. A few i.i.d. coordinates are enough."""
+    """Estimate the steady-state error by simulating a small model and averaging over the second half of the steps."""
     rounds = math.ceil(max(200, 40 / rate, _settling_rounds(method, workers, rate)))
     steps = rounds * workers if clock == "tick" else rounds
-    events = steps * _SIMULATED_REPEATS * (1 if clock == "tick" else workers)
-    events *= max(1, math.ceil(rate))  # a rate above 1 sends several messages per step
+    num_events = steps * _SIMULATED_REPEATS * (1 if clock == "tick" else workers)
+    num_events *= max(1, math.ceil(rate))  # a rate above 1 sends several messages per step
     if getattr(method, "peers", None) == "adaptive":  # adaptive peer selection scans all workers per message
-        events *= max(1, workers // 32)
-    if events > _MAX_EVENTS:
+        num_events *= max(1, workers // 32)
+    if num_events > _MAX_EVENTS:
         return None
     repeats = min(_SIMULATED_REPEATS, max(4, _SIMULATED_WORKERS // workers))  # at least 4 for the standard error
     settings = ConsensusSimConfig(workers, _SIMULATED_DIMENSION, steps, clock, delivery, repeats=repeats)
@@ -137,7 +136,7 @@ def _simulate_steady_state(
 
 def _settling_rounds(method: Method, workers: int, rate: float) -> float:
     """Estimate the number of rounds until the consensus error is stationary. Returns 0 for random peer selection."""
-    if getattr(method, "peers", None) == "ring":  # an exchange damps the ring's slowest mode by about 9 / M^2
+    if getattr(method, "peers", None) == "ring":  # gossip on a ring needs O(workers^2) exchanges to converge
         return workers**2 / rate
     schedule = method.exchanges(workers)
     if workers <= _MAX_WORKERS and all(isinstance(rule, SyncMixing) for rule in schedule):
@@ -157,22 +156,22 @@ def _averaging_rules(schedule: Schedule) -> list[SyncMixing] | None:
 
 def _steps_since_average(averages: Sequence[SyncMixing], workers: int, steps: int, clock: Clock) -> NDArray[np.float64]:
     """Return, for each step, the mean number of local steps since the last completed global average started."""
-    ages, last = np.empty(steps), 0
-    per_round = workers if clock == "tick" else 1
+    steps_since_average, last_average_step = np.empty(steps), 0
+    steps_per_round = workers if clock == "tick" else 1
     for steps_done in range(1, steps + 1):
-        rounds, rest = divmod(steps_done, per_round)
+        rounds, remainder = divmod(steps_done, steps_per_round)
         for rule in averages:
-            if rule.always or (rest == 0 and rounds > rule.delay and rule.due(rounds - 1 - rule.delay)):
-                last = steps_done - rule.delay * per_round
-        ages[steps_done - 1] = (steps_done - last) / per_round
-    return ages
+            if rule.always or (remainder == 0 and rounds > rule.delay and rule.due(rounds - 1 - rule.delay)):
+                last_average_step = steps_done - rule.delay * steps_per_round
+        steps_since_average[steps_done - 1] = (steps_done - last_average_step) / steps_per_round
+    return steps_since_average
 
 
 def _has_exact_recursion(schedule: Schedule, workers: int, clock: Clock) -> bool:
-    """Return whether `CovarianceRecursion` is exact, which requires stateless mixing, symmetric in the workers."""
+    """Return whether `CovarianceRecursion` applies: mixing must be stateless and treat all workers alike."""
 
     def is_exact(rule: MixingRule) -> bool:
-        if isinstance(rule, ServerMixing):  # under `tick` the order of the workers is random
+        if isinstance(rule, ServerMixing):  # on the `tick` clock step counts are random, so only rate 1 is exact
             return clock == "round" or rule.rate == 1
         if isinstance(rule, PeerMixing):
             return rule.exact and (clock == "tick" or workers <= _MAX_PAIRWISE_WORKERS)
@@ -192,7 +191,7 @@ class CovarianceRecursion:
         self._accumulates = any(isinstance(op, Flush) for rule in schedule for _, op in rule.moves())
         self._groups = _symmetry_masks(workers, self._accumulates)
         self._maps: dict[tuple[bool, ...], NDArray[np.float64]] = {}
-        self._consensus = np.array([*np.zeros(len(self._groups)), 1.0])
+        self._consensus = np.array([*np.zeros(len(self._groups)), 1.0])  # initial state: equal weights, zero covariance
 
     def expected(self, steps: int) -> NDArray[np.float64]:
         """Return the expected consensus error after each step, starting from equal weights."""
@@ -205,83 +204,88 @@ class CovarianceRecursion:
     def stationary(self) -> float:
         """Return the steady-state error averaged over one period, or infinity if it grows without bound."""
         steps = _period(self._schedule) * (self._workers if self._ticks else 1)
-        period, total = np.eye(len(self._consensus)), np.zeros(2 * [len(self._consensus)])
+        period_map, sum_of_maps = np.eye(len(self._consensus)), np.zeros(2 * [len(self._consensus)])
         for step in range(steps):
-            period = self._step_map(step) @ period
-            total += period
-        level = math.inf
+            period_map = self._step_map(step) @ period_map
+            sum_of_maps += period_map
+        steady_error = math.inf
         for _ in range(_MAX_SQUARINGS):
-            period = period @ period
-            before, level = level, self._error(total @ period @ self._consensus) / steps
-            if abs(level - before) <= _CONVERGENCE_RTOL * level:
-                return level
+            period_map = period_map @ period_map
+            previous_error, steady_error = steady_error, self._error(sum_of_maps @ period_map @ self._consensus) / steps
+            if abs(steady_error - previous_error) <= _CONVERGENCE_RTOL * steady_error:
+                return steady_error
         return math.inf
 
     def _error(self, state: NDArray[np.float64]) -> float:
         return float((self._workers - 1) * (state[1] - state[2]))
 
     def _step_map(self, step: int) -> NDArray[np.float64]:
-        """Return one step's affine map of the distinct covariance entries, as a matrix in homogeneous coordinates."""
-        due = tuple(self._due(rule, step) for rule in self._schedule)
-        if due not in self._maps:
-            rules = [rule for rule, is_due in zip(self._schedule, due, strict=True) if is_due]
+        """Return the matrix that advances the vector (distinct covariance entries, 1) by one step."""
+        due_flags = tuple(self._due(rule, step) for rule in self._schedule)
+        if due_flags not in self._maps:
+            rules = [rule for rule, is_due in zip(self._schedule, due_flags, strict=True) if is_due]
             affine_map = np.eye(len(self._consensus))
             affine_map[:-1, -1] = self._step_covariance(np.zeros(self._groups[0].shape), rules)
-            for column, group in enumerate(self._groups):
-                affine_map[:-1, column] = self._step_covariance(group.astype(np.float64), rules) - affine_map[:-1, -1]
-            self._maps[due] = affine_map
-        return self._maps[due]
+            for column, mask in enumerate(self._groups):
+                affine_map[:-1, column] = self._step_covariance(mask.astype(np.float64), rules) - affine_map[:-1, -1]
+            self._maps[due_flags] = affine_map
+        return self._maps[due_flags]
 
     def _due(self, rule: MixingRule, step: int) -> bool:
         if isinstance(rule, PeerMixing):
             return True
         if not self._ticks or isinstance(rule, ServerMixing):
             return rule.due(step)
-        rounds, rest = divmod(step + 1, self._workers)
-        return rest == 0 and rule.due(rounds - 1)
+        rounds, remainder = divmod(step + 1, self._workers)
+        return remainder == 0 and rule.due(rounds - 1)
 
     def _step_covariance(self, covariance: NDArray[np.float64], rules: Schedule) -> NDArray[np.float64]:
         """Advance the covariance by one step, and return its distinct entries averaged over worker permutations."""
-        active = [1] if self._ticks else worker_rows(self._workers)
-        for before in (True, False):
+        active_rows = [1] if self._ticks else worker_rows(self._workers)
+        for before_update in (True, False):
             for alternatives in [
-                choices for rule in rules if rule.before == before for choices in self._op_alternatives(rule, active)
+                choices
+                for rule in rules
+                if rule.before == before_update
+                for choices in self._op_alternatives(rule, active_rows)
             ]:
                 covariance = _expected_covariance(covariance, alternatives)
-            if before:
-                for worker in active:
+            if before_update:
+                for worker in active_rows:
                     rows = [worker, worker + self._workers] if self._accumulates else [worker]
                     covariance[np.ix_(rows, rows)] += 1.0
-        return np.array([covariance[group].mean() for group in self._groups])
+        return np.array([covariance[mask].mean() for mask in self._groups])
 
-    def _op_alternatives(self, rule: MixingRule, active: Sequence[int]) -> list[Alternatives]:
+    def _op_alternatives(self, rule: MixingRule, active_rows: Sequence[int]) -> list[Alternatives]:
         if isinstance(rule, SyncMixing):
             return [[(1.0, rule.move)]]
         if isinstance(rule, ServerMixing):
-            return [[(1.0, rule.move(worker))] for worker in active]
+            return [[(1.0, rule.move(worker))] for worker in active_rows]
         if self._ticks:  # by symmetry, worker 1 can represent any active worker
             return [rule.moves()]
         probability = float(rule.rate) / (self._workers - 1)
-        return [[(probability, rule.move(worker, other)) for other in active if other != worker] for worker in active]
+        return [
+            [(probability, rule.move(worker, peer)) for peer in active_rows if peer != worker] for worker in active_rows
+        ]
 
 
-def _symmetry_masks(workers: int, accumulates: bool) -> list[NDArray[np.bool_]]:
+def _symmetry_masks(workers: int, has_accumulators: bool) -> list[NDArray[np.bool_]]:
     """Return masks of the covariance entries that are equal by symmetry.
 
     The first three select the variance of the central weights, each worker's variance, and inter-worker covariances.
     """
-    kind = np.repeat([0, 1, 2], [1, workers, workers * accumulates])
-    worker = np.array([-1, *range(workers), *(range(workers) if accumulates else [])])
-    same = worker[:, None] == worker
+    row_type = np.repeat([0, 1, 2], [1, workers, workers * has_accumulators])
+    worker = np.array([-1, *range(workers), *(range(workers) if has_accumulators else [])])
+    is_same_worker = worker[:, None] == worker
     masks = []
-    for first, second in ((0, 0), (1, 1), (0, 1), (0, 2), (2, 2), (1, 2)):
-        between = (kind[:, None] == first) & (kind == second)
-        masks += [(between | between.T) & worker_mask for worker_mask in (same, ~same)]
+    for first_type, second_type in ((0, 0), (1, 1), (0, 1), (0, 2), (2, 2), (1, 2)):
+        block_mask = (row_type[:, None] == first_type) & (row_type == second_type)
+        masks += [(block_mask | block_mask.T) & worker_mask for worker_mask in (is_same_worker, ~is_same_worker)]
     return [mask for mask in masks if mask.any()]
 
 
 def _expected_covariance(covariance: NDArray[np.float64], alternatives: Alternatives) -> NDArray[np.float64]:
-    """Return the expected covariance after applying one random alternative. May overwrite `covariance`."""
+    """Return the expected covariance after one randomly chosen mixing operation. May overwrite `covariance`."""
     if alternatives[0][0] == 1.0:
         return _mix_covariance(covariance, alternatives[0][1])
     total = (1.0 - sum(probability for probability, _ in alternatives)) * covariance

@@ -1,7 +1,7 @@
 """Expected consensus error of any sequence of mixing matrices, computed from the full covariance matrix.
 
-A local step adds Q = diag(1 / mass^2) to the covariance C [M + 1, M + 1], and an exchange maps C to K C K^T. The error
-is the trace of the workers' block. All values are divided by the parameter count and the update variance.
+A local step adds diag(1 / push-sum weight^2) to the covariance C, and the mixing matrix K maps C to K C K^T. The error
+is the sum of the workers' variances. All values are divided by the parameter count and the update variance.
 
 Updates are independent of the weights, so a delayed exchange, once applied, gives the same C as a blocking exchange.
 """
@@ -19,7 +19,7 @@ from gosgd.gossip.schedules.mixing import centered, mixing_rate, reads_center
 from gosgd.gossip.schedules.push_sum import Masses
 
 MAX_WORKERS = 1024
-"""Bounds the run time, because updating the covariance costs 4 M^3 operations per exchange."""
+"""Limit on the number of workers, because each exchange takes O(workers^3) time to update the covariance matrix."""
 _STEADY_STATE_RTOL = 1e-3
 """Measurement starts once the error is within this relative distance of its steady-state value."""
 _BATCHES = 10
@@ -39,25 +39,25 @@ class _Covariance:
         return float(self.matrix[1:, 1:].trace())
 
     def growth(self) -> float:
-        """Return the error that one local step of all workers adds."""
+        """Return the increase in consensus error when every worker takes one local step."""
         return float((1 - 1 / len(self.masses.values)) * (self.masses.values**-2).sum())
 
     def exchange(self, steps: int, move: Mix) -> Matrix:
-        """Advance by `steps` local steps and one exchange, and return the centered mixing matrix."""
-        before = self.matrix + np.diag(np.append(0.0, steps * self.masses.values**-2))
-        factor = centered(self.masses.advance(move).matrix, self._with_center)
-        self.matrix = factor @ before @ factor.T
-        return factor
+        """Simulate `steps` local steps and one exchange. Return the mixing matrix minus the mean of its worker rows."""
+        pre_mix_covariance = self.matrix + np.diag(np.append(0.0, steps * self.masses.values**-2))
+        centered_mix = centered(self.masses.advance(move).matrix, self._with_center)
+        self.matrix = centered_mix @ pre_mix_covariance @ centered_mix.T
+        return centered_mix
 
     def sums(self, exchanges: ExchangeSequence[Mix]) -> NDArray[np.float64]:
         """Apply all exchanges, and return the error summed over the steps between each exchange and the next."""
-        sums = []
+        error_sums = []
         for index, op in enumerate(exchanges.moves):
-            before, after = exchanges.intervals[index - 1], exchanges.intervals[index]
-            in_flight = self._sum_of_errors(before, before + self._delay)
-            self.exchange(before, op)
-            sums.append(in_flight + self._sum_of_errors(self._delay, after))
-        return np.array(sums)
+            steps_before, steps_after = exchanges.intervals[index - 1], exchanges.intervals[index]
+            error_during_delay = self._sum_of_errors(steps_before, steps_before + self._delay)
+            self.exchange(steps_before, op)
+            error_sums.append(error_during_delay + self._sum_of_errors(self._delay, steps_after))
+        return np.array(error_sums)
 
     def _sum_of_errors(self, start: int, stop: int) -> float:
         """Return the sum of the errors from `start` to `stop` - 1 local steps after the last exchange."""
@@ -68,14 +68,14 @@ def expected(rule: SyncMixing, workers: int, steps: int, per_round: int) -> NDAr
     """Return the expected consensus error after each step. Each worker updates on average every `per_round` steps."""
     covariance = _Covariance(workers)
     errors = np.empty(steps)
-    last_exchange = 0
+    last_mix_round = 0
     for steps_done in range(1, steps + 1):
-        rounds, rest = divmod(steps_done, per_round)
+        rounds, remainder = divmod(steps_done, per_round)
         rounds -= rule.delay
-        if not rest and rounds > 0 and isinstance(op := rule.at(rounds - 1), Mix):
-            covariance.exchange(rounds - last_exchange, op)
-            last_exchange = rounds
-        errors[steps_done - 1] = covariance.error() + (steps_done / per_round - last_exchange) * covariance.growth()
+        if not remainder and rounds > 0 and isinstance(op := rule.at(rounds - 1), Mix):
+            covariance.exchange(rounds - last_mix_round, op)
+            last_mix_round = rounds
+        errors[steps_done - 1] = covariance.error() + (steps_done / per_round - last_mix_round) * covariance.growth()
     return errors
 
 
@@ -84,33 +84,33 @@ def stationary(exchanges: ExchangeSequence[Mix], workers: int, delay: int = 0) -
 
     Returns None if there are too few exchanges to reach the steady state.
     """
-    factor = mixing_rate(exchanges).factor
-    if factor == 1:
+    contraction_factor = mixing_rate(exchanges).factor
+    if contraction_factor == 1:
         return math.inf, None
     covariance = _Covariance(workers, reads_center(exchanges.moves), delay)
     if exchanges.is_periodic:
         return _periodic_steady_state(covariance, exchanges), None
-    half = len(exchanges.moves) // 2
+    burn_in = len(exchanges.moves) // 2
     if exchanges.intervals[-1] > exchanges.steps / 2:  # the schedule has stopped communicating
         return math.inf, None
-    if half < _BATCHES or factor ** (2 * half) > _STEADY_STATE_RTOL:
+    if burn_in < _BATCHES or contraction_factor ** (2 * burn_in) > _STEADY_STATE_RTOL:
         return None
     sums, steps = covariance.sums(exchanges), np.array(exchanges.intervals)
-    batches = np.array_split(np.arange(half, len(sums)), _BATCHES)
-    means = [sums[batch].sum() / steps[batch].sum() for batch in batches]
-    return float(sums[half:].sum() / steps[half:].sum()), float(np.std(means, ddof=1) / math.sqrt(_BATCHES))
+    batches = np.array_split(np.arange(burn_in, len(sums)), _BATCHES)
+    batch_means = [sums[batch].sum() / steps[batch].sum() for batch in batches]
+    return float(sums[burn_in:].sum() / steps[burn_in:].sum()), float(np.std(batch_means, ddof=1) / math.sqrt(_BATCHES))
 
 
 def _periodic_steady_state(covariance: _Covariance, exchanges: ExchangeSequence[Mix]) -> float:
     """Return the steady-state error. One period maps C to A C A^T + B; repeated squaring finds the fixed point."""
     if any(isinstance(op, Push) for op in exchanges.moves):
         covariance.masses.settle(exchanges.moves)
-    period = np.eye(len(covariance.matrix))
+    period_matrix = np.eye(len(covariance.matrix))
     for index, op in enumerate(exchanges.moves):
-        period = covariance.exchange(exchanges.intervals[index - 1], op) @ period
+        period_matrix = covariance.exchange(exchanges.intervals[index - 1], op) @ period_matrix
     for _ in range(_MAX_SQUARINGS):
-        if np.abs(period).max() < np.finfo(np.float64).eps:
+        if np.abs(period_matrix).max() < np.finfo(np.float64).eps:
             break
-        covariance.matrix += period @ covariance.matrix @ period.T
-        period = period @ period
+        covariance.matrix += period_matrix @ covariance.matrix @ period_matrix.T
+        period_matrix = period_matrix @ period_matrix
     return round(float(covariance.sums(exchanges).sum() / exchanges.steps), 15)

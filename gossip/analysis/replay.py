@@ -38,21 +38,18 @@ class Trace:
 
     Attributes:
         name: rank.generation of the worker process.
-        about: the header event, with metadata of the job.
-        events: all events after the header.
         next: index of the next event to replay.
         shards_updated: number of parameter-server shards to which the next event has already been applied.
     """
 
     name: str
-    about: Event
+    about: Event  # the header event, with metadata of the job
     events: list[Event]
     next: int = 0
     shards_updated: int = 0
 
     @property
     def event(self) -> Event | None:
-        """The next event to replay."""
         return self.events[self.next] if self.next < len(self.events) else None
 
 
@@ -81,17 +78,17 @@ def _read(path: Path) -> Trace:
         raise UserError(f"{path}: got a file without a start record, expected the trace of a worker")
     header = events[0]
     numel, dtype = header["dimension"], np.dtype(header["dtype"])
-    if dtype.kind != "f":  # numpy would use the bytes of an object array as addresses
+    if dtype.kind != "f":  # an object dtype would make NumPy treat the file's bytes as pointers
         raise UserError(f"{path}: got vectors of {dtype}, expected floating-point numbers")
-    vectors = path.with_suffix(".vectors")
+    vec_path = path.with_suffix(".vectors")
     vector_events = [event for event in events if event.get("vector")]
-    if vectors.stat().st_size < len(vector_events) * numel * dtype.itemsize:
+    if vec_path.stat().st_size < len(vector_events) * numel * dtype.itemsize:
         raise UserError(
-            f"{vectors}: the file is truncated: it has fewer vectors than the trace refers to; copy or record it again"
+            f"{vec_path}: the file is truncated: it has fewer vectors than the trace refers to; copy or record it again"
         )
     if vector_events:  # memory-map the vectors, because they may not fit in RAM
-        stored = np.memmap(vectors, dtype, "r", shape=(len(vector_events), numel))
-        for event, vector in zip(vector_events, stored, strict=True):
+        stored_vectors = np.memmap(vec_path, dtype, "r", shape=(len(vector_events), numel))
+        for event, vector in zip(vector_events, stored_vectors, strict=True):
             event["vector"] = vector
     if header.get(format_versions.KEY, 1) == 1:
         _upgrade_version_1(events, numel)
@@ -99,7 +96,7 @@ def _read(path: Path) -> Trace:
 
 
 def _upgrade_version_1(events: list[Event], numel: int) -> None:
-    """Fill in the fields missing from format version 1. Unversioned traces may be version 2 and already have them."""
+    """Fill in the fields that trace format version 1 lacks. Fields that are already present are kept."""
     for event in events:
         if event["do"] == "update":
             event.setdefault("job_step", event["step"] - 1)  # in version 1 the scheduler used the local step
@@ -116,17 +113,11 @@ def _read_events(path: Path) -> Iterator[Event]:
 
 @dataclass(frozen=True)
 class Deviation:
-    """Difference between the replayed and the recorded final weights of a worker.
+    """Difference between the replayed and the recorded final weights of a worker."""
 
-    Attributes:
-        member: name of the worker.
-        largest: max_i |replayed_i - real_i|.
-        relative: `largest` / max_i |real_i|.
-    """
-
-    member: str
-    largest: float
-    relative: float
+    member: str  # name of the worker
+    largest: float  # maximum absolute error
+    relative: float  # maximum absolute error divided by the largest absolute recorded weight
 
 
 class Replay:
@@ -153,43 +144,43 @@ class Replay:
         self._accumulates = any(event["do"] == "flush" for trace in traces for event in trace.events)
         self._mixes_before_update = any("order" in event for trace in traces for event in trace.events)
         self._pre_step_weights: dict[str, Array] = {}
-        # A message is merged twice if its receiver died before acknowledging it and the sender then reclaimed it.
+        # Count the merges of each message: if its receiver dies before acknowledging it, the sender merges it again.
         merges = (event for trace in traces for event in trace.events if event["do"] == "merge")
         self._pending_merges = Counter(event["message"] for event in merges)
 
     def run(self) -> None:
         """Replay all events. Raises `UserError` if the traces do not come from one complete job."""
-        while waiting := [trace for trace in self._traces.values() if trace.event is not None]:
-            server_updates = self._server_update_counts.total()
-            replayed = (
-                sum([self._advance(trace) for trace in waiting]) or self._server_update_counts.total() > server_updates
+        while pending_traces := [trace for trace in self._traces.values() if trace.event is not None]:
+            updates_before = self._server_update_counts.total()
+            made_progress = (
+                sum([self._advance(trace) for trace in pending_traces])
+                or self._server_update_counts.total() > updates_before
             )
-            if not replayed and not self._replay_collective(waiting):
-                raise UserError(self._describe_inconsistency(waiting))
+            if not made_progress and not self._replay_collective(pending_traces):
+                raise UserError(self._describe_inconsistency(pending_traces))
 
     def merge(self, weights: Array, received: Array, weight: float) -> None:
-        """Merge a received message into weights, in place."""
         weights += weight * (received - weights)
 
-    def _describe_inconsistency(self, waiting: list[Trace]) -> str:
-        server_events = [event for trace in waiting for event in trace.events[trace.next :] if "at" in event]
-        for index, parts in enumerate(zip(*map(_server_shards, server_events), strict=True)):
-            missing = self._server_update_counts[index] + 1
-            if all(number != missing for number, _ in parts) and any(number > missing for number, _ in parts):
-                killed = "its worker was killed before it recorded the update"
-                expected = "expected a run in which no worker was killed during a update"
-                return f"got no record of update {missing} of the central variable: {killed}; {expected}"
-        waits = "; ".join(f"worker {trace.name} waits to {_describe(trace.event)}" for trace in waiting)
-        return f"got inconsistent traces: {waits}; expected those of one complete job"
+    def _describe_inconsistency(self, pending_traces: list[Trace]) -> str:
+        server_events = [event for trace in pending_traces for event in trace.events[trace.next :] if "at" in event]
+        for index, shards in enumerate(zip(*map(_server_shards, server_events), strict=True)):
+            next_seq = self._server_update_counts[index] + 1
+            if all(seq != next_seq for seq, _ in shards) and any(seq > next_seq for seq, _ in shards):
+                cause = "its worker was killed before it recorded the update"
+                hint = "expected a run in which no worker was killed during a update"
+                return f"got no record of update {next_seq} of the central variable: {cause}; {hint}"
+        wait_summary = "; ".join(f"worker {trace.name} waits to {_describe(trace.event)}" for trace in pending_traces)
+        return f"got inconsistent traces: {wait_summary}; expected those of one complete job"
 
     def _advance(self, trace: Trace) -> int:
         """Replay a worker's events until it has to wait for another worker, and return how many were replayed."""
-        count = 0
+        num_replayed = 0
         while (event := trace.event) is not None and self._replay_event(trace, event):
             trace.next += 1
             self.moves[event["do"]] += 1
-            count += 1
-        return count
+            num_replayed += 1
+        return num_replayed
 
     def _replay_event(self, trace: Trace, event: Event) -> bool:
         """Replay an event unless it depends on another worker; returns whether it was replayed."""
@@ -215,10 +206,10 @@ class Replay:
             if not self._pending_merges[event["message"]]:
                 del self.state[event["message"]]
         elif event_type == "blend":
-            others = [self._traces[name] for name in event["terms"] if name != row]
-            if any(other.event is not None for other in others):
+            peer_traces = [self._traces[name] for name in event["terms"] if name != row]
+            if any(peer_trace.event is not None for peer_trace in peer_traces):
                 return False
-            self._set(row, sum(share * self.state[name] for name, share in event["terms"].items()))
+            self._set(row, sum(coefficient * self.state[name] for name, coefficient in event["terms"].items()))
         elif event_type == "end":
             self._end(row, event["vector"])
         else:
@@ -242,14 +233,14 @@ class Replay:
             self.state[row] = np.array(vector, self._dtype)
 
     def _update(self, row: str, event: Event) -> None:
-        before, update = self.state[row].copy(), event.get("vector")
+        old_weights, update = self.state[row].copy(), event.get("vector")
         if self._mixes_before_update:
-            self._pre_step_weights[row] = before
+            self._pre_step_weights[row] = old_weights
         if isinstance(update, np.ndarray):
             self.state[row] += update
         elif self._local is not None:
             self._local(row, event["job_step"], event.get("lr_factor", 1.0))  # recorded since trace format version 3
-            update = self.state[row] - before
+            update = self.state[row] - old_weights
         else:
             raise UserError(
                 "the trace has only events, without local updates; record the run with exchange.trace: updates"
@@ -258,51 +249,51 @@ class Replay:
             self.state[_accumulator(row)] += update
 
     def _replay_server_event(self, trace: Trace, event: Event) -> bool:
-        """Apply an event to each server shard where it is next in sequence. Return whether all shards are done."""
-        parts = _server_shards(event)
-        for index, (number, coordinates) in enumerate(parts):
-            if number == self._server_update_counts[index] + 1:
-                for part, op in _server_ops(trace.name, event, coordinates):
-                    self._move([trace.name], event, op, part)
-                self._server_update_counts[index] = number
+        """Apply a parameter-server update to each shard that expects it next. Return whether all shards have it."""
+        shards = _server_shards(event)
+        for index, (sequence_number, shard_slice) in enumerate(shards):
+            if sequence_number == self._server_update_counts[index] + 1:
+                for weight_slice, op in _server_ops(trace.name, event, shard_slice):
+                    self._move([trace.name], event, op, weight_slice)
+                self._server_update_counts[index] = sequence_number
                 trace.shards_updated += 1
-        if trace.shards_updated < len(parts):
+        if trace.shards_updated < len(shards):
             return False
         trace.shards_updated = 0
         return True
 
-    def _replay_collective(self, waiting: list[Trace]) -> bool:
+    def _replay_collective(self, pending_traces: list[Trace]) -> bool:
         """Replay a collective operation if it is the next event of every worker."""
-        events = [trace.event for trace in waiting if trace.event is not None]
-        turns = {event.get("turn") for event in events}
-        workers = waiting[0].about["workers"]
-        if len(waiting) < workers or turns != {self._collective_count + 1}:
+        events = [trace.event for trace in pending_traces if trace.event is not None]
+        collective_numbers = {event.get("turn") for event in events}
+        workers = pending_traces[0].about["workers"]
+        if len(pending_traces) < workers or collective_numbers != {self._collective_count + 1}:
             return False
-        rows = [trace.name for trace in waiting]
+        rows = [trace.name for trace in pending_traces]
         self._move(rows, events[0], _collective_op(rows, events[0]))
         self._collective_count += 1
         self.moves[events[0]["do"]] += 1
-        for trace in waiting:
+        for trace in pending_traces:
             trace.next += 1
         return True
 
-    def _move(self, rows: Sequence[str], event: Event, op: MixingOp, part: slice | None = None) -> None:
-        """Mix a slice of the weights. If the event uses pre-step weights, undo the local update and reapply it."""
-        part = slice(None) if part is None else part
-        state = {row: vector[part] for row, vector in self.state.items()}
+    def _move(self, rows: Sequence[str], event: Event, op: MixingOp, weight_slice: slice | None = None) -> None:
+        """Mix a slice of the weights. If mixing preceded the optimizer step, undo that step, mix, and redo it."""
+        weight_slice = slice(None) if weight_slice is None else weight_slice
+        state = {row: vector[weight_slice] for row, vector in self.state.items()}
         updates = {}
         if event.get("order") == "before":
-            updates = {row: state[row] - self._pre_step_weights[row][part] for row in rows}
+            updates = {row: state[row] - self._pre_step_weights[row][weight_slice] for row in rows}
             for row in rows:
-                state[row][...] = self._pre_step_weights[row][part]
+                state[row][...] = self._pre_step_weights[row][weight_slice]
         op.apply(state)
         for row, update in updates.items():
             state[row] += update
 
     def _end(self, row: str, vector: Array) -> None:
-        recorded = vector.astype(np.float64)
-        largest = float(np.abs(self.state[row] - recorded).max())
-        self.deviations.append(Deviation(row, largest, largest / max(float(np.abs(recorded).max()), 1e-300)))
+        final_weights = vector.astype(np.float64)
+        max_error = float(np.abs(self.state[row] - final_weights).max())
+        self.deviations.append(Deviation(row, max_error, max_error / max(float(np.abs(final_weights).max()), 1e-300)))
 
 
 def _server_shards(event: Event) -> list[tuple[int, slice]]:
@@ -312,19 +303,22 @@ def _server_shards(event: Event) -> list[tuple[int, slice]]:
     """
     if "cuts" not in event:
         return [(event["at"], slice(0, sys.maxsize))]
-    return [(number, slice(*ends)) for number, ends in zip(event["at"], pairwise(event["cuts"]), strict=True)]
+    return [(seq, slice(*bounds)) for seq, bounds in zip(event["at"], pairwise(event["cuts"]), strict=True)]
 
 
-def _server_ops(row: str, event: Event, part: slice) -> list[tuple[slice, MixingOp]]:
-    """Return (slice, mixing operation) pairs for a server event. A flush sums parameters but averages buffers."""
+def _server_ops(row: str, event: Event, weight_slice: slice) -> list[tuple[slice, MixingOp]]:
+    """Return (slice, operation) pairs for a server event. A Downpour push adds updates, but averages module buffers."""
     if event["do"] == "elastic":
-        return [(part, Elastic([row], CENTER, event["alpha"]))]
+        return [(weight_slice, Elastic([row], CENTER, event["alpha"]))]
     if event["do"] == "fetch":
-        return [(part, Copy(row, CENTER))]
+        return [(weight_slice, Copy(row, CENTER))]
     assert event["do"] == "flush"
-    first_buffer_index = min(max(event["parameters"], part.start), part.stop)
-    added, averaged = slice(part.start, first_buffer_index), slice(first_buffer_index, part.stop)
-    return [(added, Flush(CENTER, _accumulator(row))), (averaged, Merge(CENTER, row, event["share"]))]
+    first_buffer_index = min(max(event["parameters"], weight_slice.start), weight_slice.stop)
+    param_slice, buffer_slice = (
+        slice(weight_slice.start, first_buffer_index),
+        slice(first_buffer_index, weight_slice.stop),
+    )
+    return [(param_slice, Flush(CENTER, _accumulator(row))), (buffer_slice, Merge(CENTER, row, event["share"]))]
 
 
 def _collective_op(rows: list[str], event: Event) -> MixingOp:

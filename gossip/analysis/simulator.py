@@ -31,34 +31,25 @@ DeliveryName = Literal["instant", "queued"]
 Pair = tuple[int, int]
 """A (repeat index, worker index) pair, both zero-based."""
 _CHUNK_NUMEL = 1 << 18
-"""Elements per chunk when measuring errors or drawing noise for the `tick` clock, chosen to fit the CPU cache."""
+"""Number of elements processed at a time when measuring errors or drawing noise, chosen to fit the CPU cache."""
 _FLOAT64_WORKER_THRESHOLD = 1000
 """With more workers than this, their weights are summed in float64 to limit rounding errors."""
 
 
 @dataclass(frozen=True)
 class ConsensusSimConfig:
-    """Settings of a simulation.
-
-    Attributes:
-        dimension: number of parameters, D.
-        steps: number of rounds or ticks, depending on `clock`.
-        variance: per-coordinate variance of the random updates.
-        repeats: number of independent runs, R, simulated as a batch.
-        slow: slowdown factor of the first worker, which acts as a straggler.
-        dtype: dtype of the weights. Errors are accumulated in float64.
-    """
+    """Settings of a consensus simulation."""
 
     workers: int
-    dimension: int
-    steps: int
+    dimension: int  # number of model parameters, D
+    steps: int  # a step updates all workers with the `round` clock, and one worker with the `tick` clock
     clock: Clock = "round"
     delivery: DeliveryName = "instant"
-    variance: float = 1.0
-    repeats: int = 1
+    variance: float = 1.0  # per-coordinate variance of the random updates
+    repeats: int = 1  # number of independent runs, R, simulated as a batch
     seed: int = 0
-    slow: int = 1
-    dtype: type[np.floating[Any]] = np.float32
+    slow: int = 1  # slowdown factor of worker 0, which acts as a straggler
+    dtype: type[np.floating[Any]] = np.float32  # dtype of the weights; errors are accumulated in float64
 
     def __post_init__(self) -> None:
         for name in ("workers", "dimension", "steps", "repeats", "slow"):
@@ -94,15 +85,15 @@ class ActiveWorkers:
         self._step, self._counts, self._generator, self._first = step, counts, generator, first
         self._active = None if active is None else active.tolist()
         self.rows: Any = (slice(None), slice(first, None)) if active is None else (np.arange(len(active)), active)
-        done, rest = (step + 1, 0) if active is None else divmod(step + 1, counts.shape[1])
-        self.round = None if rest else done - 1
+        rounds_done, remainder = (step + 1, 0) if active is None else divmod(step + 1, counts.shape[1])
+        self.round = None if remainder else rounds_done - 1
 
     def due(self, test: Callable[[int], bool]) -> list[Pair]:
         """Return the active workers whose step count satisfies the predicate, in random order."""
         if self._active is None:
-            chosen = np.full(self._counts.shape, test(self._step))
-            chosen[:, 0] = test(int(self._counts[0, 0]))  # worker 0 may be a straggler with a lower step count
-            return self.pairs(chosen[self.rows])
+            mask = np.full(self._counts.shape, test(self._step))
+            mask[:, 0] = test(int(self._counts[0, 0]))  # worker 0 may be a straggler with a lower step count
+            return self.pairs(mask[self.rows])
         return [pair for pair in enumerate(self._active) if test(int(self._counts[pair]))]
 
     def selected(self, probability: float) -> list[Pair]:
@@ -140,12 +131,12 @@ class Simulation:
     def __init__(self, schedule: Schedule, settings: ConsensusSimConfig) -> None:
         self.settings = settings
         self.sent, self.events, self.seconds = 0.0, 0, 0.0
-        may_flush = [rule for rule in schedule if isinstance(rule, ServerMixing) or not callable(rule.move)]
-        accumulates = any(isinstance(op, Flush) for rule in may_flush for _, op in rule.moves())
-        rows = 1 + settings.workers * (1 + accumulates)
-        self.state = np.zeros((settings.repeats, rows, settings.dimension), settings.dtype)
+        inspectable_rules = [rule for rule in schedule if isinstance(rule, ServerMixing) or not callable(rule.move)]
+        has_accumulators = any(isinstance(op, Flush) for rule in inspectable_rules for _, op in rule.moves())
+        num_rows = 1 + settings.workers * (1 + has_accumulators)
+        self.state = np.zeros((settings.repeats, num_rows, settings.dimension), settings.dtype)
         self.weights = self.state[:, 1 : settings.workers + 1]
-        self._accumulators = self.state[:, settings.workers + 1 :] if accumulates else None
+        self._accumulators = self.state[:, settings.workers + 1 :] if has_accumulators else None
         self._schedule = schedule
         self._push_sum = Masses(settings.workers)
         self._in_flight: tuple[int, MixingOp, NDArray[Any]] | None = None  # (due round, operation, weight snapshot)
@@ -165,61 +156,61 @@ class Simulation:
             active: the single active worker of each repeat, shape [R]. By default all workers are active.
         """
         start_time = time.thread_time()
-        first = int(active is None and step % self.settings.slow > 0)
-        turn = ActiveWorkers(step, self._counts, self._generator, active, first)
-        updates = updates[:, first:] if active is None else updates
+        first_active = int(active is None and step % self.settings.slow > 0)
+        active_workers = ActiveWorkers(step, self._counts, self._generator, active, first_active)
+        updates = updates[:, first_active:] if active is None else updates
         if not self._push_sum.are_equal:
-            updates = updates / self._push_sum.values[turn.rows[1], None].astype(updates.dtype)
-        self.before_update(turn)
-        self.weights[turn.rows] += updates
+            updates = updates / self._push_sum.values[active_workers.rows[1], None].astype(updates.dtype)
+        self.before_update(active_workers)
+        self.weights[active_workers.rows] += updates
         if self._accumulators is not None:
-            self._accumulators[turn.rows] += updates
-        self.after_update(turn)
-        self._counts[turn.rows] += 1
+            self._accumulators[active_workers.rows] += updates
+        self.after_update(active_workers)
+        self._counts[active_workers.rows] += 1
         self.events += updates.size // self.settings.dimension
         self.seconds += time.thread_time() - start_time
 
     def before_update(self, turn: ActiveWorkers) -> None:
-        """Exchange before the local step."""
+        """Run the exchanges that are scheduled before the local update."""
         for rule in self._schedule:
             if rule.before:
                 self._exchange(rule, turn)
 
     def after_update(self, turn: ActiveWorkers) -> None:
-        """Exchange after the local step."""
+        """Run the exchanges that are scheduled after the local update."""
         for rule in self._schedule:
             if not rule.before:
                 self._exchange(rule, turn)
 
-    def _exchange(self, rule: MixingRule, turn: ActiveWorkers) -> None:
+    def _exchange(self, rule: MixingRule, active_workers: ActiveWorkers) -> None:
         workers = self.settings.workers
         if isinstance(rule, SyncMixing):
-            op = rule.at(turn.round or 0) if rule.always or turn.round is not None else None
-            if self._in_flight is not None and (turn.round == self._in_flight[0] or op is not None):
+            op = rule.at(active_workers.round or 0) if rule.always or active_workers.round is not None else None
+            if self._in_flight is not None and (active_workers.round == self._in_flight[0] or op is not None):
                 self._apply_delayed(*self._in_flight[1:])
             if op is not None:
                 if rule.delay:
-                    self._in_flight = (turn.round or 0) + rule.delay, op, self.state.copy()
+                    self._in_flight = (active_workers.round or 0) + rule.delay, op, self.state.copy()
                 else:
                     self._push_sum.advance(op).apply(self.state.swapaxes(0, 1))
-                # Gradient averaging runs on every tick, but a tick is one worker's step, so count 1 / M of the traffic.
-                steps = workers if rule.always and self.settings.clock == "tick" else 1
-                self.sent += len(self.state) * op.vectors / steps
+                # The `tick` clock averages gradients after each worker's step, so divide the traffic among the workers.
+                traffic_divisor = workers if rule.always and self.settings.clock == "tick" else 1
+                self.sent += len(self.state) * op.vectors / traffic_divisor
         elif isinstance(rule, ServerMixing):
-            for repeat, worker in turn.due(rule.due):
+            for repeat, worker in active_workers.due(rule.due):
                 self._apply(rule.move(worker + 1), repeat)
         elif workers > 1:
-            for repeat, worker in turn.selected(float(rule.rate)):
+            for repeat, worker in active_workers.selected(float(rule.rate)):
                 peer = int(self.peers.random() * (workers - 1))
                 self._apply(rule.move(worker + 1, peer + (peer >= worker) + 1), repeat)
 
     def _apply_delayed(self, op: MixingOp, snapshot: NDArray[Any]) -> None:
         """Mix an earlier snapshot and add the local progress made since; see gosgd.gossip.schedules.delayed_mixing."""
         self._in_flight = None
-        masses = self._push_sum.values
+        old_masses = self._push_sum.values
         self.state -= snapshot
         self._push_sum.advance(op).apply(snapshot.swapaxes(0, 1))
-        self.weights *= (masses / self._push_sum.values)[:, None]
+        self.weights *= (old_masses / self._push_sum.values)[:, None]
         self.state += snapshot
 
     def _apply(self, op: MixingOp, repeat: int) -> None:
@@ -239,12 +230,12 @@ class Simulation:
 
 def _errors(weights: NDArray[Any]) -> NDArray[np.float64]:
     """Return the consensus error of each repeat, for weights of shape [repeats, workers, D]."""
-    # Subtract the first worker's weights to avoid cancellation in sum ||g_m||^2 - ||sum g_m||^2 / M.
-    gaps = weights - weights[:, :1]
-    total = gaps.sum(1, dtype=gaps.dtype if gaps.shape[1] <= _FLOAT64_WORKER_THRESHOLD else np.float64)
-    squares = np.einsum("rmd,rmd->rm", gaps, gaps).sum(1, dtype=np.float64)
-    mean_square = np.einsum("rd,rd->r", total, total).astype(np.float64) / gaps.shape[1]
-    return np.asarray(np.maximum(0.0, squares - mean_square))
+    # Subtract worker 0's weights first, because the sum-of-squares formula below loses precision for a large mean.
+    deltas = weights - weights[:, :1]
+    delta_sum = deltas.sum(1, dtype=deltas.dtype if deltas.shape[1] <= _FLOAT64_WORKER_THRESHOLD else np.float64)
+    sum_of_squares = np.einsum("rmd,rmd->rm", deltas, deltas).sum(1, dtype=np.float64)
+    mean_square = np.einsum("rd,rd->r", delta_sum, delta_sum).astype(np.float64) / deltas.shape[1]
+    return np.asarray(np.maximum(0.0, sum_of_squares - mean_square))
 
 
 class Method(Protocol):
@@ -261,45 +252,35 @@ class Method(Protocol):
 
 @dataclass(frozen=True)
 class Result:
-    """Measurements of a simulated method.
+    """Measurements of a simulated method."""
 
-    Attributes:
-        steps: step counts at which the error was measured, shape [T].
-        errors: consensus error of each repeat, shape [R, T].
-        events: number of local steps, summed over repeats.
-        messages: weight vectors sent per local step.
-        effective: effective number of workers, averaged over the second half of the measurements.
-        seconds: CPU time of the steps, excluding the measurements.
-        nbytes: size of the simulated state.
-    """
-
-    steps: NDArray[np.int64]
-    errors: NDArray[np.float64]
-    events: int
-    messages: float
-    effective: float
-    seconds: float
-    nbytes: int
+    steps: NDArray[np.int64]  # step counts at which the consensus error was measured
+    errors: NDArray[np.float64]  # consensus errors, shape [repeats, measurements]
+    events: int  # number of local steps, summed over repeats
+    messages: float  # weight vectors sent per local step
+    effective: float  # effective sample size of the push-sum weights, averaged over the last half of the measurements
+    seconds: float  # CPU time of the steps, excluding the measurements
+    nbytes: int  # size of the simulated state
 
     @property
     def mean(self) -> NDArray[np.float64]:
-        """Consensus error averaged over the repeats, shape [T]."""
+        """Consensus error at each measured step, averaged over the repeats."""
         return np.asarray(self.errors.mean(0))
 
     @property
     def sem(self) -> NDArray[np.float64] | None:
-        """Standard error of the mean, shape [T], or None with a single repeat."""
+        """Standard error of the mean at each measured step, or None with a single repeat."""
         repeats = len(self.errors)
         return np.asarray(self.errors.std(0, ddof=1) / repeats**0.5) if repeats > 1 else None
 
     def level(self, since: int = 0) -> tuple[float, float | None]:
         """Return the mean error from step `since` on, and its standard error (None with a single repeat)."""
-        levels = self.errors[:, self.steps >= since].mean(1)
-        return float(levels.mean()), float(levels.std(ddof=1) / len(levels) ** 0.5) if len(levels) > 1 else None
+        means = self.errors[:, self.steps >= since].mean(1)
+        return float(means.mean()), float(means.std(ddof=1) / len(means) ** 0.5) if len(means) > 1 else None
 
 
 def simulate(method: Method, settings: ConsensusSimConfig, measure: Iterable[int] | None = None) -> Result:
-    """Simulate a method, see `compare`."""
+    """Simulate a single method. The arguments are those of `compare`."""
     return compare([method], settings, measure)[0]
 
 
@@ -315,55 +296,58 @@ def compare(
     Raises:
         UserError: the options do not fit the number of workers, or a step is out of range.
     """
-    measured = sorted(set(range(1, settings.steps + 1) if measure is None else measure))
-    if measured and not 1 <= measured[0] <= measured[-1] <= settings.steps:
+    measured_steps = sorted(set(range(1, settings.steps + 1) if measure is None else measure))
+    if measured_steps and not 1 <= measured_steps[0] <= measured_steps[-1] <= settings.steps:
         raise UserError(
-            f"measure: got steps {measured[0]} to {measured[-1]}, expected steps from 1 to {settings.steps}"
+            f"measure: got steps {measured_steps[0]} to {measured_steps[-1]}, expected steps from 1 to {settings.steps}"
         )
     simulations = [method.simulation(settings) for method in methods]
     errors: list[list[NDArray[np.float64]]] = [[] for _ in simulations]
-    effective: list[list[float]] = [[] for _ in simulations]
-    due = {*measured}
+    effective_counts: list[list[float]] = [[] for _ in simulations]
+    measured_step_set = {*measured_steps}
     for step, (updates, active) in enumerate(_random_updates(settings)):
-        for simulation, method_errors, workers in zip(simulations, errors, effective, strict=True):
+        for simulation, method_errors, method_counts in zip(simulations, errors, effective_counts, strict=True):
             simulation.step(step, updates, active)
-            if step + 1 in due:
+            if step + 1 in measured_step_set:
                 method_errors.append(simulation.error())
-                workers.append(simulation.effective_workers())
+                method_counts.append(simulation.effective_workers())
     return [
         Result(
-            steps=np.array(measured, np.int64),
-            errors=np.array(method_errors, np.float64).reshape(len(measured), settings.repeats).T,
+            steps=np.array(measured_steps, np.int64),
+            errors=np.array(method_errors, np.float64).reshape(len(measured_steps), settings.repeats).T,
             events=simulation.events,
             messages=simulation.sent / simulation.events,
-            effective=float(np.mean(workers[len(workers) // 2 :])) if workers else settings.workers,
+            effective=float(np.mean(method_counts[len(method_counts) // 2 :])) if method_counts else settings.workers,
             seconds=simulation.seconds,
             nbytes=simulation.nbytes,
         )
-        for simulation, method_errors, workers in zip(simulations, errors, effective, strict=True)
+        for simulation, method_errors, method_counts in zip(simulations, errors, effective_counts, strict=True)
     ]
 
 
 @contextlib.contextmanager
 def _reserve_one_cpu() -> Iterator[None]:
-    """Keep one CPU free of BLAS threads, which busy-wait between matrix products."""
+    """Leave one CPU for the noise-generating thread by limiting BLAS threads, which busy-wait when idle."""
     blas = ThreadpoolController().select(user_api="blas")
-    threads = min([usable_processors() - 1, *(library["num_threads"] for library in blas.info())])
-    with blas.limit(limits=max(1, threads)):
+    max_threads = min([usable_processors() - 1, *(library["num_threads"] for library in blas.info())])
+    with blas.limit(limits=max(1, max_threads)):
         yield
 
 
 def _random_updates(settings: ConsensusSimConfig) -> Iterator[tuple[NDArray[Any], NDArray[Any] | None]]:
     """Yield each step's random updates and, with the `tick` clock, the active worker of each repeat."""
     generator = np.random.Generator(np.random.SFC64([settings.seed, 0]))
-    ticks = settings.clock == "tick"
-    block = max(1, min(settings.steps, _CHUNK_NUMEL // (settings.repeats * settings.dimension))) if ticks else 1
-    shape = (block, settings.repeats, *([] if ticks else [settings.workers]), settings.dimension)
+    is_tick_clock = settings.clock == "tick"
+    block_steps = (
+        max(1, min(settings.steps, _CHUNK_NUMEL // (settings.repeats * settings.dimension))) if is_tick_clock else 1
+    )
+    shape = (block_steps, settings.repeats, *([] if is_tick_clock else [settings.workers]), settings.dimension)
     buffers = itertools.cycle(np.empty((2, *shape), settings.dtype))
-    choices = (settings.workers - 1) * settings.slow + 1  # the straggler is drawn `slow` times less often than others
+    # The active worker is drawn from weighted choices: 1 for the straggler (worker 0), and `slow` for each other.
+    num_choices = (settings.workers - 1) * settings.slow + 1
 
-    def draw(noise: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any] | None]:
-        draws = generator.integers(choices, size=(block, settings.repeats)) if ticks else None
+    def draw_block(noise: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any] | None]:
+        draws = generator.integers(num_choices, size=(block_steps, settings.repeats)) if is_tick_clock else None
         generator.standard_normal(out=noise, dtype=noise.dtype.type)
         if settings.variance != 1:
             noise *= math.sqrt(settings.variance)
@@ -371,10 +355,10 @@ def _random_updates(settings: ConsensusSimConfig) -> Iterator[tuple[NDArray[Any]
 
     # Generating noise takes half the time of a large simulation, so a background thread prefetches the next block.
     is_large = math.prod(shape) > _CHUNK_NUMEL
-    with ThreadPoolExecutor(1) as thread, _reserve_one_cpu() if is_large else contextlib.nullcontext():
-        prefetched = None
-        for start in range(0, settings.steps, block):
-            noise, active = prefetched.result() if prefetched else draw(next(buffers))
-            prefetched = thread.submit(draw, next(buffers)) if is_large else None
-            for index in range(min(block, settings.steps - start)):
+    with ThreadPoolExecutor(1) as executor, _reserve_one_cpu() if is_large else contextlib.nullcontext():
+        next_block = None
+        for start in range(0, settings.steps, block_steps):
+            noise, active = next_block.result() if next_block else draw_block(next(buffers))
+            next_block = executor.submit(draw_block, next(buffers)) if is_large else None
+            for index in range(min(block_steps, settings.steps - start)):
                 yield noise[index], None if active is None else active[index]

@@ -15,9 +15,9 @@ class MixFunction(Protocol):
     """Type of the `mix` argument of rule hooks. All workers must make the same calls, with equal shapes and dtypes."""
 
     def __call__(self, *tensors: Tensor, decode: Callable[..., Tensor] | None = None) -> Tensor:
-        """Return sum_s K[r, s] t_s on worker r as a new tensor, for the mixing matrix K of the current round.
+        """Return a new tensor: the sum of all workers' tensors, weighted by this worker's row of the mixing matrix.
 
-        With `decode`, the tensors are sent as they are, and the result is sum_s K[r, s] decode(*tensors_s).
+        With `decode`, the tensors are sent in encoded form, and each worker's `decode(*tensors)` is summed instead.
         """
 
     def gather(self, tensor: Tensor) -> dict[int, Tensor]:
@@ -83,5 +83,5 @@ class UpdateRule:
         return mix(weights)
 
     def merge(self, weights: Tensor, message: Message, state: State) -> Tensor:
-        """Return the new weights. GoSGD calls this for each message, except for joining and the final average."""
+        """Merge a GoSGD message into the weights and return them. Not used for joining workers or the final average."""
         return weights.lerp(message.weights, message.share)

@@ -14,7 +14,7 @@ Start = Literal["zero", "weights"]
 
 
 class Choco(UpdateRule, ABC):
-    """Gossip with a compressor Q. The neighbours know a worker only by its public copy.
+    """Compressed gossip with compressor Q and mixing matrix K. `public` is the neighbours' estimate of the weights x.
 
         q = Q(x - public)
         public <- public + q
@@ -60,11 +60,11 @@ class Choco(UpdateRule, ABC):
 
     @abstractmethod
     def encode(self, vector: Tensor) -> tuple[Tensor, ...]:
-        """Return the tensors that represent Q(vector)."""
+        """Compress `vector` into the tensors that are sent."""
 
     @abstractmethod
     def decode(self, *message: Tensor) -> Tensor:
-        """Return Q(vector) [D]."""
+        """Decompress the tensors from `encode` into a flat vector."""
 
 
 class ChocoSign(Choco):
@@ -75,12 +75,12 @@ class ChocoSign(Choco):
         return (bits << self._shifts(bits)).sum(0, dtype=torch.uint8), vector.abs().mean()
 
     def decode(self, *message: Tensor) -> Tensor:
-        packed, scale = message
-        bits = ((packed >> self._shifts(packed)) & 1).flatten()[: self.size]
+        packed_bits, scale = message
+        bits = ((packed_bits >> self._shifts(packed_bits)) & 1).flatten()[: self.size]
         return bits.to(scale.dtype).mul_(2 * scale).sub_(scale)
 
-    def _shifts(self, like: Tensor) -> Tensor:
-        return torch.arange(8, dtype=torch.uint8, device=like.device)[:, None]
+    def _shifts(self, reference: Tensor) -> Tensor:
+        return torch.arange(8, dtype=torch.uint8, device=reference.device)[:, None]
 
 
 class ChocoTopK(Choco):

@@ -1,4 +1,4 @@
-"""Gradient tracking."""
+"""The gradient tracking update rule, in which each worker follows an estimate of the global mean gradient."""
 
 from __future__ import annotations
 

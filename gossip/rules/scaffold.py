@@ -37,8 +37,8 @@ class Scaffold(UpdateRule):
         return gradient
 
     def exchange(self, weights: Tensor, state: State, mix: MixFunction) -> Tensor:
-        mean = state["sum"].div_(state["steps"])  # mean corrected gradient of this round, c + c_i' - c_i
-        state["correction"] += mix(mean).sub_(mean)
-        x = mix(state["x"].lerp_(weights, self.global_lr))
-        state.update(x=x, sum=mean.zero_(), steps=0)
-        return x
+        mean_corrected_gradient = state["sum"].div_(state["steps"])
+        state["correction"] += mix(mean_corrected_gradient).sub_(mean_corrected_gradient)
+        mixed_weights = mix(state["x"].lerp_(weights, self.global_lr))
+        state.update(x=mixed_weights, sum=mean_corrected_gradient.zero_(), steps=0)
+        return mixed_weights

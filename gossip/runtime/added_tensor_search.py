@@ -31,40 +31,40 @@ class AddedTensorSearch:
         self.harmless: set[str] = set()
 
     def values_by_name(self) -> dict[str, Tensor]:
-        """Return the exchanged tensors, for a checkpoint."""
+        """Return the extra tensors to checkpoint. Empty here, because only the subclass exchanges extra tensors."""
         return {}
 
     def load_by_name(self, values: dict[str, Tensor]) -> None:
-        """Load tensors saved by any worker's `values_by_name`, including tensors that are still frozen here."""
-        current = {added.name: added.find() for added in self.tensors.search(compare_values=False)}
-        for name, tensor in (current | self.values_by_name()).items():
+        """Restore checkpointed tensors outside the flat vector, even if this worker has not unfrozen them yet."""
+        tensors_by_name = {added.name: added.find() for added in self.tensors.search(compare_values=False)}
+        for name, tensor in (tensors_by_name | self.values_by_name()).items():
             if tensor is not None and name in values:
                 tensor.data.copy_(values[name])
 
     def after_step(self, process_steps: int) -> None:
-        early = process_steps in (1, 2, 4, 8, 16)
-        if early or process_steps % _SEARCH_INTERVAL == 0:
-            self.update(compare_values=early or process_steps % _COMPARE_INTERVAL == 0)
+        is_early_step = process_steps in (1, 2, 4, 8, 16)
+        if is_early_step or process_steps % _SEARCH_INTERVAL == 0:
+            self.update(compare_values=is_early_step or process_steps % _COMPARE_INTERVAL == 0)
 
     def update(self, compare_values: bool) -> None:
-        """Search for added tensors now. This is skipped in jobs that are limited to a single worker."""
+        """Search for changing tensors outside the flat vector, unless the job can never have a second worker."""
         if self._job.directory.capacity > 1:
             self._handle({added.name: added for added in self.tensors.search(compare_values)})
 
     def _handle(self, current: dict[str, AddedTensor]) -> None:
-        for added in current.values():
-            if added.reason:
-                self._warn(added)
+        for added_tensor in current.values():
+            if added_tensor.reason:
+                self._warn(added_tensor)
 
-    def _warn(self, added: AddedTensor) -> None:
-        if added.reason not in self._reported and added.reason not in self.harmless:
-            self._reported.add(added.reason)
+    def _warn(self, added_tensor: AddedTensor) -> None:
+        if added_tensor.reason not in self._reported and added_tensor.reason not in self.harmless:
+            self._reported.add(added_tensor.reason)
             _log.warning(
                 "worker %d: the tensor %r %s. It is not exchanged, so each worker keeps its own copy. Such a tensor is"
                 " exchanged only if the job uses the method gosgd on one host, with one process per worker and"
                 " exchange.trace off, and if the tensor is on the same device as the weights and has a dtype of 16"
                 " bits or more",
                 self._job.rank,
-                added.name,
-                added.reason,
+                added_tensor.name,
+                added_tensor.reason,
             )

@@ -45,7 +45,6 @@ _log = logging.getLogger("gosgd")
 _SLOW_RENDEZVOUS_S = 10.0
 _LARGE_SIMULATION_THRESHOLD = 16
 COLLECTIVE_TIMEOUT_S = 300.0
-"""Timeout of collective operations, in seconds."""
 
 _stores: list[Store] = []
 """Keeps each exchange's rendezvous store alive, because rank 0's store object may own the TCPStore server."""
@@ -55,7 +54,7 @@ _job_factories: list[Callable[[], Job]] = []
 
 
 def provide_job(factory: Callable[[], Job]) -> None:
-    """Override `Job.from_environment` with a factory, for when the environment variables are set up for a script."""
+    """Make `Job.from_environment` call `factory`. In `gosgd run`, the environment is set up for the user's script."""
     _job_factories.append(factory)
 
 
@@ -82,7 +81,7 @@ class Job:
     supervised: bool
     hosts: Hosts | None = None
     shard: Shard | None = None
-    server: tuple[str, ...] = ("-m", "gosgd.gossip.central.server_process")  # old path, resolved by _compat.py
+    server: tuple[str, ...] = ("-m", "gosgd.gossip.central.server_process")  # module alias from _compat.py
     clock: Clock = WALL_CLOCK
 
     @classmethod
@@ -99,18 +98,18 @@ class Job:
         if _job_factories and shard is None:
             return _job_factories[-1]()
         rank, workers = _env_int("RANK", 0), _env_int("WORLD_SIZE", 1)
-        joined = JOB in os.environ and rank >= workers > 0  # this worker was added to a running job
-        if not (joined or 0 <= rank < workers):
+        joined_later = JOB in os.environ and rank >= workers > 0  # this worker was added to a running job
+        if not (joined_later or 0 <= rank < workers):
             raise UserError(f"got RANK={rank} and WORLD_SIZE={workers}, expected 0 <= RANK < WORLD_SIZE")
-        count = shard.count if shard else 1
-        local_rank, replicas = _env_int("LOCAL_RANK", rank) // count, workers // count
+        num_shards = shard.count if shard else 1
+        local_rank, replicas = _env_int("LOCAL_RANK", rank) // num_shards, workers // num_shards
         if JOB in os.environ:
             directory = ShmDirectory.open(os.environ[JOB])
-            launcher_hosts = supervised_hosts(directory, rank // count, shard.index if shard else 0)
+            launcher_hosts = supervised_hosts(directory, rank // num_shards, shard.index if shard else 0)
             if shard and shard.index:
                 directory = directory.shard_directory(shard.index)
             return cls(
-                rank // count, replicas, local_rank, directory, supervised=True, hosts=launcher_hosts, shard=shard
+                rank // num_shards, replicas, local_rank, directory, supervised=True, hosts=launcher_hosts, shard=shard
             )
         if replicas == 1:
             if "WORLD_SIZE" not in os.environ and dist.is_initialized() and dist.get_world_size() > 1:
@@ -124,7 +123,7 @@ class Job:
             return cls(0, 1, local_rank, ShmDirectory.create(1, 1), supervised=False, shard=shard)
         directory, hosts = _rendezvous(rank, workers, shard)
         is_multi_host = len(hosts.ranks) > 1
-        return cls(rank // count, replicas, local_rank, directory, False, hosts if is_multi_host else None, shard)
+        return cls(rank // num_shards, replicas, local_rank, directory, False, hosts if is_multi_host else None, shard)
 
     @property
     def local_ranks(self) -> Sequence[int]:
@@ -152,8 +151,8 @@ class Job:
 
     def device(self) -> torch.device:
         """The accelerator of this worker, or the CPU if the host has none; workers share accelerators if necessary."""
-        if self.local_rank == 0 and (unusable := find_accelerators().unusable):
-            _log.warning("not used: %s", unusable)
+        if self.local_rank == 0 and (unusable_gpus := find_accelerators().unusable):
+            _log.warning("not used: %s", unusable_gpus)
         return assign_device(self.local_rank, len(self.local_ranks))
 
     def store(self, name: str, own_replica: bool = False) -> Store:
@@ -163,7 +162,7 @@ class Job:
             name: prefix of the keys.
             own_replica: whether the store is only for this worker's processes, which share a host.
         """
-        if self.hosts is None or self.supervised or own_replica:  # torchrun's store may be on a host that fails
+        if self.hosts is None or self.supervised or own_replica:  # a local file survives the failure of other hosts
             # Use a separate file per store, because a process killed during a write blocks all readers of that file.
             folder = Path(os.environ.get(REPLICA) or self.directory.top_level_directory().path)
             path = folder / f"store-{name}"
@@ -181,18 +180,19 @@ class Job:
             own_replica: whether the group consists of the processes of this worker, not of the whole job.
         """
         shard = self.shard or Shard()
-        rank, size = self.rank * shard.count + shard.index, self.workers * shard.count
+        rank, world_size = self.rank * shard.count + shard.index, self.workers * shard.count
         if own_replica:
-            rank, size = shard.index, shard.count
+            rank, world_size = shard.index, shard.count
         if self.supervised or own_replica:
             for library in ("GLOO", "NCCL"):  # loopback is private and works even if the hostname does not resolve
                 os.environ.setdefault(f"{library}_SOCKET_IFNAME", "lo")
-        elif self.hosts is not None and (name := interface(os.environ["MASTER_ADDR"])):
-            os.environ.setdefault("GLOO_SOCKET_IFNAME", name)  # a host's name often resolves to its loopback interface
+        elif self.hosts is not None and (interface_name := interface(os.environ["MASTER_ADDR"])):
+            # By default gloo binds to the hostname's address, which is often loopback and unreachable for other hosts.
+            os.environ.setdefault("GLOO_SOCKET_IFNAME", interface_name)
         if self.is_large_simulation:  # connect two workers only when they first communicate
             os.environ.setdefault("TORCH_GLOO_LAZY_INIT", "1")
         store = self.store(f"replica-{shard.start}" if own_replica else "group", own_replica)
-        has_exclusive_gpu = self._has_own_gpu(device, store, rank, size)
+        has_exclusive_gpu = self._has_own_gpu(device, store, rank, world_size)
         backend = dist.get_default_backend_for_device(device) if has_exclusive_gpu else "gloo"
         if has_exclusive_gpu and self.shard:  # multi-process workers also run collectives on CPU tensors
             backend = f"cpu:gloo,{device.type}:{backend}"
@@ -201,20 +201,20 @@ class Job:
             store=store,
             device_id=device if has_exclusive_gpu else None,
             rank=rank,
-            world_size=size,
+            world_size=world_size,
             timeout=GROUP_TIMEOUT if own_replica or self.workers == 1 else timedelta(seconds=COLLECTIVE_TIMEOUT_S),
         )
 
     def _has_own_gpu(self, device: torch.device, store: Store, rank: int, size: int) -> bool:
         """Return whether every process in the group has its own accelerator. All ranks get the same result."""
-        name = f"{self.directory.host()}/{device}"
+        device_id = f"{self.directory.host()}/{device}"
         if device.type == "cuda":
-            name = str(torch.cuda.get_device_properties(device).uuid)
-        store.set(f"device/{rank}", name)
+            device_id = str(torch.cuda.get_device_properties(device).uuid)
+        store.set(f"device/{rank}", device_id)
         if device.type == "cpu":
             return False
-        all_devices = {store.get(f"device/{other}") for other in range(size)}
-        return len(all_devices) == size and not any(name.endswith(b"/cpu") for name in all_devices)
+        all_devices = {store.get(f"device/{peer_rank}") for peer_rank in range(size)}
+        return len(all_devices) == size and not any(device_id.endswith(b"/cpu") for device_id in all_devices)
 
 
 def _env_int(name: str, default: int) -> int:
@@ -227,8 +227,8 @@ def _env_int(name: str, default: int) -> int:
 
 def _key_prefix(shard: Shard | None) -> str:
     """Return a store key prefix that is unique to this restart attempt and the most recently created exchange."""
-    exchange = f"{len(_stores)}.{shard.index}" if shard else str(len(_stores))
-    return f"gosgd/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}/{exchange}"
+    exchange_id = f"{len(_stores)}.{shard.index}" if shard else str(len(_stores))
+    return f"gosgd/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}/{exchange_id}"
 
 
 def _rendezvous(rank: int, workers: int, shard: Shard | None) -> tuple[ShmDirectory, Hosts]:
@@ -238,32 +238,33 @@ def _rendezvous(rank: int, workers: int, shard: Shard | None) -> tuple[ShmDirect
             f"got WORLD_SIZE={workers} without MASTER_ADDR and MASTER_PORT, expected the environment that torchrun"
             " sets; start the program with torchrun --nproc-per-node=N"
         )
-    key = job_key()
+    signing_key = job_key()
     # torchrun's store is up before any worker starts. Otherwise rank 0 hosts the store and may start much later.
-    connect_s = RENDEZVOUS_TIMEOUT_S if _torchrun_hosts_store() else dist.constants.default_pg_timeout.total_seconds()
+    timeout_s = RENDEZVOUS_TIMEOUT_S if _torchrun_hosts_store() else dist.constants.default_pg_timeout.total_seconds()
     with _warn_if_slow(rank, workers):
         try:
-            store, _, _ = _call_store(rank, connect_s, lambda: next(iter(rendezvous("env://", rank, workers))))
+            store, _, _ = _call_store(rank, timeout_s, lambda: next(iter(rendezvous("env://", rank, workers))))
         except dist.DistError as error:
             reason = str(error).partition("\n")[0]
             raise UserError(
                 f"the rendezvous at {_address()} failed ({reason}); check MASTER_ADDR and MASTER_PORT"
             ) from None
         _stores.append(store)
-        count = shard.count if shard else 1
-        group = partial(group_by_host, store, key, _key_prefix(shard), rank // count, workers // count)
-        return _call_store(
-            rank, 3 * RENDEZVOUS_TIMEOUT_S, group
-        )  # outlasts the inner timeouts, which name the missing workers
+        num_shards = shard.count if shard else 1
+        discover_hosts = partial(
+            group_by_host, store, signing_key, _key_prefix(shard), rank // num_shards, workers // num_shards
+        )
+        # Use a longer timeout than `group_by_host`, so that its error, which lists the missing workers, comes first.
+        return _call_store(rank, 3 * RENDEZVOUS_TIMEOUT_S, discover_hosts)
 
 
-def _call_store(rank: int, seconds: float, call: Callable[[], Result]) -> Result:
+def _call_store(rank: int, seconds: float, operation: Callable[[], Result]) -> Result:
     """Run a store operation with a timeout, because an unresponsive store or DNS resolver would block forever."""
     timeout_error = TimeoutError(
         f"worker {rank}: the store at {_address()} has not answered within {seconds:.0f} s; check that this host can"
         " resolve MASTER_ADDR, and that torchrun or worker 0, which hosts the rendezvous store, is running there"
     )
-    return call_with_timeout(seconds, call, timeout_error)
+    return call_with_timeout(seconds, operation, timeout_error)
 
 
 def _torchrun_hosts_store() -> bool:
@@ -277,13 +278,12 @@ def _address() -> str:
 
 @contextlib.contextmanager
 def _warn_if_slow(rank: int, workers: int) -> Iterator[None]:
-    """Log a warning if the rendezvous inside this context is slow."""
-    hosts_store = rank == 0 and not _torchrun_hosts_store()
+    is_store_server = rank == 0 and not _torchrun_hosts_store()
     text = (
         f"worker {rank}: waiting at {_address()} for the others of {workers} workers, expected all to be started with"
     )
     text += f" the same WORLD_SIZE, MASTER_ADDR, MASTER_PORT and {SECRET}"
-    if hosts_store:
+    if is_store_server:
         text += "; worker 0 cannot rejoin a running job alone: end the other workers and restart all"
     timer = threading.Timer(_SLOW_RENDEZVOUS_S, _log.warning, [text])
     timer.daemon = True

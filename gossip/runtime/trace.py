@@ -1,8 +1,8 @@
 """Records the exchanges of one worker for `gosgd replay`.
 
 Each worker process writes two files: `RANK-GENERATION.jsonl` with one event per line, and `RANK-GENERATION.vectors`
-with its initial weights and, on request, every local update. Both are written before a message is announced, so that
-the trace of a killed sender contains every message that a peer may have merged.
+with its initial weights and, on request, every local update. Both are written before a message becomes visible to its
+receiver, so that the trace of a killed sender contains every message that a peer may have merged.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def check_versions(folder: Path) -> None:
     """Raise `NewerFormatError` if the folder contains a trace in a newer format."""
     for path in sorted(folder.glob("*.jsonl")):
         header = None
-        with contextlib.suppress(OSError, ValueError), path.open("rb") as file:  # replay reports corrupt files
+        with contextlib.suppress(OSError, ValueError), path.open("rb") as file:  # corrupt files are reported later
             header = json.loads(file.readline())
         if isinstance(header, dict):
             TRACE.check_object(path, header)
@@ -75,7 +75,7 @@ class Recorder:
         self._write(header | about)
 
     def place(self, vector: Tensor, step: int) -> None:
-        """Record weights that were loaded directly, such as the initial weights or a published snapshot."""
+        """Record weights that were loaded rather than computed, such as the initial weights or a peer's snapshot."""
         self._write({"do": "place", "step": step}, vector)
         self._save_snapshot(vector)
 
@@ -108,7 +108,7 @@ class Recorder:
         self._vectors.close()
 
     def _save_snapshot(self, vector: Tensor) -> None:
-        """Copy the weights if the next local update will be recorded."""
+        """Keep a copy of the weights, so that the next local update can be recorded as a difference from it."""
         if self._updates:
             self._previous_weights = vector.clone()
 

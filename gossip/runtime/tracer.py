@@ -54,7 +54,7 @@ class Tracer:
         self._recorder = Recorder(folder, self._worker_id, updates, metadata, job_step)
 
     def place(self, step: int) -> None:
-        """Record weights that did not come from an exchange."""
+        """Record weights that were loaded rather than computed, such as the initial weights."""
         if self._recorder is not None:
             self._recorder.place(self._flat.vector, step)
 

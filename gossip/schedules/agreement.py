@@ -28,9 +28,8 @@ class MatrixConsistencyCheck:
     def __init__(self, workers: int, group: dist.ProcessGroup) -> None:
         self.group = group
         self._pending: deque[tuple[Any, Tensor, str]] = deque()
-        self._checksum_weights = np.sin(
-            np.arange((workers + 1) ** 2, dtype=np.float64) ** 2
-        )  # pseudo-random checksum weights
+        # Pseudo-random coefficients, whose dot product with a flattened matrix serves as the matrix's checksum.
+        self._checksum_weights = np.sin(np.arange((workers + 1) ** 2, dtype=np.float64) ** 2)
         self._is_training = self._any_worker_training = True
 
     def announce(self, moves: Sequence[Mix], error_message: str, settings: object = None) -> Callable[[], None]:
@@ -39,17 +38,19 @@ class MatrixConsistencyCheck:
         Returns a thread-safe function that waits for this comparison. A mismatch raises `ConfigError` with the message
         that was passed for the failed comparison.
         """
-        edges, entries = zlib.crc32(repr(settings).encode()), 0.0
-        for number, op in enumerate(moves, 1):
-            edges = zlib.crc32((op.matrix != 0).tobytes(), edges)
-            entries += float(op.matrix.ravel() @ self._checksum_weights) / number
+        edge_crc, entry_sum = zlib.crc32(repr(settings).encode()), 0.0
+        for position, op in enumerate(moves, 1):
+            edge_crc = zlib.crc32((op.matrix != 0).tobytes(), edge_crc)
+            entry_sum += float(op.matrix.ravel() @ self._checksum_weights) / position
         # Including the negated values lets one MAX all-reduce compute both the maximum and the minimum.
-        values = torch.tensor([edges, -edges, entries, -entries, self._is_training], dtype=torch.float64, device="cpu")
-        work = dist.all_reduce(values, dist.ReduceOp.MAX, self.group, async_op=True)
-        self._pending.append((work, values, error_message))
+        checksums = torch.tensor(
+            [edge_crc, -edge_crc, entry_sum, -entry_sum, self._is_training], dtype=torch.float64, device="cpu"
+        )
+        work = dist.all_reduce(checksums, dist.ReduceOp.MAX, self.group, async_op=True)
+        self._pending.append((work, checksums, error_message))
         while self._pending and self._pending[0][0].is_completed():
             self._check_oldest()
-        return lambda: _check(work, values, error_message)
+        return lambda: _check(work, checksums, error_message)
 
     def wait(self) -> None:
         """Wait for all pending comparisons, and raise `ConfigError` on a mismatch."""
@@ -57,20 +58,20 @@ class MatrixConsistencyCheck:
             self._check_oldest()
 
     def leave(self, error_message: str) -> None:
-        """Join the checksum all-reduces until all workers finish, since peers may take extra steps without mixing."""
+        """Keep joining the checksum all-reduces until all workers finish, so that peers still training do not hang."""
         self._is_training = False
         while self._any_worker_training:
             self.announce([], error_message)
             self.wait()
 
     def _check_oldest(self) -> None:
-        work, maxima, error_message = self._pending.popleft()
-        _check(work, maxima, error_message)
-        self._any_worker_training = bool(maxima[-1])
+        work, max_checksums, error_message = self._pending.popleft()
+        _check(work, max_checksums, error_message)
+        self._any_worker_training = bool(max_checksums[-1])
 
 
-def _check(work: Any, maxima: Tensor, error_message: str) -> None:
+def _check(work: Any, max_checksums: Tensor, error_message: str) -> None:
     work.wait()
-    edges, negated_edges, entries, negated_entries, _ = maxima.tolist()
-    if edges + negated_edges or entries + negated_entries > _TOLERANCE:
-        raise ConfigError(error_message)  # not retried, because a restart would produce the same matrices
+    edge_crc, negated_edge_crc, entry_sum, negated_entry_sum, _ = max_checksums.tolist()
+    if edge_crc + negated_edge_crc or entry_sum + negated_entry_sum > _TOLERANCE:
+        raise ConfigError(error_message)  # the launcher does not restart after a ConfigError, which would only recur

@@ -2,10 +2,10 @@
 
     w <- K s + a (w - s)
 
-a is 1, except in push-sum, where it is the worker's mass before the exchange divided by its mass afterwards.
+K is the mixing matrix. The factor a is 1, except in push-sum, where it is the ratio of old to new push-sum weight.
 
-Buffers are also clamped between w and K s. A running statistic forgets s during the local steps, so the plain
-correction would overshoot, and could make a variance negative.
+Module buffers are also clamped between w and K s. In a running statistic, the influence of s decays during the local
+steps, so the full correction would overshoot, and could make a variance negative.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ _BUCKET_SIZES = 2**16, 2**26
 
 def bucket_size(dimension: int) -> int:
     """Return the number of elements that are mixed at a time."""
-    smallest, largest = _BUCKET_SIZES
-    return min(dimension, largest, max(smallest, -(-dimension // _BUCKETS)))
+    min_numel, max_numel = _BUCKET_SIZES
+    return min(dimension, max_numel, max(min_numel, -(-dimension // _BUCKETS)))
 
 
 def extra_copies(dimension: int) -> float:
@@ -39,23 +39,14 @@ def extra_copies(dimension: int) -> float:
 
 @dataclass
 class PendingTransfer:
-    """An exchange that has started, but has not been applied.
+    """An exchange that has started, but has not been applied."""
 
-    Attributes:
-        due: the step at which the result is applied.
-        mix: collective that applies the mixing matrix to a bucket in place.
-        check: raises a `UserError` if the workers have different matrices.
-        mass_ratio: this worker's push-sum weight before the exchange, divided by its weight afterwards.
-        masses: the push-sum weights of all workers after the exchange.
-        simulated_ends: the simulated time at which each worker's transfer completes.
-    """
-
-    due: int
-    mix: Callable[[Tensor], object] = lambda bucket: None
-    check: Callable[[], None] = lambda: None
-    mass_ratio: float = 1.0
-    masses: list[float] = field(default_factory=list)
-    simulated_ends: list[float] = field(default_factory=list)
+    due: int  # the step at which the result is applied
+    mix: Callable[[Tensor], object] = lambda bucket: None  # collective that mixes a bucket in place; no-op by default
+    check: Callable[[], None] = lambda: None  # raises if the workers' mixing matrices differ; no-op by default
+    mass_ratio: float = 1.0  # this worker's push-sum weight before the exchange, divided by its weight afterwards
+    masses: list[float] = field(default_factory=list)  # push-sum weights of all workers after the exchange
+    simulated_ends: list[float] = field(default_factory=list)  # simulated completion time of each worker's transfer
 
 
 _CHECKPOINTED_FIELDS = ("due", "mass_ratio", "masses", "simulated_ends")
@@ -77,7 +68,7 @@ class _Bucket:
             self.buffer_snapshot.copy_(self.weights[self.parameter_size :])
 
     def mix(self, transfer: PendingTransfer, scratch: Tensor) -> None:
-        """Mix the snapshot in place. For parameters, keep only the correction to apply, which saves a second copy."""
+        """Mix the snapshot in place. For parameters, store the change due to mixing, so no snapshot must be kept."""
         parameters = self.result[: self.parameter_size]
         snapshot = scratch[: self.parameter_size].copy_(parameters)
         transfer.mix(self.result)
@@ -85,11 +76,13 @@ class _Bucket:
 
     def apply(self, transfer: PendingTransfer) -> None:
         parameters, buffers = self.weights.tensor_split([self.parameter_size])
-        correction, mixed = self.result.tensor_split([self.parameter_size])
+        correction, mixed_buffers = self.result.tensor_split([self.parameter_size])
         torch.add(correction, parameters, alpha=transfer.mass_ratio, out=parameters)
         if len(buffers):
-            corrected = buffers + (mixed - self.buffer_snapshot)
-            torch.clamp(corrected, torch.minimum(buffers, mixed), torch.maximum(buffers, mixed), out=buffers)
+            new_buffers = buffers + (mixed_buffers - self.buffer_snapshot)
+            torch.clamp(
+                new_buffers, torch.minimum(buffers, mixed_buffers), torch.maximum(buffers, mixed_buffers), out=buffers
+            )
 
 
 class DelayedMixing:
@@ -99,34 +92,34 @@ class DelayedMixing:
         self.in_flight: PendingTransfer | None = None
         self._in_thread = in_thread
         self._queue = BackgroundQueue(flat.vector.device, in_thread)
-        # Two streams use these tensors. Allocating them once keeps the caching allocator from reusing them too early.
-        size = bucket_size(flat.dimension)
+        # Allocate once: two streams use these tensors, and the caching allocator could reuse freed memory too early.
+        bucket_numel = bucket_size(flat.dimension)
         self._result = torch.zeros_like(flat.vector)
         self._buffer_snapshot = torch.zeros_like(flat.vector[flat.parameter_size :])
-        self._scratch = torch.empty_like(flat.vector[:size])
+        self._scratch = torch.empty_like(flat.vector[:bucket_numel])
         self._buckets = []
-        for start in range(0, flat.dimension, size):
-            part = slice(start, start + size)
+        for start in range(0, flat.dimension, bucket_numel):
+            bucket_slice = slice(start, start + bucket_numel)
             buffers = self._buffer_snapshot[
-                max(0, start - flat.parameter_size) : max(0, part.stop - flat.parameter_size)
+                max(0, start - flat.parameter_size) : max(0, bucket_slice.stop - flat.parameter_size)
             ]
-            weights = flat.vector[part]
-            self._buckets.append(_Bucket(weights, self._result[part], buffers, len(weights) - len(buffers)))
+            weights = flat.vector[bucket_slice]
+            self._buckets.append(_Bucket(weights, self._result[bucket_slice], buffers, len(weights) - len(buffers)))
 
     def advance(self, next_transfer: PendingTransfer | None) -> None:
         """Apply the in-flight transfer, if any, and start the next transfer.
 
         The two are pipelined bucket by bucket, so that a bottleneck link does not idle between transfers.
         """
-        current, self.in_flight = self.in_flight, next_transfer
-        if current is not None:
-            current.check()
-        if next_transfer is not None and self._in_thread:  # check first, because gloo aborts on a size mismatch
+        current_transfer, self.in_flight = self.in_flight, next_transfer
+        if current_transfer is not None:
+            current_transfer.check()
+        if next_transfer is not None and self._in_thread:  # compare matrices first: gloo aborts on mismatched sends
             self._queue.submit(next_transfer.check)
         for bucket in self._buckets:
-            if current is not None:
+            if current_transfer is not None:
                 bucket.wait()
-                bucket.apply(current)
+                bucket.apply(current_transfer)
             if next_transfer is not None:
                 bucket.take_snapshot()
                 bucket.wait = self._queue.submit(partial(bucket.mix, next_transfer, self._scratch))

@@ -24,11 +24,11 @@ def metropolis(edges: Iterable[Edge], workers: int) -> Matrix:
 
     Edge (i, j) gets the weight 1 / (1 + max(degree_i, degree_j)), and the diagonal makes each row sum to 1.
     """
-    adjacent = np.zeros((workers, workers), bool)
-    for worker, other in edges:
-        adjacent[worker, other] = adjacent[other, worker] = worker != other
-    degrees = adjacent.sum(1)
-    matrix: Matrix = adjacent / (1 + np.maximum.outer(degrees, degrees))
+    adjacency = np.zeros((workers, workers), bool)
+    for worker, peer in edges:
+        adjacency[worker, peer] = adjacency[peer, worker] = worker != peer
+    degrees = adjacency.sum(1)
+    matrix: Matrix = adjacency / (1 + np.maximum.outer(degrees, degrees))
     np.fill_diagonal(matrix, 1 - matrix.sum(1))
     return matrix
 
@@ -40,26 +40,26 @@ def ring(workers: int) -> Matrix:
 
 def torus(workers: int) -> Matrix:
     """Workers form a 2D grid that wraps around and is as close to square as possible."""
-    rows = max(count for count in range(1, math.isqrt(workers) + 1) if workers % count == 0)
-    if rows == 1 < workers:
+    num_rows = max(count for count in range(1, math.isqrt(workers) + 1) if workers % count == 0)
+    if num_rows == 1 < workers:
         raise UserError(
             f"torus: got {workers} workers, a prime number, expected a number that forms a grid of at least 2 x 2, such"
             f" as {max(4, workers + 1)}; change the number of workers, or use ring"
         )
-    grid = np.arange(workers).reshape(rows, -1)
+    grid = np.arange(workers).reshape(num_rows, -1)
     edges = [edge for axis in (0, 1) for edge in enumerate(np.roll(grid, 1, axis).ravel().tolist())]
     return metropolis(edges, workers)
 
 
 def hypercube(workers: int) -> Matrix:
     """Workers are neighbours if their ranks differ in one bit."""
-    bits = _powers_of_two_below(workers)
+    masks = _powers_of_two_below(workers)
     if workers.bit_count() > 1:
         raise UserError(
-            f"hypercube: got {workers} workers, expected a power of two such as {bits[-1]} or {2 * bits[-1]}; or use"
+            f"hypercube: got {workers} workers, expected a power of two such as {masks[-1]} or {2 * masks[-1]}; or use"
             " exponential or base_graph"
         )
-    return metropolis(((worker, worker ^ bit) for worker in range(workers) for bit in bits), workers)
+    return metropolis(((worker, worker ^ mask) for worker in range(workers) for mask in masks), workers)
 
 
 def star(workers: int) -> Matrix:
@@ -87,14 +87,14 @@ def base_graph(workers: int) -> list[Matrix]:
 
     For M = 2^p q with odd q, each group of q workers first averages internally. The groups then average pairwise.
     """
-    groups = workers & -workers  # the largest power of two that divides `workers`
-    size = workers // groups
-    within = [np.kron(np.eye(groups), matrix) for matrix in _simple_base_graph(size)]
-    between = [
-        np.kron(metropolis(_hypercube_edges(range(groups), round_index), groups), np.eye(size))
-        for round_index in range(_log2(groups))
+    num_groups = workers & -workers  # the largest power of two that divides `workers`
+    group_size = workers // num_groups
+    intra_group = [np.kron(np.eye(num_groups), matrix) for matrix in _simple_base_graph(group_size)]
+    inter_group = [
+        np.kron(metropolis(_hypercube_edges(range(num_groups), round_index), num_groups), np.eye(group_size))
+        for round_index in range(_log2(num_groups))
     ]
-    return [matrix.astype(np.float64) for matrix in within + between] or [np.eye(1)]
+    return [matrix.astype(np.float64) for matrix in intra_group + inter_group] or [np.eye(1)]
 
 
 def _simple_base_graph(workers: int) -> list[Matrix]:
@@ -104,45 +104,47 @@ def _simple_base_graph(workers: int) -> list[Matrix]:
     by pairwise exchanges. Each group in turn then exchanges with all smaller groups, which makes its mean equal to the
     global mean, and averages internally again.
     """
-    sizes = [size for size in reversed(_powers_of_two_below(workers + 1)) if workers & size]
-    parts = [range(end - size, end) for size, end in zip(sizes, itertools.accumulate(sizes), strict=True)]
-    if len(parts) == 1:
+    group_sizes = [size for size in reversed(_powers_of_two_below(workers + 1)) if workers & size]
+    groups = [range(end - size, end) for size, end in zip(group_sizes, itertools.accumulate(group_sizes), strict=True)]
+    if len(groups) == 1:
         return []
-    num_rounds = _log2(sizes[0])
+    num_rounds = _log2(group_sizes[0])
     matrices = [
-        metropolis([pair for part in parts for pair in _hypercube_edges(part, round_index)], workers)
+        metropolis([pair for group in groups for pair in _hypercube_edges(group, round_index)], workers)
         for round_index in range(num_rounds)
     ]
     for round_index in range(num_rounds + 1):
         pairs = [
             pair
-            for index, part in enumerate(parts[:round_index])
-            for pair in _hypercube_edges(part, round_index - index - 1)
+            for index, group in enumerate(groups[:round_index])
+            for pair in _hypercube_edges(group, round_index - index - 1)
         ]
         matrix = metropolis(pairs, workers)
-        if round_index < len(parts) - 1:
+        if round_index < len(groups) - 1:
             _mix_with_smaller_groups(
-                matrix, parts[round_index], [worker for part in reversed(parts[round_index + 1 :]) for worker in part]
+                matrix,
+                groups[round_index],
+                [worker for group in reversed(groups[round_index + 1 :]) for worker in group],
             )
         matrices.append(matrix)
     return matrices
 
 
-def _mix_with_smaller_groups(matrix: Matrix, part: range, later_workers: list[int]) -> None:
-    """Pair each worker of the smaller groups with a worker of `part`. The rest of `part` averages pairwise."""
-    share = len(part) / (len(part) + len(later_workers))
-    ranks = list(part)
+def _mix_with_smaller_groups(matrix: Matrix, group: range, later_workers: list[int]) -> None:
+    """Pair each of `later_workers` with a worker of `group`. The remaining workers of `group` average in pairs."""
+    peer_weight = len(group) / (len(group) + len(later_workers))
+    ranks = list(group)
     for worker in later_workers:
         pair = [worker, ranks.pop()]
-        matrix[np.ix_(pair, pair)] = [[1 - share, share], [share, 1 - share]]
-    for remaining in zip(ranks[::2], ranks[1::2], strict=False):
-        matrix[np.ix_(remaining, remaining)] = 0.5
+        matrix[np.ix_(pair, pair)] = [[1 - peer_weight, peer_weight], [peer_weight, 1 - peer_weight]]
+    for leftover_pair in zip(ranks[::2], ranks[1::2], strict=False):
+        matrix[np.ix_(leftover_pair, leftover_pair)] = 0.5
 
 
 def random_matching(step: int, workers: int, seed: int) -> Matrix:
     """Average random pairs of workers. With an odd number of workers, one is left unpaired."""
-    order = np.random.default_rng([seed % 2**64, step]).permutation(workers).tolist()
-    return metropolis(zip(order[::2], order[1::2], strict=False), workers)
+    shuffled_ranks = np.random.default_rng([seed % 2**64, step]).permutation(workers).tolist()
+    return metropolis(zip(shuffled_ranks[::2], shuffled_ranks[1::2], strict=False), workers)
 
 
 def _hypercube_edges(ranks: Sequence[int], round_index: int) -> list[Edge]:
@@ -161,7 +163,6 @@ def _powers_of_two_below(limit: int) -> list[int]:
 
 
 def _log2(count: int) -> int:
-    """Return the binary logarithm, rounded up."""
     return (count - 1).bit_length()
 
 

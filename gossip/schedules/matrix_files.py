@@ -49,7 +49,7 @@ def _read_npy(path: Path) -> NDArray[Any]:
 def _read_csv(path: Path) -> NDArray[np.float64]:
     content = path.read_bytes()
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")  # only labels can be non-ASCII
+    text = content.decode("utf-16" if is_utf16 else "utf-8-sig", errors="replace")  # bad bytes in labels are harmless
     try:
         lines = _split(text)
     except csv.Error as error:
@@ -82,11 +82,11 @@ def _read_csv(path: Path) -> NDArray[np.float64]:
 
 def _split(text: str) -> list[_Line]:
     """Split the non-empty lines into cells, choosing the delimiter for which the most lines end in two numbers."""
-    texts = [_COMMENT.sub("", line).strip(" \x1a") for line in text.splitlines()]
+    stripped_lines = [_COMMENT.sub("", line).strip(" \x1a") for line in text.splitlines()]
 
-    def split_at(delimiter: str) -> list[_Line]:
+    def split_by_delimiter(delimiter: str) -> list[_Line]:
         lines = []
-        reader = csv.reader(texts, delimiter=delimiter, skipinitialspace=True)
+        reader = csv.reader(stripped_lines, delimiter=delimiter, skipinitialspace=True)
         for row in reader:
             cells = [cell.strip() for cell in row]
             while cells and not cells[-1]:
@@ -98,19 +98,21 @@ def _split(text: str) -> list[_Line]:
     def count_numeric_lines(lines: list[_Line]) -> int:
         return sum(len(cells) > 1 and None not in map(_parse_number, cells[-2:]) for _, cells in lines)
 
-    used = [delimiter for delimiter in _DELIMITERS if delimiter in text]
-    return max(map(split_at, used or ","), key=count_numeric_lines)
+    candidate_delimiters = [delimiter for delimiter in _DELIMITERS if delimiter in text]
+    return max(map(split_by_delimiter, candidate_delimiters or ","), key=count_numeric_lines)
 
 
 def _check_order_of_names(path: Path, lines: list[_Line]) -> None:
     """Reject a table whose row and column labels are ordered differently, because entries are read by position."""
-    rows = [cells[0] for _, cells in lines if _parse_number(cells[0]) is None and _parse_number(cells[-1]) is not None]
-    for number, cells in lines:
-        columns = cells[-len(rows) :]
-        if columns != rows and sorted(columns) == sorted(rows):
+    row_labels = [
+        cells[0] for _, cells in lines if _parse_number(cells[0]) is None and _parse_number(cells[-1]) is not None
+    ]
+    for line_number, cells in lines:
+        col_labels = cells[-len(row_labels) :]
+        if col_labels != row_labels and sorted(col_labels) == sorted(row_labels):
             raise UserError(
-                f"{path}:{number}: got the columns {', '.join(columns)}, expected the same order as the rows:"
-                f" {', '.join(rows)}"
+                f"{path}:{line_number}: got the columns {', '.join(col_labels)}, expected the same order as the rows:"
+                f" {', '.join(row_labels)}"
             )
 
 
@@ -120,22 +122,22 @@ def _without_labels(lines: list[_Line]) -> list[_Line]:
         line for line in lines if any(_parse_number(cell) is not None or cell.lower() == "nan" for cell in line.cells)
     ]
     size = len(lines) - 1
-    # "0, 1" may be a header or a row of a 2 x 2 matrix. It is a header only if the number of lines is odd.
+    # Drop a header of column indices. Check the line count too, because "0, 1" may also be a row of a 2 x 2 matrix.
     if size > 1 and len(lines[0].cells) - size in (0, 1) and _is_index_sequence(lines[0].cells[-size:]):
         lines = lines[1:]
-    first = [line.cells[0] for line in lines]
-    are_names = all(_parse_number(cell) is None for cell in first)
-    if are_names or (len(lines[0].cells) == len(lines) + 1 and _is_index_sequence(first)):
-        return [_Line(number, cells[1:]) for number, cells in lines]
+    first_column = [line.cells[0] for line in lines]
+    has_row_labels = all(_parse_number(cell) is None for cell in first_column)
+    if has_row_labels or (len(lines[0].cells) == len(lines) + 1 and _is_index_sequence(first_column)):
+        return [_Line(line_number, cells[1:]) for line_number, cells in lines]
     return lines
 
 
 def _is_index_sequence(cells: list[str]) -> bool:
-    return any(cells == [str(first + index) for index in range(len(cells))] for first in (0, 1))
+    return any(cells == [str(start + index) for index in range(len(cells))] for start in (0, 1))
 
 
 def _parse_number(cell: str) -> float | None:
-    """Parse a number, fraction or percentage. Entries are small, so a comma is always a decimal separator."""
+    """Parse a number, fraction or percentage. Entries are at most 1, so a comma is never a thousands separator."""
     match = _NUMBER.fullmatch(cell.replace(",", "."))
     if match is None:
         return None

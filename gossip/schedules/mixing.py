@@ -17,7 +17,7 @@ from gosgd.gossip.schedules.push_sum import Masses
 _EPSILON = 1e-10
 """Norms and spectral gaps below this threshold are treated as zero."""
 _MIN_PRODUCTS = 32
-"""Matrix products to try when testing for exact consensus. A de Bruijn graph, for example, needs several rounds."""
+"""Number of exchanges to try when testing for exact consensus, which some graphs reach only after several periods."""
 _MAX_LISTED_NAMES = 4
 
 
@@ -37,15 +37,14 @@ class MixingRate(NamedTuple):
 
 
 def centered(matrix: Matrix, uses_center: bool) -> Matrix:
-    """Return the matrix that mixes and then subtracts the workers' mean. Row 0 is zeroed unless `uses_center`."""
-    differences: Matrix = matrix - matrix[1:].mean(0)
+    """Return the matrix that mixes and then subtracts the workers' mean. Unused central weights (row 0) are zeroed."""
+    centered_matrix: Matrix = matrix - matrix[1:].mean(0)
     if not uses_center:
-        differences[0] = 0
-    return differences
+        centered_matrix[0] = 0
+    return centered_matrix
 
 
 def reads_center(moves: Sequence[Mix]) -> bool:
-    """Return whether any worker reads the central weights."""
     return any(op.matrix[1:, 0].any() for op in moves)
 
 
@@ -56,64 +55,66 @@ def mixing_rate(exchanges: ExchangeSequence[Mix]) -> MixingRate:
         return MixingRate(1.0, "product")
     with_center = reads_center(ops)
     if any(isinstance(op, Push) for op in ops) and all(op.preserves_mean for op in ops):
-        # A column-stochastic matrix preserves the zero-sum subspace, so measure the contraction on that subspace.
-        factors = [centered(op.matrix.T, False).T for op in ops]
+        # Push-sum matrices have columns, not rows, that sum to 1, so center their transposes instead.
+        matrices = [centered(op.matrix.T, False).T for op in ops]
     else:
         masses = Masses(len(ops[0].matrix) - 1)
-        factors = [centered(masses.advance(op).matrix, with_center) for op in ops]
+        matrices = [centered(masses.advance(op).matrix, with_center) for op in ops]
     if exchanges.is_periodic:
-        rate = _periodic_rate(factors)
+        rate = _periodic_rate(matrices)
     elif _seem_independent(ops):
-        rate = MixingRate(_root_mean_square(factors), "expectation")
+        rate = MixingRate(_root_mean_square(matrices), "expectation")
     else:
-        _, logarithms = _product(factors)
-        rate = MixingRate(math.exp(np.mean(logarithms)), "product")
+        _, log_norms = _product(matrices)
+        rate = MixingRate(math.exp(np.mean(log_norms)), "product")
     return rate._replace(factor=1.0) if rate.factor > 1 - _EPSILON or len(_connected_components(ops)) > 1 else rate
 
 
-def _product(factors: Sequence[Matrix]) -> tuple[Matrix, list[float]]:
-    """Return the normalized matrix product and each factor's log change in norm. Stops if the product vanishes."""
-    product = np.eye(len(factors[0]))
-    logarithms: list[float] = []
-    for factor in factors:
-        product = factor @ product
+def _product(matrices: Sequence[Matrix]) -> tuple[Matrix, list[float]]:
+    """Return the normalized product of the matrices and the log of each one's effect on the norm. Stops at zero."""
+    product = np.eye(len(matrices[0]))
+    log_norms: list[float] = []
+    for matrix in matrices:
+        product = matrix @ product
         norm = float(np.linalg.norm(product))
         if norm < _EPSILON:
-            return product, [*logarithms, -math.inf]
+            return product, [*log_norms, -math.inf]
         product /= norm
-        logarithms.append(math.log(norm))
-    return product, logarithms
+        log_norms.append(math.log(norm))
+    return product, log_norms
 
 
-def _periodic_rate(factors: list[Matrix]) -> MixingRate:
-    _, logarithms = _product(factors * max(2, _MIN_PRODUCTS // len(factors)))
-    if logarithms[-1] == -math.inf:
-        return MixingRate(0.0, "period", exact_after=len(logarithms))
-    product, logarithms = _product(factors)
-    radius = float(np.abs(np.linalg.eigvals(product)).max())
-    return MixingRate(radius ** (1 / len(factors)) * math.exp(np.mean(logarithms)), "period")
+def _periodic_rate(matrices: list[Matrix]) -> MixingRate:
+    _, log_norms = _product(matrices * max(2, _MIN_PRODUCTS // len(matrices)))
+    if log_norms[-1] == -math.inf:
+        return MixingRate(0.0, "period", exact_after=len(log_norms))
+    product, log_norms = _product(matrices)
+    spectral_radius = float(np.abs(np.linalg.eigvals(product)).max())
+    return MixingRate(spectral_radius ** (1 / len(matrices)) * math.exp(np.mean(log_norms)), "period")
 
 
 def _seem_independent(ops: Sequence[Mix]) -> bool:
-    """Guess whether the matrices are i.i.d. and doubly stochastic. Rare changes, as in a warm-up, do not count."""
-    changes = sum(previous is not current for previous, current in itertools.pairwise(ops))
+    """Guess whether the matrices are random (i.i.d.) and doubly stochastic: they must change in over 10% of rounds."""
+    num_changes = sum(previous is not current for previous, current in itertools.pairwise(ops))
     doubly_stochastic = all(op.preserves_mean and not op.uses_center and type(op) is Mix for op in ops)
-    return doubly_stochastic and changes > len(ops) / 10
+    return doubly_stochastic and num_changes > len(ops) / 10
 
 
-def _root_mean_square(factors: Sequence[Matrix]) -> float:
-    """Estimate the square root of the largest eigenvalue of E[K^T K].
+def _root_mean_square(matrices: Sequence[Matrix]) -> float:
+    """Estimate the RMS contraction per exchange: the square root of the largest eigenvalue of E[K^T K].
 
     The top eigenvalue of a sample mean is biased upwards, so the eigenvector is fitted on one half of the sample and
     evaluated on the other half.
     """
-    halves = np.array_split(np.random.default_rng(0).permutation(len(factors)), 2)
-    first, second = (sum(factors[index].T @ factors[index] for index in half) / len(half) for half in halves)
-    squares = []
-    for fit_half, held_out_half in ((first, second), (second, first)):
-        direction = np.linalg.eigh(fit_half)[1][:, -1]
-        squares.append(direction @ held_out_half @ direction)
-    return math.sqrt(max(0.0, float(np.mean(squares))))
+    halves = np.array_split(np.random.default_rng(0).permutation(len(matrices)), 2)
+    first_gram, second_gram = (
+        sum(matrices[index].T @ matrices[index] for index in half) / len(half) for half in halves
+    )
+    eigenvalue_estimates = []
+    for fit_half, held_out_half in ((first_gram, second_gram), (second_gram, first_gram)):
+        top_eigenvector = np.linalg.eigh(fit_half)[1][:, -1]
+        eigenvalue_estimates.append(top_eigenvector @ held_out_half @ top_eigenvector)
+    return math.sqrt(max(0.0, float(np.mean(eigenvalue_estimates))))
 
 
 def problems(exchanges: ExchangeSequence[Mix]) -> list[str]:
@@ -142,9 +143,9 @@ def problems(exchanges: ExchangeSequence[Mix]) -> list[str]:
             "the graph is connected, but the workers pass their weights around and never agree; give the matrices"
             " positive diagonals"
         )
-    biased = next((op for op in ops if not op.preserves_mean and not op.uses_center), None)
-    if biased is not None:
-        sums = biased.matrix.sum(0)
+    biased_op = next((op for op in ops if not op.preserves_mean and not op.uses_center), None)
+    if biased_op is not None:
+        sums = biased_op.matrix.sum(0)
         column = int(np.abs(sums - 1).argmax())
         messages.append(
             f"the mean is not preserved: column {column} has a sum of {sums[column]:.7g}, not 1, so some workers' data"
@@ -154,7 +155,7 @@ def problems(exchanges: ExchangeSequence[Mix]) -> list[str]:
 
 
 def _edges(ops: Sequence[Mix]) -> NDArray[np.bool_]:
-    """Return the adjacency matrix [receiver, sender] over all rounds. Unread central weights get no edges."""
+    """Return the adjacency matrix [receiver, sender] of all rounds combined, ignoring unused central weights."""
     edges = np.eye(len(ops[0].matrix), dtype=bool)
     for op in ops:
         edges |= op.matrix != 0
@@ -163,10 +164,9 @@ def _edges(ops: Sequence[Mix]) -> NDArray[np.bool_]:
 
 
 def _transitive_closure(edges: NDArray[np.bool_]) -> NDArray[np.bool_]:
-    """Return the transitive closure of an adjacency matrix, computed by repeated squaring."""
     for _ in range(len(edges).bit_length()):
-        numbers = edges.astype(np.float32)
-        edges = numbers @ numbers > 0
+        adjacency = edges.astype(np.float32)
+        edges = adjacency @ adjacency > 0
     return edges
 
 

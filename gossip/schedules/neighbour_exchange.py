@@ -15,7 +15,7 @@ from gosgd.gossip.weights.weight_means import summation_dtype
 
 BUFFER_BYTES = 2**24
 _SPARSE_DEGREE = 4
-"""Up to this degree, the receive buffer is split among neighbours. Above it, they take turns to keep messages large."""
+"""Up to this many neighbours share the receive buffer at once. More neighbours send in turn, to keep messages large."""
 
 
 def sends_from_host(group: dist.ProcessGroup | None, device: torch.device) -> bool:
@@ -32,7 +32,7 @@ class MixingTraffic(NamedTuple):
 
     @classmethod
     def of(cls, move: Mix, vector: Tensor) -> MixingTraffic:
-        """Return the traffic of `NeighbourExchange.mix`."""
+        """Return the network traffic caused by applying the mixing operation `move` to `vector`."""
         if move.all_reduce_coefficients is None:
             return cls(move, vector.nbytes, is_all_reduce=False)
         return cls(move, len(vector) * summation_dtype(vector.dtype).itemsize, is_all_reduce=True)
@@ -50,7 +50,7 @@ class MixingTraffic(NamedTuple):
 
 
 class _Batch(NamedTuple):
-    """The messages of one `batch_isend_irecv`: the rows to receive, and the destination ranks of each local row."""
+    """One `batch_isend_irecv` call: the vectors to receive and each local vector's receivers, by matrix row."""
 
     incoming: list[int]
     outgoing: dict[int, list[int]]
@@ -92,7 +92,7 @@ class NeighbourExchange:
             self._multiply(move, rows, BUFFER_BYTES)
 
     def mix_bucket(self, move: Mix, bucket: Tensor) -> None:
-        """Mix one bucket of this worker's weights. The caller is responsible for reporting the traffic."""
+        """Mix one bucket of this worker's weights. Unlike `mix`, this does not call the `on_transfer` callback."""
         self._multiply(move, {self._rank + 1: bucket}, max(BUFFER_BYTES, bucket.nbytes))
 
     def _multiply(self, op: Mix, rows: Mapping[int, Tensor], buffer_bytes: int) -> None:
@@ -101,48 +101,48 @@ class NeighbourExchange:
             self._all_reduce(op, vector, float(op.all_reduce_coefficients[self._rank]), buffer_bytes)
             return
         # Senders and receivers must use the same chunk size, so derive it from the maximum in-degree.
-        degree = int(np.bincount(op.messages[0]).max(initial=1))
-        capacity = buffer_bytes // vector.element_size()
-        chunk = min(len(vector), capacity // degree if degree <= _SPARSE_DEGREE else capacity)
-        batches = self._batches(op, capacity // chunk)
-        for start in range(0, len(vector), chunk):
-            self._mix_chunk(op, {row: tensor[start : start + chunk] for row, tensor in rows.items()}, batches)
+        in_degree = int(np.bincount(op.messages[0]).max(initial=1))
+        buffer_numel = buffer_bytes // vector.element_size()
+        chunk_numel = min(len(vector), buffer_numel // in_degree if in_degree <= _SPARSE_DEGREE else buffer_numel)
+        batches = self._batches(op, buffer_numel // chunk_numel)
+        for start in range(0, len(vector), chunk_numel):
+            self._mix_chunk(op, {row: tensor[start : start + chunk_numel] for row, tensor in rows.items()}, batches)
 
     def gather(self, move: Mix, message: Tensor) -> Iterator[tuple[int, Tensor]]:
-        """Send `message` unchunked and yield (row, tensor) per in-neighbour. The next iteration may reuse a tensor."""
+        """Send `message` unchunked and yield (sender's row, received tensor), each valid until the next yield."""
         self._on_transfer(MixingTraffic(move, message.nbytes, is_all_reduce=False))
         for batch in self._batches(move, max(1, BUFFER_BYTES // message.nbytes)):
             yield from self._send_and_receive({self._rank + 1: message}, batch).items()
 
-    def _all_reduce(self, op: Mix, vector: Tensor, share: float, buffer_bytes: int) -> None:
+    def _all_reduce(self, op: Mix, vector: Tensor, coefficient: float, buffer_bytes: int) -> None:
         dtype = summation_dtype(vector.dtype)
-        self_weight = float(op.matrix[self._rank + 1, self._rank + 1]) - share
+        self_weight = float(op.matrix[self._rank + 1, self._rank + 1]) - coefficient
         for chunk in torch.split(vector, buffer_bytes // dtype.itemsize):
-            total = self._buffer(len(chunk), dtype).copy_(chunk).mul_(share)
-            self._sum(total, group=self.group)
-            torch.add(total.to(chunk.device), chunk, alpha=self_weight, out=chunk)
+            weighted_sum = self._buffer(len(chunk), dtype).copy_(chunk).mul_(coefficient)
+            self._sum(weighted_sum, group=self.group)
+            torch.add(weighted_sum.to(chunk.device), chunk, alpha=self_weight, out=chunk)
 
-    def _batches(self, op: Mix, slots: int) -> list[_Batch]:
-        """Divide this worker's messages into batches in which no worker receives more than `slots`.
+    def _batches(self, op: Mix, max_incoming: int) -> list[_Batch]:
+        """Divide this worker's messages into batches with at most `max_incoming` receives per worker.
 
         The sender and the receiver assign a message to the same batch, which prevents deadlocks.
         """
-        readers, sources = op.messages
+        receivers, sources = op.messages
         # Stagger the order by receiver rank, so that the workers do not all receive from the same sender at once.
-        order = np.lexsort(((sources - readers) % len(op.rows), readers))
-        readers, sources = readers[order] - 1, sources[order]
-        batch_indices = (np.arange(len(readers)) - np.searchsorted(readers, readers)) // slots
-        involves_this_rank = (readers == self._rank) | (np.maximum(sources - 1, 0) == self._rank)
+        order = np.lexsort(((sources - receivers) % len(op.rows), receivers))
+        receivers, sources = receivers[order] - 1, sources[order]
+        batch_indices = (np.arange(len(receivers)) - np.searchsorted(receivers, receivers)) // max_incoming
+        involves_this_rank = (receivers == self._rank) | (np.maximum(sources - 1, 0) == self._rank)
         batches: dict[int, _Batch] = {}
-        # NCCL ignores tags and matches messages by order. Rank 0 may send two rows, so both sides sort by row.
-        for batch_index, source, reader in sorted(
-            np.stack([batch_indices, sources, readers], 1)[involves_this_rank].tolist()
+        # NCCL matches messages by order, and rank 0 may send both central and local weights, so sort on both sides.
+        for batch_index, source, receiver in sorted(
+            np.stack([batch_indices, sources, receivers], 1)[involves_this_rank].tolist()
         ):
             batch = batches.setdefault(batch_index, _Batch([], {}))
-            if reader == self._rank:
+            if receiver == self._rank:
                 batch.incoming.append(source)
             else:
-                batch.outgoing.setdefault(source, []).append(reader)
+                batch.outgoing.setdefault(source, []).append(receiver)
         return list(batches.values()) or [_Batch([], {})]
 
     def _mix_chunk(self, op: Mix, local_rows: dict[int, Tensor], batches: list[_Batch]) -> None:
@@ -155,44 +155,45 @@ class NeighbourExchange:
             and matrix[local_row, local_row]
             and dtype == local_rows[local_row].dtype
         ):
-            total = matrix[local_row, local_row]  # an in-place running mean avoids allocating an accumulator
+            weight_sum = matrix[local_row, local_row]  # an in-place running mean avoids allocating an accumulator
             for source, received in self._send_and_receive(local_rows, batches[0]).items():
-                total += matrix[local_row, source]
-                local_rows[local_row].lerp_(received, float(matrix[local_row, source] / total))
+                weight_sum += matrix[local_row, source]
+                local_rows[local_row].lerp_(received, float(matrix[local_row, source] / weight_sum))
             return
         sums = {row: torch.zeros_like(local_rows[row], dtype=dtype) for row in local_rows if matrix[row, row] != 1}
         for batch in batches:
-            terms = self._send_and_receive(local_rows, batch) | (local_rows if batch is batches[0] else {})
+            vectors_by_row = self._send_and_receive(local_rows, batch) | (local_rows if batch is batches[0] else {})
             for row, partial_sum in sums.items():
-                for source in sorted(terms):
+                for source in sorted(vectors_by_row):
                     if matrix[row, source]:
-                        partial_sum.add_(terms[source], alpha=float(matrix[row, source]))
-        for row, mixed in sums.items():
-            local_rows[row].copy_(mixed)
+                        partial_sum.add_(vectors_by_row[source], alpha=float(matrix[row, source]))
+        for row, mixed_vector in sums.items():
+            local_rows[row].copy_(mixed_vector)
 
     def _send_and_receive(self, local_rows: dict[int, Tensor], batch: _Batch) -> dict[int, Tensor]:
         """Send the local vectors to their receivers, and return the received vectors by row index."""
-        template = local_rows[self._rank + 1]
-        slots = self._buffer(len(batch.incoming) * len(template), template.dtype).view(
-            len(batch.incoming), len(template)
+        local_vector = local_rows[self._rank + 1]
+        recv_buffers = self._buffer(len(batch.incoming) * len(local_vector), local_vector.dtype).view(
+            len(batch.incoming), len(local_vector)
         )
         operations = [
-            dist.P2POp(dist.irecv, slot, group=self.group, tag=row, group_peer=max(row - 1, 0))
-            for row, slot in zip(batch.incoming, slots, strict=True)
+            dist.P2POp(dist.irecv, recv_buffer, group=self.group, tag=row, group_peer=max(row - 1, 0))
+            for row, recv_buffer in zip(batch.incoming, recv_buffers, strict=True)
         ]
-        for row, readers in batch.outgoing.items():
-            sent = local_rows[row].to(slots.device)
+        for row, receivers in batch.outgoing.items():
+            send_tensor = local_rows[row].to(recv_buffers.device)
             operations += [
-                dist.P2POp(dist.isend, sent, group=self.group, tag=row, group_peer=reader) for reader in readers
+                dist.P2POp(dist.isend, send_tensor, group=self.group, tag=row, group_peer=receiver)
+                for receiver in receivers
             ]
         for work in dist.batch_isend_irecv(operations) if operations else []:
             work.wait()
-        return dict(zip(batch.incoming, slots.to(template.device), strict=True))
+        return dict(zip(batch.incoming, recv_buffers.to(local_vector.device), strict=True))
 
-    def _buffer(self, length: int, dtype: torch.dtype) -> Tensor:
+    def _buffer(self, numel: int, dtype: torch.dtype) -> Tensor:
         """Return a reusable scratch buffer on the device that the backend communicates from."""
         device = torch.device("cpu") if sends_from_host(self.group, self._device) else self._device
-        nbytes = length * dtype.itemsize
+        nbytes = numel * dtype.itemsize
         if len(self._memory) < nbytes or self._memory.device != device:
             self._memory = torch.empty(nbytes, dtype=torch.uint8, device=device)
         return self._memory[:nbytes].view(dtype)

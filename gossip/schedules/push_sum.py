@@ -51,26 +51,26 @@ class Masses:
         if not isinstance(move, Mix) or move.uses_center or not move.preserves_mean:
             self.values = np.ones(len(self.values))
             return move
-        sent = move.matrix * np.append(1.0, self.values)
-        received = sent.sum(1)
-        self.values = received[1:] / received[1:].mean()  # renormalize so that rounding errors do not accumulate
+        sent_mass = move.matrix * np.append(1.0, self.values)
+        received_mass = sent_mass.sum(1)
+        self.values = received_mass[1:] / received_mass[1:].mean()  # renormalize so rounding errors do not accumulate
         if self.values.min() < _MIN_MASS:
             raise UserError(
                 f"the push-sum weight of worker w{self.values.argmin() + 1} has fallen to"
                 f" {self.values.min():.1g}, too small to divide its updates by; use a strongly connected graph, in"
                 " which weight also flows back to this worker"
             )
-        return Mix(move.rows, sent / received[:, None])
+        return Mix(move.rows, sent_mass / received_mass[:, None])
 
     def settle(self, period: Sequence[Mix]) -> None:
         """Set the push-sum weights to their steady state. Raises `UserError` if a worker's weight vanishes."""
         if all(op.preserves_mean and not op.uses_center for op in period):
-            product = np.eye(len(self.values))
+            period_matrix = np.eye(len(self.values))
             for op in period:
-                product = op.matrix[1:, 1:] @ product
+                period_matrix = op.matrix[1:, 1:] @ period_matrix
             for _ in range(_SQUARINGS):
-                product = product @ product
-                product /= product.sum(0)
-            self.values = product.sum(1)
-        for op in period:  # a schedule that resets the push-sum weights is stationary after one period
+                period_matrix = period_matrix @ period_matrix
+                period_matrix /= period_matrix.sum(0)
+            self.values = period_matrix.sum(1)
+        for op in period:  # otherwise some matrix resets the push-sum weights, so one period reaches the steady state
             self.advance(op)

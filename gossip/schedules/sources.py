@@ -39,7 +39,7 @@ class FixedMatrices:
 
 
 class MatrixFunction:
-    """Wraps a function that returns each exchange's matrix or None. `seed` is passed if the function requires it."""
+    """Wraps a topology function that returns each exchange's mixing matrix or None, passing `seed` if it needs one."""
 
     def __init__(
         self, name: str, function: Callable[..., Any], options: Mapping[str, Any], workers: int, seed: int
@@ -56,7 +56,7 @@ class MatrixFunction:
         self._options = {**options, "seed": seed} if needs_seed else options
         check_call("schedule", name, function, 0, workers, **self._options)
         self._name, self._function, self._workers = name, function, workers
-        self._known: dict[tuple[tuple[int, ...], bytes], Mix] = {}  # most functions return the same few matrices
+        self._known: dict[tuple[tuple[int, ...], bytes], Mix] = {}  # avoids validating repeated matrices again
 
     def __call__(self, index: int) -> Mix | None:
         error_prefix = f"{self._name}, step {index}"
@@ -76,12 +76,11 @@ class MatrixFunction:
 
 
 def is_fixed(schedule: Any) -> bool:
-    """Return whether a schedule is given as matrices or graphs."""
+    """Return whether the topology is given as explicit matrices or networkx graphs, rather than a name or function."""
     return isinstance(schedule, np.ndarray | Tensor | list | tuple) or is_networkx_graph(schedule)
 
 
 def schedule_name(schedule: Any) -> str:
-    """Return the schedule's display name for error messages."""
     return schedule if isinstance(schedule, str) else getattr(schedule, "__name__", "schedule")
 
 
@@ -97,8 +96,8 @@ def is_schedule(name: str) -> bool:
     """Return whether `name` refers to a topology rather than, for example, a custom `Exchange` class."""
     if name in GRAPHS or name.lower().endswith(SUFFIXES):
         return True
-    resolved = import_object(name) if ":" in name else None
-    return is_fixed(resolved) or (callable(resolved) and not isinstance(resolved, type))
+    topology = import_object(name) if ":" in name else None
+    return is_fixed(topology) or (callable(topology) and not isinstance(topology, type))
 
 
 def load(schedule: Any, options: Mapping[str, Any], workers: int, seed: int) -> FixedMatrices | MatrixFunction:
@@ -107,12 +106,12 @@ def load(schedule: Any, options: Mapping[str, Any], workers: int, seed: int) -> 
     Raises `UserError` if the schedule is unknown, or incompatible with the options or the number of workers.
     """
     name = schedule_name(schedule)
-    resolved = find(schedule, workers) if isinstance(schedule, str) else schedule
-    if callable(resolved):
-        return MatrixFunction(name, resolved, options, workers, seed)
-    if not is_fixed(resolved):
+    topology = find(schedule, workers) if isinstance(schedule, str) else schedule
+    if callable(topology):
+        return MatrixFunction(name, topology, options, workers, seed)
+    if not is_fixed(topology):
         raise UserError(
-            f"schedule {name!r} is a {type(resolved).__name__}, expected a function of step and workers, or an array"
+            f"schedule {name!r} is a {type(topology).__name__}, expected a function of step and workers, or an array"
         )
     if options:
         key = next(iter(options))
@@ -121,7 +120,7 @@ def load(schedule: Any, options: Mapping[str, Any], workers: int, seed: int) -> 
             " custom function accepts additional keys"
             + suggestion(key, ("schedule", "tau", "overlap_steps", "rule", "local", "trace"))
         )
-    return FixedMatrices(name, resolved, workers)
+    return FixedMatrices(name, topology, workers)
 
 
 def find(name: str, workers: int) -> Any:

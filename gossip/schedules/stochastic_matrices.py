@@ -28,13 +28,13 @@ def _matrix_of_graph(graph: Any, where: str) -> Matrix:
             f"{where}: got a graph with edge weights, expected an unweighted graph; remove the weights, or pass the"
             " mixing matrix as an array"
         )
-    size = len(graph)
-    nodes = range(size) if set(graph.nodes) == set(range(size)) else graph.nodes
-    ranks = {node: rank for rank, node in enumerate(nodes)}
-    edges = [(ranks[sender], ranks[receiver]) for sender, receiver in graph.edges()]
+    num_nodes = len(graph)
+    nodes = range(num_nodes) if set(graph.nodes) == set(range(num_nodes)) else graph.nodes
+    rank_by_node = {node: rank for rank, node in enumerate(nodes)}
+    edges = [(rank_by_node[sender], rank_by_node[receiver]) for sender, receiver in graph.edges()]
     if not graph.is_directed():
-        return metropolis(edges, size)
-    matrix = np.eye(size)
+        return metropolis(edges, num_nodes)
+    matrix = np.eye(num_nodes)
     for sender, receiver in edges:
         matrix[receiver, sender] = 1
     matrix /= matrix.sum(0)
@@ -44,7 +44,7 @@ def _matrix_of_graph(graph: Any, where: str) -> Matrix:
 def as_array(given: Any, where: str, workers: int) -> Matrix:
     """Convert an array, tensor, networkx graph or list of these to a float64 array."""
     if is_networkx_graph(given):
-        if len(given) != workers:  # an extra node would be mistaken for the central weights
+        if len(given) != workers:  # checked here, because a matrix with one extra row (central weights) is also valid
             raise UserError(f"{where}: got a graph of {len(given)} nodes, expected {workers}, one for each worker")
         return _matrix_of_graph(given, where)
     if isinstance(given, list | tuple) and any(map(is_networkx_graph, given)):
@@ -79,8 +79,8 @@ def validate_matrix(given: Any, workers: int, where: str) -> Matrix:
         padded[1:, 1:] = matrix
         matrix = padded
     if matrix.shape != (workers + 1, workers + 1):
-        size = f"[{workers + 1}, {workers + 1}] (row 0 for the central variable) or [{workers}, {workers}]"
-        raise UserError(f"{where}: got a matrix of shape {list(matrix.shape)}, expected {size} for {workers} workers")
+        shapes = f"[{workers + 1}, {workers + 1}] (row 0 for the central variable) or [{workers}, {workers}]"
+        raise UserError(f"{where}: got a matrix of shape {list(matrix.shape)}, expected {shapes} for {workers} workers")
     if not np.isfinite(matrix).all() or (matrix < 0).any():
         row, column = np.argwhere(~(np.isfinite(matrix) & (matrix >= 0)))[0]
         raise UserError(f"{where}: got {matrix[row, column]:g} in row {row}, column {column}, expected 0 or more")

@@ -21,14 +21,14 @@ from gosgd.gossip.simulation.turns import TurnScheduler
 
 
 class AsynchronousClock(SimulatedClock):
-    """Runs workers one at a time in simulated order, except for computation from `begin_step` to `wait_for_turn`."""
+    """A simulated clock that runs workers one at a time in order of simulated time. Only gradients run in parallel."""
 
     def __init__(
         self, options: SimulateConfig, job: Job, seed: int, micro_batches: int = 1, processes: int = 1
     ) -> None:
         super().__init__(options, job, seed, micro_batches, processes)
         self._server = self._cluster.server
-        self._broadcast_bytes = 0  # updated weights to broadcast to this worker's DDP ranks before the next step
+        self._broadcast_bytes = 0  # bytes of new weights to broadcast to this worker's DDP ranks before the next step
         self._turns: TurnScheduler | None = None
         self._queue: EventQueue | None = None  # None while another worker holds the event queue
         self._now = 0.0
@@ -52,10 +52,8 @@ class AsynchronousClock(SimulatedClock):
     def times(self) -> list[float]:
         return [self._now]
 
-    # ---- turn scheduling
-
     def _acquire_turn(self) -> EventQueue:
-        """Block until it is this worker's turn, and return the event queue."""
+        """Block until this worker is the next in simulated time, and return the event queue, which it then owns."""
         assert self._turns is not None
         if self._queue is None:
             self._queue = queue = self._turns.wait()
@@ -86,7 +84,7 @@ class AsynchronousClock(SimulatedClock):
     def idle(self, seconds: float) -> None:
         self._polling_time += seconds
         if self._queue is None or self._queue.all_idle:
-            time.sleep(seconds)  # the caller may be waiting for a process outside the simulation
+            time.sleep(seconds)  # really sleep, because the caller may be waiting for a process outside the simulation
         if self._queue is not None:
             self._queue.wait_for_others(self._worker_id)
             self._pass_turn()
@@ -103,12 +101,10 @@ class AsynchronousClock(SimulatedClock):
             self._turns.close()
             self._turns = None
 
-    # ---- messages
-
     def send(self, message: Hashable, receiver: int, nbytes: int) -> None:
         if self._queue is not None:
             nbytes = self.simulated_bytes(nbytes)
-            self._broadcast_bytes += nbytes  # on average, a worker merges as much as it sends
+            self._broadcast_bytes += nbytes  # estimate the bytes received (and then broadcast) by the bytes sent
             self._queue.network.send([Message(message, self._job.rank, receiver, nbytes, self._now)])
 
     def in_flight(self, message: Hashable) -> bool:

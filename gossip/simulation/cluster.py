@@ -59,15 +59,15 @@ class SimulatedCluster:
         As in NCCL, the ring visits a node's GPUs consecutively, so it crosses each node's link once per direction. The
         slowest link determines the speed.
         """
-        gpus = len(ranks) * (self.processes if all_processes else 1)
-        if gpus == 1:
+        num_gpus = len(ranks) * (self.processes if all_processes else 1)
+        if num_gpus == 1:
             return 0.0
         nodes = set(map(self.node_of, ranks))
-        links = [self.bytes_per_s[node] for node in nodes] if len(nodes) > 1 else []
-        if gpus > len(nodes):
-            links.append(self._intra_node_bytes_per_s)
-        inter_node_share = (len(nodes) - 1) / (gpus - 1)
-        return all_reduce_seconds(nbytes, gpus, min(links), self.latency_s * inter_node_share)
+        link_bandwidths = [self.bytes_per_s[node] for node in nodes] if len(nodes) > 1 else []
+        if num_gpus > len(nodes):
+            link_bandwidths.append(self._intra_node_bytes_per_s)
+        inter_node_hop_fraction = (len(nodes) - 1) / (num_gpus - 1)
+        return all_reduce_seconds(nbytes, num_gpus, min(link_bandwidths), self.latency_s * inter_node_hop_fraction)
 
     def broadcast_seconds(self, nbytes: int) -> float:
         """Return the time to broadcast new weights from a worker's first process to its other processes."""

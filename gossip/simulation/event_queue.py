@@ -21,8 +21,8 @@ class _WorkerPriorityQueue:
 
     _ENTRY = struct.Struct("dii")
 
-    def __init__(self, copy_of: _WorkerPriorityQueue | None = None) -> None:
-        self._packed: bytearray = bytearray() if copy_of is None else copy_of._packed.copy()
+    def __init__(self, source_queue: _WorkerPriorityQueue | None = None) -> None:
+        self._packed: bytearray = bytearray() if source_queue is None else source_queue._packed.copy()
 
     def __len__(self) -> int:
         return len(self._packed) // self._ENTRY.size
@@ -39,9 +39,9 @@ class _WorkerPriorityQueue:
         self._packed[offset:offset] = self._ENTRY.pack(time, *process)
 
     def pop(self, index: int = 0) -> Process:
-        _, process = self[index]
+        _, worker = self[index]
         del self._packed[index * self._ENTRY.size : (index + 1) * self._ENTRY.size]
-        return process
+        return worker
 
 
 class EventQueue:
@@ -78,7 +78,7 @@ class EventQueue:
         self.network.send([Message(process, sender, receiver, nbytes, self.network.now)])
 
     def wait_for_others(self, process: Process) -> None:
-        """Mark a worker as idle until the next event of a worker that is still training."""
+        """Mark a worker as idle. It is woken after the next event of any worker that is still training."""
         self._idle.add(process)
 
     @property
@@ -109,7 +109,7 @@ class EventQueue:
         for delivery in deliveries:
             if delivery.sender < self._workers:
                 self.sent[delivery.sender].append((delivery.began, delivery.arrived))
-        for process in self._blocked & {delivery.key for delivery in deliveries}:
-            self._blocked.remove(process)
-            self._times.add(process, self.network.now)
+        for worker in self._blocked & {delivery.key for delivery in deliveries}:
+            self._blocked.remove(worker)
+            self._times.add(worker, self.network.now)
         return bool(deliveries)

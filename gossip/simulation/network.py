@@ -78,12 +78,12 @@ class Network:
     def clear(self) -> None:
         """Drop all in-flight messages."""
         self.in_flight: list[Hashable] = []
-        # One array row per message, because dense topologies have thousands. `_update_transfers` names the columns.
+        # One row per in-flight message, vectorized because there can be thousands. See `_update_transfers` for columns.
         self._table = np.empty((0, _NUM_COLUMNS))
         self._last_update_time = self.now
         self._next_event = math.inf
 
-    # Asynchronous workers pickle the network in every step, and bytes pickle several times faster than small arrays.
+    # Pickle the arrays as bytes, which is several times faster. Asynchronous workers pickle the network in every step.
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_table": self._table.tobytes(), "_bandwidths": self._bandwidths.tobytes()}
@@ -98,30 +98,21 @@ class Network:
         self._update_transfers()
 
     def send(self, messages: Sequence[Message]) -> None:
-        """Add messages that start now or later."""
+        """Queue messages for transmission. Their start times must not be in the past."""
         self.in_flight += [message.key for message in messages]
         rows = [
-            (
-                message_to_send.sender,
-                message_to_send.receiver,
-                *self._route(message_to_send),
-                message_to_send.start,
-                message_to_send.nbytes,
-                0.0,
-                math.inf,
-                math.inf,
-            )
-            for message_to_send in messages
+            (msg.sender, msg.receiver, *self._route(msg), msg.start, msg.nbytes, 0.0, math.inf, math.inf)
+            for msg in messages
         ]
         self._table = np.vstack([self._table, rows])
         self._update_transfers()
 
     def _route(self, message: Message) -> tuple[int, int, float]:
         """Return the uplink, the downlink and the latency of a message."""
-        source, target = message.sender // self._ranks_per_node, message.receiver // self._ranks_per_node
-        if source == target:
+        source_node, target_node = message.sender // self._ranks_per_node, message.receiver // self._ranks_per_node
+        if source_node == target_node:
             return self._nodes + message.sender, self._nodes + message.receiver, 0.0
-        return source, target, self._latency_s
+        return source_node, target_node, self._latency_s
 
     def advance(self, until: float = math.inf) -> list[Delivery]:
         """Advance to the next arrival and return the delivered messages, or stop at `until` and return none."""
@@ -136,15 +127,15 @@ class Network:
         return []
 
     def _take_arrived(self) -> list[Delivery]:
-        arrived = self._table[:, -1] + self._table[:, _LATENCY_COLUMN] <= self.now
-        keys = itertools.compress(self.in_flight, arrived)
+        has_arrived = self._table[:, -1] + self._table[:, _LATENCY_COLUMN] <= self.now
+        keys = itertools.compress(self.in_flight, has_arrived)
         deliveries = [
             Delivery(key, int(sender), int(receiver), start_time, self.now)
-            for key, (sender, receiver, *_, start_time, _) in zip(keys, self._table[arrived].tolist(), strict=True)
+            for key, (sender, receiver, *_, start_time, _) in zip(keys, self._table[has_arrived].tolist(), strict=True)
         ]
         if deliveries:
-            self.in_flight = list(itertools.compress(self.in_flight, ~arrived))
-            self._table = self._table[~arrived]
+            self.in_flight = list(itertools.compress(self.in_flight, ~has_arrived))
+            self._table = self._table[~has_arrived]
         return deliveries
 
     def _update_transfers(self) -> None:
@@ -153,20 +144,22 @@ class Network:
             self.clear()
             return
         now = self.now
-        sender, receiver, uplink, downlink, latency, start, unsent, rate, first_byte_at, last_byte_at = self._table.T
+        sender, receiver, uplink, downlink, latency, start, bytes_left, rate, first_byte_at, last_byte_at = (
+            self._table.T
+        )
         is_sent = last_byte_at <= now
-        ready = np.flatnonzero((start <= now) & ~is_sent)
-        unsent[ready] -= rate[ready] * (now - self._last_update_time)
+        ready_rows = np.flatnonzero((start <= now) & ~is_sent)
+        bytes_left[ready_rows] -= rate[ready_rows] * (now - self._last_update_time)
         self._last_update_time = now
 
         uplinks, downlinks = self._bandwidths
-        _, first_of_connection = np.unique(sender[ready] * len(uplinks) + receiver[ready], return_index=True)
-        transmitting = ready[first_of_connection]
-        sources, targets = uplink[transmitting].astype(int), downlink[transmitting].astype(int)
-        rate[transmitting] = np.minimum(
+        _, first_per_connection = np.unique(sender[ready_rows] * len(uplinks) + receiver[ready_rows], return_index=True)
+        active_rows = ready_rows[first_per_connection]
+        sources, targets = uplink[active_rows].astype(int), downlink[active_rows].astype(int)
+        rate[active_rows] = np.minimum(
             uplinks[sources] / np.bincount(sources)[sources], downlinks[targets] / np.bincount(targets)[targets]
         )
-        first_byte_at[transmitting] = np.minimum(first_byte_at[transmitting], now)
-        last_byte_at[transmitting] = now + np.maximum(unsent[transmitting], 0) / rate[transmitting]
-        events = np.where(start > now, start, last_byte_at + latency * is_sent)
-        self._next_event = float(events.min())
+        first_byte_at[active_rows] = np.minimum(first_byte_at[active_rows], now)
+        last_byte_at[active_rows] = now + np.maximum(bytes_left[active_rows], 0) / rate[active_rows]
+        event_times = np.where(start > now, start, last_byte_at + latency * is_sent)
+        self._next_event = float(event_times.min())

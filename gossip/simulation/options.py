@@ -45,7 +45,7 @@ def _step_seconds(value: Any) -> float:
 
 
 class SimulateConfig(Config):
-    """The cluster whose time is simulated. All workers really run on one host.
+    """The simulated cluster that determines the reported times. All workers actually run on one host.
 
     Attributes:
         step_time: computation time of one local step: seconds or a duration such as `100ms`, a list with one per
@@ -112,7 +112,6 @@ class SimulateConfig(Config):
 
     @property
     def model_bytes(self) -> float | None:
-        """`model_size` in bytes."""
         return _parse(self.model_size, _BYTES)
 
     @property

@@ -48,31 +48,32 @@ class SimulatedClock(Clock, ABC):
         self._model_bytes = options.model_bytes
         self._scale = 1.0
         self._vector_bytes = 0
-        self._buckets_in_worker: list[tuple[float, float]] = []  # (all-reduce seconds, backward fraction left)
+        # For each DDP bucket within a worker: (all-reduce seconds, fraction of the backward pass left when it starts).
+        self._buckets_in_worker: list[tuple[float, float]] = []
         self._step = 0
         self._trains = False
         self.timeline: dict[Activity, list[tuple[float, float]]] = {"compute": [], "send": []}
         self.absences: dict[int, int] = {}
 
     def set_model(self, parameters: Sequence[Tensor], vector_bytes: int, averages_gradients: bool) -> None:
-        """Set the model size before `start`. `averages_gradients` means that DDP spans all workers, not just one."""
+        """Set the model size; call this before `start`. `averages_gradients` is true if DDP spans all workers."""
         self._vector_bytes = vector_bytes
         self._scale = (self._model_bytes or vector_bytes) / vector_bytes
         if self._cluster.processes > 1 and not averages_gradients:
             self._buckets_in_worker = [
-                (self._cluster.all_reduce_seconds(nbytes, [0], all_processes=True), remaining)
-                for nbytes, remaining in self._buckets(reversed(parameters))
+                (self._cluster.all_reduce_seconds(nbytes, [0], all_processes=True), backward_left)
+                for nbytes, backward_left in self._buckets(reversed(parameters))
             ]
 
     @abstractmethod
     def start(self, me: WorkerId, view: JobView, times: Sequence[float]) -> None:
-        """Start the clock once the worker has its initial weights. `times` comes from a checkpoint, or is [0]."""
+        """Start the clock once the worker has its weights. `times` are the checkpointed simulated times, or [0]."""
 
     def finish(self) -> None:
         self._trains = False
 
     def same_node(self, rank: int, other: int) -> bool:
-        # With one worker per node, treat all peers as local, so that seeded `peers: hierarchical` runs match old runs.
+        # One worker per node is the default and models no hierarchy, so `peers: hierarchical` treats all peers alike.
         return self._cluster.workers_per_node == 1 or self._cluster.node_of(rank) == self._cluster.node_of(other)
 
     def simulated_bytes(self, nbytes: int) -> int:
@@ -83,20 +84,25 @@ class SimulatedClock(Clock, ABC):
 
         The backward pass is assumed to produce gradient bytes at a constant rate.
         """
-        trained = [parameter for parameter in parameters if parameter.requires_grad]
-        sizes = [sum(parameter.nbytes for parameter in bucket) for bucket in assign_buckets(trained)]
+        trainable_params = [parameter for parameter in parameters if parameter.requires_grad]
+        sizes = [sum(parameter.nbytes for parameter in bucket) for bucket in assign_buckets(trainable_params)]
         if self._model_bytes is not None:
             sizes = ideal_bucket_sizes(self.simulated_bytes(sum(sizes)))
         total = sum(sizes)
-        return [(size, 1 - done / total) for size, done in zip(sizes, itertools.accumulate(sizes), strict=True)]
+        return [
+            (size, 1 - ready_bytes / total)
+            for size, ready_bytes in zip(sizes, itertools.accumulate(sizes), strict=True)
+        ]
 
     def _step_seconds(self, rank: int, step: int) -> float:
         """Return the time of a worker's local step, including the gradient all-reduce among its processes."""
-        computation = self._step_times.of(rank, step)
+        compute_s = self._step_times.of(rank, step)
         all_reduce_end = 0.0
-        for seconds, remaining in self._buckets_in_worker:
-            all_reduce_end = max(all_reduce_end, computation * (1 - self._overlap_fraction * remaining)) + seconds
-        return max(computation, all_reduce_end)
+        for all_reduce_s, backward_left in self._buckets_in_worker:
+            all_reduce_end = (
+                max(all_reduce_end, compute_s * (1 - self._overlap_fraction * backward_left)) + all_reduce_s
+            )
+        return max(compute_s, all_reduce_end)
 
     def _record(self, activity: Activity, start: float, end: float) -> None:
         if self._step < TIMELINE_STEPS:

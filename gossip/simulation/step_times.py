@@ -20,7 +20,7 @@ _RNG_STREAM_ID = int.from_bytes(b"jitter", "big")
 
 @lru_cache(maxsize=1)
 def _normal_noise(seed: int, block: int, workers: int, processes: int) -> NDArray[np.float64]:
-    """Return the noise of consecutive steps, shape [workers, _NOISE_BLOCK_STEPS]."""
+    """Return Gaussian noise [workers, steps] for a block of steps, taking the maximum over each worker's processes."""
     noise = np.random.default_rng([seed, _RNG_STREAM_ID, block]).standard_normal(
         (workers, processes, _NOISE_BLOCK_STEPS)
     )
@@ -59,8 +59,8 @@ class StepTimes:
             seconds = self._step_time[rank] if isinstance(self._step_time, list) else self._step_time
         if not self._sigma:
             return seconds
-        block, index = divmod(step, _NOISE_BLOCK_STEPS)
-        noise = _normal_noise(self._seed, block, self._workers, self._processes)[rank, index]
+        block_index, index = divmod(step, _NOISE_BLOCK_STEPS)
+        noise = _normal_noise(self._seed, block_index, self._workers, self._processes)[rank, index]
         return seconds * math.exp(self._sigma * noise - self._sigma**2 / 2)
 
     def for_all_ranks(self, step: int) -> NDArray[np.float64]:
@@ -69,10 +69,10 @@ class StepTimes:
             return np.array([self.of(rank, step) for rank in range(self._workers)])
         seconds = np.full(self._workers, self._step_time, np.float64)
         if self._sigma:
-            block, index = divmod(step, _NOISE_BLOCK_STEPS)
-            noise = _normal_noise(self._seed, block, self._workers, self._processes)[:, index]
+            block_index, index = divmod(step, _NOISE_BLOCK_STEPS)
+            noise = _normal_noise(self._seed, block_index, self._workers, self._processes)[:, index]
             exponents = self._sigma * noise - self._sigma**2 / 2
-            seconds *= np.fromiter(map(math.exp, exponents.tolist()), np.float64)  # numpy.exp rounds differently
+            seconds *= np.fromiter(map(math.exp, exponents.tolist()), np.float64)  # np.exp would not match `of` exactly
         return seconds
 
     def _call(self, rank: int, step: int) -> float:

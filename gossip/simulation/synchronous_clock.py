@@ -62,8 +62,6 @@ class SynchronousClock(SimulatedClock):
         self._times += self._durations
         self._record("compute", self._step_start_time, self.now())
 
-    # ---- collective operations
-
     def all_reduce(self, nbytes: int) -> None:
         if self._trains and nbytes:
             self._times[:] = self._all_reduce_from(self._times.max(), self.simulated_bytes(nbytes), all_processes=False)
@@ -71,9 +69,9 @@ class SynchronousClock(SimulatedClock):
 
     def all_reduce_gradients(self, parameters: Iterable[Tensor]) -> None:
         end = 0.0
-        for nbytes, remaining in self._buckets(parameters):
-            ready = self._times - self._overlap_fraction * self._durations * remaining
-            end = self._all_reduce_from(max(end, ready.max()), nbytes, all_processes=True)
+        for nbytes, backward_left in self._buckets(parameters):
+            ready_times = self._times - self._overlap_fraction * self._durations * backward_left
+            end = self._all_reduce_from(max(end, ready_times.max()), nbytes, all_processes=True)
         self._times[:] = end
 
     def _all_reduce_from(self, start: float, nbytes: int, all_processes: bool) -> float:
@@ -90,8 +88,6 @@ class SynchronousClock(SimulatedClock):
         if self._trains and len(self._active_ranks) > 1:
             self._times[:] = self._times.max() + (self._cluster.latency_s if self._cluster.nodes > 1 else 0.0)
 
-    # ---- point-to-point exchanges
-
     def exchange(
         self, senders: Sequence[int], receivers: Sequence[int], nbytes: int, group: dist.ProcessGroup | None = None
     ) -> None:
@@ -99,13 +95,13 @@ class SynchronousClock(SimulatedClock):
             return
         # Simulating a round is quadratic in the number of messages, so rank 0 does it and broadcasts the result.
         if self._job.rank == 0:
-            spans = self._simulate_round(senders, receivers, self.simulated_bytes(nbytes))
+            time_spans = self._simulate_round(senders, receivers, self.simulated_bytes(nbytes))
         else:
-            spans = np.empty((len(senders), 2))
-        spans = self._from_rank_0(spans, group)
+            time_spans = np.empty((len(senders), 2))
+        time_spans = self._from_rank_0(time_spans, group)
         for ranks in (senders, receivers):
-            np.maximum.at(self._times, ranks, spans[:, 1])
-        for start, end in spans[np.equal(senders, self._job.rank)]:
+            np.maximum.at(self._times, ranks, time_spans[:, 1])
+        for start, end in time_spans[np.equal(senders, self._job.rank)]:
             self._record("send", start, end)
         self._broadcast_in_workers(nbytes)
 
@@ -116,31 +112,27 @@ class SynchronousClock(SimulatedClock):
 
     def _simulate_round(self, senders: Sequence[int], receivers: Sequence[int], nbytes: int) -> np.ndarray:
         """Return when each message starts and arrives, shape [messages, 2]."""
-        # gloo and NCCL transmit a message only when its receiver has asked for it, so a sender waits too.
+        # gloo and NCCL transmit only after the receive is posted, so a message starts once both workers are ready.
         starts = np.maximum(self._times.take(senders), self._times.take(receivers))
         network = self._cluster.network()
         network.send([Message(key, senders[key], receivers[key], nbytes, start) for key, start in enumerate(starts)])
-        spans: dict[Hashable, tuple[float, float]] = {}
+        time_spans: dict[Hashable, tuple[float, float]] = {}
         while network.in_flight:
-            spans |= {delivery.key: (delivery.began, delivery.arrived) for delivery in network.advance()}
-        return np.array([spans[key] for key in range(len(senders))])
-
-    # ---- communication overlapped with computation
+            time_spans |= {delivery.key: (delivery.began, delivery.arrived) for delivery in network.advance()}
+        return np.array([time_spans[key] for key in range(len(senders))])
 
     def in_background(self, report: Callable[[], None]) -> list[float]:
-        starts = self._times.copy()
+        start_times = self._times.copy()
         self._in_background = True
         report()
         self._in_background = False
-        ends, self._times = self.times(), starts
-        return ends
+        end_times, self._times = self.times(), start_times
+        return end_times
 
     def wait_for_background(self, ends: Sequence[float]) -> None:
         if self._trains and ends:
             self._times = np.maximum(self._times, ends)
             self._broadcast_in_workers(self._vector_bytes)
-
-    # ---- load balancing
 
     def compute_seconds(self, samples: int, measured: float) -> float:
         return float(self._durations[self._job.rank]) * samples / self._samples

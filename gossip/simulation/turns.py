@@ -34,12 +34,11 @@ _MAX_POLL_S = 10.0
 SUSPEND_TIMEOUT_S = 20.0
 """Timeout for a worker suspended by a signal or debugger. Workers that are merely slow never time out."""
 _STARTUP_TIMEOUT_S = 300.0
-"""Timeout for a worker that is still starting."""
 _NO_HOLDER = "nobody"
 
 
-def _name(process: Process | None) -> str:
-    return _NO_HOLDER if process is None else "{}-{}".format(*process)
+def _name(worker: Process | None) -> str:
+    return _NO_HOLDER if worker is None else "{}-{}".format(*worker)
 
 
 def _process(name: str) -> Process:
@@ -48,7 +47,7 @@ def _process(name: str) -> Process:
 
 
 class TurnScheduler:
-    """Gives workers exclusive access to the event queue in turn. The first worker creates it from `initial`."""
+    """Gives one worker at a time exclusive access to the event queue. `initial` is used if no queue exists yet."""
 
     def __init__(self, directory: ShmDirectory, view: JobView, me: Process, initial: EventQueue) -> None:
         self._directory = directory
@@ -60,8 +59,8 @@ class TurnScheduler:
         self._turn_dir = f"{self._folder}/turn-{self._name}"
         self._file = f"{self._turn_dir}/queue"
         self._temp_file = f"{self._turn_dir}/{self._name}"
-        # One worker is enough to detect a failure, so higher ranks poll less often. A restarted worker polls quickly,
-        # because it has to request its first turn.
+        # Polling detects a failed worker. One detector is enough, so higher ranks poll less often to save CPU time.
+        # A restarted worker polls quickly, because it also asks to rejoin the event queue when it polls.
         rank, generation = me
         self._poll_s = _POLL_S if generation else min(_POLL_S * max(1, rank - 2), _MAX_POLL_S)
         if not self._folder.exists():
@@ -69,16 +68,16 @@ class TurnScheduler:
         wakeup_pipe = self._folder / f"{self._name}.bell"
         os.mkfifo(wakeup_pipe, 0o600)
         self._wakeup_fd = os.open(wakeup_pipe, os.O_RDWR | os.O_NONBLOCK)
-        os.write(self._wakeup_fd, b"!")  # wake up once, in case the turn arrived before the pipe existed
+        os.write(self._wakeup_fd, b"!")  # check the queue once: a wake-up sent before the pipe existed was lost
         self._poll = select.poll()
         self._poll.register(self._wakeup_fd, select.POLLIN)
         write_shm_text(self._folder / f"{self._name}.pid", str(os.getpid()))
 
     def _create(self, queue: EventQueue) -> None:
         temp_dir = self._folder.with_name(f".turns-{self._name}")
-        first = temp_dir / f"turn-{_name(queue.pop())}"
-        first.mkdir(parents=True)
-        (first / "queue").write_bytes(pickle.dumps(queue))
+        first_turn_dir = temp_dir / f"turn-{_name(queue.pop())}"
+        first_turn_dir.mkdir(parents=True)
+        (first_turn_dir / "queue").write_bytes(pickle.dumps(queue))
         (temp_dir / self._waiting.name).mkdir()
         try:
             temp_dir.rename(self._folder)
@@ -88,7 +87,7 @@ class TurnScheduler:
     def pass_on(self, queue: EventQueue) -> None:
         """Hand the queue to the next worker. To get another turn, this worker must have scheduled itself first."""
         next_worker = _name(queue.pop())
-        # Our folder is missing if our turn timed out. The next worker's pipe is missing if it is still starting.
+        # Ignore missing files: a peer took the queue after a timeout, or the next worker has no wake-up pipe yet.
         with contextlib.suppress(FileNotFoundError):
             with open(self._temp_file, "wb", buffering=0) as temp_file:
                 temp_file.write(pickle.dumps(queue))
@@ -101,23 +100,23 @@ class TurnScheduler:
     def wait(self) -> EventQueue:
         """Wait for this worker's turn, and return the queue."""
         # Count polls instead of wall time, so that suspending the whole job (Ctrl-Z) does not trigger timeouts.
-        last_holder_state, polls, poll_s = None, 0, self._poll_s
+        last_holder_state, num_polls, poll_s = None, 0, self._poll_s
         while True:
-            if woken := self._poll.poll(1000 * poll_s):
+            if was_woken := self._poll.poll(1000 * poll_s):
                 os.read(self._wakeup_fd, 64)
             if (queue := self._read()) is not None:
                 return queue
-            if woken:
+            if was_woken:
                 continue
             (self._waiting / self._name).touch()
-            for turn in self._folder.glob("turn-*"):
-                holder = turn.name.removeprefix("turn-")
+            for turn_dir in self._folder.glob("turn-*"):
+                holder = turn_dir.name.removeprefix("turn-")
                 timeout_s = self._turn_timeout(holder)
-                polls = polls + 1 if last_holder_state == (holder, timeout_s) else 0
+                num_polls = num_polls + 1 if last_holder_state == (holder, timeout_s) else 0
                 last_holder_state = holder, timeout_s
                 poll_s = self._poll_s if timeout_s in (None, _STARTUP_TIMEOUT_S) else _POLL_S
-                if timeout_s is not None and polls * poll_s >= timeout_s:
-                    self._revoke_turn(turn, holder)
+                if timeout_s is not None and num_polls * poll_s >= timeout_s:
+                    self._revoke_turn(turn_dir, holder)
 
     def _read(self) -> EventQueue | None:
         """Load the queue and enqueue workers that asked to rejoin. Return None if it is not this worker's turn."""
@@ -128,47 +127,47 @@ class TurnScheduler:
             return None
         for request in os.listdir(self._waiting):
             (self._waiting / request).unlink(missing_ok=True)
-            process = _process(request)
-            if process != self._worker_id and process not in queue:
-                queue.wait_until(process, queue.network.now)
+            worker = _process(request)
+            if worker != self._worker_id and worker not in queue:
+                queue.wait_until(worker, queue.network.now)
         return queue
 
     def _turn_timeout(self, holder: str) -> float | None:
-        """Return the timeout after which `holder` loses its turn, or None if its process is running normally."""
+        """Return how long to wait before taking the event queue from `holder`, or None if it is running normally."""
         if holder == _NO_HOLDER:
             return 0.0
         worker_id = WorkerId(*_process(holder))
         if not self._view.has_joined(worker_id.rank):
             return 0.0 if self._directory.given_up(worker_id.rank) else _STARTUP_TIMEOUT_S
         is_dead = self._view.dead(worker_id)
-        # A departing worker is reported dead just before it passes on its last turn, so check its process state below.
+        # A worker that exits cleanly (`gone`) counts as dead but may still hand the queue on, so do not preempt it.
         if is_dead and not self._view.status(worker_id).gone:
             return 0.0
         try:
             pid = (self._folder / f"{holder}.pid").read_text()
-            state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+            process_state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
         except (FileNotFoundError, ProcessLookupError):
             return 0.0 if is_dead else _STARTUP_TIMEOUT_S
-        if state == "Z":  # zombie: the process has exited but has not been reaped yet
+        if process_state == "Z":  # zombie: the process has exited but has not been reaped yet
             return 0.0
-        return SUSPEND_TIMEOUT_S if state in ("T", "t") else None
+        return SUSPEND_TIMEOUT_S if process_state in ("T", "t") else None
 
-    def _revoke_turn(self, turn: Path, holder: str) -> None:
-        """Take the turn from an unresponsive worker and pass it on, unless another worker does so first."""
+    def _revoke_turn(self, turn_dir: Path, holder: str) -> None:
+        """Take the event queue from an unresponsive worker and hand it on, unless another worker does so first."""
         (self._waiting / holder).unlink(missing_ok=True)
         try:
-            turn.rename(self._turn_dir)
+            turn_dir.rename(self._turn_dir)
         except FileNotFoundError:
             return
         if (queue := self._read()) is None:
             return
         if holder != _NO_HOLDER:
-            skipped = _process(holder)
-            queue.skipped.setdefault(skipped, self._view.position() // self._directory.founders)
+            skipped_worker = _process(holder)
+            queue.skipped.setdefault(skipped_worker, self._view.position() // self._directory.founders)
             _log.warning(
                 "simulated time continues without worker %d, which has failed, is suspended or has not started, so"
                 " this run is not reproducible",
-                skipped[0],
+                skipped_worker[0],
             )
         if self._worker_id not in queue:
             queue.wait_until(self._worker_id, queue.network.now)

@@ -39,7 +39,7 @@ class AddedTensor(NamedTuple):
 
 
 class AddedTensors:
-    """Finds module and optimizer tensors that are not in the flat vector. `optimizers` is in registration order."""
+    """Finds the module and optimizer tensors that are not part of the exchanged flat vector."""
 
     def __init__(self, flat: FlatParameters, modules: Sequence[nn.Module]) -> None:
         self._flat = flat
@@ -57,49 +57,51 @@ class AddedTensors:
         """
         self._flat.reshard()
         local_ids = self._flat.local_ids()
-        names: dict[int, str] = {}
-        added = []
+        names_by_id: dict[int, str] = {}
+        added_tensors = []
         for index, module in enumerate(self._modules):
             for name, parameter in module.named_parameters(prefix=f"module {index}" if index else ""):
-                if id(parameter) in names or id(parameter) in local_ids:
+                if id(parameter) in names_by_id or id(parameter) in local_ids:
                     continue
-                names[id(parameter)] = name
+                names_by_id[id(parameter)] = name
                 if not self._flat.exchanges(parameter) and _is_plain(parameter):
                     reason = self._reason_for(name, parameter, compare_values)
-                    added.append(AddedTensor(name, partial(_identity, parameter), reason))
+                    added_tensors.append(AddedTensor(name, partial(_identity, parameter), reason))
         for index, optimizer in enumerate(self.optimizers):
-            trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
-            for position, tensor in enumerate(trained):
-                if id(tensor) not in names and id(tensor) not in local_ids and _is_plain(tensor):
-                    names[id(tensor)] = f"tensor {position} of optimizer {index}"
-                    added.append(AddedTensor(names[id(tensor)], partial(_identity, tensor), OUTSIDE))
-        return [*added, *self._copies_of_weights(names)]
+            optimizer_params = [tensor for group in optimizer.param_groups for tensor in group["params"]]
+            for position, tensor in enumerate(optimizer_params):
+                if id(tensor) not in names_by_id and id(tensor) not in local_ids and _is_plain(tensor):
+                    names_by_id[id(tensor)] = f"tensor {position} of optimizer {index}"
+                    added_tensors.append(AddedTensor(names_by_id[id(tensor)], partial(_identity, tensor), OUTSIDE))
+        return [*added_tensors, *self._copies_of_weights(names_by_id)]
 
     def _reason_for(self, name: str, parameter: Tensor, compare_values: bool) -> str:
         if parameter.requires_grad:
             return UNFROZEN
         if compare_values and name not in self._changed:
-            # The version counter would miss changes through `.data`, which moving averages often use.
+            # Compare values, because `Tensor._version` misses writes through `.data`, which EMA updates often use.
             values = _sample(parameter)
             if not torch.equal(self._first_values.setdefault(name, values), values):
                 self._changed.add(name)
         return CHANGED if name in self._changed else ""
 
     def _copies_of_weights(self, names: dict[int, str]) -> Iterator[AddedTensor]:
-        """Yield states such as the slow weights of Lookahead, or the base sequence of a schedule-free optimizer."""
-        seen: list[object] = []
+        """Yield optimizer states that hold a copy of the weights, as in Lookahead and schedule-free optimizers."""
+        seen_states: list[object] = []
         for index, optimizer in enumerate(self.optimizers):
-            if any(optimizer.state is state for state in seen):  # a wrapper shares the wrapped optimizer's state
+            if any(optimizer.state is state for state in seen_states):  # a wrapper shares the wrapped optimizer's state
                 continue
-            seen.append(optimizer.state)
+            seen_states.append(optimizer.state)
             states = {tensor: state for tensor, state in optimizer.state.items() if id(tensor) in names}
             for key in dict.fromkeys(key for state in states.values() for key in state):
                 if (index, key) not in self._is_copy:
                     self._is_copy[index, key] = _resembles_weights(states, key)
                 for tensor in states if self._is_copy[index, key] else ():
-                    find = partial(_optimizer_state, optimizer, tensor, key)
-                    if find() is not None:
-                        yield AddedTensor(f"{key} of {names[id(tensor)]} in optimizer {index}", find, OPTIMIZER_COPY)
+                    get_tensor = partial(_optimizer_state, optimizer, tensor, key)
+                    if get_tensor() is not None:
+                        yield AddedTensor(
+                            f"{key} of {names[id(tensor)]} in optimizer {index}", get_tensor, OPTIMIZER_COPY
+                        )
 
 
 def _sample(parameter: Tensor) -> Tensor:
@@ -126,14 +128,14 @@ def _is_plain(tensor: object) -> bool:
 
 @torch.no_grad()
 def _resembles_weights(states: dict[Tensor, dict[str, Tensor]], key: str) -> bool:
-    """Detect a weight copy in the optimizer state by value, since key names vary. Moments are far from the weights."""
-    distance = 0.0
-    norm = 0.0
+    """Return whether the optimizer state `key` is numerically close to the weights, unlike momentum or Adam moments."""
+    squared_distance = 0.0
+    squared_norm = 0.0
     for parameter, state in states.items():
         value = state.get(key)
         if value is not None and _is_plain(value) and value.shape == parameter.shape and parameter.dim() > 0:
             for state_chunk, weights in zip(pieces(value), pieces(parameter), strict=True):
                 weights_fp32 = weights.float()
-                distance += float(torch.dist(state_chunk.to(weights_fp32), weights_fp32)) ** 2
-                norm += float(torch.linalg.vector_norm(weights_fp32)) ** 2
-    return distance < _COPY_RTOL**2 * norm
+                squared_distance += float(torch.dist(state_chunk.to(weights_fp32), weights_fp32)) ** 2
+                squared_norm += float(torch.linalg.vector_norm(weights_fp32)) ** 2
+    return squared_distance < _COPY_RTOL**2 * squared_norm

@@ -16,18 +16,18 @@ def assign_buckets(parameters: Sequence[Tensor]) -> list[list[Tensor]]:
     full_buckets: list[list[Tensor]] = []
     open_buckets: dict[torch.dtype, tuple[list[Tensor], int]] = {}
     for parameter in parameters:
-        bucket, size = open_buckets.pop(parameter.dtype, ([], 0))
+        bucket, bucket_bytes = open_buckets.pop(parameter.dtype, ([], 0))
         bucket.append(parameter)
-        size += parameter.nbytes
-        if size >= (_BUCKET_BYTES if full_buckets else _FIRST_BUCKET_BYTES):
+        bucket_bytes += parameter.nbytes
+        if bucket_bytes >= (_BUCKET_BYTES if full_buckets else _FIRST_BUCKET_BYTES):
             full_buckets.append(bucket)
         else:
-            open_buckets[parameter.dtype] = bucket, size
+            open_buckets[parameter.dtype] = bucket, bucket_bytes
     return [*full_buckets, *(bucket for bucket, _ in open_buckets.values())]
 
 
 def ideal_bucket_sizes(nbytes: int) -> list[int]:
-    """Return the bytes of each bucket of a model whose parameters are much smaller than a bucket."""
+    """Split `nbytes` of gradients into DDP's bucket sizes, ignoring the boundaries between parameters."""
     return [
         min(nbytes, _FIRST_BUCKET_BYTES),
         *(min(_BUCKET_BYTES, nbytes - start) for start in range(_FIRST_BUCKET_BYTES, nbytes, _BUCKET_BYTES)),

@@ -16,15 +16,15 @@ _CHUNK_NUMEL = 1 << 18
 _BLOCK_SIZE, _SAMPLED_BLOCKS = GROUP, 64
 """Size and number of the sampled blocks. The size matches the int8 quantization group, so each block has one scale."""
 _MAX_PENDING = 64
-"""Maximum number of unread distances kept on the GPU. Older values are negligible in the moving average."""
+"""Maximum number of distance samples queued on the GPU. Older ones would barely affect the moving average."""
 
 
 class Consensus(NamedTuple):
-    """The consensus model at an evaluation.
+    """The average of the workers' weights (the consensus model) at an evaluation.
 
     Attributes:
         vector: the flat consensus weights, shape [D].
-        error: see `consensus_error`.
+        error: sum of the workers' squared distances from their mean.
         steps: the global step at which each included worker published its weights.
     """
 
@@ -41,9 +41,9 @@ def consensus_error(weights: Tensor | Sequence[Tensor]) -> float:
             first `FlatParameters.parameter_size` elements of a flat vector.
     """
     error = 0.0
-    for pieces in zip(*(torch.split(vector, _CHUNK_NUMEL) for vector in weights), strict=True):
-        mean = sum(piece.double() for piece in pieces) / len(pieces)
-        error += float(sum((piece - mean).square().sum() for piece in pieces))
+    for chunks in zip(*(torch.split(vector, _CHUNK_NUMEL) for vector in weights), strict=True):
+        mean = sum(chunk.double() for chunk in chunks) / len(chunks)
+        error += float(sum((chunk - mean).square().sum() for chunk in chunks))
     return error
 
 
@@ -85,21 +85,23 @@ class OnlineEstimate:
         return self._mean / self._weight * (workers - 1) / 2 if self._weight and workers > 1 else None
 
     def _distance(self, local_weights: Tensor, received: Tensor, scales: Tensor | None) -> Tensor:
-        rows = local_weights.numel() // _BLOCK_SIZE
-        if rows <= _SAMPLED_BLOCKS:
+        num_blocks = local_weights.numel() // _BLOCK_SIZE
+        if num_blocks <= _SAMPLED_BLOCKS:
             if scales is not None:
-                received = (received.view(rows, _BLOCK_SIZE) * scales).flatten()
+                received = (received.view(num_blocks, _BLOCK_SIZE) * scales).flatten()
             return (local_weights - received).float().square().sum()
-        if self._next == len(self._draws):  # randint costs as much as the gather, so draw 1000 samples at once
-            draws = torch.randint(rows, (1000, _SAMPLED_BLOCKS), generator=self._generator, device="cpu")
+        if self._next == len(self._draws):  # pre-draw block indices for 1000 calls to amortize the cost of randint
+            index_pool = torch.randint(num_blocks, (1000, _SAMPLED_BLOCKS), generator=self._generator, device="cpu")
             if local_weights.is_cuda:  # a copy from pageable memory would block the host
-                draws = draws.pin_memory()
-            self._draws = draws.to(local_weights.device, non_blocking=True)
+                index_pool = index_pool.pin_memory()
+            self._draws = index_pool.to(local_weights.device, non_blocking=True)
             self._next = 0
-        sample = self._draws[self._next]
+        block_ids = self._draws[self._next]
         self._next += 1
-        received_sample = received[: rows * _BLOCK_SIZE].view(rows, _BLOCK_SIZE)[sample]
+        received_sample = received[: num_blocks * _BLOCK_SIZE].view(num_blocks, _BLOCK_SIZE)[block_ids]
         if scales is not None:
-            received_sample = received_sample * scales[sample]
-        difference = local_weights[: rows * _BLOCK_SIZE].view(rows, _BLOCK_SIZE)[sample] - received_sample
+            received_sample = received_sample * scales[block_ids]
+        difference = (
+            local_weights[: num_blocks * _BLOCK_SIZE].view(num_blocks, _BLOCK_SIZE)[block_ids] - received_sample
+        )
         return difference.float().square().sum() * (local_weights.numel() / difference.numel())

@@ -17,7 +17,7 @@ from gosgd.gossip.weights.tensor_pieces import pieces
 NORM_CHECK_INTERVAL = 10
 """Number of local steps between computations of the full parameter norm."""
 MAX_GROWTH = 1000.0
-"""Weights count as exploded if their RMS exceeds this factor times max(1, previous RMS)."""
+"""Weights count as exploded if their root mean square (RMS) exceeds this factor times max(1, previous RMS)."""
 
 
 def has_fast_dot(vector: Tensor) -> bool:
@@ -30,12 +30,12 @@ def event_recorder(vector: Tensor) -> Callable[[], Event] | None:
     if vector.is_cpu:
         return None
 
-    def record() -> Event:
+    def record_event() -> Event:
         event = Event(vector.device)
         event.record(torch.accelerator.current_stream(vector.device))
         return event
 
-    return record
+    return record_event
 
 
 def _norm(vector: Tensor) -> Tensor:
@@ -43,12 +43,12 @@ def _norm(vector: Tensor) -> Tensor:
     if vector.dtype != torch.float16:
         norm: Tensor = torch.linalg.vector_norm(vector)
         return norm
-    parts = pieces(vector) if vector.is_cpu else [vector]  # on the CPU, torch would upcast the whole input at once
-    return _norm(torch.stack([torch.linalg.vector_norm(part, dtype=torch.float32) for part in parts]))
+    chunks = pieces(vector) if vector.is_cpu else [vector]  # on the CPU, torch would upcast the whole input at once
+    return _norm(torch.stack([torch.linalg.vector_norm(chunk, dtype=torch.float32) for chunk in chunks]))
 
 
 class Magnitude:
-    """The RMS of a vector, computed asynchronously on GPUs. It is NaN or infinite if any element is.
+    """The root mean square of a vector, computed asynchronously on GPUs. It is NaN or infinite if any element is.
 
     Args:
         record: the `event_recorder` for the vector's device.
@@ -65,11 +65,10 @@ class Magnitude:
         self._event = None if record is None else record()
 
     def ready(self) -> bool:
-        """Return whether the device has computed the value."""
         return self._event is None or self._event.query()
 
     def read(self) -> float:
-        """Return the value. This waits if the device has not computed it yet."""
+        """Return the root mean square, waiting for the device to compute it if necessary."""
         if self._event is not None:
             self._event.synchronize()
         result = float(self._result)
@@ -77,7 +76,7 @@ class Magnitude:
 
 
 class Divergence(NamedTuple):
-    """Weights that have diverged.
+    """Describes how a worker's weights have diverged.
 
     Attributes:
         text: message that names the parameter and the problem.
@@ -103,7 +102,7 @@ class DivergenceMonitor:
         self._flat = flat
         self._shard = shard
         self._parameters = flat.vector[: flat.parameter_size]
-        self._limit = math.inf  # the first step may move the weights by any distance
+        self._limit = math.inf  # no limit until the first measurement, because the first step may be arbitrarily large
         self._record = event_recorder(flat.vector)
         self._pending: Magnitude | None = None
         self._sample = self._sampler() if shard.count == 1 else None
@@ -111,7 +110,7 @@ class DivergenceMonitor:
         self.suspects = False
 
     def _sampler(self) -> Callable[[], float] | None:
-        """Return a function that computes the norm of every parameter's first element, without torch overhead."""
+        """Return a cheap NaN probe that computes the norm of each parameter's first element. None if unsupported."""
         if self._record is not None or not has_fast_dot(self._parameters):
             return None
         values = self._parameters.numpy().data
@@ -137,9 +136,9 @@ class DivergenceMonitor:
         return Magnitude(weights, self._record)
 
     def _read_pending(self) -> None:
-        magnitude, self._pending = self._pending, None
-        if magnitude is not None and self.is_within_limit(magnitude):
-            self._set_limit(magnitude.read())
+        pending_rms, self._pending = self._pending, None
+        if pending_rms is not None and self.is_within_limit(pending_rms):
+            self._set_limit(pending_rms.read())
 
     def _set_limit(self, rms: float) -> None:
         self._limit = MAX_GROWTH * max(1.0, rms)
@@ -160,8 +159,8 @@ class DivergenceMonitor:
         name = self._flat.nonfinite()
         if name is not None:
             return Divergence(f"parameter {name!r} is not finite", finite=False)
-        name, largest = self._flat.largest()
-        return Divergence(f"parameter {name!r} has exploded to {largest:.3g}", finite=math.isfinite(rms))
+        name, max_abs = self._flat.largest()
+        return Divergence(f"parameter {name!r} has exploded to {max_abs:.3g}", finite=math.isfinite(rms))
 
     def accept(self) -> None:
         """Use the current, finite parameter RMS as the new baseline for the divergence limit."""

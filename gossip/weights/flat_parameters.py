@@ -34,17 +34,13 @@ _Store = dict[str, Tensor | None]
 
 
 class _TensorInfo(NamedTuple):
-    """A parameter or buffer, with every (module dict, key) pair that refers to it.
-
-    `whole` is the registered tensor. `tensor` is its local shard under FSDP2, and otherwise the same object.
-    `padded_shape` is the padded shape of `tensor`.
-    """
+    """A parameter or buffer of the model."""
 
     name: str
-    whole: Tensor
-    tensor: Tensor
-    padded_shape: torch.Size
-    places: list[tuple[_Store, str]]
+    whole: Tensor  # the tensor as registered in the module, which is a DTensor under FSDP2
+    tensor: Tensor  # the local shard under FSDP2, and otherwise the registered tensor itself
+    padded_shape: torch.Size  # shape of the local tensor, including FSDP2's padding
+    places: list[tuple[_Store, str]]  # each (`_parameters` or `_buffers` dict, key) under which it is registered
 
     @property
     def sharded(self) -> bool:
@@ -70,14 +66,14 @@ class _View(NamedTuple):
     """Links a slice of the flat vector to a model tensor and to the module entry `store[key]` that holds it."""
 
     name: str
-    part: Tensor
+    part: Tensor  # the slice of the flat vector
     tensor: Tensor
     store: _Store
     key: str
 
     def intact(self) -> bool:
-        current = self.store.get(self.key)
-        return current is not None and current.data_ptr() == self.part.data_ptr()
+        module_tensor = self.store.get(self.key)
+        return module_tensor is not None and module_tensor.data_ptr() == self.part.data_ptr()
 
 
 _fixed_address_params = WeakIdKeyDictionary()
@@ -126,93 +122,84 @@ class FlatParameters:
         if not isinstance(model, nn.Module):
             model = model[0] if len(model) == 1 else nn.ModuleList(model)
         _check_not_wrapped(model)
-        all_parameters = [
-            tensor_info
-            for tensor_info in _collect_tensors(model, "_parameters")
-            if id(tensor_info.whole) not in local_ids
-        ]
-        if local and not any(tensor_info.whole.requires_grad for tensor_info in all_parameters):
+        all_parameters = [info for info in _collect_tensors(model, "_parameters") if id(info.whole) not in local_ids]
+        if local and not any(info.whole.requires_grad for info in all_parameters):
             raise UserError(
                 f"exchange.local: got {list(local)}, which leaves no trainable parameter to exchange; expected only"
                 f" some of {layer_patterns(self.local_tensors())}; to exchange nothing, use the method none"
             )
-        parameters = [tensor_info for tensor_info in all_parameters if _is_float_or_complex(tensor_info.tensor)]
+        parameters = [info for info in all_parameters if _is_float_or_complex(info.tensor)]
         if not parameters:
             raise UserError(f"{type(model).__name__} has no floating-point parameters, so there is nothing to exchange")
-        frozen = [tensor_info for tensor_info in parameters if not tensor_info.whole.requires_grad]
-        if len(frozen) < len(parameters):
-            parameters = [tensor_info for tensor_info in parameters if tensor_info.whole.requires_grad]
+        frozen_params = [info for info in parameters if not info.whole.requires_grad]
+        if len(frozen_params) < len(parameters):
+            parameters = [info for info in parameters if info.whole.requires_grad]
         else:
-            frozen = []
+            frozen_params = []
         _check_compatible(parameters)
         dtype = functools.reduce(torch.promote_types, (entry.tensor.dtype for entry in parameters))
-        template = parameters[0].tensor  # template for the flat vector's device and dtype
+        template = parameters[0].tensor  # provides the device and dtype of the flat vector
         if template.dtype != dtype:
             template = template.new_empty(0, dtype=dtype)
-        buffers = [
-            tensor_info for tensor_info in _collect_tensors(model, "_buffers") if id(tensor_info.whole) not in local_ids
-        ]
-        buffers = [
-            tensor_info
-            for tensor_info in buffers
-            if _is_compatible_buffer(tensor_info, template) and _finite(tensor_info.tensor)
-        ]
-        tensor_info = parameters + buffers  # buffers go last so that distances can skip large running variances
-        align = _ALIGNMENT // template.element_size()
-        sizes = [-(-entry.padded_shape.numel() // align) * align for entry in tensor_info]
+        buffers = [info for info in _collect_tensors(model, "_buffers") if id(info.whole) not in local_ids]
+        buffers = [info for info in buffers if _is_compatible_buffer(info, template) and _finite(info.tensor)]
+        info = parameters + buffers  # buffers go last, so that weight distances can easily exclude them
+        align_numel = _ALIGNMENT // template.element_size()
+        sizes = [-(-entry.padded_shape.numel() // align_numel) * align_numel for entry in info]
         self.parameter_size = sum(sizes[: len(parameters)])
         self.dimension = sum(sizes)
         self.parameters = [entry.tensor for entry in parameters]
         self.parameter_starts = [0, *itertools.accumulate(sizes[: len(parameters) - 1])]
         self.parameter_shapes = {entry.name: entry.padded_shape for entry in parameters}
-        pinned = (
-            parameters[0].sharded and template.is_pinned()
-        )  # otherwise FSDP2 with CPU offload would copy the weights
-        self.vector = torch.zeros(self.dimension, dtype=template.dtype, device=template.device, pin_memory=pinned)
-        parts = []
+        # FSDP2 with CPU offload needs pinned memory, and would otherwise copy the weights out of the flat vector.
+        pin_memory = parameters[0].sharded and template.is_pinned()
+        self.vector = torch.zeros(self.dimension, dtype=template.dtype, device=template.device, pin_memory=pin_memory)
+        flat_views = []
         shards: list[tuple[Tensor, Tensor]] = []
         with torch.no_grad():
-            for entry, segment in zip(tensor_info, torch.split(self.vector, sizes), strict=True):
+            for entry, segment in zip(info, torch.split(self.vector, sizes), strict=True):
                 segment = (
                     segment[: entry.padded_shape.numel()]
                     if entry.sharded
                     else _alias_storage(segment[: entry.padded_shape.numel()])
                 )
-                padded = segment.as_strided(entry.padded_shape, _dense_strides(entry.tensor))
-                parts.append(padded[tuple(map(slice, entry.tensor.shape))])
-                parts[-1].copy_(entry.tensor)
+                padded_view = segment.as_strided(entry.padded_shape, _dense_strides(entry.tensor))
+                flat_views.append(padded_view[tuple(map(slice, entry.tensor.shape))])
+                flat_views[-1].copy_(entry.tensor)
                 if entry.sharded:
-                    shards.append((entry.whole, padded))
+                    shards.append((entry.whole, padded_view))
                 elif entry.tensor.dtype == dtype and entry.tensor not in _fixed_address_params:
-                    entry.tensor.data = parts[-1]
+                    entry.tensor.data = flat_views[-1]
         self.model = model
         if shards:
             sharded_replicas.replace_memory(model, shards)
-        self._find_parts_of_whole(tensor_info, sizes, align)
+        self._find_parts_of_whole(info, sizes, align_numel)
         self._views: list[_View] = []
-        self._mirrors: list[_View] = []
-        for entry, part in zip(tensor_info, parts, strict=True):
+        self._mirrors: list[_View] = []  # parameters that keep their storage and are copied to and from the vector
+        for entry, flat_view in zip(info, flat_views, strict=True):
             if entry.tensor.dtype != dtype or entry.tensor in _fixed_address_params:
-                self._mirrors.append(_View(entry.name, part, entry.tensor, *entry.places[0]))
+                self._mirrors.append(_View(entry.name, flat_view, entry.tensor, *entry.places[0]))
             elif entry.sharded:
                 shard = sharded_replicas.local_part(entry.whole)
-                self._views.append(_View(entry.name, part, shard, {entry.name: shard}, entry.name))
+                self._views.append(_View(entry.name, flat_view, shard, {entry.name: shard}, entry.name))
             else:
-                self._views += [_View(entry.name, part, entry.tensor, store, key) for store, key in entry.places]
+                self._views += [_View(entry.name, flat_view, entry.tensor, store, key) for store, key in entry.places]
         self._mirrored = {id(mirror.tensor) for mirror in self._mirrors}
         self._version = self.vector._version
-        self._changes = {(0, self.dimension)}
+        self._changes = {(0, self.dimension)}  # modified (start, stop) ranges of the flat vector
         self._places = [(view.store, view.key) for view in self._views]
         self._pointers = [view.part.data_ptr() for view in self._views]
         buffer_values = self.vector[self.parameter_size :]
-        self._buffers_and_last_finite = [(piece, piece.clone()) for piece in pieces(buffer_values) if piece.numel()]
-        constants = [(*_description(entry), _frozen_checksum(entry)) for entry in frozen]
-        self._frozen = [(entry.whole, description[-1]) for entry, description in zip(frozen, constants, strict=True)]
-        # Integer-quantized weights (bitsandbytes) are frozen too. The fingerprint relies on the model's other weights.
+        self._buffers_and_last_finite = [(chunk, chunk.clone()) for chunk in pieces(buffer_values) if chunk.numel()]
+        frozen_specs = [(*_description(entry), _frozen_checksum(entry)) for entry in frozen_params]
+        self._frozen = [
+            (entry.whole, description[-1]) for entry, description in zip(frozen_params, frozen_specs, strict=True)
+        ]
+        # Integer-quantized weights (bitsandbytes) also count as frozen, but are left out of the fingerprint.
         self._frozen += [
             (entry.whole, _frozen_checksum(entry)) for entry in all_parameters if not _is_float_or_complex(entry.tensor)
         ]
-        fingerprint_text = repr([_description(entry) for entry in tensor_info] + constants)
+        fingerprint_text = repr([_description(entry) for entry in info] + frozen_specs)
         self.fingerprint = int.from_bytes(hashlib.sha256(fingerprint_text.encode()).digest()[:8], "big") >> 1
 
     def local_tensors(self) -> dict[str, Tensor]:
@@ -268,7 +255,7 @@ class FlatParameters:
 
     @property
     def mirrors_outdated(self) -> bool:
-        """Whether the vector has changed since mirrored parameters were last copied."""
+        """Whether the flat vector has changed since it was last copied to the parameters that have separate storage."""
         return bool(self._mirrors) and self.vector._version != self._version
 
     def synchronize(self) -> None:
@@ -305,17 +292,23 @@ class FlatParameters:
         """
         self._catch_up()
         changes, self._changes = self._changes, set()
-        whole = (0, self.dimension)
-        return [whole] if whole in changes else [(start, stop) for start, stop in sorted(changes) if start < stop]
+        full_range = (0, self.dimension)
+        return (
+            [full_range]
+            if full_range in changes
+            else [(start, stop) for start, stop in sorted(changes) if start < stop]
+        )
 
     def _catch_up(self) -> None:
         if self.vector._version != self._version:
             self.write_back()
 
     def constants(self) -> set[int]:
-        """Return the ids of frozen parameters that still have their initial values, which a resumed job must match."""
+        """Return the `id()` of every frozen parameter that still has its initial values."""
         return {
-            id(whole) for whole, content in self._frozen if _frozen_checksum(_make_tensor_info("", whole)) == content
+            id(param)
+            for param, old_checksum in self._frozen
+            if _frozen_checksum(_make_tensor_info("", param)) == old_checksum
         }
 
     def check(self) -> None:
@@ -345,7 +338,7 @@ class FlatParameters:
         return False
 
     def _restore_views(self) -> None:
-        try:  # fast path, because this check covers hundreds of tensors after every step
+        try:  # first compare all data pointers in one pass, because this runs on hundreds of tensors after every step
             moved = [store[key].data_ptr() for store, key in self._places] != self._pointers  # type: ignore[union-attr]
         except (KeyError, AttributeError):
             moved = True
@@ -382,8 +375,8 @@ class FlatParameters:
     def largest(self) -> tuple[str, float]:
         """Return the name of the tensor with the largest absolute value, and that value. Synchronizes the device."""
         views = self._views + self._mirrors
-        sizes = {view.name: float(largest_magnitude(view.part)) for view in views if view.part.numel()}
-        return max(sizes.items(), key=lambda item: item[1])
+        max_abs_by_name = {view.name: float(largest_magnitude(view.part)) for view in views if view.part.numel()}
+        return max(max_abs_by_name.items(), key=lambda item: item[1])
 
     @contextlib.contextmanager
     def replaced(self, vector: Tensor) -> Iterator[None]:
@@ -408,23 +401,23 @@ class FlatParameters:
     def _swap(self, other: Tensor) -> None:
         self._prepare_change()
         for chunk, other_chunk in zip(pieces(self.vector), pieces(other), strict=True):
-            saved = chunk.clone()
+            saved_chunk = chunk.clone()
             chunk.copy_(other_chunk)
-            other_chunk.copy_(saved)
+            other_chunk.copy_(saved_chunk)
         self.reshard()
 
 
-def _alias_storage(part: Tensor) -> Tensor:
-    """Alias the memory with a separate storage object, because serializers treat tensors sharing a storage as tied."""
-    return part if part.is_meta else from_dlpack(to_dlpack(part))
+def _alias_storage(tensor: Tensor) -> Tensor:
+    """Return the same memory under a new storage object, so that serializers do not mistake parameters for tied."""
+    return tensor if tensor.is_meta else from_dlpack(to_dlpack(tensor))
 
 
-def _collect_tensors(model: nn.Module, kind: str) -> list[_TensorInfo]:
+def _collect_tensors(model: nn.Module, dict_name: str) -> list[_TensorInfo]:
     """Collect the unique, non-empty, persistent tensors from every module's `_parameters` or `_buffers`."""
     entries: dict[int, _TensorInfo] = {}
     for prefix, module in model.named_modules():
-        store: _Store = getattr(module, kind)
-        for key, tensor in store.items():
+        tensor_dict: _Store = getattr(module, dict_name)
+        for key, tensor in tensor_dict.items():
             if tensor is None or key in module._non_persistent_buffers_set:
                 continue
             name = f"{prefix}.{key}" if prefix else key
@@ -435,7 +428,7 @@ def _collect_tensors(model: nn.Module, kind: str) -> list[_TensorInfo]:
             if tensor.numel():
                 if id(tensor) not in entries:
                     entries[id(tensor)] = _make_tensor_info(name, tensor)
-                entries[id(tensor)].places.append((store, key))
+                entries[id(tensor)].places.append((tensor_dict, key))
     return [*entries.values()]
 
 
@@ -445,9 +438,8 @@ def _make_tensor_info(name: str, tensor: Tensor) -> _TensorInfo:
     return _TensorInfo(name, tensor, sharded_replicas.local_part(tensor), sharded_replicas.padded_shape(tensor), [])
 
 
-def _check_compatible(trained: Sequence[_TensorInfo]) -> None:
-    """Check that the parameters can be averaged in one vector."""
-    for entry in trained:
+def _check_compatible(trainable_params: Sequence[_TensorInfo]) -> None:
+    for entry in trainable_params:
         if entry.tensor.is_complex():
             raise UserError(
                 f"the complex parameter {entry.name!r} cannot be exchanged; store it as a real tensor with"
@@ -458,19 +450,18 @@ def _check_compatible(trained: Sequence[_TensorInfo]) -> None:
                 f"got trained parameter {entry.name!r} of {entry.tensor.dtype}, expected a dtype of at least 16 bits,"
                 " because 8-bit weights cannot be averaged; freeze it with requires_grad_(False), or convert it"
             )
-    for attribute in ("dtype", "device") if any(entry.sharded for entry in trained) else ("device",):
-        kinds = {str(getattr(entry.tensor, attribute)): entry.name for entry in trained}
-        if len(kinds) > 1:
-            listed = ", ".join(f"{kind} ({name})" for kind, name in kinds.items())
+    for attribute in ("dtype", "device") if any(entry.sharded for entry in trainable_params) else ("device",):
+        name_by_value = {str(getattr(entry.tensor, attribute)): entry.name for entry in trainable_params}
+        if len(name_by_value) > 1:
+            detail = ", ".join(f"{value} ({name})" for value, name in name_by_value.items())
             raise UserError(
-                f"got parameters of more than one {attribute}: {listed}; convert them all to the same {attribute} first"
+                f"got parameters of more than one {attribute}: {detail}; convert them all to the same {attribute} first"
             )
 
 
-def _is_compatible_buffer(entry: _TensorInfo, like: Tensor) -> bool:
-    """Whether a buffer can be averaged together with the parameters."""
+def _is_compatible_buffer(entry: _TensorInfo, template: Tensor) -> bool:
     name, tensor = entry.name, entry.tensor
-    if (tensor.dtype, tensor.device) == (like.dtype, like.device):
+    if (tensor.dtype, tensor.device) == (template.dtype, template.device):
         return True
     if _is_float_or_complex(tensor):
         _log.warning(
@@ -478,8 +469,8 @@ def _is_compatible_buffer(entry: _TensorInfo, like: Tensor) -> bool:
             " on %s; otherwise register it with persistent=False to silence this warning",
             "complex buffer" if tensor.is_complex() else f"{tensor.dtype} tensor on {tensor.device}",
             name,
-            like.dtype,
-            like.device,
+            template.dtype,
+            template.device,
         )
     return False
 
@@ -494,14 +485,13 @@ def _finite(tensor: Tensor) -> bool:
 
 def _restore_view(view: _View) -> None:
     """Copy a reallocated tensor back into the flat vector, and make it a view of the vector again."""
-    part, current = view.part, view.store.get(view.key)
-    replaced = current is not view.tensor and isinstance(
-        view.tensor, nn.Parameter
-    )  # the optimizer updates the old tensor
-    if current is None or replaced or _layout(current) != _layout(part):
+    flat_view, module_tensor = view.part, view.store.get(view.key)
+    # A replaced Parameter object cannot be repaired, because the optimizer still updates the old one.
+    is_new_parameter = module_tensor is not view.tensor and isinstance(view.tensor, nn.Parameter)
+    if module_tensor is None or is_new_parameter or _layout(module_tensor) != _layout(flat_view):
         raise _replaced_tensor_error(view.name)
-    part.copy_(current.detach())
-    view.tensor.data = part
+    flat_view.copy_(module_tensor.detach())
+    view.tensor.data = flat_view
     view.store[view.key] = view.tensor
 
 
@@ -519,16 +509,16 @@ def _layout(tensor: Tensor) -> tuple[object, ...]:
 def _description(entry: _TensorInfo) -> tuple[object, ...]:
     """Return the tensor metadata that must match across workers for elementwise averaging."""
     tensor = entry.tensor
-    plain = (entry.name, tuple(entry.whole.shape), str(tensor.dtype))
-    return plain if tensor.layout != torch.strided or tensor.is_contiguous() else (*plain, "channels_last")
+    metadata = (entry.name, tuple(entry.whole.shape), str(tensor.dtype))
+    return metadata if tensor.layout != torch.strided or tensor.is_contiguous() else (*metadata, "channels_last")
 
 
-def _frozen_checksum(frozen: _TensorInfo) -> int:
+def _frozen_checksum(tensor_info: _TensorInfo) -> int:
     """Return a checksum of a frozen tensor's values, which must be identical on all workers."""
-    tensor = frozen.tensor
+    tensor = tensor_info.tensor
     if tensor.is_meta:
         return 0
-    return int(sharded_replicas.sum_over_replica(_checksum(tensor.detach()), frozen.whole))
+    return int(sharded_replicas.sum_over_replica(_checksum(tensor.detach()), tensor_info.whole))
 
 
 def _checksum(tensor: Tensor) -> Tensor:

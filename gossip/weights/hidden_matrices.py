@@ -27,11 +27,11 @@ def hidden_matrices(model: nn.Module, exclude: Sequence[str] = ()) -> dict[str, 
     Raises:
         UserError: a name in `exclude` matches no parameter.
     """
-    excluded = _excluded(model, exclude)
+    excluded_params = _excluded(model, exclude)
     return {
         name: weight
         for name, weight in hidden_weights(model).items()
-        if weight.ndim == 2 and weight not in excluded and "lora_" not in name
+        if weight.ndim == 2 and weight not in excluded_params and "lora_" not in name
     }
 
 
@@ -39,16 +39,19 @@ def hidden_weights(model: nn.Module) -> dict[str, Tensor]:
     """Return the hidden-layer weights by name, including convolution kernels and LoRA factors."""
     layers = (module for module in model.modules() if _is_linear(module) or isinstance(module, _CONVOLUTIONS))
     embeddings = _direct_parameters(module for module in model.modules() if isinstance(module, _EMBEDDINGS))
-    hidden = _direct_parameters(layers) - embeddings - _direct_parameters(_output_layer(model))
+    hidden_params = _direct_parameters(layers) - embeddings - _direct_parameters(_output_layer(model))
     return {
         name: parameter
         for name, parameter in model.named_parameters()
-        if parameter in hidden and parameter.requires_grad and parameter.ndim >= 2 and parameter.is_floating_point()
+        if parameter in hidden_params
+        and parameter.requires_grad
+        and parameter.ndim >= 2
+        and parameter.is_floating_point()
     }
 
 
 def _is_linear(module: nn.Module) -> bool:
-    # The Conv1D of transformers is a linear layer with a transposed matrix.
+    # Hugging Face's `Conv1D` (used by GPT-2) is a linear layer with a transposed weight matrix.
     return isinstance(module, _LINEAR_LAYERS) or any(base.__name__ == "Conv1D" for base in type(module).__mro__)
 
 
@@ -72,16 +75,16 @@ def _has_weights(module: nn.Module) -> bool:
 def _excluded(model: nn.Module, patterns: Sequence[str]) -> set[Tensor]:
     """Return the parameters that match a pattern, either directly or through a parent module."""
     named_parameters = dict(model.named_parameters(remove_duplicate=False))
-    excluded: set[Tensor] = set()
+    excluded_params: set[Tensor] = set()
     for pattern in patterns:
-        matching = [
+        matching_names = [
             name for name in named_parameters if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")
         ]
-        if not matching:
+        if not matching_names:
             examples = ", ".join(repr(name) for name in list(named_parameters)[-3:])
             raise UserError(
                 f"got {pattern!r} in the optimizer's `exclude`, which matches no parameter, expected the name of a"
                 f" parameter or module, such as {examples}; * stands for any characters"
             )
-        excluded.update(named_parameters[name] for name in matching)
-    return excluded
+        excluded_params.update(named_parameters[name] for name in matching_names)
+    return excluded_params

@@ -32,18 +32,13 @@ class Int8Message(NamedTuple):
 class Int8Layout:
     """Describes which elements of a weight block are quantized, and where they are stored in the message.
 
-    Buffers are not quantized, because a small variance could become zero and constants would change.
-
-    Attributes:
-        head: number of elements before the first group.
-        groups: number of groups.
-        tail: number of elements after the last group.
+    Module buffers are not quantized, because a small running variance could become zero and constants would change.
     """
 
     dtype: torch.dtype
-    head: int
-    groups: int
-    tail: int
+    head: int  # number of unquantized elements before the first quantization group
+    groups: int  # number of quantization groups
+    tail: int  # number of unquantized elements after the last quantization group
 
     @classmethod
     def of(cls, part: range, parameter_size: int, dtype: torch.dtype) -> Int8Layout:
@@ -52,9 +47,9 @@ class Int8Layout:
         Groups are aligned to the start of the vector, not the block. If tensor sizes are multiples of `GROUP`, no group
         then spans two tensors, whose magnitudes may be very different.
         """
-        head = min(-part.start % GROUP, len(part))
-        groups = max(0, min(part.stop, parameter_size) - part.start - head) // GROUP
-        return cls(dtype, head, groups, len(part) - head - groups * GROUP)
+        head_numel = min(-part.start % GROUP, len(part))
+        num_groups = max(0, min(part.stop, parameter_size) - part.start - head_numel) // GROUP
+        return cls(dtype, head_numel, num_groups, len(part) - head_numel - num_groups * GROUP)
 
     @property
     def scale_dtype(self) -> torch.dtype:
@@ -67,11 +62,11 @@ class Int8Layout:
         return sum(self._sizes())
 
     def _sizes(self) -> list[int]:
-        scales = self.groups * self.scale_dtype.itemsize
-        return [self.groups * GROUP, scales, self.head * self.dtype.itemsize, self.tail * self.dtype.itemsize]
+        scale_bytes = self.groups * self.scale_dtype.itemsize
+        return [self.groups * GROUP, scale_bytes, self.head * self.dtype.itemsize, self.tail * self.dtype.itemsize]
 
     def split_block(self, block: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Return views of the head, the groups [groups, GROUP] and the tail of a block of the weights."""
+        """Split a weight block into views: unquantized head, quantization groups (one per row), unquantized tail."""
         head, groups, tail = block.split_with_sizes([self.head, self.groups * GROUP, self.tail])
         return head, groups.view(self.groups, GROUP), tail
 

@@ -55,13 +55,13 @@ class LearningRateScaling:
         """Automatically attach to any optimizer that updates these parameters, until `end_search` is called."""
         parameter_ids = set(map(id, parameters))
 
-        def attach_if_known(optimizer: Optimizer, *_: Any) -> None:
+        def attach_if_updates_model(optimizer: Optimizer, *_: Any) -> None:
             if self._in_step:  # this is an inner optimizer, and its wrapper's learning rate is already scaled
                 return
             if any(id(tensor) in parameter_ids for group in optimizer.param_groups for tensor in group["params"]):
                 self.attach(optimizer)
 
-        self._search = register_optimizer_step_pre_hook(uncompiled(attach_if_known))
+        self._search = register_optimizer_step_pre_hook(uncompiled(attach_if_updates_model))
 
     def end_search(self) -> None:
         """Remove the global optimizer hook that `search` registered."""
@@ -83,9 +83,9 @@ class LearningRateScaling:
         if closure is None or not self._scaled:
             return None
 
-        def unscaled_closure(*arguments: Any, **keywords: Any) -> Any:
+        def unscaled_closure(*closure_args: Any, **closure_kwargs: Any) -> Any:
             self._restore()  # the closure is the user's code, which may log or set the learning rate
-            loss = closure(*arguments, **keywords)
+            loss = closure(*closure_args, **closure_kwargs)
             self._scale(optimizer)
             return loss
 
@@ -98,24 +98,24 @@ class LearningRateScaling:
         self._restore()
 
     def _scale(self, optimizer: Optimizer) -> None:
-        self._restore()  # may still be scaled after a super().step() call, or if an error skipped the post-hook
+        self._restore()  # undo any scaling left by a nested super().step() call, or by a step that raised an error
         self.applied = 1.0 if self._disabled else self._factor()
         if self.applied == 1.0:
             return
         for group in optimizer.param_groups:
-            original = group.get("lr")
-            if original is not None:  # Adafactor allows lr=None
-                group["lr"] = original * self.applied
-                self._scaled.append(_ScaledGroup(group, original, group["lr"]))
+            original_lr = group.get("lr")
+            if original_lr is not None:  # Adafactor allows lr=None
+                group["lr"] = original_lr * self.applied
+                self._scaled.append(_ScaledGroup(group, original_lr, group["lr"]))
 
     def _restore(self) -> None:
         while self._scaled:
-            group, original, scaled = self._scaled.pop()
-            # torch.compile may replace a float with an equal one. Tensors are compared by identity to avoid a GPU sync.
-            if group["lr"] is scaled or (not isinstance(scaled, Tensor) and group["lr"] == scaled):
-                group["lr"] = original
+            group, original_lr, scaled_lr = self._scaled.pop()
+            # Compare a tensor lr by identity to avoid a GPU sync, and a float by value, as torch.compile may copy it.
+            if group["lr"] is scaled_lr or (not isinstance(scaled_lr, Tensor) and group["lr"] == scaled_lr):
+                group["lr"] = original_lr
             else:
-                # The optimizer changed its lr. Dividing is exact if it rescaled lr, and harmless if it reassigns lr.
+                # The optimizer changed lr in its step. Divide out the factor, which the new lr may still include.
                 group["lr"] = group["lr"] / self.applied
                 self._disable()
 

@@ -31,19 +31,19 @@ def local_tensors(modules: Sequence[nn.Module], patterns: Sequence[str]) -> dict
             "exchange.local: got a sharded model, expected an unsharded one; remove exchange.local, or do not shard"
             " the model"
         )
-    matched: set[int] = set()
+    local_ids: set[int] = set()
     for pattern in patterns:
-        matches = {id(tensor) for (_, name), tensor in tensors.items() if fnmatchcase(name, pattern)}
-        if not matches:
+        matching_ids = {id(tensor) for (_, name), tensor in tensors.items() if fnmatchcase(name, pattern)}
+        if not matching_ids:
             raise UserError(
                 f"exchange.local: got {pattern!r}, which matches no parameter or buffer; expected patterns such as"
                 f" {layer_patterns(name for _, name in tensors)}"
             )
-        matched |= matches
-    return {prefix + name: tensor for (prefix, name), tensor in tensors.items() if id(tensor) in matched}
+        local_ids |= matching_ids
+    return {prefix + name: tensor for (prefix, name), tensor in tensors.items() if id(tensor) in local_ids}
 
 
 def layer_patterns(names: Iterable[str]) -> str:
-    """Suggest one glob pattern per layer for error messages. Final layers come first, as they are most often local."""
+    """Suggest one glob pattern per layer for error messages, last layer first, since users usually keep heads local."""
     layers = dict.fromkeys(f"{name.rpartition('.')[0]}.*" if "." in name else name for name in names)
     return clip(", ".join(reversed(layers)), 200)

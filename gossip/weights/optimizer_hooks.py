@@ -13,17 +13,16 @@ from torch.utils.hooks import RemovableHandle
 def uncompiled(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a function so that it and its callees run eagerly, even inside compiled code."""
 
-    def wrapper(*arguments: Any, **options: Any) -> Any:  # torch sets an attribute, which fails on bound methods
-        return function(*arguments, **options)
+    # Dynamo sets an attribute on the function, which would fail on a bound method, so wrap it in a plain function.
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        return function(*args, **kwargs)
 
     return _disable_dynamo(wrapper)  # type: ignore[no-any-return, unused-ignore]
 
 
 def before_step(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:
-    """Register an optimizer step pre-hook that torch.compile does not trace."""
     return optimizer.register_step_pre_hook(uncompiled(hook))
 
 
 def after_step(optimizer: Optimizer, hook: Callable[..., Any]) -> RemovableHandle:
-    """Register an optimizer step post-hook that torch.compile does not trace."""
     return optimizer.register_step_post_hook(uncompiled(hook))

@@ -13,7 +13,7 @@ from torch import Tensor
 
 __all__ = ["batch_by_shape", "iteration_dtype", "orthogonalize"]
 
-_A, _B, _C = 3.4445, -4.7750, 2.0315
+_A, _B, _C = 3.4445, -4.7750, 2.0315  # coefficients of Muon's quintic Newton-Schulz polynomial
 _ITERATIONS = 5
 _MIN_NORM = 1e-7
 _BATCH_ELEMENTS = 1 << 23
@@ -22,14 +22,14 @@ _BATCH_ELEMENTS = 1 << 23
 
 def orthogonalize(matrices: Tensor) -> Tensor:
     """Approximately orthogonalize a batch [N, rows, columns] by pushing all singular values towards 1."""
-    tall = matrices.shape[1] > matrices.shape[2]
-    x = matrices.mT if tall else matrices  # so that the Gram matrix is the smaller one
+    is_tall = matrices.shape[1] > matrices.shape[2]
+    x = matrices.mT if is_tall else matrices  # transposing tall matrices makes x @ x.mT smaller
     x = x / torch.linalg.matrix_norm(x, keepdim=True).clamp(min=_MIN_NORM)
     for _ in range(_ITERATIONS):
         gram = x @ x.mT
         polynomial = torch.baddbmm(gram, gram, gram, beta=_B, alpha=_C)
         x = torch.baddbmm(x, polynomial, x, beta=_A)
-    return x.mT if tall else x
+    return x.mT if is_tall else x
 
 
 def iteration_dtype(device: torch.device) -> torch.dtype:
@@ -48,6 +48,6 @@ def batch_by_shape(matrices: Iterable[Tensor]) -> Iterator[list[Tensor]]:
     for matrix in matrices:
         groups[matrix.shape, matrix.device].append(matrix)
     for (shape, _), group in groups.items():
-        size = max(1, _BATCH_ELEMENTS // max(1, shape.numel()))
-        for start in range(0, len(group), size):
-            yield group[start : start + size]
+        batch_size = max(1, _BATCH_ELEMENTS // max(1, shape.numel()))
+        for start in range(0, len(group), batch_size):
+            yield group[start : start + batch_size]

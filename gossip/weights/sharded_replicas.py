@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from gosgd.utils.errors import UserError
 
 GROUP_TIMEOUT = timedelta(hours=2)
-"""Timeout within a worker's process group. It can be long: the ranks fail together, and one may be evaluating alone."""
+"""Collective timeout among one worker's ranks. It is long because they may wait while one rank evaluates alone."""
 
 
 def is_sharded(tensor: Tensor) -> bool:
@@ -31,8 +31,8 @@ def is_sharded(tensor: Tensor) -> bool:
 
 def local_part(tensor: Any) -> Tensor:
     """Return the local shard of a DTensor, or a regular tensor unchanged."""
-    local: Tensor = tensor._local_tensor if is_sharded(tensor) else tensor
-    return local
+    local_shard: Tensor = tensor._local_tensor if is_sharded(tensor) else tensor
+    return local_shard
 
 
 class Part(NamedTuple):
@@ -52,8 +52,8 @@ class Scattered(NamedTuple):
 
 def scattered(tensor: Any) -> Scattered:
     """Describe a DTensor by its global shape, its local shard and the shard's offset."""
-    local = tensor._local_tensor
-    return Scattered(tensor.shape, tensor.dtype, [Part(_row_offset(tensor) * local[:1].numel(), local)])
+    local_shard = tensor._local_tensor
+    return Scattered(tensor.shape, tensor.dtype, [Part(_row_offset(tensor) * local_shard[:1].numel(), local_shard)])
 
 
 def sum_over_replica(total: Tensor, parameter: Any) -> Tensor:
@@ -64,16 +64,16 @@ def sum_over_replica(total: Tensor, parameter: Any) -> Tensor:
 
 
 def shard_like(parameter: Any, whole: Any) -> Any:
-    """Shard a tensor like a parameter of the same shape; other values stay as they are."""
+    """Shard a full tensor like the DTensor `parameter`. Non-tensors and tensors of other shapes are returned as is."""
     if not is_sharded(parameter) or not isinstance(whole, Tensor) or whole.shape != parameter.shape:
         return whole
     from torch.distributed.tensor import DTensor
 
     row_offset = _row_offset(parameter)
-    local = whole[row_offset : row_offset + len(parameter._local_tensor)].clone()
+    local_shard = whole[row_offset : row_offset + len(parameter._local_tensor)].clone()
     mesh, placements = parameter.device_mesh, parameter.placements
     shape, strides = parameter.shape, parameter.stride()
-    return DTensor.from_local(local, mesh, placements, run_check=False, shape=shape, stride=strides)
+    return DTensor.from_local(local_shard, mesh, placements, run_check=False, shape=shape, stride=strides)
 
 
 def _row_offset(parameter: Any) -> int:
@@ -84,21 +84,13 @@ def _row_offset(parameter: Any) -> int:
 
 @dataclass(frozen=True)
 class Shard:
-    """This process's position in a multi-process worker, whose model is sharded or replicated.
+    """This process's position in a multi-process worker, whose model is sharded or replicated."""
 
-    Attributes:
-        index: rank of this process within the worker.
-        count: number of processes in the worker.
-        group: the worker's process group, or None for the default group.
-        start: unique id of this launch of the worker's processes. It is only set under `gosgd train`.
-        others: PIDs of the processes that this process has spawned.
-    """
-
-    index: int = 0
-    count: int = 1
-    group: dist.ProcessGroup | None = None
-    start: str = ""
-    others: tuple[int, ...] = ()
+    index: int = 0  # rank of this process within the worker
+    count: int = 1  # number of processes in the worker
+    group: dist.ProcessGroup | None = None  # the worker's process group, or None for the default group
+    start: str = ""  # unique id of this launch of the worker's processes; only set under `gosgd train`
+    others: tuple[int, ...] = ()  # PIDs of the processes that this process has spawned
 
     def agree(self, *numbers: int) -> list[int]:
         """Broadcast integers from shard 0 to all processes of this worker."""
@@ -150,11 +142,12 @@ def create_subgroups(
     The backend and timeout default to the default group's. torch would otherwise use a timeout of 10 minutes for NCCL
     and 30 minutes for gloo.
     """
-    world: Any = dist.group.WORLD
+    world_group: Any = dist.group.WORLD
     if timeout is None:
-        timeout = world._get_backend(world._device_types[0]).options._timeout  # torch has no public way to read it
-    groups: list[dist.ProcessGroup] = [dist.new_group(part, timeout, backend) for part in ranks]
-    return next(group for group, part in zip(groups, ranks, strict=True) if dist.get_rank() in part)
+        # torch has no public API for reading a process group's timeout.
+        timeout = world_group._get_backend(world_group._device_types[0]).options._timeout
+    groups: list[dist.ProcessGroup] = [dist.new_group(group_ranks, timeout, backend) for group_ranks in ranks]
+    return next(group for group, group_ranks in zip(groups, ranks, strict=True) if dist.get_rank() in group_ranks)
 
 
 def find_shard(models: Sequence[nn.Module]) -> Shard | None:
@@ -164,12 +157,12 @@ def find_shard(models: Sequence[nn.Module]) -> Shard | None:
         UserError: a replica's ranks are not consecutive (so they may span hosts), or other parallelism is used.
     """
     for model in models:
-        reshard(model)  # gathered parameters are plain tensors, so the model would look unsharded
+        reshard(model)  # FSDP2's all-gathered parameters are plain tensors, so the model would look unsharded
     parameters = (parameter for model in models for parameter in model.parameters())
-    sharded: Any = next(filter(is_sharded, parameters), None)
-    if sharded is None:
+    sharded_param: Any = next(filter(is_sharded, parameters), None)
+    if sharded_param is None:
         return None
-    mesh = sharded.device_mesh
+    mesh = sharded_param.device_mesh
     ranks = mesh.mesh.flatten().tolist()
     if mesh.ndim != 1 or not are_consecutive(ranks):
         raise UserError(
@@ -177,8 +170,8 @@ def find_shard(models: Sequence[nn.Module]) -> Shard | None:
             ' mesh = init_device_mesh(device, (replicas, shards), mesh_dim_names=("replica", "shard")) and'
             ' fully_shard(model, mesh=mesh["shard"])'
         )
-    distributed: Any = (param for model in models for param in model.parameters() if is_sharded(param))
-    if any(not placement.is_shard() for param in distributed for placement in param.placements):
+    sharded_params: Any = (param for model in models for param in model.parameters() if is_sharded(param))
+    if any(not placement.is_shard() for param in sharded_params for placement in param.placements):
         raise UserError("tensor parallelism is not supported; shard the model only with fully_shard")
     return Shard(mesh.get_local_rank(), len(ranks), mesh.get_group())
 
@@ -194,12 +187,12 @@ def padded_shape(parameter: Any) -> torch.Size:
 def replace_memory(model: nn.Module, shards: Sequence[tuple[Any, Tensor]]) -> None:
     """Move FSDP2's local shards to new storage. `shards` holds (parameter, padded new tensor) pairs."""
     shapes = [parameter._local_tensor.shape for parameter, _ in shards]
-    for parameter, padded in shards:
-        parameter._local_tensor.data = padded
-    apply: Any = model._apply
-    apply(lambda tensor: tensor)  # a no-op `_apply` makes FSDP2 refresh its storage references, as after `.to()`
-    for (parameter, padded), shape in zip(shards, shapes, strict=True):
-        parameter._local_tensor.data = padded[tuple(map(slice, shape))]
+    for parameter, padded_shard in shards:
+        parameter._local_tensor.data = padded_shard
+    apply_to_tensors: Any = model._apply
+    apply_to_tensors(lambda tensor: tensor)  # a no-op `Module._apply` makes FSDP2 pick up the shards' new storage
+    for (parameter, padded_shard), shape in zip(shards, shapes, strict=True):
+        parameter._local_tensor.data = padded_shard[tuple(map(slice, shape))]
 
 
 def reshard(model: nn.Module) -> None:
@@ -215,7 +208,7 @@ def average_gradients(model: nn.Module, group: dist.ProcessGroup | None, replica
     """Let FSDP2 average the gradients of every local shard over a group of replicas."""
     from torch.distributed.fsdp import FSDPModule
 
-    def average(gradient: Tensor) -> None:
+    def average_hook(gradient: Tensor) -> None:
         if gradient.device.type != "cpu":
             # FSDP2 allocated the gradient on another stream, which could reuse the memory before the all-reduce ends.
             gradient.record_stream(torch.accelerator.current_stream(gradient.device))
@@ -224,4 +217,4 @@ def average_gradients(model: nn.Module, group: dist.ProcessGroup | None, replica
 
     for module in model.modules():
         if isinstance(module, FSDPModule):
-            module.set_all_reduce_hook(average)
+            module.set_all_reduce_hook(average_hook)

@@ -31,11 +31,7 @@ def to_tree(state: Any) -> tuple[Any, dict[str, Tensor | Scattered]]:
 
 
 def from_tree(tree: Any, tensors: dict[str, Tensor]) -> Any:
-    """Inverse of `to_tree`.
-
-    Raises:
-        UserError: the tree is malformed, or a tensor is missing.
-    """
+    """Rebuild the state from the output of `to_tree`. Raises `UserError` for a malformed tree or a missing tensor."""
     return _decode(tree, tensors, 0)
 
 
@@ -63,7 +59,7 @@ def _encode(value: Any, path: str, tensors: dict[str, Tensor | Scattered], depth
         ]
         if value_type is dict:
             return {"dict": pairs}
-        # Modules attach their version numbers to their state_dict().
+        # Keep `_metadata`, in which `Module.state_dict()` stores the version numbers that loading needs.
         return {"ordered": pairs, "metadata": _encode(vars(value).get("_metadata"), f"{path}.", tensors, depth + 1)}
     raise UserError(
         f"got {value_type.__module__}.{value_type.__qualname__} in {path.lstrip('.') or 'the state'}, expected None,"
@@ -93,7 +89,7 @@ def _decode(tree: Any, tensors: dict[str, Tensor], depth: int) -> Any:
     if depth > _MAX_DEPTH:
         raise UserError(f"the state is nested deeper than {_MAX_DEPTH} levels")
 
-    def pairs(items: list[Any]) -> list[tuple[Any, Any]]:
+    def decode_pairs(items: list[Any]) -> list[tuple[Any, Any]]:
         return [(_decode(key, tensors, depth + 1), _decode(value, tensors, depth + 1)) for key, value in items]
 
     if isinstance(tree, list):
@@ -115,12 +111,12 @@ def _decode(tree: Any, tensors: dict[str, Tensor], depth: int) -> Any:
             tensor = tensors[name]
             return tensor.contiguous(memory_format=torch.channels_last) if tree.get("channels_last") else tensor
         case {"dict": list(items)}:
-            return dict(pairs(items))
+            return dict(decode_pairs(items))
         case {"ordered": list(items), "metadata": metadata}:
-            ordered = OrderedDict(pairs(items))
+            ordered_dict = OrderedDict(decode_pairs(items))
             if metadata is not None:
-                ordered._metadata = _decode(metadata, tensors, depth + 1)  # type: ignore[attr-defined]
-            return ordered
+                ordered_dict._metadata = _decode(metadata, tensors, depth + 1)  # type: ignore[attr-defined]
+            return ordered_dict
         case {"ordered": list(items), "beside": _}:  # legacy encoding in older checkpoints
-            return OrderedDict(pairs(items))
+            return OrderedDict(decode_pairs(items))
     raise UserError(f"its tree holds {str(tree)[:80]}")

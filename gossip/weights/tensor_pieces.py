@@ -19,8 +19,8 @@ def pieces(tensor: Tensor) -> Iterator[Tensor]:
     """Yield views of at most 2^20 elements that cover a tensor in row-major order. The split depends only on shape."""
     if tensor.numel() <= _CHUNK_NUMEL:
         yield tensor
-    elif rows := _CHUNK_NUMEL // tensor.shape[1:].numel():
-        yield from (tensor[start : start + rows] for start in range(0, len(tensor), rows))
+    elif rows_per_chunk := _CHUNK_NUMEL // tensor.shape[1:].numel():
+        yield from (tensor[start : start + rows_per_chunk] for start in range(0, len(tensor), rows_per_chunk))
     else:
         for row in range(len(tensor)):
             yield from pieces(tensor[row])
@@ -38,16 +38,16 @@ def as_integers(tensor: Tensor) -> Tensor:
 
 
 def checksum(tensor: Tensor) -> Tensor:
-    """Return an order-independent sum of the tensor's bits. It must stay stable, because checkpoints depend on it."""
+    """Sum the elements' bit patterns as integers. Do not change the formula, because checkpoints depend on it."""
     total = torch.zeros((), dtype=torch.int64, device=tensor.device)
-    for piece in pieces(tensor):  # accumulate in place, because a list of partial sums would fragment memory
-        total += as_integers(piece).sum(dtype=torch.int64)
+    for chunk in pieces(tensor):  # accumulate in place, because a list of partial sums would fragment memory
+        total += as_integers(chunk).sum(dtype=torch.int64)
     return total
 
 
 def largest_magnitude(tensor: Tensor) -> Tensor:
     """Return the largest absolute value of a real tensor that is not empty; NaN if an element is NaN."""
-    return torch.stack([bound for piece in pieces(tensor) for bound in torch.aminmax(piece)]).abs().max()
+    return torch.stack([extremum for chunk in pieces(tensor) for extremum in torch.aminmax(chunk)]).abs().max()
 
 
 def all_finite(tensor: Tensor) -> bool:

@@ -9,19 +9,19 @@ import torch.distributed as dist
 from torch import Tensor
 
 
-def weighted_sum(weights: Sequence[Tensor], shares: Sequence[float], out: Tensor | None = None) -> Tensor:
-    """Return the weighted sum of one or more tensors. The coefficients sum to less than 1 for a partial mean.
+def weighted_sum(weights: Sequence[Tensor], coefficients: Sequence[float], out: Tensor | None = None) -> Tensor:
+    """Return the weighted sum of one or more tensors. The coefficients need not sum to 1.
 
     The result has the dtype and device of `out` if given, and otherwise uses `summation_dtype`.
     """
-    terms = zip(weights, shares, strict=True)
+    terms = zip(weights, coefficients, strict=True)
     if out is None:
         out = torch.zeros_like(weights[0], dtype=summation_dtype(weights[0].dtype))
     else:  # writing the first term directly avoids zeroing `out`
-        first, share = next(terms)
-        torch.mul(first.to(out), share, out=out)
-    for tensor, share in terms:
-        out.add_(tensor, alpha=share)
+        first_tensor, coefficient = next(terms)
+        torch.mul(first_tensor.to(out), coefficient, out=out)
+    for tensor, coefficient in terms:
+        out.add_(tensor, alpha=coefficient)
     return out
 
 
