@@ -43,16 +43,16 @@ def build(
     if encoding is not None and encoding.task == "language_model":  # text corpora have no fitted preprocessing
         encoding = None
     if encoding is not None and regression != (encoding.preprocessing.target_scale is not None):
-        got, expected = ("regression", "another task") if regression else ("another task", "regression")
-        raise UserError(f"task: got {got}, but the model was trained for {expected}")
+        got_task, expected_task = ("regression", "another task") if regression else ("another task", "regression")
+        raise UserError(f"task: got {got_task}, but the model was trained for {expected_task}")
     if not isinstance(config, CustomData):
         data = _build_registered(config, encoding, regression)
     elif config.partition == {"name": "own"} and "RANK" not in os.environ:
         data = build_worker_shard(config, 0, workers, encoding, regression)
     else:
         data = build_custom(config, encoding, regression)
-    if encoding is not None and (difference := encoding.difference(data.encoding())):
-        raise UserError(f"{difference}, which the model was trained on")
+    if encoding is not None and (mismatch := encoding.difference(data.encoding())):
+        raise UserError(f"{mismatch}, which the model was trained on")
     return data.to(device)
 
 
@@ -75,26 +75,26 @@ def _build_registered(config: DataConfig, encoding: Encoding | None, regression:
             )
         config = config.model_copy(update={"target_type": "numbers"})
     if encoding is None:
-        loaded = DATA.get(name)(config)
-        return loaded if isinstance(loaded, Data) else MapStyleData(loaded, config, None, regression)
+        dataset = DATA.get(name)(config)
+        return dataset if isinstance(dataset, Data) else MapStyleData(dataset, config, None, regression)
     return _build_with_encoding(config, name, encoding)
 
 
 def _build_with_encoding(config: DataConfig, name: str, encoding: Encoding) -> Data:
-    fitted = encoding.preprocessing
+    preprocessing = encoding.preprocessing
     table_and_image_flags = isinstance(config, TableConfig), isinstance(config, ImageConfig)
-    if table_and_image_flags != (fitted.table is not None, fitted.images is not None):
+    if table_and_image_flags != (preprocessing.table is not None, preprocessing.images is not None):
         raise UserError(
             f"data.name: got {name}, expected the same kind of data (images, a table or custom data) that the model was"
             " trained on"
         )
-    if isinstance(config, TableConfig) and fitted.table is not None:
-        loaded = table_dataset.split_table(config, fitted.table, encoding.class_names, is_resumed=True)
-    elif isinstance(config, ImageFolderConfig) and fitted.images is not None:
-        loaded = image_folder.load_images_for_resume(config, fitted.images, encoding.class_names_or_indices())
+    if isinstance(config, TableConfig) and preprocessing.table is not None:
+        dataset = table_dataset.split_table(config, preprocessing.table, encoding.class_names, is_resumed=True)
+    elif isinstance(config, ImageFolderConfig) and preprocessing.images is not None:
+        dataset = image_folder.load_images_for_resume(config, preprocessing.images, encoding.class_names_or_indices())
     else:
-        loaded = DATA.get(name)(config)
-    data = loaded if isinstance(loaded, Data) else MapStyleData(loaded, config, fitted)
+        dataset = DATA.get(name)(config)
+    data = dataset if isinstance(dataset, Data) else MapStyleData(dataset, config, preprocessing)
     if isinstance(config, TableConfig | ImageFolderConfig) and encoding.samples not in (None, data.train_size()):
         data.warnings = [
             *data.warnings,

@@ -50,8 +50,8 @@ def random_box(min_area: float, seed: int, width: int, height: int) -> Box:
     generator = np.random.default_rng(seed)
     for _ in range(_MAX_CROP_ATTEMPTS):
         area = width * height * generator.uniform(min_area, 1)
-        ratio = _MAX_ASPECT_RATIO ** generator.uniform(-1, 1)
-        crop_width, crop_height = round(math.sqrt(area * ratio)), round(math.sqrt(area / ratio))
+        aspect_ratio = _MAX_ASPECT_RATIO ** generator.uniform(-1, 1)
+        crop_width, crop_height = round(math.sqrt(area * aspect_ratio)), round(math.sqrt(area / aspect_ratio))
         if 0 < crop_width <= width and 0 < crop_height <= height:
             left, top = generator.integers([width - crop_width + 1, height - crop_height + 1]).tolist()
             break
@@ -65,17 +65,11 @@ def random_box(min_area: float, seed: int, width: int, height: int) -> Box:
 
 
 class Crops:
-    """Crop geometry and flip settings for images of a fixed shape.
-
-    Args:
-        shape: unpadded sample shape, (C, H, W). Feature vectors have shape (F,) and cannot be augmented.
+    """Crop and flip settings for images whose unpadded `shape` is (C, H, W).
 
     Attributes:
         shape: sample shape after cropping.
         positions: number of possible (vertical, horizontal) crop offsets in a padded image.
-
-    Raises:
-        UserError: the crop is larger than the padded image.
     """
 
     def __init__(self, shape: tuple[int, ...], augment: Augment) -> None:
@@ -87,20 +81,20 @@ class Crops:
             raise UserError(
                 f"got samples of shape {shape}, expected images [C, H, W] to crop or flip; drop data.augment"
             )
-        channels, *sides = shape
-        padded = [side + 2 * augment.padding for side in sides]
-        height, width = (augment.crop or side for side in sides)
+        channels, *image_size = shape
+        padded = [side + 2 * augment.padding for side in image_size]
+        height, width = (augment.crop or side for side in image_size)
         if height > padded[0] or width > padded[1]:
             padding_note = f" padded by {augment.padding}" if augment.padding else ""
             raise UserError(
                 f"got data.augment.crop {augment.crop}, expected {min(padded)} or less"
-                f" for {sides[0]}x{sides[1]} images{padding_note}"
+                f" for {image_size[0]}x{image_size[1]} images{padding_note}"
             )
         self.shape = (channels, height, width)
         self.positions = (padded[0] - height + 1, padded[1] - width + 1)
 
     @property
-    def random(self) -> bool:
+    def random(self) -> bool:  # whether any random augmentation is enabled
         return self.flip or self.positions != (1, 1) or self.min_area is not None
 
     def draw(self, count: int, generator: np.random.Generator) -> Tensor:
@@ -108,17 +102,17 @@ class Crops:
 
         Random resized crops depend on each image's size, so for them the first row holds seeds for `random_box`.
         """
-        positions = self.positions if self.min_area is None else (2**62, 1)
-        upper_bounds = (*positions, 2 if self.flip else 1)
+        offset_counts = self.positions if self.min_area is None else (2**62, 1)
+        upper_bounds = (*offset_counts, 2 if self.flip else 1)
         return torch.from_numpy(np.stack([generator.integers(bound, size=count) for bound in upper_bounds]))
 
-    def centre(self, padded: Tensor) -> Tensor:
+    def centre(self, padded_images: Tensor) -> Tensor:
         """The centre crop of padded images [N, C, H, W], as a view."""
         if self.positions == (1, 1):
-            return padded
-        top, left = ((count - 1) // 2 for count in self.positions)
+            return padded_images
+        top, left = ((num_offsets - 1) // 2 for num_offsets in self.positions)
         _, height, width = self.shape
-        return padded[:, :, top : top + height, left : left + width]
+        return padded_images[:, :, top : top + height, left : left + width]
 
 
 class RandomCrops:
@@ -147,8 +141,8 @@ class RandomCrops:
             batch: Tensor = self._windows[indices, :, moves[0], moves[1]]
             return torch.where(moves[2].bool()[:, None, None, None], batch.flip(-1), batch) if self._flip else batch
         top, left, flip = moves.numpy()
-        cropped = self._windows[indices.numpy(), :, top, left]
+        cropped_images = self._windows[indices.numpy(), :, top, left]
         if self._flip:
-            flipped = np.flatnonzero(flip)
-            cropped[flipped] = cropped[flipped, ..., ::-1]
-        return torch.from_numpy(cropped)
+            flip_indices = np.flatnonzero(flip)
+            cropped_images[flip_indices] = cropped_images[flip_indices, ..., ::-1]
+        return torch.from_numpy(cropped_images)

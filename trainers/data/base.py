@@ -61,18 +61,14 @@ class SplitConfig(Config):
     )
 
     def validation_size(self, size: int) -> int:
-        """Return how many of `size` training samples or tokens become the validation split.
-
-        Raises:
-            UserError: no training data would remain.
-        """
-        count = max(1, round(self.validation_fraction * size))
-        if count >= size:
+        """Return how many of `size` training samples or tokens become the validation split."""
+        num_validation = max(1, round(self.validation_fraction * size))
+        if num_validation >= size:
             raise UserError(
                 f"data.validation_fraction {self.validation_fraction} leaves nothing to train on in a training set of"
                 f" size {size:,}; lower the fraction"
             )
-        return count
+        return num_validation
 
 
 class DataConfig(SplitConfig):
@@ -109,7 +105,7 @@ class DataConfig(SplitConfig):
 
 
 class CustomData(Custom):
-    """Options of custom data that the trainer uses; a function with a parameter of this name also receives it."""
+    """Trainer options for custom data. The user's data function also receives the options named in its signature."""
 
     batch_size: int | None = Field(
         default=None, ge=1, description="batch size per worker; null: the DataLoader's batch size, else 16"
@@ -142,25 +138,22 @@ class CustomData(Custom):
         lt=1,
         description="fraction of the samples for testing if there is a single Dataset, not a pair (train, test)",
     )
-    # A custom function may give these names its own meaning, so they are validated later, in `split_options`.
+    # Typed as Any because the user's data function may redefine these options. `split_options` validates them later.
     partition: Any = Field(default=None, description=_SPLIT_OPTION_DESCRIPTION)
     held_out: Any = Field(default=None, description=_SPLIT_OPTION_DESCRIPTION)
     validation_fraction: Any = Field(default=None, description=_SPLIT_OPTION_DESCRIPTION)
 
 
 def split_options(config: SplitConfig | CustomData) -> SplitConfig:
-    """Return the split options that the trainer applies, omitting any that a custom data function takes itself.
+    """Return the train/test split and partition options, except those that the user's data function handles itself.
 
-    This imports the custom function. Load the data first, so that the RNGs are seeded before that import.
-
-    Raises:
-        UserError: an option of custom data is invalid.
+    Call this after loading the data: it imports the user's module, whose first import needs seeded RNGs.
     """
     if isinstance(config, SplitConfig):
         return config
     options = {name: value for name, value in config if name in SplitConfig.model_fields and value is not None}
-    if options and callable(function := import_object(config.path)):
-        options = {name: value for name, value in options.items() if name not in signature(function).parameters}
+    if options and callable(data_fn := import_object(config.path)):
+        options = {name: value for name, value in options.items() if name not in signature(data_fn).parameters}
     return SplitConfig.of(**options)
 
 
@@ -175,7 +168,7 @@ class ImageConfig(DataConfig):
 
 
 class FilesConfig(ImageConfig):
-    """Options of a published image data set."""
+    """Options of a downloadable image data set such as MNIST or CIFAR."""
 
     root: str = Field(
         default="data", min_length=1, description="folder that contains the files, directly or in a subfolder"
@@ -184,18 +177,13 @@ class FilesConfig(ImageConfig):
 
 
 class StreamPosition(TypedDict):
-    """Checkpointed state of a batch stream. The next batch is number `position` of epoch `epoch`.
-
-    Attributes:
-        incarnation: the worker's restart count, which is part of the shuffle seed.
-        samples: dataset samples consumed per batch of this worker, including samples that go to other workers.
-    """
+    """Checkpointed state of a training batch iterator."""
 
     epoch: int
-    position: int
+    position: int  # index of the next batch within the epoch
     steps_per_epoch: int | None
-    incarnation: int
-    samples: int
+    incarnation: int  # the worker's restart count, which is part of the shuffle seed
+    samples: int  # dataset samples consumed per step, including samples that go to other workers
 
 
 BatchWithPosition = tuple[tuple[int, int], Batch]
@@ -246,20 +234,16 @@ class Batches:
 
     def restrict_to_slice(self, index: int, count: int) -> bool:
         """From now on, load only slice `index` of `count` equal slices of each batch. Return False if unsupported."""
-        size, remainder = divmod(self.batch_size, count)
+        slice_size, remainder = divmod(self.batch_size, count)
         if self.make_slice_iterator is None or remainder:
             return False
         self.close()
-        self._start = partial(self.make_slice_iterator, part=range(index * size, (index + 1) * size))
+        self._start = partial(self.make_slice_iterator, part=range(index * slice_size, (index + 1) * slice_size))
         return True
 
     @property
     def steps_per_epoch(self) -> int:
-        """Number of batches per epoch on this worker.
-
-        Raises:
-            UserError: the user's loader has no length.
-        """
+        """Number of batches per epoch on this worker. Raises a `UserError` if the loader has no length."""
         if self._steps_per_epoch is None:
             raise UserError(
                 "the data loader has no length, so the epoch length is unknown: set train.steps instead of train.epochs"
@@ -268,7 +252,7 @@ class Batches:
 
     @property
     def job_epoch(self) -> float:
-        """Batches per worker in one global epoch. This equals `steps_per_epoch` unless the data is partitioned."""
+        """Epoch length in batches, averaged over all workers. It differs from `steps_per_epoch` for unequal shards."""
         return self._job_epoch or self.steps_per_epoch
 
     @job_epoch.setter
@@ -302,7 +286,7 @@ class Batches:
         self._reader = self._reader._replace(incarnation=state.get("incarnation", self._reader.incarnation))
 
     def join(self, step: int) -> None:
-        """On joining a running job, skip ahead to `step` if the data has no length, as it is usually single-pass."""
+        """Skip to batch `step` when joining a running job, so that a stream without a length is not repeated."""
         if self._steps_per_epoch is None and self._next == (0, 0):
             self._next = (0, step)
 
@@ -322,7 +306,7 @@ class Batches:
         self._reader = self._initial_reader
 
     def close(self) -> None:
-        """Shut down the DataLoader workers. Requesting another batch restarts them."""
+        """Drop the iterator, which shuts down its DataLoader workers. Requesting another batch restarts them."""
         self._iterator = None
 
 
@@ -349,7 +333,7 @@ class Data(ABC):
     class_names: Sequence[str] = ()
     """Class names found in the data files; empty if the classes are unnamed."""
     renumbering: str | None = None
-    """Warning to show if numeric targets were implicitly converted to class indices for a custom task."""
+    """Warning that numeric targets were converted to class indices, which a custom task may not expect."""
     feature_names: Sequence[str] = ()
     """Feature names of a tabular dataset; empty for other data."""
     loader_workers: int = 0
@@ -412,15 +396,15 @@ class Data(ABC):
         return data
 
     def loader_queues(self) -> tuple[LoaderQueue, LoaderQueue]:
-        """Describe the training and evaluation `DataLoader` prefetch queues, to estimate shared-memory use."""
+        """Return the training and evaluation prefetch queue sizes for shared-memory estimates; empty by default."""
         return LoaderQueue(), LoaderQueue()
 
     def train_size(self) -> int | None:
-        """Return the number of training samples, or None if the dataset has no random access."""
+        """Return the number of training samples. The default, None, means that the dataset has no random access."""
         return None
 
     def train_labels(self) -> IntArray | None:
-        """Return the training class labels, or None if there are none or finding them would load every sample."""
+        """Return the training class labels. The default, None, means that they are absent or too costly to load."""
         return None
 
     def subset(self, indices: IntArray) -> Data:
@@ -428,7 +412,7 @@ class Data(ABC):
         raise NotImplementedError
 
     def batch_parts(self, seed: int) -> BatchSliceLoader | None:
-        """Return a loader for slices of each global batch, or None if only whole batches can be loaded."""
+        """Return a loader for this worker's slice of each batch. The default, None, means whole batches are loaded."""
         return None
 
     @abstractmethod

@@ -56,8 +56,8 @@ def default_task(batch: Batch) -> str | None:
 def has_token_ids(batch: Batch) -> bool:
     """Return whether any input tensor is int64, which suggests token ids."""
     inputs = get_inputs(batch)
-    parts = inputs.values() if isinstance(inputs, dict) else inputs if isinstance(inputs, tuple) else [inputs]
-    return any(part.dtype == torch.long for part in parts)
+    input_tensors = inputs.values() if isinstance(inputs, dict) else inputs if isinstance(inputs, tuple) else [inputs]
+    return any(tensor.dtype == torch.long for tensor in input_tensors)
 
 
 def map_input_tensor(function: Callable[[Tensor], Tensor], batch: Batch) -> Batch:
@@ -82,7 +82,7 @@ def loader_start_method(processes: int) -> str | None:
 
     Forked workers share in-memory samples. With the default since Python 3.14, torch would copy them to /dev/shm.
     """
-    # Creating a lock, as tqdm does, implicitly sets the default method (listed first), which is not a user's choice.
+    # Treat the platform default (listed first) as unset, because creating a lock, as tqdm does, sets it implicitly.
     default_methods = (None, multiprocessing.get_all_start_methods()[0])
     return "fork" if processes and multiprocessing.get_start_method(allow_none=True) in default_methods else None
 
@@ -106,5 +106,5 @@ def map_tensors(function: Callable[[Tensor], Tensor], value: Any) -> Any:
 
 
 def batch_chunk(batch: Batch, index: int, count: int) -> Batch:
-    """Split a batch into `count` nearly equal chunks and return chunk `index`."""
+    """Split a batch into `count` nearly equal chunks and return the chunk at `index`."""
     return map_tensors(lambda tensor: tensor.tensor_split(count)[index], batch)

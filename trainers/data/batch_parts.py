@@ -11,7 +11,7 @@ BatchSliceKey = tuple[int, int, int]
 """(step, start, stop), which identifies the samples `start:stop` of that step's global batch."""
 
 _PREFETCH_MARGIN_DIVISOR = 8
-"""Prefetch an extra 1/8 on each side of the slice, so that small load-balancing shifts cause no prefetch miss."""
+"""Prefetch 1/8 more samples on each side of a worker's batch slice, in case load balancing moves its boundaries."""
 
 
 class BatchSliceLoader:
@@ -67,9 +67,8 @@ class BatchSliceLoader:
 
     def part(self, start: int, stop: int) -> Batch:
         """Return the samples `start:stop` of the current global batch."""
-        if (
-            not self._used_range or start == self._used_range.stop
-        ):  # a non-adjacent slice was taken over from a failed worker
+        # Predict from this worker's own contiguous range only; other slices are taken over from failed workers.
+        if not self._used_range or start == self._used_range.stop:
             self._used_range = range(self._used_range.start if self._used_range else start, stop)
         offset = self._prefetched_range.start
         if offset <= start and stop <= self._prefetched_range.stop:
@@ -78,6 +77,6 @@ class BatchSliceLoader:
         return self._read((self._step, start, stop))
 
     def close(self) -> None:
-        """Shut down the DataLoader workers."""
+        """Drop the prefetch iterator, which shuts down its DataLoader workers."""
         self._loader = None
         self._requested_ranges.clear()

@@ -11,26 +11,18 @@ from gosgd.utils.errors import UserError
 
 
 def feature_means(x: Tensor, names: Sequence[str]) -> list[float]:
-    """Return the mean of each feature of the training rows [N, F], ignoring NaNs.
-
-    Raises:
-        UserError: a feature is missing in every row.
-    """
+    """Return the mean of each feature of the training rows [N, F], ignoring NaNs."""
     means = torch.stack([column.nanmean() for column in x.unbind(1)])  # by column, so that the table is not copied
-    if len(empty := means.isnan().nonzero()):
+    if len(empty_columns := means.isnan().nonzero()):
         raise UserError(
-            f"column {names[int(empty[0])]!r}: got no value in the training rows, expected numbers; add the empty"
-            " column to data.ignore"
+            f"column {names[int(empty_columns[0])]!r}: got no value in the training rows, expected numbers; add the"
+            " empty column to data.ignore"
         )
     return means.tolist()
 
 
 def impute(x: Tensor, means: Sequence[float] | None) -> None:
-    """Replace each NaN in the features [N, F] with its column mean, in place.
-
-    Raises:
-        UserError: a value is missing, and the means are unknown.
-    """
+    """Replace each NaN in the features [N, F] with its column mean, in place."""
     for feature in x.sum(0).isnan().nonzero().flatten().tolist():
         if means is None:
             raise UserError(

@@ -21,19 +21,14 @@ DEV_SHM = Path("/dev/shm")
 
 
 class LoaderQueue(NamedTuple):
-    """Dimensions of a `DataLoader` prefetch queue, used to estimate its shared-memory use.
-
-    Attributes:
-        samples: number of samples per pass; None if the loader is infinite or has no length.
-        held: batches that the consumer still holds while it receives the next one.
-    """
+    """Dimensions of a `DataLoader` prefetch queue, used to estimate its shared-memory use."""
 
     workers: int = 0
     batch_size: int = 0
     sample_bytes: int = 0
-    samples: int | None = None
+    samples: int | None = None  # number of samples per pass; None if the loader is infinite or has no length
     prefetch_factor: int = 2
-    held: int = 1
+    held: int = 1  # number of batches that the training process still holds while it receives the next one
 
     def peak_bytes(self) -> int:
         """Return the shared memory in use when the queue is full."""
@@ -52,16 +47,13 @@ def _tensors(batch: Any) -> list[Tensor]:
 
 
 def collate_and_share(collate: Callable[[Any], Any], samples: Any) -> Any:
-    """Collate a batch and, in a `DataLoader` worker, move it to shared memory.
+    """Collate a batch and, in a `DataLoader` worker, move it to shared memory, raising an error if /dev/shm is full.
 
-    torch would move it in the queue's feeder thread. An error there drops the batch, and training waits forever.
-
-    Raises:
-        UserError: /dev/shm is full.
+    torch would move it in the queue's feeder thread, where an error drops the batch and training then hangs.
     """
     batch = collate(samples)
-    worker = get_worker_info()
-    if worker is None:
+    worker_info = get_worker_info()
+    if worker_info is None:
         return batch
     tensors = _tensors(batch)
     try:
@@ -70,7 +62,7 @@ def collate_and_share(collate: Callable[[Any], Any], samples: Any) -> Any:
     except RuntimeError as error:
         if os.strerror(errno.ENOSPC) not in str(error):
             raise
-        needed_bytes = LoaderQueue(worker.num_workers, 1, sum(tensor.nbytes for tensor in tensors)).peak_bytes()
+        needed_bytes = LoaderQueue(worker_info.num_workers, 1, sum(tensor.nbytes for tensor in tensors)).peak_bytes()
         raise UserError(
             f"out of shared memory: {DEV_SHM} ({size(shutil.disk_usage(DEV_SHM).total)}) is full, and each DataLoader"
             f" on this host needs {size(needed_bytes)}; enlarge {DEV_SHM}, or lower data.loader_workers or the"

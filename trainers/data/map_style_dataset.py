@@ -61,12 +61,7 @@ from gosgd.utils.errors import UserError
 class MapStyleData(Data):
     """Shuffles, augments, normalizes and batches a map-style (random-access) dataset.
 
-    Args:
-        fitted: a trained model's preprocessing. By default the statistics are fitted on the training samples.
-        regression: whether to treat the targets as regression targets.
-
-    Raises:
-        UserError: `train_samples` or the crop is too large, or a label is out of range.
+    `fitted` is a trained model's preprocessing. Without it, statistics are computed from the training samples.
     """
 
     def __init__(
@@ -80,9 +75,9 @@ class MapStyleData(Data):
                 raise UserError(f"the {name} set is empty")
             if (labels := class_labels(split)) is not None:
                 check_classes(labels, raw.classes, f"the {name} set")
-        examples = train[:1], test[:1]
-        shape, test_shape = map(input_shape, examples)
-        self._is_on_cpu = is_on_cpu(examples)
+        first_samples = train[:1], test[:1]
+        shape, test_shape = map(input_shape, first_samples)
+        self._is_on_cpu = is_on_cpu(first_samples)
         fixed_shape = not isinstance(train, DatasetSource) or train.collate is default_collate  # a collate_fn may pad
         if fixed_shape and test_shape != shape:
             raise UserError(f"got test samples of shape {list(test_shape)}, expected {list(shape)} as in training")
@@ -135,10 +130,10 @@ class MapStyleData(Data):
     def loader_queues(self) -> tuple[LoaderQueue, LoaderQueue]:
         if not self.loader_workers:
             return super().loader_queues()
-        training = LoaderQueue(self.loader_workers, self.batch_size, bytes_per_sample(self._train[:8]))
+        train_queue = LoaderQueue(self.loader_workers, self.batch_size, bytes_per_sample(self._train[:8]))
         if isinstance(self._test, TensorSource):
-            return training, LoaderQueue()
-        return training, training._replace(batch_size=self._eval_batch_size, samples=len(self._test))
+            return train_queue, LoaderQueue()
+        return train_queue, train_queue._replace(batch_size=self._eval_batch_size, samples=len(self._test))
 
     def train_size(self) -> int:
         return len(self._train)
@@ -155,22 +150,22 @@ class MapStyleData(Data):
 
     def _batches(self, reader: SamplerSpec) -> Batches:
         batches = Batches(self._iter_training_batches, reader, self._order(reader).steps, self.batch_size)
-        # The random transforms of a custom Dataset would depend on how the batch is split.
+        # Load partial batches only from image files: a custom Dataset's random transforms would depend on the slicing.
         if isinstance(self._train, DatasetSource) and isinstance(self._train.dataset, ImageFiles):
             batches.make_slice_iterator = self._iter_training_batches
         return batches
 
-    def _order(self, reader: SamplerSpec) -> SampleOrder:
-        return SampleOrder(len(self._train), self.batch_size, reader, self._labels)
+    def _order(self, sampler_spec: SamplerSpec) -> SampleOrder:
+        return SampleOrder(len(self._train), self.batch_size, sampler_spec, self._labels)
 
     def _iter_training_batches(
         self, reader: SamplerSpec, epoch: int, position: int, part: range | None = None
     ) -> Iterator[BatchWithPosition]:
         order = self._order(reader)
         batches = TrainingBatches(self._train, self._crops, order, part)
-        loaded = self._load(self._train, batches, order.positions(epoch, position), self.loader_workers)
-        for batch_position, raw in zip(order.positions(epoch, position), loaded, strict=True):
-            yield batch_position, map_input_tensor(self._scaling, raw)
+        raw_batches = self._load(self._train, batches, order.positions(epoch, position), self.loader_workers)
+        for batch_position, raw_batch in zip(order.positions(epoch, position), raw_batches, strict=True):
+            yield batch_position, map_input_tensor(self._scaling, raw_batch)
 
     def batch_parts(self, seed: int) -> BatchSliceLoader | None:
         """Return a loader for batch slices, or None for in-memory samples, where whole batches are cheap to load."""
@@ -178,34 +173,34 @@ class MapStyleData(Data):
             return None
         batches = TrainingBatchSlices(self._train, self._crops, self._order(SamplerSpec(0, 1, seed)))
 
-        def read_ahead(keys: Iterator[BatchSliceKey]) -> Iterator[Batch]:
-            for raw in self._load(self._train, batches, keys, self.loader_workers):
-                yield map_input_tensor(self._scaling, raw)
+        def prefetch_slices(keys: Iterator[BatchSliceKey]) -> Iterator[Batch]:
+            for raw_batch in self._load(self._train, batches, keys, self.loader_workers):
+                yield map_input_tensor(self._scaling, raw_batch)
 
-        def read(key: BatchSliceKey) -> Batch:
+        def load_slice(key: BatchSliceKey) -> Batch:
             return map_input_tensor(self._scaling, to_device(batches[key], self.device))
 
-        return BatchSliceLoader(self.batch_size, read, read_ahead if self.loader_workers else None)
+        return BatchSliceLoader(self.batch_size, load_slice, prefetch_slices if self.loader_workers else None)
 
     def _evaluation(
         self, source: SampleSource, most: int | None = None, shard: EvaluationShard = UNSHARDED
     ) -> Iterator[Batch]:
-        size, workers = self._eval_batch_size, 0 if isinstance(source, TensorSource) else self.loader_workers
-        count = len(source) if most is None else min(most, len(source))
-        shard_range = shard.of(count)
-        ranges = [
-            slice(start, min(start + size, shard_range.stop))
-            for start in range(shard_range.start, shard_range.stop, size)
+        batch_size, workers = self._eval_batch_size, 0 if isinstance(source, TensorSource) else self.loader_workers
+        num_samples = len(source) if most is None else min(most, len(source))
+        shard_range = shard.of(num_samples)
+        batch_slices = [
+            slice(start, min(start + batch_size, shard_range.stop))
+            for start in range(shard_range.start, shard_range.stop, batch_size)
         ]
-        batch_keys: Sequence[Tensor | slice] = ranges
-        if count < len(source):
-            sample_indices = torch.arange(count, device=source.device) * len(source) // count
-            batch_keys = [sample_indices[batch_range] for batch_range in ranges]
-        for raw in self._load(source, source, batch_keys, workers):
-            yield map_input_tensor(self._eval_transform, raw)
+        batch_keys: Sequence[Tensor | slice] = batch_slices
+        if num_samples < len(source):
+            sample_indices = torch.arange(num_samples, device=source.device) * len(source) // num_samples
+            batch_keys = [sample_indices[batch_range] for batch_range in batch_slices]
+        for raw_batch in self._load(source, source, batch_keys, workers):
+            yield map_input_tensor(self._eval_transform, raw_batch)
 
-    def _eval_transform(self, raw: Tensor) -> Tensor:
-        return self._scaling(self._crops.centre(raw)).contiguous()
+    def _eval_transform(self, raw_inputs: Tensor) -> Tensor:
+        return self._scaling(self._crops.centre(raw_inputs)).contiguous()
 
     def example(self) -> Batch:
         return map_input_tensor(self._eval_transform, to_device(self._test[:2], self.device))
@@ -217,17 +212,17 @@ class MapStyleData(Data):
 
     def class_counts(self) -> tuple[list[int], list[int]] | None:
         """Return the per-class sample counts of the training and test sets, or None if the labels are not known."""
-        train, test = class_labels(self._train), class_labels(self._test)
-        if train is None or test is None:
+        train_y, test_y = class_labels(self._train), class_labels(self._test)
+        if train_y is None or test_y is None:
             return None
-        return train.bincount(minlength=self.classes).tolist(), test.bincount(minlength=self.classes).tolist()
+        return train_y.bincount(minlength=self.classes).tolist(), test_y.bincount(minlength=self.classes).tolist()
 
     def _load(self, source: SampleSource, batches: Any, keys: Iterable[Any], workers: int) -> Iterator[Batch]:
         """Yield `batches[key]` for each key, moved to the device."""
         pin_memory = self._is_on_cpu and source.device.type == "cpu" and supports_pinned_memory(self.device)
         init_args = (source.worker_init_fn, source.dataset) if isinstance(source, DatasetSource) else (None, None)
-        for raw in load_batches(batches, keys, workers, pin_memory, partial(init_worker, *init_args)):
-            yield to_device(raw, self.device)
+        for raw_batch in load_batches(batches, keys, workers, pin_memory, partial(init_worker, *init_args)):
+            yield to_device(raw_batch, self.device)
 
 
 def _with_validation_split(raw: RawData, config: DataConfig) -> RawData:
@@ -248,31 +243,33 @@ def _fit_preprocessing(
     """Fit the preprocessing on `train`, or reuse the statistics in `fitted`. Crops always follow `augment`."""
     first_input = get_inputs(train[:1])
     full_scale = raw.full_scale if isinstance(first_input, Tensor) and first_input.dtype == torch.uint8 else None
-    images = raw.images
-    if images is None and isinstance(config, ImageConfig):
-        images = ImageFormat(size=shape[-1], grayscale=shape[0] == 1)
-    result = Preprocessing(
+    image_format = raw.images
+    if image_format is None and isinstance(config, ImageConfig):
+        image_format = ImageFormat(size=shape[-1], grayscale=shape[0] == 1)
+    preprocessing = Preprocessing(
         raw_shape=shape,
         padding=augment.padding,
         crop=augment.crop,
         full_scale=full_scale,
         feature_names=tuple(raw.feature_names),
-        images=images,
+        images=image_format,
         table=raw.table,
     )
     if fitted is not None and (fitted.images or fitted.table):
-        if result.images and (shape[0], full_scale) != (fitted.raw_shape[0], fitted.full_scale):
+        if preprocessing.images and (shape[0], full_scale) != (fitted.raw_shape[0], fitted.full_scale):
             raise UserError(
                 f"got {shape[0]}-channel images with pixel values up to {full_scale}, expected"
                 f" {fitted.raw_shape[0]}-channel images with values up to {fitted.full_scale}, as in training"
             )
-        return result.model_copy(update={name: getattr(fitted, name) for name in ("mean", "std", "imputed", "table")})
-    imputed = None
+        return preprocessing.model_copy(
+            update={name: getattr(fitted, name) for name in ("mean", "std", "imputed", "table")}
+        )
+    fill_values = None
     if raw.table is not None and isinstance(train, TensorSource):
-        imputed = feature_means(train.x, raw.feature_names)
-        impute(train.x, imputed)
+        fill_values = feature_means(train.x, raw.feature_names)
+        impute(train.x, fill_values)
     mean, std = normalization_statistics(train, config.normalize, full_scale)
-    return result.model_copy(update={"mean": mean, "std": std, "imputed": imputed})
+    return preprocessing.model_copy(update={"mean": mean, "std": std, "imputed": fill_values})
 
 
 class TrainingBatches:
@@ -299,8 +296,8 @@ class TrainingBatches:
                 self._crop_params = self._crops.draw(len(self._indices), self.order.augmentation(epoch)).to(device)
         if get_worker_info() is not None:
             seed_cpu(self.order.loading_seed(epoch, position) + start)
-        size = self.order.batch_size
-        batch_slice = slice(position * size + start, position * size + stop)
+        batch_size = self.order.batch_size
+        batch_slice = slice(position * batch_size + start, position * batch_size + stop)
         indices = self._indices[batch_slice]
         if not self._crops.random:
             return self._source[indices]
@@ -310,8 +307,8 @@ class TrainingBatches:
         if isinstance(self._source, TensorSource):
             self._crop = self._crop or RandomCrops(self._crops, self._source.x)
             return self._crop(indices, crop_params), self._source.labels.index_select(0, indices)
-        padded, y = self._source[indices]
-        return RandomCrops(self._crops, padded)(torch.arange(len(indices)), crop_params), y
+        padded_images, y = self._source[indices]
+        return RandomCrops(self._crops, padded_images)(torch.arange(len(indices)), crop_params), y
 
 
 class TrainingBatchSlices:

@@ -27,24 +27,20 @@ _log = logging.getLogger("gosgd")
 
 
 def preprocess_samples(samples: Any, preprocessing: Preprocessing, config: Any) -> Tensor:
-    """Convert raw samples to a batch of model inputs, using the run's data `config`; see `Run.preprocess`.
-
-    Raises:
-        UserError: the samples do not match the format of the training data.
-    """
+    """Convert raw samples to a batch of model inputs, using the run's data `config`; see `Run.preprocess`."""
     sample_list = list(samples) if isinstance(samples, list | tuple) else [samples]
     if not sample_list:
         raise UserError("got no samples in the list to preprocess, expected at least one")
     if preprocessing.table is not None and _has_columns(sample_list[0]):
-        raw = _read_rows(samples, config, preprocessing.table)
+        raw_batch = _read_rows(samples, config, preprocessing.table)
     elif all(map(_is_image, sample_list)):
-        raw = read_images(sample_list, preprocessing)
+        raw_batch = read_images(sample_list, preprocessing)
     else:
-        raw = _as_batch(samples, preprocessing)
-        if preprocessing.table is not None and (num_missing := int(raw.isnan().sum())):
+        raw_batch = _as_batch(samples, preprocessing)
+        if preprocessing.table is not None and (num_missing := int(raw_batch.isnan().sum())):
             _log.warning("imputed %s with the training mean", pluralize(num_missing, "missing value"))
-            raw = raw.clone()
-    return model_inputs(raw, preprocessing)
+            raw_batch = raw_batch.clone()
+    return model_inputs(raw_batch, preprocessing)
 
 
 def model_inputs(raw: Tensor, preprocessing: Preprocessing) -> Tensor:
@@ -56,8 +52,8 @@ def model_inputs(raw: Tensor, preprocessing: Preprocessing) -> Tensor:
     if preprocessing.full_scale is None:
         return standardized(raw, preprocessing)
     crops = Crops(tuple(raw.shape[1:]), Augment(crop=preprocessing.crop, padding=preprocessing.padding))
-    padded = pad(raw, [preprocessing.padding] * 4)
-    return image_scaling(preprocessing)(crops.centre(padded)).contiguous()
+    padded_images = pad(raw, [preprocessing.padding] * 4)
+    return image_scaling(preprocessing)(crops.centre(padded_images)).contiguous()
 
 
 def _has_columns(sample: Any) -> bool:
@@ -94,22 +90,24 @@ def read_images(images: list[Any], preprocessing: Preprocessing) -> Tensor:
 
 def _as_batch(samples: Any, preprocessing: Preprocessing) -> Tensor:
     try:
-        raw = samples.detach().cpu() if isinstance(samples, Tensor) else torch.from_numpy(np.array(samples))
+        raw_batch = samples.detach().cpu() if isinstance(samples, Tensor) else torch.from_numpy(np.array(samples))
     except (TypeError, ValueError) as error:
         raise UserError(
             f"got a {type(samples).__name__} that cannot be converted to a tensor, expected numeric samples that all"
             " have the same shape"
         ) from error
     full_scale = preprocessing.full_scale
-    if full_scale is not None and not torch.equal(raw.double(), raw.double().round().clamp(0, full_scale)):
+    if full_scale is not None and not torch.equal(raw_batch.double(), raw_batch.double().round().clamp(0, full_scale)):
         raise UserError(
-            f"got pixels from {raw.min():g} to {raw.max():g}, expected whole numbers from 0 to {full_scale:g}; pass"
-            " the images before any scaling"
+            f"got pixels from {raw_batch.min():g} to {raw_batch.max():g}, expected whole numbers from 0 to"
+            f" {full_scale:g}; pass the images before any scaling"
         )
     shape = preprocessing.raw_shape
     if not shape:
-        return raw
+        return raw_batch
     accepted_shapes = [shape, shape[1:]] if len(shape) == 3 and shape[0] == 1 else [shape]
-    if raw.shape not in accepted_shapes and raw.shape[1:] not in accepted_shapes:
-        raise UserError(f"got an array of shape {list(raw.shape)}, expected one or more samples of shape {list(shape)}")
-    return raw.reshape(-1, *shape)
+    if raw_batch.shape not in accepted_shapes and raw_batch.shape[1:] not in accepted_shapes:
+        raise UserError(
+            f"got an array of shape {list(raw_batch.shape)}, expected one or more samples of shape {list(shape)}"
+        )
+    return raw_batch.reshape(-1, *shape)

@@ -20,7 +20,7 @@ from gosgd.trainers.data.sampling.samples import SampleSource, TensorSource
 from gosgd.trainers.hub.image_processor import infer_image_spec
 from gosgd.utils.errors import UserError
 
-# Samples used to estimate the mean and standard deviation of a lazily loaded dataset; enough for two digits.
+# Number of samples used to estimate a lazily loaded dataset's mean and std, to about two significant digits.
 SAMPLES_FOR_MOMENTS = 2000
 _SAMPLES_PER_CHUNK = 32
 _CELLS_PER_CHUNK = 2**14
@@ -47,11 +47,6 @@ class GivenStatistics(Config):
         return self
 
     def mean_and_std(self, channels: int) -> tuple[list[float], list[float]]:
-        """Return the per-channel mean and standard deviation.
-
-        Raises:
-            UserError: the statistics are for a different number of channels.
-        """
         mean, std = (self.mean or [], self.std or []) if self.model is None else infer_image_spec(self.model)[:2]
         if len(mean) != channels:
             raise UserError(
@@ -77,8 +72,8 @@ class Scaling:
     Without a gain, floating-point samples become float32, and others, such as token ids, are not changed.
     """
 
-    gain: Tensor | None = None
-    shift: Tensor | float = 0.0
+    gain: Tensor | None = None  # multiplicative factor, such as 1 / std
+    shift: Tensor | float = 0.0  # additive offset, such as -mean / std
 
     def __call__(self, raw: Tensor) -> Tensor:
         x = raw.to(torch.float32) if self.gain is not None or raw.is_floating_point() else raw
@@ -96,18 +91,18 @@ def moments(x: Tensor) -> tuple[Tensor, Tensor]:
     """
     if x.dtype == torch.uint8:
         return _uint8_moments([x])
-    pairs = [torch.var_mean(channel.flatten().double(), correction=0) for channel in x.unbind(1)]
-    variance, mean = (torch.stack(part) for part in zip(*pairs, strict=True))
+    channel_moments = [torch.var_mean(channel.flatten().double(), correction=0) for channel in x.unbind(1)]
+    variance, mean = (torch.stack(part) for part in zip(*channel_moments, strict=True))
     return _mean_and_safe_std(mean, variance)
 
 
 def _uint8_moments(batches: Iterable[Tensor]) -> tuple[Tensor, Tensor]:
     histograms = [torch.stack([channel.flatten().bincount(minlength=256) for channel in x.unbind(1)]) for x in batches]
-    counts = torch.stack(histograms).sum(0).double()
-    probabilities = counts / counts[0].sum().item()
-    values = torch.arange(256, dtype=torch.float64)
-    mean = probabilities @ values
-    return _mean_and_safe_std(mean, (probabilities * (values - mean[:, None]) ** 2).sum(1))
+    pixel_counts = torch.stack(histograms).sum(0).double()
+    probabilities = pixel_counts / pixel_counts[0].sum().item()
+    pixel_values = torch.arange(256, dtype=torch.float64)
+    mean = probabilities @ pixel_values
+    return _mean_and_safe_std(mean, (probabilities * (pixel_values - mean[:, None]) ** 2).sum(1))
 
 
 def _mean_and_safe_std(mean: Tensor, variance: Tensor) -> tuple[Tensor, Tensor]:
@@ -122,11 +117,7 @@ def fit_target_scale(batches: Iterable[Tensor]) -> TargetScale:
 
 
 def target_matrix(batches: Iterable[Tensor]) -> Tensor:
-    """Concatenate batches of regression targets as float64 [N, K].
-
-    Raises:
-        UserError: a target is NaN or infinite.
-    """
+    """Concatenate batches of regression targets as float64 [N, K]."""
     targets = torch.cat([batch.reshape(len(batch), -1).cpu().double() for batch in batches])
     if num_invalid := int((~targets.isfinite()).sum()):
         raise UserError(
@@ -149,14 +140,7 @@ def uint8_scaling(x: Tensor) -> Scaling:
 def normalization_statistics(
     train: SampleSource, normalize: bool | Literal["symmetric"] | GivenStatistics, full_scale: float | None
 ) -> tuple[list[float], list[float]] | tuple[None, None]:
-    """Return the normalization mean and standard deviation that the `normalize` option selects.
-
-    Args:
-        full_scale: maximum pixel value; None unless the samples are 8-bit images.
-
-    Raises:
-        UserError: the `normalize` setting requires 8-bit images.
-    """
+    """Return the mean and std that `normalize` selects. `full_scale` is the maximum pixel value of 8-bit images."""
     if normalize is False:
         return (None, None) if full_scale is None else ([0.0], [full_scale])
     if normalize is True:
@@ -169,17 +153,17 @@ def normalization_statistics(
             " data.normalize=true"
         )
     if isinstance(normalize, GivenStatistics):
-        means, deviations = normalize.mean_and_std(get_inputs(train[:1]).shape[1])
-        return [full_scale * value for value in means], [full_scale * value for value in deviations]
+        means, stds = normalize.mean_and_std(get_inputs(train[:1]).shape[1])
+        return [full_scale * value for value in means], [full_scale * value for value in stds]
     return [full_scale / 2], [full_scale / 2]
 
 
 def _moments_of_source(source: SampleSource) -> tuple[Tensor, Tensor]:
     if isinstance(source, TensorSource):
         return moments(source.x)
-    count = min(len(source), SAMPLES_FOR_MOMENTS)
-    parts = torch.split(torch.arange(count) * len(source) // count, _SAMPLES_PER_CHUNK)
-    return _uint8_moments(get_inputs(source[part]) for part in parts)
+    num_samples = min(len(source), SAMPLES_FOR_MOMENTS)
+    index_chunks = torch.split(torch.arange(num_samples) * len(source) // num_samples, _SAMPLES_PER_CHUNK)
+    return _uint8_moments(get_inputs(source[indices]) for indices in index_chunks)
 
 
 def image_scaling(preprocessing: Preprocessing) -> Scaling:
@@ -202,18 +186,14 @@ def normalized_table(source: SampleSource, preprocessing: Preprocessing) -> Samp
 
 
 def standardized(x: Tensor, preprocessing: Preprocessing) -> Tensor:
-    """Return (x - mean) / std as float32 [N, F]. It is computed in blocks, so that a large table is not copied.
-
-    Raises:
-        UserError: there is not enough memory for the result.
-    """
+    """Return (x - mean) / std as float32 [N, F]. It is computed in blocks, so that a large table is not copied."""
     try:
         result = torch.from_numpy(np.empty(x.shape, np.float32))  # unlike torch, NumPy raises MemoryError
     except MemoryError as error:
         raise UserError(f"the table does not fit into memory ({error}); use fewer rows or columns") from error
     mean, std = torch.tensor([preprocessing.mean, preprocessing.std], dtype=torch.float64)
-    rows = max(1, _CELLS_PER_CHUNK // x.shape[1])
-    for start in range(0, len(x), rows):
-        block = slice(start, start + rows)
-        result[block] = (x[block].double() - mean) / std
+    rows_per_chunk = max(1, _CELLS_PER_CHUNK // x.shape[1])
+    for start in range(0, len(x), rows_per_chunk):
+        row_slice = slice(start, start + rows_per_chunk)
+        result[row_slice] = (x[row_slice].double() - mean) / std
     return result

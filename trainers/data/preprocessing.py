@@ -26,7 +26,7 @@ class ImageFormat(StoredEntry):
 
     size: int
     grayscale: bool = False
-    white: float | None = None
+    white: float | None = None  # the pixel value of white in images with more than 8 bits
     background: Literal["white", "black"] | None = None
 
 
@@ -45,10 +45,10 @@ class TableLayout(StoredEntry):
     path: str
     format: str
     names: list[str] | None
-    width: int
-    target: int
-    features: list[int]
-    empty: list[int]
+    width: int  # number of columns
+    target: int  # index of the target column
+    features: list[int]  # indices of the feature columns
+    empty: list[int]  # indices of unnamed, empty columns
     categories: dict[int, list[str]]
     decimal: Literal["point", "comma"] | None
     currencies: dict[int, str] = Field(default_factory=dict)
@@ -68,7 +68,7 @@ class TargetScale(StoredEntry):
 
     mean: list[float]
     std: list[float]
-    of_one_shard: bool = False
+    of_one_shard: bool = False  # True until the statistics have been pooled across all workers' data shards
 
 
 class Preprocessing(StoredEntry):
@@ -91,11 +91,11 @@ class Preprocessing(StoredEntry):
     raw_shape: tuple[int, ...] = ()
     padding: int = 0
     crop: int | None = None
-    full_scale: float | None = None
+    full_scale: float | None = None  # maximum raw pixel value
     mean: list[float] | None = None
     std: list[float] | None = None
     feature_names: tuple[str, ...] = ()
-    imputed: list[float] | None = None
+    imputed: list[float] | None = None  # fill value for each feature's missing entries
     images: ImageFormat | None = None
     table: TableLayout | None = None
     target_scale: TargetScale | None = None
@@ -121,10 +121,10 @@ class Encoding(StoredEntry):
     """
 
     task: str | None
-    classes: int
+    classes: int  # number of classes
     class_names: tuple[str, ...] = ()
     preprocessing: Preprocessing = Preprocessing()
-    samples: int | None = None
+    samples: int | None = None  # number of training samples
 
     def to_json(self) -> str:
         return json.dumps(self.model_dump())  # pydantic's serializer rejects folder names that are not valid UTF-8
@@ -136,7 +136,7 @@ class Encoding(StoredEntry):
 
     def class_names_or_indices(self) -> list[str]:
         """Return the class names, or the class indices as strings if the classes are unnamed."""
-        return list(self.class_names) or [str(number) for number in range(self.classes)]
+        return list(self.class_names) or [str(index) for index in range(self.classes)]
 
     def difference(self, other: Encoding) -> str | None:
         """Describe the first mismatch with the class or feature names of `other`, or return None if they match."""
@@ -145,9 +145,9 @@ class Encoding(StoredEntry):
             ("features", self.preprocessing.feature_names, other.preprocessing.feature_names),
         ):
             if got and expected and got != expected:
-                pairs = enumerate(zip(got, expected, strict=False))
+                name_pairs = enumerate(zip(got, expected, strict=False))
                 first_mismatch = next(
-                    (index for index, (name, expected_name) in pairs if name != expected_name),
+                    (index for index, (name, expected_name) in name_pairs if name != expected_name),
                     min(len(got), len(expected)) - 1,
                 )
                 return (

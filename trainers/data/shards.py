@@ -16,8 +16,8 @@ from gosgd.utils.errors import UserError
 class ShardContents:
     """Total and per-class sample counts of a data shard; None where unknown."""
 
-    samples: int | None
-    classes: list[int] | None
+    samples: int | None  # total sample count
+    classes: list[int] | None  # sample count of each class
 
 
 def count_shard_samples(data: Data, indices: IntArray | None = None) -> ShardContents:
@@ -25,33 +25,33 @@ def count_shard_samples(data: Data, indices: IntArray | None = None) -> ShardCon
     labels = data.train_labels()
     if labels is not None and indices is not None:
         labels = labels[indices]
-    classes = None if labels is None else np.bincount(labels, minlength=data.classes).tolist()
-    return ShardContents(data.train_size() if indices is None else len(indices), classes)
+    class_counts = None if labels is None else np.bincount(labels, minlength=data.classes).tolist()
+    return ShardContents(data.train_size() if indices is None else len(indices), class_counts)
 
 
 def shard_indices(data: Data, partition: AnyPartition, workers: int, seed: int) -> list[IntArray]:
     """Return each worker's training sample indices, or raise a `UserError` if the data cannot be partitioned."""
-    size = data.train_size()
-    if size is None:
+    train_size = data.train_size()
+    if train_size is None:
         raise UserError(
             "data.partition needs a data set with random access, but this one controls its own sampling; return a"
             " map-style Dataset, or return each worker's shard and set data.partition.name=own"
         )
-    return partition_indices(partition, size, data.train_labels(), workers, seed)
+    return partition_indices(partition, train_size, data.train_labels(), workers, seed)
 
 
-def shard_batches(data: Data, partition: AnyPartition, reader: SamplerSpec) -> Batches:
+def shard_batches(data: Data, partition: AnyPartition, sampler_spec: SamplerSpec) -> Batches:
     """Return the batches of one worker's data shard, reshuffled on every pass.
 
     A global epoch has as many samples as all shards together. With `data.partition=own`, the shards are assumed to be
     equally large until the workers have exchanged their sizes.
     """
-    rank, workers, seed, incarnation, _ = reader
+    rank, workers, seed, incarnation, _ = sampler_spec
     if isinstance(partition, OwnConfig) and data.train_size() is None:
         return data.batches(rank=rank, world_size=workers, seed=seed, incarnation=incarnation)
     shards = shard_indices(data, partition, workers, seed)
-    copies = -(-data.batch_size // len(shards[rank]))  # a shard may be smaller than a batch
-    shard = data.subset(np.tile(np.sort(shards[rank]), copies))
+    num_repeats = -(-data.batch_size // len(shards[rank]))  # a shard may be smaller than a batch
+    shard = data.subset(np.tile(np.sort(shards[rank]), num_repeats))
     batches = shard.batches(rank=rank, world_size=workers, seed=seed, incarnation=incarnation)
     batches.job_epoch = sum(map(len, shards)) / (workers * data.batch_size)
     return batches

@@ -33,11 +33,11 @@ class SharedDataset:
             # If writing fails, for example under `ulimit -f`, each worker loads the data itself.
             with contextlib.suppress(OSError, RuntimeError):
                 if self._data is not None and hasattr(os, "memfd_create"):
-                    descriptor = os.memfd_create("gosgd-data")
-                    stack.callback(os.close, descriptor)
-                    file = f"/proc/{os.getpid()}/fd/{descriptor}"
-                    torch.save(self._data, file)
-                    path = file
+                    memfd = os.memfd_create("gosgd-data")
+                    stack.callback(os.close, memfd)
+                    memfd_path = f"/proc/{os.getpid()}/fd/{memfd}"
+                    torch.save(self._data, memfd_path)
+                    path = memfd_path
             self.release()
             yield {_PATH_ENV_VAR: path}
 

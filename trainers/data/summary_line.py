@@ -18,16 +18,16 @@ def pluralize(count: int, noun: str, plural: str | None = None) -> str:
 
 def name_list(names: Sequence[str]) -> str:
     """Join the first few names with commas, and abbreviate the rest as `...`."""
-    shown = [clip(name, 40) for name in names[:_MAX_NAMES_SHOWN]]
+    shown_names = [clip(name, 40) for name in names[:_MAX_NAMES_SHOWN]]
     if len(names) > _MAX_NAMES_SHOWN:
-        shown.append("...")
-    return ", ".join(shown)
+        shown_names.append("...")
+    return ", ".join(shown_names)
 
 
 def join_with_and(names: Sequence[str]) -> str:
     """Return all names as in a sentence: `a, b and c`."""
-    *first, last = names
-    return f"{', '.join(first)} and {last}" if first else last
+    *leading_names, last_name = names
+    return f"{', '.join(leading_names)} and {last_name}" if leading_names else last_name
 
 
 def validation_note(amount: str) -> str:

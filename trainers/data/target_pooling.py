@@ -30,9 +30,9 @@ def target_moments(data: Data) -> TargetMoments:
 
 def pooled_scale(shards: Sequence[TargetMoments]) -> TargetScale:
     """Return the statistics of the union of the shards, by the law of total variance."""
-    samples = torch.tensor([shard["samples"] for shard in shards], dtype=torch.float64)
+    sample_counts = torch.tensor([shard["samples"] for shard in shards], dtype=torch.float64)
     means = torch.tensor([shard["mean"] for shard in shards], dtype=torch.float64)
     variances = torch.tensor([shard["variance"] for shard in shards], dtype=torch.float64)
-    weights = samples / samples.sum()
+    weights = sample_counts / sample_counts.sum()
     mean = weights @ means
     return target_scale(mean, weights @ (variances + (means - mean).square()))

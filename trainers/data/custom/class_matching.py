@@ -14,11 +14,7 @@ from gosgd.utils.errors import UserError, suggestion
 
 
 def get_class_to_idx(dataset: Any) -> dict[str, int]:
-    """Return the class-name-to-label mapping of a dataset or loader; empty if the names are unknown.
-
-    Raises:
-        UserError: the parts of a `ConcatDataset` number their classes inconsistently.
-    """
+    """Return the class-name-to-label mapping of a dataset or loader; empty if the names are unknown."""
     names = getattr(dataset, "classes", None)
     if getattr(dataset, "target_transform", None) is not None:  # transformed labels may not match `classes`
         return {}
@@ -32,16 +28,16 @@ def get_class_to_idx(dataset: Any) -> dict[str, int]:
         return get_class_to_idx(dataset.dataset)
     if not isinstance(dataset, ConcatDataset):
         return {}
-    parts = [get_class_to_idx(part) for part in dataset.datasets]
-    largest = max(parts, key=len)
-    for part in parts:
-        if not part.items() <= largest.items():
+    mappings = [get_class_to_idx(part) for part in dataset.datasets]
+    largest_mapping = max(mappings, key=len)
+    for part in mappings:
+        if not part.items() <= largest_mapping.items():
             raise UserError(
-                f"got a ConcatDataset whose parts have the classes [{name_list(list(largest))}] and"
+                f"got a ConcatDataset whose parts have the classes [{name_list(list(largest_mapping))}] and"
                 f" [{name_list(list(part))}], expected the same classes in each part; add the missing class folders, or"
                 " renumber the labels with a target_transform"
             )
-    return largest if all(parts) else {}
+    return largest_mapping if all(mappings) else {}
 
 
 def class_names(dataset: Any) -> list[str]:
@@ -55,22 +51,18 @@ def class_names(dataset: Any) -> list[str]:
 
 
 def label_mapping(dataset: Any, names: Sequence[str], origin: str) -> Tensor | None:
-    """Return a lookup table from the dataset's labels to indices in `names`, or None if no remapping is needed.
-
-    Raises:
-        UserError: the dataset has a class that is not in `names`.
-    """
+    """Return a lookup table from the dataset's labels to indices in `names`, or None if no remapping is needed."""
     dataset_labels = get_class_to_idx(dataset)
     model_labels = {name: label for label, name in enumerate(names)}
-    # Extra trailing classes need no remapping: the per-batch range check rejects their labels if they ever occur.
+    # If one mapping only extends the other, the shared labels agree. Extra labels are rejected when a batch has them.
     if dataset_labels.items() <= model_labels.items() or model_labels.items() <= dataset_labels.items():
         return None
-    mapping = torch.full([max(dataset_labels.values()) + 1], -1)
+    lookup_table = torch.full([max(dataset_labels.values()) + 1], -1)
     for name, label in dataset_labels.items():
         if name not in model_labels:
             raise UserError(
                 f"{origin}: got the class {name!r}, expected one of the model's classes:"
                 f" {name_list(names)}{suggestion(name, names)}"
             )
-        mapping[label] = model_labels[name]
-    return mapping
+        lookup_table[label] = model_labels[name]
+    return lookup_table

@@ -57,21 +57,11 @@ def has_standard_sampler(loader: DataLoader[Any]) -> bool:
 
 
 class LoaderData(Data):
-    """Data set with a training and a test loader; an epoch is one pass over the training loader.
-
-    Args:
-        train: `DataLoader` or `Dataset`.
-        test: `DataLoader` or `Dataset`; None if there is none.
-        encoding, regression: see `build`.
-
-    Raises:
-        UserError: an option needs random access, the test loader is empty, or its batches are not pairs (x, y) of
-            tensors.
-    """
+    """Wraps the user's training and test DataLoaders or Datasets. An epoch is one pass over the training loader."""
 
     def __init__(self, train: Any, test: Any, config: CustomData, encoding: Encoding | None, regression: bool) -> None:
-        path, classes = config.path, 0 if regression else config.classes or 0
-        self._checked_classes = classes
+        path, num_classes = config.path, 0 if regression else config.classes or 0
+        self._checked_classes = num_classes
         if test is None:
             raise UserError(
                 f"{path}: cannot hold out samples for testing from an IterableDataset or a DataLoader with its own"
@@ -86,15 +76,17 @@ class LoaderData(Data):
                 f" sampling, has num_workers {train.num_workers}; remove one of the two settings"
             )
 
-        def loader(split: Any, batch_size: int | None, shuffle: bool) -> DataLoader[Any]:
+        def make_loader(split: Any, batch_size: int | None, shuffle: bool) -> DataLoader[Any]:
             if isinstance(split, DataLoader):
                 return split
-            order = None if isinstance(split, IterableDataset) else shuffle
-            return DataLoader(split, batch_size, order, num_workers=config.loader_workers or 0, drop_last=shuffle)
+            shuffle_option = None if isinstance(split, IterableDataset) else shuffle
+            return DataLoader(
+                split, batch_size, shuffle_option, num_workers=config.loader_workers or 0, drop_last=shuffle
+            )
 
-        self._train = loader(train, config.batch_size, shuffle=True)
-        self._test = loader(test, config.eval_batch_size or config.batch_size, shuffle=False)
-        first_batch = next(_iter_converted_batches(copy_loader(self._test), classes, None), None)
+        self._train = make_loader(train, config.batch_size, shuffle=True)
+        self._test = make_loader(test, config.eval_batch_size or config.batch_size, shuffle=False)
+        first_batch = next(_iter_converted_batches(copy_loader(self._test), num_classes, None), None)
         if first_batch is None:
             raise UserError(
                 f"{path}: the test loader has no batches; check whether its data set is empty, or smaller than one"
@@ -102,12 +94,12 @@ class LoaderData(Data):
             )
         self._is_on_cpu = is_on_cpu(first_batch)
         self._sample_bytes = bytes_per_sample(first_batch)
-        super().__init__(input_shape(first_batch), classes, batch_size=config.batch_size or 1)
+        super().__init__(input_shape(first_batch), num_classes, batch_size=config.batch_size or 1)
         self.task, self._shard = default_task(first_batch), config.shard
         if regression:
-            scale = None if encoding is None else encoding.preprocessing.target_scale
+            target_scale = None if encoding is None else encoding.preprocessing.target_scale
             targets = map(get_targets, self._evaluation(self._train, SAMPLES_FOR_MOMENTS))
-            self._use_for_regression(scale or fit_target_scale(targets))
+            self._use_for_regression(target_scale or fit_target_scale(targets))
         elif self.task == "classification":
             self._check_classes(path, encoding)
 
@@ -118,28 +110,27 @@ class LoaderData(Data):
                 " data.classes"
             )
         names = encoding.class_names if encoding and encoding.class_names else class_names(self._train)
-        for loader, origin in ((self._train, "the training set"), (self._test, "the test set")):
-            if names and label_mapping(loader, names, origin) is not None:
+        for loader, split_name in ((self._train, "the training set"), (self._test, "the test set")):
+            if names and label_mapping(loader, names, split_name) is not None:
                 raise UserError(
-                    f"{origin}: got the classes {name_list(class_names(loader))}, expected {name_list(names)}; add the"
-                    " missing classes, or renumber the labels with a target_transform"
+                    f"{split_name}: got the classes {name_list(class_names(loader))}, expected {name_list(names)}; add"
+                    " the missing classes, or renumber the labels with a target_transform"
                 )
         if len(names) == self.classes:
             self.class_names = names
 
     def loader_queues(self) -> tuple[LoaderQueue, LoaderQueue]:
-        def queue(loader: DataLoader[Any], batches: int | None) -> LoaderQueue:
-            size = loader.batch_size or self.batch_size
-            samples = batches and batches * size
-            return LoaderQueue(loader.num_workers, size, self._sample_bytes, samples, loader.prefetch_factor or 0)
+        def describe_queue(loader: DataLoader[Any], num_batches: int | None) -> LoaderQueue:
+            batch_size = loader.batch_size or self.batch_size
+            samples = num_batches and num_batches * batch_size
+            return LoaderQueue(loader.num_workers, batch_size, self._sample_bytes, samples, loader.prefetch_factor or 0)
 
-        return queue(self._train, None), queue(self._test, _num_batches(self._test))
+        return describe_queue(self._train, None), describe_queue(self._test, _num_batches(self._test))
 
     def _pins_memory(self) -> bool:
         return self._is_on_cpu and supports_pinned_memory(self.device)
 
     def with_batch_size(self, samples: int) -> Data:
-        """Return a shallow copy whose training loader uses a different batch size."""
         data = copy.copy(self)
         data.batch_size = samples
         if samples == self.batch_size:
@@ -155,21 +146,22 @@ class LoaderData(Data):
         return data
 
     def _batches(self, reader: SamplerSpec) -> Batches:
-        iterable, workers = isinstance(self._train.dataset, IterableDataset), reader.world_size
-        if reader.sampling == "sharded" and workers > 1 and not iterable:
+        is_iterable, world_size = isinstance(self._train.dataset, IterableDataset), reader.world_size
+        if reader.sampling == "sharded" and world_size > 1 and not is_iterable:
             raise UserError(
                 "train.sampling 'sharded' needs a data set with random access, but this loader controls its own"
                 " sampling; return a map-style Dataset, split by rank in your loader, or use 'independent'"
             )
-        shard = (reader.rank % workers, workers) if self._shard else (0, 1)
-        if iterable and self._shard and workers > 1 and reader.rank == reader.incarnation == 0:
+        shard = (reader.rank % world_size, world_size) if self._shard else (0, 1)
+        if is_iterable and self._shard and world_size > 1 and reader.rank == reader.incarnation == 0:
             _log.info(
                 "%s is split among %d workers: worker r takes samples r, r + %d, ..., and the other parts in later"
                 " epochs (set data.shard=false if it already shards itself by rank)",
-                *(type(self._train.dataset).__name__, workers, workers),
+                *(type(self._train.dataset).__name__, world_size, world_size),
             )
-        steps = _num_batches(copy_loader(self._train, (shard[1] - 1, shard[1])))  # all workers use the smallest shard
-        return Batches(partial(self._iter_training_batches, shard), reader, steps, self.batch_size, shard[1])
+        # Use the length of the last, smallest shard, so that all workers have the same epoch length.
+        epoch_steps = _num_batches(copy_loader(self._train, (shard[1] - 1, shard[1])))
+        return Batches(partial(self._iter_training_batches, shard), reader, epoch_steps, self.batch_size, shard[1])
 
     def _iter_training_batches(
         self, shard: tuple[int, int], reader: SamplerSpec, epoch: int, position: int
@@ -179,24 +171,27 @@ class LoaderData(Data):
         Resuming replays the epoch and discards the batches before `position`. This is exact if all of the loader's
         randomness comes from its own generators or its DataLoader workers.
         """
-        index, shards = shard
-        rotate_shards, loader = shards > 1 and isinstance(self._train.dataset, IterableDataset), None
+        index, num_shards = shard
+        rotate_shards, loader = num_shards > 1 and isinstance(self._train.dataset, IterableDataset), None
         while True:
-            if loader is None or rotate_shards:  # rotate shards every epoch, so that a fast worker's is not oversampled
-                loader = copy_loader(self._train, ((index + epoch) % shards, shards), pin_memory=self._pins_memory())
+            # Switch to the next shard every epoch, so that the data of a fast worker is not oversampled.
+            if loader is None or rotate_shards:
+                loader = copy_loader(
+                    self._train, ((index + epoch) % num_shards, num_shards), pin_memory=self._pins_memory()
+                )
             generator = make_rng(reader.seed, reader.rank, reader.incarnation, epoch)
             _reseed(loader, int(generator.integers(2**63)), epoch)
-            count = 0
+            num_batches = 0
             for batch in _iter_converted_batches(loader, self._checked_classes, self.device):
-                count += 1
-                if count > position:
-                    yield (epoch, count - 1), batch
-            if not count:
+                num_batches += 1
+                if num_batches > position:
+                    yield (epoch, num_batches - 1), batch
+            if not num_batches:
                 raise UserError(
                     "the training loader has no batches; check that its data set has at least one full batch for each"
                     " worker, and can be iterated more than once"
                 )
-            epoch, position = epoch + 1, max(0, position - count)
+            epoch, position = epoch + 1, max(0, position - num_batches)
 
     def test_size(self) -> int | None:
         """Return the test set size if the sampler is sequential, else None: other samplers may depend on the rank."""
@@ -207,7 +202,7 @@ class LoaderData(Data):
     def _evaluation(
         self, loader: DataLoader[Any], most: int | None = None, shard: EvaluationShard = UNSHARDED
     ) -> Iterator[Batch]:
-        count, loader_copy = 0, copy_loader(loader, evaluation=True, pin_memory=self._pins_memory())
+        num_samples, loader_copy = 0, copy_loader(loader, evaluation=True, pin_memory=self._pins_memory())
         _reseed(loader_copy, 0, 0)  # keeps the evaluation order fixed and leaves the global RNG untouched
         if shard.workers > 1:
             sampler: Any = loader_copy.batch_sampler
@@ -215,8 +210,8 @@ class LoaderData(Data):
             vars(loader_copy)["batch_sampler"] = batches[shard.of(len(batches))]
         for batch in _iter_converted_batches(loader_copy, self._checked_classes, self.device):
             yield batch
-            count += len(get_targets(batch))
-            if most is not None and count >= most:
+            num_samples += len(get_targets(batch))
+            if most is not None and num_samples >= most:
                 return
 
 
@@ -247,8 +242,8 @@ def copy_loader(
         attributes["dataset"] = ShardedIterableDataset(
             loader.dataset, *shard, has_init_fn=loader.worker_init_fn is not None
         )
-    if loader.multiprocessing_context is None and (method := loader_start_method(loader.num_workers)):
-        loader_copy.multiprocessing_context = method
+    if loader.multiprocessing_context is None and (start_method := loader_start_method(loader.num_workers)):
+        loader_copy.multiprocessing_context = start_method
     return loader_copy
 
 
@@ -267,7 +262,6 @@ def _reseed(loader: DataLoader[Any], seed: int, epoch: int) -> None:
 
 
 def _num_batches(loader: DataLoader[Any]) -> int | None:
-    """Number of batches in one pass; None if unknown."""
     try:
         return len(loader)
     except TypeError:

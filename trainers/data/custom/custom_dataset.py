@@ -35,7 +35,7 @@ _MAX_SAMPLES_SCANNED = 10_000
 def build_worker_shard(
     config: CustomData, rank: int, workers: int, encoding: Encoding | None = None, regression: bool = False
 ) -> Data:
-    """Load the `data.partition=own` shard of worker `rank` from outside that worker, for example in the launcher."""
+    """Call the user's data function with the RANK and WORLD_SIZE of a worker, to load that worker's data shard."""
     rank_env = {"RANK": str(rank), "WORLD_SIZE": str(workers)}
     saved_env = {name: os.environ[name] for name in rank_env if name in os.environ}
     os.environ.update(rank_env)
@@ -49,9 +49,9 @@ def build_worker_shard(
 
 def reload_worker_shard(config: CustomData, rank: int, workers: int, encoding: Encoding | None = None) -> Data:
     """Like `build_worker_shard`, but import the user's module again, because it may read the rank at its top level."""
-    name = config.path.partition(":")[0]
-    can_reimport = getattr(sys.modules.get(name), "__spec__", None) is not None
-    saved_modules = {name: sys.modules.pop(name)} if can_reimport else {}
+    module_name = config.path.partition(":")[0]
+    can_reimport = getattr(sys.modules.get(module_name), "__spec__", None) is not None
+    saved_modules = {module_name: sys.modules.pop(module_name)} if can_reimport else {}
     regression = encoding is not None and encoding.preprocessing.target_scale is not None
     try:
         return build_worker_shard(config, rank, workers, encoding, regression)
@@ -70,34 +70,34 @@ def build_custom(config: CustomData, encoding: Encoding | None = None, regressio
         UserError: the import fails, an option is invalid, or the result is not a supported data set.
     """
     seed_all(0)  # random splits must be identical across workers, restarts and later analysis runs
-    path, loaded = config.path, import_object(config.path)
-    seed_all(0)  # reseed, because the import consumes random numbers only where the module was not yet loaded
-    if callable(loaded) and not isinstance(loaded, Dataset | DataLoader):
-        # Workers read the fully resolved config, so omit null values to let the function's own defaults apply.
+    path, user_data = config.path, import_object(config.path)
+    seed_all(0)  # reseed, because only a first import consumes random numbers, so processes could now differ
+    if callable(user_data) and not isinstance(user_data, Dataset | DataLoader):
+        # Omit options that are None, so that the defaults of the user's function apply.
         trainer_options = {name: getattr(config, name) for name in CustomData.model_fields}
-        loaded = DATA.create(config, **{name: value for name, value in trainer_options.items() if value is not None})
+        user_data = DATA.create(config, **{name: value for name, value in trainer_options.items() if value is not None})
     elif config.options():
         raise UserError(
             f"{path} is not a function, so it takes no options; got {', '.join(sorted(config.options()))}; remove"
             " these keys from the data section"
         )
     needs_validation = split_options(config).held_out == "validation"
-    if isinstance(loaded, Data):
+    if isinstance(user_data, Data):
         if needs_validation:
             raise _no_validation_split_error(path, "it does its own batching")
-        return loaded
+        return user_data
     if encoding is not None and (encoding.preprocessing.table or encoding.preprocessing.images):
         raise UserError(
             f"data.name: got the custom data {path}, expected the built-in data set that the model was trained on"
         )
-    if isinstance(loaded, Mapping) and "train" in loaded:  # such as a Hugging Face `DatasetDict`
-        validation = next((name for name in split_names.VALIDATION if name in loaded), None)
-        if needs_validation and validation is not None:
-            loaded = loaded["train"], loaded[validation]
+    if isinstance(user_data, Mapping) and "train" in user_data:  # such as a Hugging Face `DatasetDict`
+        validation_key = next((name for name in split_names.VALIDATION if name in user_data), None)
+        if needs_validation and validation_key is not None:
+            user_data = user_data["train"], user_data[validation_key]
             needs_validation = False
-        elif "test" in loaded:
-            loaded = loaded["train"], loaded["test"]
-    train, test = loaded if isinstance(loaded, tuple | list) and len(loaded) == 2 else (loaded, None)
+        elif "test" in user_data:
+            user_data = user_data["train"], user_data["test"]
+    train, test = user_data if isinstance(user_data, tuple | list) and len(user_data) == 2 else (user_data, None)
     for split in (train, test):
         if split is not None and not isinstance(split, Dataset | DataLoader) and not _is_map_style(split):
             raise UserError(
@@ -116,11 +116,11 @@ def build_custom(config: CustomData, encoding: Encoding | None = None, regressio
             f" {loader_batch_size}; remove one of the two settings"
         )
     test_batch_size = getattr(test.batch_sampler, "batch_size", None) if isinstance(test, DataLoader) else None
-    sizes = {
+    batch_sizes = {
         "batch_size": config.batch_size or loader_batch_size or 16,
         "eval_batch_size": config.eval_batch_size or test_batch_size,
     }
-    config = config.model_copy(update=sizes)
+    config = config.model_copy(update=batch_sizes)
     if _has_random_access(train) and (test is None or _has_random_access(test)):
         return _from_datasets(train, test, config, needs_validation, encoding, regression)
     if needs_validation:
@@ -151,26 +151,28 @@ def _from_datasets(
     path, train_source = config.path, _make_source(train, config.path)
     if test is None:
         order = torch.from_numpy(np.random.RandomState(0).permutation(len(train_source)))
-        count = max(1, round(config.test_fraction * len(order)))
-        if count == len(order):
+        test_size = max(1, round(config.test_fraction * len(order)))
+        if test_size == len(order):
             raise UserError(
                 f"{path}: data.test_fraction {config.test_fraction} leaves no sample to train on in a data set of"
-                f" {count}; lower the fraction, or return a pair (train, test)"
+                f" {test_size}; lower the fraction, or return a pair (train, test)"
             )
-        test_source, train_source = (train_source.subset(ids.sort().values) for ids in (order[:count], order[count:]))
+        test_source, train_source = (
+            train_source.subset(ids.sort().values) for ids in (order[:test_size], order[test_size:])
+        )
     else:
         test_source = _make_source(test, path)
-    if needs_validation:  # split first: other options may load the labels, which would change the stratification
-        remaining, validation = split_off(train_source, split_options(config).validation_size(len(train_source)))
-        assert isinstance(remaining, DatasetSource) and isinstance(validation, DatasetSource)
-        train_source, test_source = remaining, validation
+    if needs_validation:  # split now: labels loaded below would make the split stratified, and thus change it
+        train_remainder, validation = split_off(train_source, split_options(config).validation_size(len(train_source)))
+        assert isinstance(train_remainder, DatasetSource) and isinstance(validation, DatasetSource)
+        train_source, test_source = train_remainder, validation
     if regression:
-        raw = RawData(_without_class_labels(train_source), _without_class_labels(test_source), 0)
+        raw_data = RawData(_without_class_labels(train_source), _without_class_labels(test_source), 0)
     else:
-        raw = _classification_data(train_source, test_source, config, encoding)
-    workers = config.loader_workers
-    if workers is None:
-        workers = train.num_workers if isinstance(train, DataLoader) else 0
+        raw_data = _classification_data(train_source, test_source, config, encoding)
+    loader_workers = config.loader_workers
+    if loader_workers is None:
+        loader_workers = train.num_workers if isinstance(train, DataLoader) else 0
     batch_size = config.batch_size or 1
     has_token_inputs = has_token_ids(train_source[:1])
     options = DataConfig(
@@ -178,9 +180,9 @@ def _from_datasets(
         eval_batch_size=config.eval_batch_size or (batch_size if has_token_inputs else 1000),
         train_samples=config.train_samples,
         normalize=False,
-        loader_workers=workers,
+        loader_workers=loader_workers,
     )
-    return MapStyleData(raw, options, None if encoding is None else encoding.preprocessing, regression)
+    return MapStyleData(raw_data, options, None if encoding is None else encoding.preprocessing, regression)
 
 
 def _without_class_labels(source: DatasetSource) -> DatasetSource:
@@ -195,8 +197,8 @@ def _classification_data(
     partition = split_options(config).partition
     has_classes = default_task(train[:1]) == "classification"
     needs_labels = config.classes is None or config.train_samples is not None
-    labels_for_shards = partition is not None and len(train) <= _MAX_SAMPLES_SCANNED
-    if has_classes and train.labels is None and (needs_labels or labels_for_shards):
+    scan_for_partition = partition is not None and len(train) <= _MAX_SAMPLES_SCANNED
+    if has_classes and train.labels is None and (needs_labels or scan_for_partition):
         if len(train) > _MAX_SAMPLES_SCANNED:
             raise UserError(
                 f"{config.path}: cannot determine the classes of {len(train)} samples without reading them all; set"
@@ -228,21 +230,21 @@ def _classification_data(
     if not (config.classes or declared_names) and isinstance(partition, OwnConfig) and test.labels is not None:
         classes = max(classes, int(test.labels.max()) + 1)
 
-    raw = RawData(replace(train, classes=classes), replace(test, classes=classes), classes, warnings=warnings)
+    raw_data = RawData(replace(train, classes=classes), replace(test, classes=classes), classes, warnings=warnings)
     if has_classes and len(names or declared_names) == classes:
-        raw.class_names = names or declared_names
+        raw_data.class_names = names or declared_names
     if train.mapping is not None or test.mapping is not None:
-        raw.summary = f"{config.path}: the class lists differ, and were matched by name to {name_list(names)}"
-    return raw
+        raw_data.summary = f"{config.path}: the class lists differ, and were matched by name to {name_list(names)}"
+    return raw_data
 
 
-def _remap_labels(source: DatasetSource, names: list[str], origin: str) -> DatasetSource:
-    mapping = label_mapping(source.dataset, names, origin)
+def _remap_labels(source: DatasetSource, names: list[str], split_name: str) -> DatasetSource:
+    mapping = label_mapping(source.dataset, names, split_name)
     if mapping is None:
         return source
     if source.labels is None:
         return replace(source, mapping=mapping)
-    check_classes(source.labels, len(mapping), origin)
+    check_classes(source.labels, len(mapping), split_name)
     return replace(source, labels=mapping[source.labels], mapping=mapping)
 
 

@@ -25,13 +25,16 @@ class ShardedIterableDataset(IterableDataset[Any]):
         return len(range(self._index, len(self.dataset), self._count))  # type: ignore[arg-type]
 
     def __iter__(self) -> Iterator[Any]:
-        index, count, info = self._index, self._count, get_worker_info()
-        if info is None or self._has_init_fn:
-            return islice(self.dataset, index, None, count)
+        shard_index, num_shards, worker_info = self._index, self._count, get_worker_info()
+        if worker_info is None or self._has_init_fn:
+            return islice(self.dataset, shard_index, None, num_shards)
         samples, splits_itself = _iter_and_detect_sharding(self.dataset)
         if not splits_itself:
-            index, count = index * info.num_workers + info.id, count * info.num_workers
-        return islice(samples, index, None, count)
+            shard_index, num_shards = (
+                shard_index * worker_info.num_workers + worker_info.id,
+                num_shards * worker_info.num_workers,
+            )
+        return islice(samples, shard_index, None, num_shards)
 
 
 def _iter_and_detect_sharding(dataset: IterableDataset[Any]) -> tuple[Iterator[Any], bool]:
@@ -46,7 +49,7 @@ def _iter_and_detect_sharding(dataset: IterableDataset[Any]) -> tuple[Iterator[A
     sys.setprofile(profile_hook)
     try:
         samples = iter(dataset)
-        first = list(islice(samples, 1))
+        peeked_samples = list(islice(samples, 1))
     finally:
         sys.setprofile(previous_profiler)
-    return chain(first, samples), called_worker_info
+    return chain(peeked_samples, samples), called_worker_info

@@ -37,37 +37,39 @@ class ColumnarFile:
         """Yield the given columns (all by default) in batches of at most `rows` rows. Oversized rows are rejected."""
         row_offset = 0
         for batch in self._batches(rows, columns):
-            if (row := _first_large_row(batch)) is not None:
-                raise record_too_large_error(f"{self._file.path}, row {row_offset + row + 1}", "bytes")
+            if (oversized_row := _first_large_row(batch)) is not None:
+                raise record_too_large_error(f"{self._file.path}, row {row_offset + oversized_row + 1}", "bytes")
             yield batch
             row_offset += batch.num_rows
 
-    def _batches(self, rows: int, columns: Sequence[str] | None) -> Iterator[pa.RecordBatch]:
+    def _batches(self, batch_rows: int, columns: Sequence[str] | None) -> Iterator[pa.RecordBatch]:
         with self._open_reader() as reader:
             if self._is_parquet:
                 self._check_row_groups(reader.metadata, columns)
-                yield from reader.iter_batches(rows, columns=columns, use_threads=False)
+                yield from reader.iter_batches(batch_rows, columns=columns, use_threads=False)
                 return
             for batch in _arrow_batches(reader):
-                selected = batch if columns is None else batch.select(columns)
-                for start in range(0, batch.num_rows, rows):
-                    yield selected.slice(start, rows)
+                selected_columns = batch if columns is None else batch.select(columns)
+                for start in range(0, batch.num_rows, batch_rows):
+                    yield selected_columns.slice(start, batch_rows)
 
     def _check_row_groups(self, metadata: Any, columns: Sequence[str] | None) -> None:
         """Reject the file before decompressing it if a row group's mean row size exceeds the record size limit."""
         row_offset = 0
-        for group in map(metadata.row_group, range(metadata.num_row_groups)):
-            chunks = map(group.column, range(group.num_columns))
-            selected = [
+        for row_group in map(metadata.row_group, range(metadata.num_row_groups)):
+            chunks = map(row_group.column, range(row_group.num_columns))
+            selected_columns = [
                 column_chunk
                 for column_chunk in chunks
                 if columns is None or column_chunk.path_in_schema.partition(".")[0] in columns
             ]
-            if sum(chunk.total_uncompressed_size for chunk in selected) > MAX_RECORD_SIZE * max(1, group.num_rows):
+            if sum(chunk.total_uncompressed_size for chunk in selected_columns) > MAX_RECORD_SIZE * max(
+                1, row_group.num_rows
+            ):
                 raise record_too_large_error(
-                    f"{self._file.path}, rows {row_offset + 1} to {row_offset + group.num_rows}", "bytes"
+                    f"{self._file.path}, rows {row_offset + 1} to {row_offset + row_group.num_rows}", "bytes"
                 )
-            row_offset += group.num_rows
+            row_offset += row_group.num_rows
 
     @contextmanager
     def _open_reader(self) -> Iterator[Any]:
@@ -98,12 +100,12 @@ def _first_large_row(batch: pa.RecordBatch) -> int | None:
     # Bisect, so that only a few slices are measured even in a large batch.
     pending_ranges = [(0, batch.num_rows)]
     while pending_ranges:
-        start, count = pending_ranges.pop()
-        if batch.slice(start, count).nbytes > MAX_RECORD_SIZE:
-            if count == 1:
+        start, num_rows = pending_ranges.pop()
+        if batch.slice(start, num_rows).nbytes > MAX_RECORD_SIZE:
+            if num_rows == 1:
                 return start
-            half = count // 2
-            pending_ranges += [(start + half, count - half), (start, half)]
+            half = num_rows // 2
+            pending_ranges += [(start + half, num_rows - half), (start, half)]
     return None
 
 

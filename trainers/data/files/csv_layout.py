@@ -27,45 +27,44 @@ _MAX_TITLE_ROWS = 20
 
 @dataclass
 class CsvLayout:
-    """The detected delimiter, header and first data rows of a CSV file.
-
-    Attributes:
-        body: the first data rows; empty if the header was found by its column names.
-        is_ambiguous: whether the first row could be either a header or data.
-    """
+    """The detected delimiter, header and first data rows of a CSV file."""
 
     delimiter: str
     header: CsvRow | None
-    body: list[CsvRow]
-    is_ambiguous: bool = False
+    body: list[CsvRow]  # the first data rows; empty if the header was found by its column names
+    is_ambiguous: bool = False  # whether the first row could be either a header or data
 
 
 class _DelimiterScore(NamedTuple):
     """Score of a candidate delimiter, counted over the rows that have the most common width and contain a number."""
 
-    rows: int
-    cells: int
-    numbers: int
+    rows: int  # number of rows
+    cells: int  # total number of cells in these rows
+    numbers: int  # number of numeric cells in these rows
 
 
 def layout_by_names(file: TextFile, is_header: Callable[[Cells], bool]) -> CsvLayout:
     """Find the line that `is_header` accepts. If there is none, the first line is the header."""
     lines = list(islice(file.lines(), _MAX_TITLE_ROWS))
-    fallback = CsvLayout(",", None, [])
+    fallback_layout = CsvLayout(",", None, [])
     for line_number, line in enumerate(lines, start=1):
-        splits = {delimiter: _split(line, delimiter) for delimiter in _DELIMITERS}
-        widest_first = sorted(splits, key=lambda delimiter: (-len(splits[delimiter]), delimiter != ","))
+        cells_by_delimiter = {delimiter: _split(line, delimiter) for delimiter in _DELIMITERS}
+        widest_first = sorted(
+            cells_by_delimiter, key=lambda delimiter: (-len(cells_by_delimiter[delimiter]), delimiter != ",")
+        )
         for delimiter in widest_first:
-            names = splits[delimiter]
+            names = cells_by_delimiter[delimiter]
             if is_header(names):
                 has_tabs = len(names) == 1 and ".tsv" in file.path.suffixes
                 return CsvLayout("\t" if has_tabs else delimiter, CsvRow(line_number, names), [])
-        widest = widest_first[0]
-        if fallback.header is None and splits[widest]:
-            fallback = CsvLayout(widest, CsvRow(line_number, splits[widest]), [])
-        if line_number < len(lines) and _is_table_row(splits[widest], _split(lines[line_number], widest)):
+        best_delimiter = widest_first[0]
+        if fallback_layout.header is None and cells_by_delimiter[best_delimiter]:
+            fallback_layout = CsvLayout(best_delimiter, CsvRow(line_number, cells_by_delimiter[best_delimiter]), [])
+        if line_number < len(lines) and _is_table_row(
+            cells_by_delimiter[best_delimiter], _split(lines[line_number], best_delimiter)
+        ):
             break  # the data has begun, so a later cell such as `text` is a value, not a column name
-    return fallback
+    return fallback_layout
 
 
 def _split(line: str, delimiter: str) -> Cells:
@@ -74,23 +73,23 @@ def _split(line: str, delimiter: str) -> Cells:
 
 def _is_table_row(cells: Cells, next_row: Cells) -> bool:
     """Distinguish a table row from a title: a table row has several non-empty cells and the next row's width."""
-    is_full = len(cells) > 1 and all(cell.strip() for cell in cells[1:])
-    return is_full and len(next_row) == len(cells) and bool("".join(next_row).strip())
+    all_cells_filled = len(cells) > 1 and all(cell.strip() for cell in cells[1:])
+    return all_cells_filled and len(next_row) == len(cells) and bool("".join(next_row).strip())
 
 
 def find_delimiter(parse_rows: Callable[[str], Sequence[CsvRow]]) -> str:
     """Return the delimiter that yields the most numeric rows. `parse_rows` parses the first rows with a delimiter."""
     scores = {delimiter: _score(parse_rows(delimiter)) for delimiter in _DELIMITERS}
-    best = max(scores, key=lambda delimiter: (scores[delimiter].rows, scores[delimiter].numbers))
-    if scores[best].rows:
-        return best
+    best_delimiter = max(scores, key=lambda delimiter: (scores[delimiter].rows, scores[delimiter].numbers))
+    if scores[best_delimiter].rows:
+        return best_delimiter
     space_score = _score(parse_rows(" "))
     if space_score.rows and 2 * space_score.numbers >= space_score.cells:
         return " "
     # A purely categorical table has no numbers, and its cells may contain spaces, so prefer consistent row widths.
-    best = max(_DELIMITERS, key=lambda delimiter: _count_consistent_rows(parse_rows(delimiter)))
-    if 2 * _count_consistent_rows(parse_rows(best)) > len(parse_rows(best)):
-        return best
+    best_delimiter = max(_DELIMITERS, key=lambda delimiter: _count_consistent_rows(parse_rows(delimiter)))
+    if 2 * _count_consistent_rows(parse_rows(best_delimiter)) > len(parse_rows(best_delimiter)):
+        return best_delimiter
     return " " if space_score.rows else ","
 
 
@@ -103,9 +102,9 @@ def _score(records: Sequence[CsvRow]) -> _DelimiterScore:
     rows = [record.cells for record in records if len(record.cells) > 1 and _count_numeric_cells(record)]
     if not rows:
         return _DelimiterScore(0, 0, 0)
-    width, count = Counter(map(len, rows)).most_common(1)[0]
+    width, num_rows = Counter(map(len, rows)).most_common(1)[0]
     return _DelimiterScore(
-        count, count * width, sum(is_number(cell) for row in rows if len(row) == width for cell in row)
+        num_rows, num_rows * width, sum(is_number(cell) for row in rows if len(row) == width for cell in row)
     )
 
 
@@ -147,10 +146,10 @@ def _cells(records: Sequence[CsvRow]) -> list[Cells]:
 
 
 def _values_recur(row: Cells, other_rows: Sequence[Cells]) -> bool:
-    """Return whether most of a row's values recur in their columns, as categorical data does. Ignore equal rows."""
+    """Return whether most cells of `row` also occur in other, different rows, which suggests data, not a header."""
     different_rows = [other for other in other_rows if other != row and len(other) == len(row)]
-    recurring = sum(bool(cell) and any(other[i] == cell for other in different_rows) for i, cell in enumerate(row))
-    return 2 * recurring > len(row)
+    num_recurring = sum(bool(cell) and any(other[i] == cell for other in different_rows) for i, cell in enumerate(row))
+    return 2 * num_recurring > len(row)
 
 
 def _count_numeric_cells(record: CsvRow) -> int:
@@ -159,13 +158,13 @@ def _count_numeric_cells(record: CsvRow) -> int:
 
 def _find_first_data_row(records: Sequence[CsvRow]) -> int:
     """Return the index of the first row with the typical width and over half the typical count of numeric cells."""
-    shapes = [(len(record.cells), _count_numeric_cells(record)) for record in records]
-    most_common = Counter(shape for shape in shapes if shape[1]).most_common(1)
+    row_shapes = [(len(record.cells), _count_numeric_cells(record)) for record in records]
+    most_common = Counter(shape for shape in row_shapes if shape[1]).most_common(1)
     if not most_common:  # purely categorical table
         rows = _cells(records)
         return next((i for i, row in enumerate(rows[:_MAX_TITLE_ROWS]) if _values_recur(row, rows[i + 1 :])), 0)
     (usual_width, usual_numbers), _ = most_common[0]
-    return next(i for i, (width, count) in enumerate(shapes) if width == usual_width and 2 * count > usual_numbers)
+    return next(i for i, (width, count) in enumerate(row_shapes) if width == usual_width and 2 * count > usual_numbers)
 
 
 def _find_header_row(records: Sequence[CsvRow], start: int, target: str | int) -> int | None:
@@ -175,23 +174,23 @@ def _find_header_row(records: Sequence[CsvRow], start: int, target: str | int) -
     scores = {}
     for index, record in enumerate(records[:start]):
         names = set(record.cells) - {""}
-        fits = len(record.cells) == width and 2 * len(names) >= num_filled
-        # A header of the wrong width must cause an error, and must not be skipped as a title.
-        adjacent = index == start - 1 and len(names) > 1 and record.line == records[start].line - 1
-        if (fits or adjacent) and not _count_numeric_cells(record):
-            scores[index] = (target in names, fits, len(names))
+        has_header_shape = len(record.cells) == width and 2 * len(names) >= num_filled
+        # Accept the row directly above the data even if its width is wrong, so that a broken header is reported.
+        is_just_above_data = index == start - 1 and len(names) > 1 and record.line == records[start].line - 1
+        if (has_header_shape or is_just_above_data) and not _count_numeric_cells(record):
+            scores[index] = (target in names, has_header_shape, len(names))
     return max(scores, key=scores.__getitem__, default=None)
 
 
-def _is_units_row(record: CsvRow, below: Sequence[CsvRow]) -> bool:
+def _is_units_row(record: CsvRow, rows_below: Sequence[CsvRow]) -> bool:
     """Detect a row of measurement units below the header: it has no numbers, and no value recurs in its column."""
-    if _count_numeric_cells(record) or not _count_numeric_cells(below[-1]):
+    if _count_numeric_cells(record) or not _count_numeric_cells(rows_below[-1]):
         return False
-    above_numbers = [cell for cell, other in zip(record.cells, below[-1].cells, strict=False) if is_number(other)]
-    if all(map(is_missing, above_numbers)) and "-" not in above_numbers:  # a dash also means "no unit"
+    unit_cells = [cell for cell, other in zip(record.cells, rows_below[-1].cells, strict=False) if is_number(other)]
+    if all(map(is_missing, unit_cells)) and "-" not in unit_cells:  # a dash also means "no unit"
         return False
     return not any(
-        cell and cell == other for row in below for cell, other in zip(record.cells, row.cells, strict=False)
+        cell and cell == other for row in rows_below for cell, other in zip(record.cells, row.cells, strict=False)
     )
 
 
@@ -207,17 +206,17 @@ def _is_header(first_row: Cells, rows: list[Cells], target: str | int, expected:
     if not rows or not -len(first_row) <= target < len(first_row):
         return False, False
     label = first_row[target]
-    labels = Counter(row[target % len(first_row)] for row in rows)
+    label_counts = Counter(row[target % len(first_row)] for row in rows)
     is_text = bool(label) and not is_number(label)
-    if is_text and label in labels:
+    if is_text and label in label_counts:
         return False, False
-    if is_text and (all(map(is_number, labels)) or normalize_name(label) in TARGET_NAMES):
+    if is_text and (all(map(is_number, label_counts)) or normalize_name(label) in TARGET_NAMES):
         return True, False
     if sorted(first_row) == sorted(expected) or first_row == ["", *map(str, range(len(first_row) - 1))]:
         return True, False
     if len(rows) < _MIN_ROWS_TO_COMPARE:
         return False, False
-    has_unique_label = bool(label) and label not in labels and min(labels.values()) > 1
+    has_unique_label = bool(label) and label not in label_counts and min(label_counts.values()) > 1
     return _is_numeric_header(first_row, rows, has_unique_label)
 
 
@@ -227,12 +226,12 @@ def _is_numeric_header(first: Cells, other_rows: list[Cells], has_unique_label: 
     Args:
         has_unique_label: whether this row's label is the only label that occurs just once.
     """
-    columns = [column for column, cell in enumerate(first) if is_number(cell)]
-    integers = [int(first[column]) for column in columns if is_integer_literal(first[column])]
-    steps = {second - first for first, second in pairwise(integers)}
-    ascending = len(integers) == len(columns) > 1 and min(steps) > 0
-    consecutive = ascending and steps == {1}
-    above_fractions = any(not any(is_integer_literal(row[column]) for row in other_rows) for column in columns)
-    if (ascending and has_unique_label) or (consecutive and above_fractions):
+    numeric_columns = [column for column, cell in enumerate(first) if is_number(cell)]
+    integers = [int(first[column]) for column in numeric_columns if is_integer_literal(first[column])]
+    differences = {second - first for first, second in pairwise(integers)}
+    is_ascending = len(integers) == len(numeric_columns) > 1 and min(differences) > 0
+    is_consecutive = is_ascending and differences == {1}
+    has_float_column = any(not any(is_integer_literal(row[column]) for row in other_rows) for column in numeric_columns)
+    if (is_ascending and has_unique_label) or (is_consecutive and has_float_column):
         return True, True
-    return False, has_unique_label or consecutive
+    return False, has_unique_label or is_consecutive

@@ -27,38 +27,30 @@ class CsvRow(NamedTuple):
 
 
 def csv_rows(file: TextFile, delimiter: str, skip: int, *, strict: bool, skip_spaces: bool = False) -> Iterator[CsvRow]:
-    """Read the rows that are not empty, after the first `skip` lines.
+    """Yield the non-empty rows after the first `skip` lines. Misplaced quotes are an error only if `strict`."""
+    line_number = skip + 1
+    row_chars = 0
 
-    Args:
-        strict: whether misplaced quotes raise a `UserError`. Otherwise they are dropped.
-        skip_spaces: whether to ignore spaces after a delimiter.
-
-    Raises:
-        UserError: a row is invalid or too large.
-    """
-    line = skip + 1
-    size = 0
-
-    def lines() -> Iterator[str]:
-        nonlocal size
+    def size_checked_lines() -> Iterator[str]:
+        nonlocal row_chars
         for text in islice(file.lines(), skip, None):
-            size += len(text)  # a row has several lines if a cell has line breaks
-            if size > MAX_RECORD_SIZE + len("\n"):
-                raise record_too_large_error(f"{file.path}, line {line}")
+            row_chars += len(text)  # a row has several lines if a cell has line breaks
+            if row_chars > MAX_RECORD_SIZE + len("\n"):
+                raise record_too_large_error(f"{file.path}, line {line_number}")
             yield text
 
     csv.field_size_limit(_MAX_CELL_SIZE)
-    reader = csv.reader(lines(), delimiter=delimiter, strict=strict, skipinitialspace=skip_spaces)
+    reader = csv.reader(size_checked_lines(), delimiter=delimiter, strict=strict, skipinitialspace=skip_spaces)
     try:
         for cells in reader:
             if "".join(cells).strip():
-                yield CsvRow(line, cells)
-            line = skip + reader.line_num + 1
-            size = 0
+                yield CsvRow(line_number, cells)
+            line_number = skip + reader.line_num + 1
+            row_chars = 0
     except csv.Error as error:
         raise UserError(
-            f"{file.path}:{line}: got invalid CSV ({error}), expected quotes around the whole cell, with inner quotes"
-            " doubled"
+            f"{file.path}:{line_number}: got invalid CSV ({error}), expected quotes around the whole cell, with inner"
+            " quotes doubled"
         ) from None
 
 
@@ -87,34 +79,34 @@ class StrayQuoteDetector:
         lines = [line for line in cells[column].split("\n") if line.strip()]
         if len(lines) < 2:
             return False
-        first, *inner, last = (len(self._delimiter.findall(line)) for line in lines)
+        first_line_count, *inner_counts, last_line_count = (len(self._delimiter.findall(line)) for line in lines)
         delimiters_per_row = len(cells) - 1
         return (
-            first >= delimiters_per_row - column
-            and last == column
-            and all(count == delimiters_per_row for count in inner)
+            first_line_count >= delimiters_per_row - column
+            and last_line_count == column
+            and all(count == delimiters_per_row for count in inner_counts)
         )
 
     def warning(self) -> str | None:
         """Return a warning if any checked row appears to contain stray quotes, else None."""
         if self._first_suspicious is None:
             return None
-        # In a single-column file, every multi-line cell looks like merged rows. Assume intent if they are frequent.
+        # With one column, any multi-line cell looks like merged rows, so do not warn if over 10% of rows have one.
         if len(self._first_suspicious.cells) == 1 and self._num_suspicious > max(1, self._num_rows // 10):
             return None
         line, cells = self._first_suspicious
-        last = line + "".join(cells).rstrip("\n").count("\n")
+        last_line = line + "".join(cells).rstrip("\n").count("\n")
         others_note = (
             f", and likewise in {pluralize(self._num_suspicious - 1, 'other place')}"
             if self._num_suspicious > 1
             else ""
         )
         return (
-            f"{self._path}:{line}: quotes join the lines {line} to {last} into one row{others_note}; if they are"
+            f"{self._path}:{line}: quotes join the lines {line} to {last_line} into one row{others_note}; if they are"
             " separate rows, put quotes around each cell that has one, and double its own quotes"
         )
 
 
 def row_width_error(path: Path, row: CsvRow, width: int, delimiter: str, fix: str) -> UserError:
-    got = pluralize(len(row.cells), "cell")
-    return UserError(f"{path}:{row.line}: got {got}, expected {width} separated by {delimiter!r}; {fix}")
+    cell_count_text = pluralize(len(row.cells), "cell")
+    return UserError(f"{path}:{row.line}: got {cell_count_text}, expected {width} separated by {delimiter!r}; {fix}")

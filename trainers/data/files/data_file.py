@@ -28,20 +28,12 @@ class ArchiveError(UserError):
 
 
 class DataFile:
-    """A file that is decompressed while it is read. Its first bytes determine the compression, not its name.
-
-    Attributes:
-        head: the first bytes after decompression.
-
-    Raises:
-        ArchiveError: the file is an archive of several files.
-        UserError: the file is damaged or cannot be read.
-    """
+    """A file that is decompressed while it is read. The compression is detected from magic bytes, not the name."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.compression: str | None = None
-        self.head = self._read_head()
+        self.head = self._read_head()  # the first bytes, re-read below if they need decompression
         self.compression = detect_compression(self.head)
         if self.compression is not None:
             self.head = self._read_head()
@@ -68,30 +60,30 @@ class DataFile:
         with self.open() as file:
             return file.read(READ_BLOCK_SIZE)
 
-    def _open_decompressor(self, raw: IO[bytes]) -> Any:
+    def _open_decompressor(self, raw_file: IO[bytes]) -> Any:
         match self.compression:
             case None:
-                return raw
+                return raw_file
             case "gzip":
-                return gzip.open(raw)
+                return gzip.open(raw_file)
             case "bz2":
-                return bz2.open(raw)
+                return bz2.open(raw_file)
             case "xz":
-                return lzma.open(raw)
+                return lzma.open(raw_file)
             case "zip":
-                return self._open_single_zip_entry(raw)
+                return self._open_single_zip_entry(raw_file)
         require_pyarrow(self.path)
         import pyarrow  # lazy, so that other datasets need no pyarrow
 
-        return io.BufferedReader(pyarrow.CompressedInputStream(raw, self.compression))
+        return io.BufferedReader(pyarrow.CompressedInputStream(raw_file, self.compression))
 
-    def _open_single_zip_entry(self, raw: IO[bytes]) -> IO[bytes]:
-        kind = describe_format(self.path, raw.read(READ_BLOCK_SIZE))
-        archive = zipfile.ZipFile(raw)
+    def _open_single_zip_entry(self, raw_file: IO[bytes]) -> IO[bytes]:
+        format_name = describe_format(self.path, raw_file.read(READ_BLOCK_SIZE))
+        archive = zipfile.ZipFile(raw_file)
         names = [name for name in archive.namelist() if not name.endswith("/") and not name.startswith("__MACOSX/")]
         if len(names) != 1 or format_by_name(Path(names[0])) != format_by_name(self.path):
-            raise ArchiveError(self.path, kind)
+            raise ArchiveError(self.path, format_name)
         try:
             return archive.open(names[0])
         except RuntimeError as error:  # the archive is encrypted or uses an unsupported compression method
-            raise ArchiveError(self.path, f"{kind} that Python cannot open") from error
+            raise ArchiveError(self.path, f"{format_name} that Python cannot open") from error

@@ -43,40 +43,31 @@ class MissingFilesError(UserError):
 
 @dataclass(frozen=True)
 class PublishedDataset:
-    """Files of a published data set.
-
-    Args:
-        folders: subfolders of the root to search after the root itself; downloads are written to the first one.
-        home: the dataset's web page, shown in the error about missing files.
-        gzipped: whether the files may also be compressed, with the suffix `.gz`.
-    """
+    """The file names, download URLs and search folders of a public dataset."""
 
     name: str
-    folders: tuple[str, ...]
-    home: str
+    folders: tuple[str, ...]  # subfolders of `data.root` to search; downloads go to the first one
+    home: str  # the dataset's home page, shown in the error about missing files
     files: dict[str, RemoteFile]
-    gzipped: bool = False
+    gzipped: bool = False  # whether the files may also have the suffix `.gz`
 
     def locate(self, root: str, download: bool) -> dict[str, Path]:
-        """Find each file, and download missing ones if `download` is True.
-
-        Raises:
-            MissingFilesError: a file is missing and `download` is False.
-            UserError: the download failed.
-        """
-        base = Path(root).expanduser()
-        folders = [base, *(base / folder for folder in self.folders)]
+        """Find each file, and download missing ones if `download` is True."""
+        root_dir = Path(root).expanduser()
+        folders = [root_dir, *(root_dir / folder for folder in self.folders)]
         if download and any(self._find_file(folders, name) is None for name in self.files):
             with _download_lock(folders[1]):
                 for name, remote in self.files.items():
                     if self._find_file(folders, name) is None:
                         _fetch(remote, folders[1])
         paths = {name: path for name in self.files if (path := self._find_file(folders, name)) is not None}
-        missing = [name + "[.gz]" * self.gzipped for name in self.files if name not in paths]
-        if missing:
-            others_note = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
+        missing_names = [name + "[.gz]" * self.gzipped for name in self.files if name not in paths]
+        if missing_names:
+            others_note = f" (and {len(missing_names) - 1} more)" if len(missing_names) > 1 else ""
             searched = ", ".join(map(str, folders))
-            raise MissingFilesError(f"{self.name}: found no {missing[0]}{others_note}; looked in {searched}", self.home)
+            raise MissingFilesError(
+                f"{self.name}: found no {missing_names[0]}{others_note}; looked in {searched}", self.home
+            )
         return paths
 
     def _find_file(self, folders: Sequence[Path], name: str) -> Path | None:
@@ -104,14 +95,14 @@ def _download_lock(folder: Path) -> Iterator[None]:
 def write_shared(path: Path, write: Callable[[IO[bytes]], object]) -> None:
     """Write a file atomically with default (umask) permissions, because several users may share the folder."""
 
-    def recreate(temp_path: Path) -> None:
+    def write_with_umask(temp_path: Path) -> None:
         temp_path.unlink()
         with temp_path.open("xb") as file:
             write(file)
 
     for temp_path in path.parent.glob(f".{path.name}.[0-9]*"):  # temporary files left by killed downloads
         temp_path.unlink()
-    write_atomically(path, recreate)
+    write_atomically(path, write_with_umask)
 
 
 def _fetch(remote: RemoteFile, folder: Path) -> None:

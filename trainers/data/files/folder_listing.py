@@ -25,17 +25,11 @@ _MAX_SUFFIXES_SHOWN = 4
 
 @dataclass(frozen=True)
 class Listing:
-    """The content of a folder and its subfolders.
+    """The content of a folder and its subfolders."""
 
-    Attributes:
-        files: the files with one of the wanted suffixes, sorted by path.
-        others: the files with other suffixes.
-        hidden: hidden and system files and folders.
-    """
-
-    files: list[Path]
-    others: list[Path]
-    hidden: list[Path]
+    files: list[Path]  # files with a requested suffix, sorted by path
+    others: list[Path]  # files with any other suffix
+    hidden: list[Path]  # hidden and system files and folders
 
 
 def is_hidden(path: Path) -> bool:
@@ -69,30 +63,30 @@ def walk(folder: Path, markers: Collection[str] = ()) -> Iterator[Path]:
         markers: a folder is left out if it has a file with one of these names.
     """
     pending_folders = [folder]
-    visited = set()
+    visited_dirs = set()
     while pending_folders:
-        for directory, folders, names in os.walk(pending_folders.pop(0)):
+        for directory, folders, file_names in os.walk(pending_folders.pop(0)):
             real_path = Path(directory).resolve()
-            if real_path in visited or any(marker in names for marker in markers):
+            if real_path in visited_dirs or any(marker in file_names for marker in markers):
                 folders.clear()
                 continue
-            visited.add(real_path)
-            hidden = [name for name in folders if is_hidden(Path(name))]
-            folders[:] = sorted(name for name in folders if name not in hidden)
+            visited_dirs.add(real_path)
+            hidden_folders = [name for name in folders if is_hidden(Path(name))]
+            folders[:] = sorted(name for name in folders if name not in hidden_folders)
             # Visit symlinks last, so that real paths win. Skip links to ancestors, which would pull in sibling folders.
             links = [Path(directory, name) for name in folders if Path(directory, name).is_symlink()]
             pending_folders += [link for link in links if not folder.resolve().is_relative_to(link.resolve())]
-            yield from map(Path(directory).joinpath, names + hidden)
+            yield from map(Path(directory).joinpath, file_names + hidden_folders)
 
 
 def skipped_files(others: Sequence[Path], hidden: Sequence[Path]) -> list[str]:
-    """Describe the files of a `Listing` that are not read, for `Data.summary`."""
-    skipped = []
+    """Describe the skipped files of other types and the hidden files, for the printed dataset summary."""
+    descriptions = []
     if others:
         suffixes = sorted({path.suffix.lower() or "no suffix" for path in others})
         if len(suffixes) > _MAX_SUFFIXES_SHOWN:
             suffixes = [*suffixes[:_MAX_SUFFIXES_SHOWN], "..."]
-        skipped.append(f"{pluralize(len(others), 'file')} of another type ({', '.join(suffixes)})")
+        descriptions.append(f"{pluralize(len(others), 'file')} of another type ({', '.join(suffixes)})")
     if hidden:
-        skipped.append(pluralize(len(hidden), "hidden or system file"))
-    return skipped
+        descriptions.append(pluralize(len(hidden), "hidden or system file"))
+    return descriptions

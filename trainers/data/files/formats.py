@@ -18,7 +18,7 @@ _COMPRESSIONS = {
     "gzip": (rb"\x1f\x8b\x08[\x00-\x1f]", "a gzip archive"),
     "bz2": (rb"BZh[1-9]1AY&SY", "a bzip2 archive"),
     "xz": (rb"\xfd7zXZ\x00", "an xz archive"),
-    "zstd": (rb"\x28\xb5\x2f\xfd|P\*M\x18", "a Zstandard archive"),  # pzstd begins with a skippable frame
+    "zstd": (rb"\x28\xb5\x2f\xfd|P\*M\x18", "a Zstandard archive"),  # the second magic number is from pzstd
     "lz4": (rb"\x04\x22\x4d\x18", "an LZ4 archive"),
     "zip": (rb"PK\x03\x04", "a ZIP archive"),
 }

@@ -25,11 +25,7 @@ _DECODER = json.JSONDecoder()
 
 
 def json_records(file: TextFile) -> Iterator[tuple[str, Any]]:
-    """Yield (location, value) for each record. Every element of a top-level array counts as a record.
-
-    Raises:
-        UserError: the JSON is invalid, or a record is too large or nested too deeply.
-    """
+    """Yield (location, value) for each record. Every element of a top-level array counts as a record."""
     reader = _JsonStreamReader(file)
     while reader.next_character():
         if reader.take("["):
@@ -42,14 +38,14 @@ def json_records(file: TextFile) -> Iterator[tuple[str, Any]]:
 def _array_entries(reader: _JsonStreamReader) -> Iterator[tuple[str, Any]]:
     if reader.take("]"):
         return
-    for number in itertools.count(1):
+    for entry_number in itertools.count(1):
         reader.next_character()
-        location = f"{reader.place}, entry {number}"
+        location = f"{reader.place}, entry {entry_number}"
         yield location, reader.value(location)
         if reader.take("]"):
             return
         if not reader.take(","):
-            raise _invalid_json_error(reader.place, f"no ',' or ']' after entry {number}")
+            raise _invalid_json_error(reader.place, f"no ',' or ']' after entry {entry_number}")
 
 
 def _invalid_json_error(location: str, cause: str) -> UserError:
@@ -77,9 +73,9 @@ class _JsonStreamReader:
     def next_character(self) -> str:
         """Skip whitespace and peek at the next character. Return an empty string at the end of the file."""
         while True:
-            space = _SPACE.match(self._buffer, self._position)
-            assert space is not None
-            self._move_to(space.end())
+            whitespace_match = _SPACE.match(self._buffer, self._position)
+            assert whitespace_match is not None
+            self._move_to(whitespace_match.end())
             if self._position < len(self._buffer) or not self._read(READ_BLOCK_SIZE):
                 return self._buffer[self._position : self._position + 1]
 
@@ -93,13 +89,13 @@ class _JsonStreamReader:
     def value(self, place: str) -> Any:
         """Parse the JSON value at the current position."""
         at_eof = False
-        while (decoded := self._decode(place, at_eof)) is None:
-            buffered = len(self._buffer) - self._position
-            capacity = MAX_RECORD_SIZE + _MAX_TOKEN_LENGTH - buffered
+        while (parse_result := self._decode(place, at_eof)) is None:
+            buffered_chars = len(self._buffer) - self._position
+            capacity = MAX_RECORD_SIZE + _MAX_TOKEN_LENGTH - buffered_chars
             if capacity <= 0:
                 raise record_too_large_error(place)
-            at_eof = not self._read(min(buffered + 1, capacity))  # doubling the buffer keeps parsing linear
-        value, end = decoded
+            at_eof = not self._read(min(buffered_chars + 1, capacity))  # doubling the buffer keeps parsing linear
+        value, end = parse_result
         if end - self._position > MAX_RECORD_SIZE:
             raise record_too_large_error(place)
         if is_too_deep(value):
@@ -119,9 +115,9 @@ class _JsonStreamReader:
                 return None
             first_line = self._line
             self._move_to(error.pos)
-            line = "" if self._line == first_line else f"line {self._line}, "
+            line_note = "" if self._line == first_line else f"line {self._line}, "
             raise _invalid_json_error(
-                location, f"{error.msg.removesuffix(' at')} at {line}column {self._column}"
+                location, f"{error.msg.removesuffix(' at')} at {line_note}column {self._column}"
             ) from None
         except ValueError:
             raise _invalid_json_error(location, "a number with too many digits") from None
@@ -129,13 +125,13 @@ class _JsonStreamReader:
 
     def _read(self, min_chars: int) -> bool:
         """Read at least `min_chars` more characters, or up to the end of the file. Return whether anything was read."""
-        parts = [self._buffer[self._position :]]
+        text_blocks = [self._buffer[self._position :]]
         while min_chars > 0 and (block := next(self._blocks, "")):
-            parts.append(block)
+            text_blocks.append(block)
             min_chars -= len(block)
-        self._buffer = "".join(parts)
+        self._buffer = "".join(text_blocks)
         self._position = 0
-        return len(parts) > 1
+        return len(text_blocks) > 1
 
     def _move_to(self, position: int) -> None:
         last_break = self._buffer.rfind("\n", self._position, position)

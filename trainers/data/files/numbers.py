@@ -17,7 +17,7 @@ _THOUSANDS_PATTERNS = {
     "point": re.compile(r"[+-]?[1-9]\d{0,2}([,' ]\d{3})+(\.\d*)?"),
     "comma": re.compile(r"[+-]?[1-9]\d{0,2}([.' ]\d{3})+(,\d*)?"),
 }
-# Other three-letter codes are left out, because identifiers such as `SKU 123` have the same form.
+# Match only well-known currency codes, so that a product code such as `SKU 123` is not read as a price.
 _CURRENCY = re.compile(r"[A-Z]{0,2}[$¥]|[¢£฿\u20a0-\u20c0]|USD|EUR|GBP|JPY|CNY|CHF|CAD|AUD|INR")
 _AMOUNT = re.compile(r"(?P<before>[-+( ]*¤?[-+( ]*)(?P<digits>[.,]?\d([\d.,' ]*\d)?)(?P<after>[) ]*¤?[) ]*)")
 """Matches a monetary amount whose currency symbol has been replaced with the placeholder ¤."""
@@ -47,8 +47,8 @@ def parse_number(cell: str, decimal: DecimalSeparator | None) -> float | None:
     """
     if not cell.isascii():
         cell = unicodedata.normalize("NFKC", cell).replace(_MINUS_SIGN, "-")
-    if decimal is not None and (grouped := _THOUSANDS_PATTERNS[decimal].fullmatch(cell)):
-        cell = cell.replace(grouped[1][0], "")
+    if decimal is not None and (thousands_match := _THOUSANDS_PATTERNS[decimal].fullmatch(cell)):
+        cell = cell.replace(thousands_match[1][0], "")
     if decimal == "comma":
         if "." in cell:
             return None
@@ -84,13 +84,13 @@ def parse_integer(cell: str) -> int | None:
 
 def is_row_counter(cells: Sequence[str]) -> bool:
     """Return whether the cells of a column are consecutive whole numbers."""
-    first = parse_integer(cells[0])
-    return first is not None and all(parse_integer(cell) == first + row for row, cell in enumerate(cells))
+    first_value = parse_integer(cells[0])
+    return first_value is not None and all(parse_integer(cell) == first_value + row for row, cell in enumerate(cells))
 
 
 def decimal_separator(cells: Iterable[str]) -> tuple[DecimalSeparator | None, str | None]:
     """Infer the decimal separator by majority vote. On a tie, return None and any ambiguous cell, such as 1,234."""
-    votes = 0
+    net_votes_for_point = 0
     ambiguous = None
     for cell in cells:
         if cell.isdecimal():
@@ -98,9 +98,9 @@ def decimal_separator(cells: Iterable[str]) -> tuple[DecimalSeparator | None, st
         currency, digits = split_currency(cell)
         with_point, with_comma = parse_number(digits, "point"), parse_number(digits, "comma")
         if with_point is None or with_comma is None:
-            votes += (with_point is not None) - (with_comma is not None)
+            net_votes_for_point += (with_point is not None) - (with_comma is not None)
         elif with_point != with_comma and ("," in cell or currency or ambiguous is None) and cell.lower() != "nan":
             ambiguous = cell
-    if votes:
-        return ("point" if votes > 0 else "comma"), None
+    if net_votes_for_point:
+        return ("point" if net_votes_for_point > 0 else "comma"), None
     return None, ambiguous

@@ -30,11 +30,8 @@ _NON_CP1252_PATTERN = re.compile(rb"[\xc2\xc3][\x80-\xbf]|[\xe2\xef][\x80-\xbf]{
 """Byte patterns that rule out cp1252: UTF-8 letters and punctuation, or a word in a non-Latin alphabet."""
 _MIN_INSPECTED_BYTES = 2**27
 _MAX_COMPRESSION_RATIO = 20
-"""Encoding detection reads up to this multiple of the on-disk file size, or `_MIN_INSPECTED_BYTES` bytes if that is
-more.
-
-Text rarely compresses better. Without this limit, rejecting a small file that expands to gigabytes would take minutes.
-"""
+"""Encoding detection stops after this multiple of the file's size on disk, or `_MIN_INSPECTED_BYTES` if that is more.
+Text rarely compresses better, and scanning a small file that expands to gigabytes would take minutes."""
 
 EncodingGuessPolicy = Literal["always", "if western", "never"]
 
@@ -48,7 +45,7 @@ def _validate_encoding(name: str) -> str:
 
 
 Encoding = Annotated[str, AfterValidator(_validate_encoding)]
-"""The type of `data.encoding`."""
+"""A validated text codec name, as given in the `data.encoding` option."""
 
 
 def detect_utf16_or_utf32(head: bytes) -> str | None:
@@ -83,11 +80,11 @@ class TextFile:
         self.warning: str | None = None
         self.encoding = detect_utf16_or_utf32(file.head) or self._choose_encoding(given, guess)
 
-    def _choose_encoding(self, configured: str | None, guess: EncodingGuessPolicy) -> str:
-        if configured is not None:
+    def _choose_encoding(self, user_encoding: str | None, guess: EncodingGuessPolicy) -> str:
+        if user_encoding is not None:
             # UTF-16, UTF-32 and ISO 2022 can pass as valid UTF-8, so look for their zero bytes or escape sequences.
             is_not_utf8 = b"\0" in self._file.head or b"\x1b$" in self._file.head
-            return configured if is_not_utf8 or not self._is_valid("utf-8") else "utf-8"
+            return user_encoding if is_not_utf8 or not self._is_valid("utf-8") else "utf-8"
         if guess == "never" or self._is_valid("utf-8"):
             return "utf-8"
         if guess == "if western" and any(map(_NON_CP1252_PATTERN.search, self._byte_blocks())):
@@ -128,11 +125,11 @@ class TextFile:
 
     def blocks(self) -> Iterator[str]:
         """Read the text in blocks, and raise a `UserError` at an invalid byte."""
-        line = 1
+        line_number = 1
         with self.open() as file:
             while block := file.read(READ_BLOCK_SIZE):
-                self._check_decoded(block, line)
-                line += block.count("\n")
+                self._check_decoded(block, line_number)
+                line_number += block.count("\n")
                 yield block
 
     def verbatim_blocks(self) -> Iterator[str]:

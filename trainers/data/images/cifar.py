@@ -45,9 +45,9 @@ class Cifar100Config(FilesConfig):
 def unpack(archive: Path, folder: Path) -> None:
     """Extract the files of a tar archive into `folder`, flattening its directory structure."""
     try:
-        with tarfile.open(archive, "r:gz") as members:
-            for member in members:
-                file = members.extractfile(member) if member.isfile() else None
+        with tarfile.open(archive, "r:gz") as tar_file:
+            for member in tar_file:
+                file = tar_file.extractfile(member) if member.isfile() else None
                 if file is not None:
                     write_shared(folder / Path(member.name).name, partial(shutil.copyfileobj, file))
     except tarfile.TarError as error:
@@ -79,23 +79,19 @@ def cifar10(config: Cifar10Config) -> RawData:
 def cifar100(config: Cifar100Config) -> RawData:
     """Read CIFAR-100, including the class names if the `meta` file exists."""
     raw = _read(CIFAR100, config, f"{config.labels}_labels", classes=100 if config.labels == "fine" else 20)
-    meta = CIFAR100.locate(config.root, False)["train"].with_name("meta")
-    names = read_arrays(meta).get(f"{config.labels}_label_names", []) if meta.is_file() else []
+    meta_path = CIFAR100.locate(config.root, False)["train"].with_name("meta")
+    names = read_arrays(meta_path).get(f"{config.labels}_label_names", []) if meta_path.is_file() else []
     return replace(raw, class_names=list(map(os.fsdecode, names))) if len(names) == raw.classes else raw
 
 
-def _read(published: PublishedDataset, config: FilesConfig, label_key: str, classes: int) -> RawData:
-    batches = [read_batch(path, label_key, classes) for path in published.locate(config.root, config.download).values()]
+def _read(dataset: PublishedDataset, config: FilesConfig, label_key: str, classes: int) -> RawData:
+    batches = [read_batch(path, label_key, classes) for path in dataset.locate(config.root, config.download).values()]
     images, labels = zip(*batches[:-1], strict=True)
     return RawData(TensorSource(torch.cat(images), torch.cat(labels)), TensorSource(*batches[-1]), classes)
 
 
 def read_batch(path: Path, label_key: str, classes: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Read images [N, 3, 32, 32] and classes [N] from one batch file.
-
-    Raises:
-        UserError: the file is damaged or contains other arrays.
-    """
+    """Read images [N, 3, 32, 32] and classes [N] from one batch file."""
     arrays = read_arrays(path)
     data, labels = arrays.get("data"), arrays.get(label_key)
     if (
@@ -104,11 +100,11 @@ def read_batch(path: Path, label_key: str, classes: int) -> tuple[torch.Tensor, 
         or data.ndim != 2
         or data.shape[1] != _VALUES_PER_IMAGE
     ):
-        got = f"{data.dtype} {list(data.shape)}" if isinstance(data, np.ndarray) else type(data).__name__
-        raise damaged_file_error(path, f"has {got} under 'data', expected uint8 [N, {_VALUES_PER_IMAGE}]")
+        actual_desc = f"{data.dtype} {list(data.shape)}" if isinstance(data, np.ndarray) else type(data).__name__
+        raise damaged_file_error(path, f"has {actual_desc} under 'data', expected uint8 [N, {_VALUES_PER_IMAGE}]")
     if not isinstance(labels, list) or len(labels) != len(data) or not all(type(label) is int for label in labels):
-        got = f"{len(labels)} entries" if isinstance(labels, list) else type(labels).__name__
-        raise damaged_file_error(path, f"has {got} under {label_key!r}, expected {len(data)} integers")
+        actual_desc = f"{len(labels)} entries" if isinstance(labels, list) else type(labels).__name__
+        raise damaged_file_error(path, f"has {actual_desc} under {label_key!r}, expected {len(data)} integers")
     if labels and not 0 <= min(labels) <= max(labels) < classes:
         raise damaged_file_error(path, f"has labels {min(labels)} ... {max(labels)}, expected 0 ... {classes - 1}")
     return torch.tensor(data).view(-1, 3, 32, 32), torch.tensor(labels, dtype=torch.int64)
@@ -133,7 +129,7 @@ def _dtype(code: str, *_: Any) -> np.dtype[Any]:
     return np.dtype(code, False, True)
 
 
-# Allowlist of the globals that pickled arrays need. `_reconstruct` is in different modules in NumPy 1 and 2.
+# The only globals that a CIFAR pickle may load. NumPy 1 and 2 define `_reconstruct` in different modules.
 _ALLOWED_GLOBALS: dict[tuple[str, str], Any] = {
     ("numpy.core.multiarray", "_reconstruct"): _reconstruct,
     ("numpy._core.multiarray", "_reconstruct"): _reconstruct,
@@ -155,11 +151,7 @@ class _ArrayUnpickler(pickle.Unpickler):
 
 
 def read_arrays(path: Path) -> dict[str, Any]:
-    """Read a pickled dictionary of arrays and basic types; its keys are converted to text.
-
-    Raises:
-        UserError: the file is damaged, contains something else than a dictionary, or refers to other types.
-    """
+    """Read a pickled dictionary of arrays and basic types; its keys are converted to text."""
     try:
         with path.open("rb") as file:
             unpickled = _ArrayUnpickler(file, encoding="latin1").load()

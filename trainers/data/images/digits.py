@@ -18,18 +18,18 @@ from gosgd.utils.installed_packages import install_command
 
 _TEST_SIZE = 360
 _MAX_PIXEL_VALUE = 16.0
-_FILE = "datasets/data/digits.csv.gz"
+_FILE = "datasets/data/digits.csv.gz"  # relative to the scikit-learn package
 
 
 class DigitsConfig(ImageConfig):
-    """Options of the digits."""
+    """Options of scikit-learn's handwritten digits data set."""
 
     name: Literal["digits"] = "digits"
 
 
 @DATA.register(DigitsConfig)
 def digits(config: DigitsConfig) -> RawData:
-    """Read the digits; the 360 test images are a fixed stratified sample."""
+    """Load scikit-learn's digits dataset, holding out a fixed stratified sample of 360 test images."""
     table = _load_digits_array()
     images, labels = table[:, :-1], table[:, -1]
     all_samples = TensorSource(torch.tensor(images, dtype=torch.uint8).view(-1, 1, 8, 8), torch.tensor(labels).long())
@@ -42,12 +42,12 @@ def _load_digits_array() -> npt.NDArray[Any]:
 
     Reads scikit-learn's file directly if possible, because the import of scikit-learn takes a second in every worker.
     """
-    package = importlib.util.find_spec("sklearn")
-    if package is None or package.origin is None:
+    sklearn_spec = importlib.util.find_spec("sklearn")
+    if sklearn_spec is None or sklearn_spec.origin is None:
         raise UserError(f"data set 'digits' needs scikit-learn: {install_command('demo')}")
-    file = Path(package.origin).parent / _FILE
-    if file.exists():
-        return np.loadtxt(file, np.uint8, delimiter=",").astype(np.float64)  # integers are parsed five times as fast
+    csv_path = Path(sklearn_spec.origin).parent / _FILE
+    if csv_path.exists():
+        return np.loadtxt(csv_path, np.uint8, delimiter=",").astype(np.float64)  # integers parse 5x as fast as floats
     from sklearn.datasets import load_digits
 
     images, labels = load_digits(return_X_y=True)

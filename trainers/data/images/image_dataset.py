@@ -53,11 +53,7 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
         return self.read(index, self._image_format.size), self.targets[index]
 
     def read(self, index: int, size: int, part: CropBoxFn | None = None) -> Tensor:
-        """Decode an image. A corrupt image is replaced with a grey square, because the sample order is already fixed.
-
-        Raises:
-            UserError: so many files are damaged or missing that the folder is probably gone.
-        """
+        """Decode an image. A corrupt image becomes a grey square, because the sample order is already fixed."""
         try:
             return decode_image(Path(self.paths[index]), self._image_format.model_copy(update={"size": size}), part)
         except UnreadableImageError as error:
@@ -78,24 +74,24 @@ class ImageFiles(Dataset[tuple[Tensor, int]]):
     def decode_all(self) -> tuple[Tensor, dict[int, str]]:
         """Return all readable images as uint8 [N, 1 or 3, size, size], and the other files' errors by index."""
         pixels = torch.empty((len(self), *self._shape), dtype=torch.uint8)
-        unreadable: dict[int, str] = {}
+        errors_by_index: dict[int, str] = {}
         for index in range(len(self)):
             try:
-                pixels[index - len(unreadable)] = self._decode(index)
+                pixels[index - len(errors_by_index)] = self._decode(index)
             except UnreadableImageError as error:
-                unreadable[index] = str(error)
-        return pixels[: len(self) - len(unreadable)], unreadable
+                errors_by_index[index] = str(error)
+        return pixels[: len(self) - len(errors_by_index)], errors_by_index
 
-    def find_unreadable(self, inspected: Iterable[int]) -> dict[int, str]:
-        """Return error messages by index for all empty files and for the corrupt images among `inspected`."""
-        empty = (index for index in range(len(self)) if _is_empty(self.paths[index]))
-        unreadable = {}
-        for index in chain(inspected, empty):
+    def find_unreadable(self, sampled_indices: Iterable[int]) -> dict[int, str]:
+        """Return error messages by index for all empty files and for the corrupt images among `sampled_indices`."""
+        empty_file_indices = (index for index in range(len(self)) if _is_empty(self.paths[index]))
+        errors_by_index = {}
+        for index in chain(sampled_indices, empty_file_indices):
             try:
                 self._decode(index)
             except UnreadableImageError as error:
-                unreadable[index] = str(error)
-        return unreadable
+                errors_by_index[index] = str(error)
+        return errors_by_index
 
     def _decode(self, index: int) -> Tensor:
         return decode_image(Path(self.paths[index]), self._image_format)

@@ -70,29 +70,29 @@ def read_image(
     with _open_image(path, needed_by) if isinstance(path, Path) else nullcontext(path) as image:
         from PIL import Image, ImageOps
 
-        upright = ImageOps.exif_transpose(image)
-    if _is_high_bit_depth(upright):
-        upright = Image.fromarray(_to_uint8(np.asarray(upright), white, path))
-    elif upright.mode in ("RGBA", "LA", "PA") or "transparency" in upright.info:
-        upright = _composite_on_background(upright.convert("RGBA"), background)
+        upright_image = ImageOps.exif_transpose(image)
+    if _is_high_bit_depth(upright_image):
+        upright_image = Image.fromarray(_to_uint8(np.asarray(upright_image), white, path))
+    elif upright_image.mode in ("RGBA", "LA", "PA") or "transparency" in upright_image.info:
+        upright_image = _composite_on_background(upright_image.convert("RGBA"), background)
     try:
-        converted = upright.convert(mode)
+        converted = upright_image.convert(mode)
     except ValueError as error:
-        raise UserError(f"{path}: got an image in the colour space {upright.mode}; save it as RGB") from error
+        raise UserError(f"{path}: got an image in the colour space {upright_image.mode}; save it as RGB") from error
     if size and part is not None:
         return np.array(converted.crop(part(*converted.size)).resize((size, size), Image.Resampling.BILINEAR))
-    resized = ImageOps.fit(converted, (size, size), Image.Resampling.BILINEAR) if size else converted
-    return np.array(resized, dtype=np.uint8)
+    resized_image = ImageOps.fit(converted, (size, size), Image.Resampling.BILINEAR) if size else converted
+    return np.array(resized_image, dtype=np.uint8)
 
 
 def max_high_bit_depth_pixel(paths: Iterable[Path], needed_by: str) -> float | None:
     """Return the maximum pixel value over all images with more than 8 bits; None if there are no such images."""
-    values = []
+    image_maxima = []
     for path in paths:
         with suppress(UnreadableImageError), _open_image(path, needed_by) as image:
             if _is_high_bit_depth(image):
-                values.append(float(np.asarray(image).max()))
-    return max(values, default=None)
+                image_maxima.append(float(np.asarray(image).max()))
+    return max(image_maxima, default=None)
 
 
 def infer_white_level(brightest: float) -> float:
@@ -133,8 +133,8 @@ def _to_uint8(pixels: npt.NDArray[np.generic], white: float | None, path: Path |
     darkest, brightest = values.min(), values.max()
     white = white or infer_white_level(brightest)
     if not 0 <= darkest <= brightest <= white:
-        fix = "set data.white to the value of white" if darkest >= 0 else "save it with values from 0 upwards"
-        raise UserError(f"{path}: got pixels from {darkest:g} to {brightest:g}, expected 0 to {white:g}; {fix}")
+        hint = "set data.white to the value of white" if darkest >= 0 else "save it with values from 0 upwards"
+        raise UserError(f"{path}: got pixels from {darkest:g} to {brightest:g}, expected 0 to {white:g}; {hint}")
     return (values * 255 / white).astype(np.uint8)  # rounds down, as Pillow does
 
 
@@ -142,6 +142,6 @@ def _composite_on_background(image: Image, background: Background | None) -> Ima
     from PIL import Image
 
     if background is None:
-        visible = np.asarray(image.convert("L"))[np.asarray(image.getchannel("A")) > 0]
-        background = "black" if visible.size and visible.min() >= _NEARLY_WHITE else "white"
+        visible_pixels = np.asarray(image.convert("L"))[np.asarray(image.getchannel("A")) > 0]
+        background = "black" if visible_pixels.size and visible_pixels.min() >= _NEARLY_WHITE else "white"
     return Image.alpha_composite(Image.new("RGBA", image.size, background), image)

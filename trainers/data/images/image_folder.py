@@ -37,8 +37,8 @@ from gosgd.trainers.data.summary_line import name_list, pluralize, summary_line
 from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import usable_processors
 
-_IMAGES_INSPECTED = 200
-# These limits are machine-independent: preloading drops corrupt images, and all hosts must drop the same ones.
+_IMAGES_INSPECTED = 200  # number of images that are sampled at startup to check for corrupt files and bit depth
+# Fixed limits, not based on free RAM: preloading drops corrupt images, so all hosts must agree whether to preload.
 _MAX_IMAGES_IN_MEMORY = 100_000
 _MAX_BYTES_IN_MEMORY = 256 * 2**20
 _PIXELS_PER_EVAL_BATCH = 1000 * 64 * 64
@@ -107,17 +107,13 @@ class ImageFolderConfig(ImageConfig):
     def _scale_default_eval_batch_size(self) -> Self:
         if "eval_batch_size" not in self.model_fields_set:
             batch_size = min(self.eval_batch_size, max(1, _PIXELS_PER_EVAL_BATCH // self.size**2))
-            object.__setattr__(self, "eval_batch_size", batch_size)  # the model is frozen, but still being constructed
+            object.__setattr__(self, "eval_batch_size", batch_size)  # bypass pydantic's frozen-model check
         return self
 
 
 @DATA.register(ImageFolderConfig)
 def image_folder(config: ImageFolderConfig) -> RawData:
-    """Read a folder of images; the classes are the folder names in alphabetical order.
-
-    Raises:
-        UserError: folders are missing or empty, or the test set has other classes than the training set.
-    """
+    """Read a folder of images; the classes are the folder names in alphabetical order."""
     return _read(config, None)
 
 
@@ -130,8 +126,8 @@ def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
     root = Path(config.root).expanduser()
     config = _with_label_file(config)
     train_folder, test_folder = _split_folders(config)
-    validation = find_validation(root, train_folder, test_folder) if config.held_out == "validation" else None
-    test_folder = validation or test_folder
+    val_folder = find_validation(root, train_folder, test_folder) if config.held_out == "validation" else None
+    test_folder = val_folder or test_folder
     if config.labels is None:
         splits = [list_by_folders(train_folder, classes)]
     else:
@@ -143,15 +139,17 @@ def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
             " data.root to the folder that contains the class folders, or data.labels to a file with the labels"
         )
     if test_folder is not None:
-        splits.append(list_by_folders(validation, classes) if validation else _list_test(test_folder, config, classes))
+        splits.append(list_by_folders(val_folder, classes) if val_folder else _list_test(test_folder, config, classes))
     if config.labels is not None and test_folder is not None:
         _check_disjoint(*splits)
-    brightest = max_high_bit_depth_pixel(_sample_paths(splits), PILLOW_NEEDED_BY)
-    white = config.white
-    if white is None and brightest is not None:
-        white = infer_white_level(brightest)
+    max_pixel = max_high_bit_depth_pixel(_sample_paths(splits), PILLOW_NEEDED_BY)
+    white_level = config.white
+    if white_level is None and max_pixel is not None:
+        white_level = infer_white_level(max_pixel)
 
-    image_format = ImageFormat(size=config.size, grayscale=config.grayscale, white=white, background=config.background)
+    image_format = ImageFormat(
+        size=config.size, grayscale=config.grayscale, white=white_level, background=config.background
+    )
     in_memory = _should_preload(config, image_format, splits)
     sources = [_make_source(split, image_format, in_memory) for split in splits]
     if test_folder is None:
@@ -167,22 +165,23 @@ def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
         summary_parts.insert(1, f"labels from {config.labels}")
     if not in_memory and config.in_memory is None:
         summary_parts.append("the files are read for each batch")
-    if brightest is not None:
-        summary_parts.append(f"white is {white:g} in images of more than 8 bits")
+    if max_pixel is not None:
+        summary_parts.append(f"white is {white_level:g} in images of more than 8 bits")
     summary = summary_line(summary_parts, _unused_folders(root, train_folder, test_folder) + _describe_skipped(splits))
     warnings = _collect_warnings(train_folder, splits)
     if (
         test_folder is None
         and train_folder != skip_wrapper_folders(root)
-        and (unused := find_held_out_folders(root)[0])
+        and (unused_folders := find_held_out_folders(root)[0])
     ):
         warnings.append(
-            f"{unused[0]} has no class subfolders, so training images are held out instead; if a file such as"
+            f"{unused_folders[0]} has no class subfolders, so training images are held out instead; if a file such as"
             " val/val_annotations.txt has its classes, name it in data.test_labels"
         )
-    if config.white is None and brightest is not None and 16 * brightest < infer_white_level(brightest):
+    if config.white is None and max_pixel is not None and 16 * max_pixel < infer_white_level(max_pixel):
         warnings.append(
-            f"the brightest pixel found is {brightest:g} of {white:g}, so the images are nearly black; set data.white"
+            f"the brightest pixel found is {max_pixel:g} of {white_level:g}, so the images are nearly black; set"
+            " data.white"
         )
     return RawData(
         train,
@@ -193,7 +192,7 @@ def _read(config: ImageFolderConfig, classes: list[str] | None) -> RawData:
         class_names=classes,
         images=image_format,
         loader_workers=_loader_workers(in_memory),
-        is_validation=bool(validation),
+        is_validation=bool(val_folder),
     )
 
 
@@ -235,10 +234,10 @@ def _with_label_file(config: ImageFolderConfig) -> ImageFolderConfig:
 def _check_disjoint(train: ImageSplit, test: ImageSplit) -> None:
     """Check that the splits are disjoint, and remove test images from the training split's unlabelled list."""
     train_paths, test_paths = ({split.paths[index] for index in range(len(split.paths))} for split in (train, test))
-    if overlap := train_paths & test_paths:
+    if shared_paths := train_paths & test_paths:
         raise UserError(
-            f"data.labels: got {pluralize(len(overlap), 'held-out image')} such as {min(overlap)}, expected only"
-            " training images; remove the held-out images from the label file"
+            f"data.labels: got {pluralize(len(shared_paths), 'held-out image')} such as {min(shared_paths)}, expected"
+            " only training images; remove the held-out images from the label file"
         )
     train.unlabelled = [path for path in train.unlabelled if str(path) not in test_paths]
 
@@ -257,10 +256,10 @@ def _split_folders(config: ImageFolderConfig) -> tuple[Path, Path | None]:
             f"data.root: found no folder {root}, expected one with train/ and test/, or with one folder per class"
         )
     if config.labels is not None:
-        train_folder, held_out = labelled_splits(root)
+        train_folder, held_out_folder = labelled_splits(root)
         if config.test_root is not None:
             return train_folder, _resolve_test_root(config.test_root, [])
-        return train_folder, None if config.test_labels is None else held_out
+        return train_folder, None if config.test_labels is None else held_out_folder
     train_folder, test_folder = find_splits(root)
     if config.test_root is not None:
         return train_folder, _resolve_test_root(config.test_root, [folder.name for folder in subfolders(train_folder)])
@@ -279,11 +278,12 @@ def _list_test(folder: Path, config: ImageFolderConfig, classes: list[str]) -> I
     if config.test_labels is None:
         return list_by_folders(folder, classes)
     root = Path(config.root).expanduser()
-    file = root / Path(config.test_labels).expanduser()
-    split = list_by_labels(folder, file, classes, "data.test_labels")
+    label_file = root / Path(config.test_labels).expanduser()
+    split = list_by_labels(folder, label_file, classes, "data.test_labels")
     if (missing := split.unlabelled) and folder != root:
         raise UserError(
-            f"{file}: has no class for {len(missing):,} of the images, such as {missing[0]}; add a line for each image"
+            f"{label_file}: has no class for {len(missing):,} of the images, such as {missing[0]}; add a line for each"
+            " image"
         )
     split.unlabelled = []  # in the root folder, images without a test label are training images
     return split
@@ -299,9 +299,9 @@ def _should_preload(config: ImageFolderConfig, image_format: ImageFormat, splits
         return False
     if config.in_memory is not None:
         return config.in_memory
-    images = sum(len(split.paths) for split in splits)
-    pixel_bytes = images * image_format.size**2 * (1 if image_format.grayscale else 3)
-    return images <= _MAX_IMAGES_IN_MEMORY and pixel_bytes <= _MAX_BYTES_IN_MEMORY
+    num_images = sum(len(split.paths) for split in splits)
+    pixel_bytes = num_images * image_format.size**2 * (1 if image_format.grayscale else 3)
+    return num_images <= _MAX_IMAGES_IN_MEMORY and pixel_bytes <= _MAX_BYTES_IN_MEMORY
 
 
 def _loader_workers(in_memory: bool) -> int:
@@ -312,8 +312,8 @@ def _make_source(split: ImageSplit, image_format: ImageFormat, in_memory: bool) 
     """Build the sample source of a split, dropping the images that are found to be corrupt."""
     files = ImageFiles(split.paths, split.labels, image_format)
     if in_memory:
-        pixels, unreadable = files.decode_all()
-        split.skip(unreadable)
+        pixels, errors_by_index = files.decode_all()
+        split.skip(errors_by_index)
         return TensorSource(pixels, torch.tensor(split.labels))
     split.skip(files.find_unreadable(range(0, len(files), _stride(len(files)))))
     return DatasetSource(ImageFiles(split.paths, split.labels, image_format), torch.tensor(split.labels))
@@ -321,9 +321,9 @@ def _make_source(split: ImageSplit, image_format: ImageFormat, in_memory: bool) 
 
 def _sample_paths(splits: list[ImageSplit]) -> Iterator[Path]:
     """Yield an evenly spaced sample of the image paths of all splits."""
-    images = ((split, index) for split in splits for index in range(len(split.paths)))
-    for split, index in islice(images, 0, None, _stride(sum(len(split.paths) for split in splits))):
-        yield Path(split.paths[index])
+    images = ((split, image_index) for split in splits for image_index in range(len(split.paths)))
+    for split, image_index in islice(images, 0, None, _stride(sum(len(split.paths) for split in splits))):
+        yield Path(split.paths[image_index])
 
 
 def _stride(images: int) -> int:
@@ -336,31 +336,31 @@ def _unused_folders(root: Path, train_folder: Path, test_folder: Path | None) ->
     root = skip_wrapper_folders(root)
     if train_folder == root:
         return []
-    used = [folder for folder in (train_folder, test_folder) if folder is not None]
+    used_folders = [folder for folder in (train_folder, test_folder) if folder is not None]
     descriptions = []
     for folder in subfolders(root):
-        if not any(used_folder.is_relative_to(folder) for used_folder in used):
+        if not any(used_folder.is_relative_to(folder) for used_folder in used_folders):
             reason = "neither for training nor held out" if has_several_classes(folder) else "no classes"
             descriptions.append(f"{folder.name}/ ({reason})")
     return descriptions
 
 
 def _describe_skipped(splits: list[ImageSplit]) -> list[str]:
-    skipped = []
-    if unreadable := sum(len(split.unreadable) for split in splits):
-        skipped.append(pluralize(unreadable, "damaged image"))
+    descriptions = []
+    if num_unreadable := sum(len(split.unreadable) for split in splits):
+        descriptions.append(pluralize(num_unreadable, "damaged image"))
     if num_unassigned := sum(len(split.outside_class_folders) for split in splits):
-        skipped.append(f"{pluralize(num_unassigned, 'image')} outside the folders of the classes")
-    others = [path for split in splits for path in split.others]
-    return skipped + skipped_files(others, [path for split in splits for path in split.hidden])
+        descriptions.append(f"{pluralize(num_unassigned, 'image')} outside the folders of the classes")
+    other_files = [path for split in splits for path in split.others]
+    return descriptions + skipped_files(other_files, [path for split in splits for path in split.hidden])
 
 
 def _collect_warnings(train_folder: Path, splits: list[ImageSplit]) -> list[str]:
     warnings = [warning for split in splits for warning in split.warnings]
     if unlabelled := splits[0].unlabelled:
         warnings.append(f"skipped {pluralize(len(unlabelled), 'image')} without a label, such as {unlabelled[0]}")
-    if unreadable := [problem for split in splits for problem in split.unreadable]:
-        warnings.append(f"skipped {pluralize(len(unreadable), 'damaged image')}; the first is {unreadable[0]}")
+    if read_errors := [problem for split in splits for problem in split.unreadable]:
+        warnings.append(f"skipped {pluralize(len(read_errors), 'damaged image')}; the first is {read_errors[0]}")
     classes = splits[0].classes
     if len(folders := subfolders(train_folder)) > 1 and look_like_splits(folders):
         warnings.append(
@@ -373,10 +373,11 @@ def _collect_warnings(train_folder: Path, splits: list[ImageSplit]) -> list[str]
             warnings.append(
                 f"the classes {other!r} and {name!r} differ only in case; if they are the same class, merge the folders"
             )
-    if unsupported := sorted(
+    if unsupported_files := sorted(
         path for split in splits for path in split.others if path.suffix.lower() in _UNSUPPORTED_IMAGE_SUFFIXES
     ):
         warnings.append(
-            f"skipped {pluralize(len(unsupported), 'image')} in formats such as {unsupported[0]}; convert them to PNG"
+            f"skipped {pluralize(len(unsupported_files), 'image')} in formats such as {unsupported_files[0]}; convert"
+            " them to PNG"
         )
     return warnings

@@ -40,32 +40,20 @@ class PackedPaths:
 
 @dataclass
 class ImageSplit:
-    """The image paths and labels of one dataset split, and the files that were skipped.
-
-    Attributes:
-        outside_class_folders: images outside any class folder.
-        others, hidden: non-image files and hidden files.
-        unreadable: an error message for each corrupt image.
-        unlabelled: images that are missing from the label file.
-        warnings: warnings about the label file.
-    """
+    """The image paths and labels of one dataset split, and the files that were skipped."""
 
     classes: list[str]
     paths: PackedPaths = field(default_factory=PackedPaths)
     labels: list[int] = field(default_factory=list)
     outside_class_folders: list[Path] = field(default_factory=list)
-    others: list[Path] = field(default_factory=list)
-    hidden: list[Path] = field(default_factory=list)
-    unreadable: list[str] = field(default_factory=list)
-    unlabelled: list[Path] = field(default_factory=list)
+    others: list[Path] = field(default_factory=list)  # files that are not images
+    hidden: list[Path] = field(default_factory=list)  # hidden and system files
+    unreadable: list[str] = field(default_factory=list)  # an error message for each corrupt image
+    unlabelled: list[Path] = field(default_factory=list)  # images that are missing from the label file
     warnings: list[str] = field(default_factory=list)
 
     def skip(self, unreadable: dict[int, str]) -> None:
-        """Drop the corrupt images in `unreadable`, which maps image indices to error messages.
-
-        Raises:
-            UserError: a class has no readable image.
-        """
+        """Drop the corrupt images in `unreadable`, which maps image indices to error messages."""
         if not unreadable:
             return
         kept_indices = [index for index in range(len(self.labels)) if index not in unreadable]
@@ -81,9 +69,9 @@ def list_by_folders(folder: Path, classes: list[str] | None = None) -> ImageSpli
     """List a folder with one subfolder per class. The allowed `classes` default to the subfolder names."""
     folders = subfolders(folder)
     if not folders:
-        key = "data.labels" if classes is None else "data.test_labels"
-        fix = f"; if the labels are listed in a file, set {key} to that file"
-        raise UserError(f"data.root: {folder} has no subfolders, expected one for each class{fix}")
+        config_key = "data.labels" if classes is None else "data.test_labels"
+        hint = f"; if the labels are listed in a file, set {config_key} to that file"
+        raise UserError(f"data.root: {folder} has no subfolders, expected one for each class{hint}")
     split = ImageSplit(classes or [subfolder.name for subfolder in folders])
     for entry in folder.iterdir():
         if is_hidden(entry):
@@ -105,9 +93,9 @@ def list_by_folders(folder: Path, classes: list[str] | None = None) -> ImageSpli
 def _class_index(folder: Path, classes: list[str]) -> int:
     if folder.name in classes:
         return classes.index(folder.name)
-    names = [normalize_name(name) for name in classes]
-    if names.count(normalize_name(folder.name)) != 1:
+    normalized_names = [normalize_name(name) for name in classes]
+    if normalized_names.count(normalize_name(folder.name)) != 1:
         raise UserError(
             f"{folder}: class {folder.name!r} is not among the training classes{suggestion(folder.name, classes)}"
         )
-    return names.index(normalize_name(folder.name))
+    return normalized_names.index(normalize_name(folder.name))

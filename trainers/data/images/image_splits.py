@@ -29,37 +29,33 @@ def subfolders(folder: Path) -> list[Path]:
 
 
 def find_splits(root: Path) -> tuple[Path, Path | None]:
-    """Return the training folder and the held-out folder, which is None unless it has class subfolders.
-
-    Raises:
-        UserError: the names of the folders are ambiguous.
-    """
+    """Return the training folder and the held-out folder, which is None unless it has class subfolders."""
     folders = subfolders(root)
-    training = _match_folders(folders, split_names.TRAINING)
-    held_out = _match_folders(folders, split_names.TEST) + _match_folders(folders, split_names.VALIDATION)
-    if not training:
-        unwrapped = skip_wrapper_folders(root)
-        return (root, None) if unwrapped == root else find_splits(unwrapped)
+    train_dirs = _match_folders(folders, split_names.TRAINING)
+    held_out_dirs = _match_folders(folders, split_names.TEST) + _match_folders(folders, split_names.VALIDATION)
+    if not train_dirs:
+        inner_root = skip_wrapper_folders(root)
+        return (root, None) if inner_root == root else find_splits(inner_root)
     if len(folders) == 1:
-        return skip_wrapper_folders(training[0]), None
-    if not held_out:
-        if _siblings_are_unlabelled(training[0], folders):
-            return skip_wrapper_folders(training[0]), None
+        return skip_wrapper_folders(train_dirs[0]), None
+    if not held_out_dirs:
+        if _siblings_are_unlabelled(train_dirs[0], folders):
+            return skip_wrapper_folders(train_dirs[0]), None
         if root / "train" in folders:
             raise UserError(
                 f"data.root: {root} has train/ but no test/ or val/; set data.root to {root / 'train'} and, if you have"
                 " held-out images, data.test_root to their folder. If 'train' is a class name, rename its folder"
             )
-        return root, None  # here Train/ is a class, like Car/ and Bus/
-    if len(training) > 1 and training[0].name != "train":
+        return root, None  # without a test folder, Train/ is probably a vehicle class, like Car/ and Bus/
+    if len(train_dirs) > 1 and train_dirs[0].name != "train":
         raise UserError(
-            f"data.root: {root} has {name_list([folder.name for folder in training])}, expected one folder for"
+            f"data.root: {root} has {name_list([folder.name for folder in train_dirs])}, expected one folder for"
             " training; set data.root to the training folder and data.test_root to the folder of held-out images"
         )
-    train_folder = skip_wrapper_folders(training[0])
+    train_folder = skip_wrapper_folders(train_dirs[0])
     classes = [folder.name for folder in subfolders(train_folder)]
-    held_out.sort(key=lambda folder: folder.name not in ("test", "val"))
-    candidates = (skip_wrapper_folders(folder, classes) for folder in held_out)
+    held_out_dirs.sort(key=lambda folder: folder.name not in ("test", "val"))
+    candidates = (skip_wrapper_folders(folder, classes) for folder in held_out_dirs)
     return train_folder, next((folder for folder in candidates if _has_classes(folder, classes)), None)
 
 
@@ -72,8 +68,8 @@ def labelled_splits(root: Path) -> tuple[Path, Path]:
             (folder for name in names for folder in folders if name in split_names.split_into_words(folder.name)), root
         )
 
-    training, held_out = first_match(*split_names.TRAINING), first_match(*split_names.VALIDATION, *split_names.TEST)
-    return (root, root) if root in (training, held_out) else (training, held_out)
+    train_dir, test_dir = first_match(*split_names.TRAINING), first_match(*split_names.VALIDATION, *split_names.TEST)
+    return (root, root) if root in (train_dir, test_dir) else (train_dir, test_dir)
 
 
 def find_validation(root: Path, train_folder: Path, test_folder: Path | None) -> Path | None:
@@ -128,10 +124,10 @@ def _has_classes(folder: Path, classes: Sequence[str]) -> bool:
     return bool(suggestion(normalize_name(children[0].name), map(normalize_name, classes)))
 
 
-def _siblings_are_unlabelled(training: Path, folders: Sequence[Path]) -> bool:
-    """Return whether `training` has class subfolders and all its siblings are unlabelled sets, such as test1/."""
-    siblings = [folder for folder in folders if folder != training]
-    return _holds_only_folders(training) and all(
+def _siblings_are_unlabelled(train_folder: Path, folders: Sequence[Path]) -> bool:
+    """Return whether `train_folder` has class subfolders and all its siblings are unlabelled sets, such as test1/."""
+    siblings = [folder for folder in folders if folder != train_folder]
+    return _holds_only_folders(train_folder) and all(
         _UNLABELLED_FOLDER_NAMES.intersection(split_names.split_into_words(folder.name))
         and not has_several_classes(folder)
         for folder in siblings

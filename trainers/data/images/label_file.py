@@ -67,12 +67,12 @@ def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str
     text = TextFile(DataFile(file), None, guess="always")
     header, rows, image_column = _parse_label_file(text, images, folder)
     class_column = _class_column(file, header, rows, image_column, is_checked=classes is not None)
-    class_to_idx = {_normalize_nfc(name): number for number, name in enumerate(classes or [])}
+    class_to_idx = {_normalize_nfc(name): label for label, name in enumerate(classes or [])}
     class_by_path: dict[Path, str] = {}
     width = max(len(header), len(rows[0].cells))
     for line, cells in rows:
-        padded = [*cells, *[""] * width]
-        image, name = padded[image_column], _normalize_nfc(padded[class_column])
+        padded_cells = [*cells, *[""] * width]
+        image, name = padded_cells[image_column], _normalize_nfc(padded_cells[class_column])
         path = _resolve_image(images, image, f"{file}:{line}", folder)
         if classes is None and (not name or "\n" in name or any(cells[len(header) or width :])):
             raise UserError(
@@ -92,15 +92,15 @@ def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str
 
     split = ImageSplit(classes or [], PackedPaths(class_by_path), hidden=listing.hidden)
     if classes is None:
-        distinct = sorted(set(class_by_path.values()))
-        indices, split.classes = assign_class_indices(distinct, None, str(file), "name the class column `label`")
-        class_to_idx = dict(zip(distinct, indices.tolist(), strict=True))
+        unique_labels = sorted(set(class_by_path.values()))
+        indices, split.classes = assign_class_indices(unique_labels, None, str(file), "name the class column `label`")
+        class_to_idx = dict(zip(unique_labels, indices.tolist(), strict=True))
     split.labels = [class_to_idx[name] for name in class_by_path.values()]
     split.others = [path for path in listing.others if path != file]
     split.unlabelled = [path for path in listing.files if path not in class_by_path]
     if classes is None:
-        counts = np.bincount(split.labels)
-        split.warnings = class_label_warnings(split.classes, counts, counts)
+        class_counts = np.bincount(split.labels)
+        split.warnings = class_label_warnings(split.classes, class_counts, class_counts)
     if text.warning is not None:
         split.warnings.append(
             f"{file} is not Unicode and was read as {text.encoding}; if that is wrong, save it as UTF-8"
@@ -108,27 +108,27 @@ def list_by_labels(folder: Path, file: Path, classes: list[str] | None, key: str
     return split
 
 
-def _resolve_image(images: _ImageLookup, cell: str, location: str, folder: Path) -> Path:
+def _resolve_image(images: _ImageLookup, cell: str, file_and_line: str, folder: Path) -> Path:
     matches = images.named(cell)
     if not matches:
-        raise UserError(f"{location}: got {clip(cell, 60)!r}, expected the name of an image in {folder}")
+        raise UserError(f"{file_and_line}: got {clip(cell, 60)!r}, expected the name of an image in {folder}")
     if len(matches) > 1:
         raise UserError(
-            f"{location}: got {clip(cell, 60)!r}, which matches {pluralize(len(matches), 'image')} such as"
+            f"{file_and_line}: got {clip(cell, 60)!r}, which matches {pluralize(len(matches), 'image')} such as"
             f" {matches[0]} and {matches[1]}, expected one; include the folder and the file extension in the name"
         )
     return matches[0]
 
 
-def _read_rows(text: TextFile, delimiter: str, count: int | None = None) -> list[CsvRow]:
+def _read_rows(text_file: TextFile, delimiter: str, max_rows: int | None = None) -> list[CsvRow]:
     if delimiter == " ":  # the class may contain spaces
-        lines = islice(enumerate(text.lines(), 1), count)
+        lines = islice(enumerate(text_file.lines(), 1), max_rows)
         return [
-            CsvRow(index, [cell.strip('"') for cell in line.strip().split(None, 1)])
-            for index, line in lines
+            CsvRow(line_number, [cell.strip('"') for cell in line.strip().split(None, 1)])
+            for line_number, line in lines
             if line.strip()
         ]
-    rows = islice(csv_rows(text, delimiter, 0, strict=False, skip_spaces=True), count)
+    rows = islice(csv_rows(text_file, delimiter, 0, strict=False, skip_spaces=True), max_rows)
     return [CsvRow(line, [cell.strip() for cell in cells]) for line, cells in rows]
 
 
@@ -151,25 +151,25 @@ def _parse_label_file(text: TextFile, images: _ImageLookup, folder: Path) -> tup
         )
 
     def match_score(key: tuple[str, int]) -> tuple[int, int]:
-        existing = [cell for cell in image_cells[key] if images.named(cell)]
-        return sum(map(_has_suffix, existing)), len(existing)
+        matched_names = [cell for cell in image_cells[key] if images.named(cell)]
+        return sum(map(_has_suffix, matched_names)), len(matched_names)
 
     delimiter, column = max(image_cells, key=match_score)
     rows = _read_rows(text, delimiter)
-    start = next(
+    first_data_row = next(
         index
         for index, (_, cells) in enumerate(rows)
         if image_cells[delimiter, column] & set(cells[column : column + 1])
     )
-    header = next((cells for _, cells in rows[:start] if sum(map(bool, cells)) > 1), [])
-    return header, rows[start:], column
+    header = next((cells for _, cells in rows[:first_data_row] if sum(map(bool, cells)) > 1), [])
+    return header, rows[first_data_row:], column
 
 
 def _class_column(file: Path, header: Cells, rows: list[CsvRow], image_column: int, is_checked: bool) -> int:
-    """Return the label column's index. An ambiguous column is guessed only if its labels will be validated."""
-    nonempty = [column for column, cell in enumerate(header or rows[0].cells) if cell and column != image_column]
-    label_columns = [column for column in nonempty if header and normalize_name(header[column]) in TARGET_NAMES]
-    candidates = label_columns or nonempty
+    """Return the label column's index. With several candidates, guess only if known classes can verify the guess."""
+    filled_columns = [column for column, cell in enumerate(header or rows[0].cells) if cell and column != image_column]
+    label_columns = [column for column in filled_columns if header and normalize_name(header[column]) in TARGET_NAMES]
+    candidates = label_columns or filled_columns
     if len(candidates) == 1 or (candidates and is_checked):
         return candidates[0]
     raise UserError(

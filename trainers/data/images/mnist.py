@@ -92,13 +92,13 @@ def fashion_mnist(config: FashionMnistConfig) -> RawData:
     return replace(_read(FASHION_MNIST, config), class_names=_FASHION_CLASS_NAMES)
 
 
-def _read(published: PublishedDataset, config: FilesConfig) -> RawData:
-    paths = list(published.locate(config.root, config.download).values())
+def _read(dataset: PublishedDataset, config: FilesConfig) -> RawData:
+    paths = list(dataset.locate(config.root, config.download).values())
     train, test = (_read_split(*split) for split in (paths[:2], paths[2:]))
     for name, first_labels in _FIRST_LABELS.items():
-        if name != published.name and train.labels[: len(first_labels)].tolist() == first_labels:
+        if name != dataset.name and train.labels[: len(first_labels)].tolist() == first_labels:
             raise UserError(
-                f"{paths[0].parent}: got the files of {name}, expected {published.name}; both use the same file names,"
+                f"{paths[0].parent}: got the files of {name}, expected {dataset.name}; both use the same file names,"
                 " so set data.root to a separate folder for each data set"
             )
     return RawData(train, test, classes=10)
@@ -115,22 +115,18 @@ def _read_split(images_path: Path, labels_path: Path) -> TensorSource:
     return TensorSource(torch.tensor(images).unsqueeze(1), torch.tensor(labels).long())
 
 
-def read_idx(path: Path, dimensions: int) -> npt.NDArray[np.uint8]:
-    """Read a uint8 array from an IDX file, which may be compressed.
-
-    Raises:
-        UserError: the file has the wrong size, or is not a uint8 IDX file with the given number of dimensions.
-    """
+def read_idx(path: Path, ndim: int) -> npt.NDArray[np.uint8]:
+    """Read a uint8 array from a possibly compressed IDX file, the binary format of MNIST."""
     with DataFile(path).open() as file:
         data = file.read()
-    offset = 4 + 4 * dimensions
-    if len(data) < offset or data[:4] != bytes([0, 0, _IDX_UINT8_CODE, dimensions]):
+    header_size = 4 + 4 * ndim
+    if len(data) < header_size or data[:4] != bytes([0, 0, _IDX_UINT8_CODE, ndim]):
         raise damaged_file_error(
-            path, f"starts with {data[:4].hex(' ')!r}, expected '00 00 08 {dimensions:02x}' and the sizes"
+            path, f"starts with {data[:4].hex(' ')!r}, expected '00 00 08 {ndim:02x}' and the sizes"
         )
-    shape = np.frombuffer(data, ">u4", dimensions, offset=4).tolist()
-    if len(data) - offset != math.prod(shape):
+    shape = np.frombuffer(data, ">u4", ndim, offset=4).tolist()
+    if len(data) - header_size != math.prod(shape):
         raise damaged_file_error(
-            path, f"has {len(data) - offset} bytes of data, its header {shape} requires {math.prod(shape)}"
+            path, f"has {len(data) - header_size} bytes of data, its header {shape} requires {math.prod(shape)}"
         )
-    return np.frombuffer(data, np.uint8, offset=offset).reshape(shape)
+    return np.frombuffer(data, np.uint8, offset=header_size).reshape(shape)

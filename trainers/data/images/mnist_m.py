@@ -36,13 +36,7 @@ class MnistMConfig(FilesConfig):
 
 @DATA.register(MnistMConfig)
 def mnist_m(config: MnistMConfig) -> RawData:
-    """Read MNIST and combine each digit with a random patch, which depends only on `mix_seed`.
-
-    The validation digits are never used for training.
-
-    Raises:
-        UserError: files are missing or damaged, or an image is smaller than a digit.
-    """
+    """Blend each MNIST digit with a random background patch. The validation digits are never used for training."""
     digits = mnist(MnistConfig(root=config.root, download=config.download))
     train, test = digits.train, digits.test
     assert isinstance(train, TensorSource) and isinstance(test, TensorSource)
@@ -50,37 +44,37 @@ def mnist_m(config: MnistMConfig) -> RawData:
     images = _read_backgrounds(Path(config.backgrounds).expanduser(), side)
     train_size = len(train) - len(train) // _VALIDATION_DIVISOR
     blended = _blend_with_backgrounds(train.x, train.labels, images, np.random.RandomState(config.mix_seed))
-    training = TensorSource(blended.x[:train_size], blended.labels[:train_size])
+    train_source = TensorSource(blended.x[:train_size], blended.labels[:train_size])
     if config.held_out == "validation":
         return RawData(
-            training,
+            train_source,
             TensorSource(blended.x[train_size:], blended.labels[train_size:]),
             digits.classes,
             is_validation=True,
         )
     # A separate generator keeps the test backgrounds independent of the number of training digits.
     test_generator = np.random.RandomState([config.mix_seed, 1])
-    return RawData(training, _blend_with_backgrounds(test.x, test.labels, images, test_generator), digits.classes)
+    return RawData(train_source, _blend_with_backgrounds(test.x, test.labels, images, test_generator), digits.classes)
 
 
 def _blend_with_backgrounds(
     digits: torch.Tensor, labels: torch.Tensor, images: list[npt.NDArray[np.uint8]], rng: np.random.RandomState
 ) -> TensorSource:
     """Blend each digit [N, 1, H, W] with a random background patch as |patch − digit|, giving uint8 [N, 3, H, W]."""
-    count, _, height, width = digits.shape
+    num_digits, _, height, width = digits.shape
     # Draw (image, top, left) for each digit. RandomState is reproducible across NumPy versions.
-    uniforms: Any = rng.random_sample((count, 3))
-    image_indices = (uniforms[:, 0] * len(images)).astype(np.int64)
-    mixed = np.empty((count, 3, height, width), np.uint8)
+    uniform_draws: Any = rng.random_sample((num_digits, 3))
+    image_indices = (uniform_draws[:, 0] * len(images)).astype(np.int64)
+    blended_images = np.empty((num_digits, 3, height, width), np.uint8)
     for index, image in enumerate(images):
-        rows = np.flatnonzero(image_indices == index)
-        tops = (uniforms[rows, 1] * (image.shape[0] - height + 1)).astype(np.int64)
-        lefts = (uniforms[rows, 2] * (image.shape[1] - width + 1)).astype(np.int64)
+        digit_indices = np.flatnonzero(image_indices == index)
+        tops = (uniform_draws[digit_indices, 1] * (image.shape[0] - height + 1)).astype(np.int64)
+        lefts = (uniform_draws[digit_indices, 2] * (image.shape[1] - width + 1)).astype(np.int64)
         windows = np.lib.stride_tricks.sliding_window_view(image, (height, width), axis=(0, 1))
-        mixed[rows] = windows[tops, lefts]
-    grey = np.broadcast_to(digits.numpy(), mixed.shape)
-    np.subtract(np.maximum(mixed, grey), np.minimum(mixed, grey), out=mixed)
-    return TensorSource(torch.from_numpy(mixed), labels)
+        blended_images[digit_indices] = windows[tops, lefts]
+    digit_pixels = np.broadcast_to(digits.numpy(), blended_images.shape)
+    np.subtract(np.maximum(blended_images, digit_pixels), np.minimum(blended_images, digit_pixels), out=blended_images)
+    return TensorSource(torch.from_numpy(blended_images), labels)
 
 
 def _read_backgrounds(path: Path, side: int) -> list[npt.NDArray[np.uint8]]:
@@ -113,6 +107,6 @@ def _read_npz(path: Path) -> list[npt.NDArray[np.uint8]]:
     except Exception as error:  # a damaged file may raise anything
         raise damaged_file_error(path, f"cannot be read as .npz ({error})") from error
     if images is None or images.dtype != np.uint8 or images.ndim != 4 or images.shape[3] != 3:
-        got = "no array images" if images is None else f"images {images.dtype} {list(images.shape)}"
-        raise UserError(f"{path}: got {got}, expected images uint8 [N, H, W, 3]")
+        actual_desc = "no array images" if images is None else f"images {images.dtype} {list(images.shape)}"
+        raise UserError(f"{path}: got {actual_desc}, expected images uint8 [N, H, W, 3]")
     return list(images)

@@ -14,7 +14,7 @@ from gosgd.trainers.data.sampling.samples import SampleSource, TensorSource
 
 
 def resized_crops(source: SampleSource, crops: Crops, indices: Tensor, moves: Tensor) -> tuple[Tensor, Tensor]:
-    """Return resized crops, uint8 [B, *crops.shape], and labels. `moves` is the CPU output of `Crops.draw`."""
+    """Return uint8 resized crops and labels. `moves` is a CPU tensor with each image's crop seed and flip flag."""
     assert crops.min_area is not None and source.labels is not None
     if isinstance(source, TensorSource) and source.device.type != "cpu":
         return _resize_on_device(source, crops, indices, moves)
@@ -41,19 +41,19 @@ def _resize_on_device(source: TensorSource, crops: Crops, indices: Tensor, param
     if supports_pinned_memory(source.device):
         packed_params = packed_params.pin_memory()
     indices, flip, left, top, right, bottom = packed_params.to(source.device, non_blocking=packed_params.is_pinned())
-    rows = _bilinear_weights(top, bottom, height, crops.shape[1])
-    columns = _bilinear_weights(left, right, width, crops.shape[2])
-    columns = torch.where(flip.bool()[:, None, None], columns.flip(1), columns)
+    row_weights = _bilinear_weights(top, bottom, height, crops.shape[1])
+    column_weights = _bilinear_weights(left, right, width, crops.shape[2])
+    column_weights = torch.where(flip.bool()[:, None, None], column_weights.flip(1), column_weights)
     images, labels = source[indices]
-    return (rows[:, None] @ images.float() @ columns.mT[:, None]).round().byte(), labels
+    return (row_weights[:, None] @ images.float() @ column_weights.mT[:, None]).round().byte(), labels
 
 
-def _bilinear_weights(start: Tensor, stop: Tensor, size: int, resized: int) -> Tensor:
+def _bilinear_weights(start: Tensor, stop: Tensor, in_size: int, out_size: int) -> Tensor:
     """Return antialiased bilinear interpolation matrices [B, resized, size] for the pixel ranges `start:stop`."""
     start, stop = start[:, None, None], stop[:, None, None]
-    scale = (stop - start) / resized
-    pixels = torch.arange(size, device=start.device) + 0.5
-    centres = start + scale * (torch.arange(resized, device=start.device)[:, None] + 0.5)
-    triangle = torch.relu(1 - (pixels - centres).abs() / scale.clamp_min(1))
-    weights = triangle * ((start < pixels) & (pixels < stop))
+    scale = (stop - start) / out_size
+    input_centres = torch.arange(in_size, device=start.device) + 0.5
+    output_centres = start + scale * (torch.arange(out_size, device=start.device)[:, None] + 0.5)
+    triangle_kernel = torch.relu(1 - (input_centres - output_centres).abs() / scale.clamp_min(1))
+    weights = triangle_kernel * ((start < input_centres) & (input_centres < stop))
     return weights / weights.sum(2, keepdim=True)

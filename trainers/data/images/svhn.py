@@ -53,9 +53,9 @@ def _read(path: Path) -> TensorSource:
         ) from error
     images, labels = arrays.get("X"), arrays.get("y")
     if images is None or images.dtype != np.uint8 or images.ndim != 4 or images.shape[:3] != (32, 32, 3):
-        got = "nothing" if images is None else f"{images.dtype} {list(images.shape)}"
-        raise damaged_file_error(path, f"has {got} under 'X', expected uint8 [32, 32, 3, N]")
+        actual_desc = "nothing" if images is None else f"{images.dtype} {list(images.shape)}"
+        raise damaged_file_error(path, f"has {actual_desc} under 'X', expected uint8 [32, 32, 3, N]")
     if labels is None or labels.size != images.shape[3] or not np.isin(labels, range(11)).all():
         raise damaged_file_error(path, f"has no {images.shape[3]} labels of 1 ... 10 under 'y'")
-    x = np.ascontiguousarray(images.transpose(3, 2, 0, 1))
-    return TensorSource(torch.from_numpy(x), torch.from_numpy(labels.ravel().astype(np.int64) % 10))
+    images_nchw = np.ascontiguousarray(images.transpose(3, 2, 0, 1))
+    return TensorSource(torch.from_numpy(images_nchw), torch.from_numpy(labels.ravel().astype(np.int64) % 10))

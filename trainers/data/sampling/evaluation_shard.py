@@ -12,7 +12,7 @@ class EvaluationShard(NamedTuple):
     workers: int
 
     def of(self, samples: int) -> slice:
-        """Return the range of this worker, which may be empty if there are more workers than samples."""
+        """Return this worker's slice of the sample indices, which may be empty with more workers than samples."""
         return slice(samples * self.rank // self.workers, samples * (self.rank + 1) // self.workers)
 
 

@@ -14,7 +14,8 @@ from torch.utils.data import get_worker_info
 from gosgd.utils.stop_signals import handle_stop_signals
 
 _SIGNAL_DEBOUNCE_S = 4.0
-"""Stop signals within this window count as one, as torchrun repeats systemd's. torch's SIGTERM comes after 5 s."""
+"""Ignore repeated stop signals for this long, since both systemd and torchrun may send one. This must stay below the
+5 s after which torch sends SIGTERM to a hung DataLoader worker."""
 _MAX_DEFAULT_WORKERS = 16
 """Each DataLoader worker prefetches two batches into shared memory, so a large host must not get one per CPU."""
 

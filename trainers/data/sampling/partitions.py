@@ -23,7 +23,7 @@ _SEED_DESCRIPTION = "random seed of the partition; null: the run's seed"
 
 
 class CustomPartition(Custom):
-    """Options of a user's partition that the trainer uses."""
+    """Options of a user-defined function that partitions the data among workers."""
 
     seed: int | None = Field(default=None, ge=0, lt=2**32, description=_SEED_DESCRIPTION)
 
@@ -35,7 +35,7 @@ PARTITIONS: Registry[Callable[[Any, IntArray, int, RandomState], list[IntArray]]
 
 
 class PartitionConfig(Config):
-    """Options of the partitions that gosgd draws."""
+    """Options of all built-in random data partitions."""
 
     seed: int | None = Field(default=None, ge=0, lt=2**32, description=_SEED_DESCRIPTION)
 
@@ -83,7 +83,7 @@ def dirichlet(config: DirichletConfig, labels: IntArray, workers: int, generator
     class_sizes = np.unique(labels, return_counts=True)[1]
     shape = len(class_sizes), workers
     for _ in range(_MAX_DIRICHLET_ATTEMPTS):
-        # Sample Gamma(a) as Gamma(a + 1) U^(1/a) in log space, because a small alpha would underflow to 0 / 0.
+        # Work in log space, as a small alpha would underflow to 0 / 0: log Gamma(a) ~ log Gamma(a + 1) - Exp(1) / a.
         log_gammas = (
             np.log(generator.gamma(config.alpha + 1, size=shape)) - generator.exponential(size=shape) / config.alpha
         )
@@ -110,8 +110,8 @@ def classes(config: ClassesConfig, labels: IntArray, workers: int, generator: Ra
         )
     assignment = np.zeros((len(class_sizes), workers))
     for worker in range(workers):
-        rarest = np.argsort(assignment.sum(axis=1) + generator.random_sample(len(class_sizes)))
-        assignment[rarest[: config.per_worker], worker] = 1
+        least_used_classes = np.argsort(assignment.sum(axis=1) + generator.random_sample(len(class_sizes)))
+        assignment[least_used_classes[: config.per_worker], worker] = 1
     return _assign_samples(labels, _proportional_counts(class_sizes, assignment), generator)
 
 
@@ -134,14 +134,7 @@ def partition_seed(config: AnyPartition, run_seed: int) -> int:
 def partition_indices(
     config: AnyPartition, size: int, labels: IntArray | None, workers: int, run_seed: int
 ) -> list[IntArray]:
-    """Return the indices of each worker's samples.
-
-    Args:
-        labels: class labels of the `size` samples; None if unavailable.
-
-    Raises:
-        UserError: the samples cannot be partitioned among the workers as requested.
-    """
+    """Partition `size` training samples, and return the sample indices of each worker."""
     if labels is None:
         if isinstance(config, DirichletConfig | ClassesConfig):
             raise UserError(
@@ -167,18 +160,18 @@ def partition_indices(
 
 def _proportional_counts(class_sizes: IntArray, weights: npt.NDArray[np.float64]) -> IntArray:
     """Split each class size [C] among M workers in proportion to `weights` [C, M], giving integer counts [C, M]."""
-    ends = weights.cumsum(axis=1)
-    rounded: IntArray = np.rint(ends / ends[:, -1:] * class_sizes[:, None]).astype(np.int64)
-    return np.diff(rounded, axis=1, prepend=0)
+    cum_weights = weights.cumsum(axis=1)
+    cum_counts: IntArray = np.rint(cum_weights / cum_weights[:, -1:] * class_sizes[:, None]).astype(np.int64)
+    return np.diff(cum_counts, axis=1, prepend=0)
 
 
 def _assign_samples(labels: IntArray, counts: IntArray, generator: RandomState) -> list[IntArray]:
     """Give worker m `counts[c, m]` random samples of the c-th class."""
-    shuffled = generator.permutation(len(labels))
-    by_class = shuffled[np.argsort(labels[shuffled], kind="stable")]
-    workers = np.arange(counts.shape[1])
-    owners = np.repeat(np.tile(workers, len(counts)), counts.ravel())
-    return [by_class[owners == worker] for worker in workers]
+    shuffled_indices = generator.permutation(len(labels))
+    indices_by_class = shuffled_indices[np.argsort(labels[shuffled_indices], kind="stable")]
+    ranks = np.arange(counts.shape[1])
+    owner_ranks = np.repeat(np.tile(ranks, len(counts)), counts.ravel())
+    return [indices_by_class[owner_ranks == worker] for worker in ranks]
 
 
 def _validate_shards(result: Any, path: str, size: int, workers: int) -> list[IntArray]:

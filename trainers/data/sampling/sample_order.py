@@ -23,19 +23,13 @@ def make_rng(seed: int, *key: int) -> np.random.Generator:
 
 
 class SamplerSpec(NamedTuple):
-    """The worker identity and sampling settings that fully determine a worker's sample order.
+    """The worker identity and sampling settings that fully determine a worker's sample order."""
 
-    Args:
-        rank: 0 ... world_size - 1 for the initial workers, and higher for workers that joined later.
-        incarnation: number of restarts of the worker; the order of the samples depends on it.
-        sampling: `independent`: each worker draws from the whole set; `sharded`: each epoch is split among them.
-    """
-
-    rank: int
+    rank: int  # at least `world_size` for a worker that joined after training began
     world_size: int
     seed: int
-    incarnation: int = 0
-    sampling: Sampling = "independent"
+    incarnation: int = 0  # the worker's restart count
+    sampling: Sampling = "independent"  # whether each worker draws from the whole dataset or from its own shard
 
     @property
     def started_late(self) -> bool:
@@ -80,13 +74,13 @@ class SampleOrder:
 
     def permutation(self, epoch: int) -> npt.NDArray[np.int64]:
         """Return the shuffled sample indices of one epoch, shape [steps · batch_size]."""
-        reader = self._reader
-        if reader.sampling == "sharded":
+        spec = self._reader
+        if spec.sampling == "sharded":
             order = self._shared_permutation(epoch)
-            shard = np.empty(self.size, np.int64)
-            shard[self._shared_permutation(0)] = np.arange(self.size) % reader.world_size
-            order = order[shard[order] == (reader.rank + reader.incarnation + epoch) % reader.world_size]
-            if reader.started_late:  # reshuffle, or frequent restarts would oversample the start of each shard
+            shard_ids = np.empty(self.size, np.int64)
+            shard_ids[self._shared_permutation(0)] = np.arange(self.size) % spec.world_size
+            order = order[shard_ids[order] == (spec.rank + spec.incarnation + epoch) % spec.world_size]
+            if spec.started_late:  # reshuffle, or frequent restarts would oversample the start of each shard
                 order = self._worker_rng(_LOCAL_ORDER, epoch).permutation(order)
         else:
             order = self._worker_rng(_LOCAL_ORDER, epoch).permutation(self.size)
@@ -108,8 +102,8 @@ class SampleOrder:
         """Return the epoch's dataset permutation that is identical on all workers."""
         return make_rng(self._reader.seed, _SHARED_ORDER, epoch).permutation(self.size)
 
-    def _worker_rng(self, purpose: int, *key: int) -> np.random.Generator:
-        return make_rng(self._reader.seed, purpose, self._reader.rank, self._reader.incarnation, *key)
+    def _worker_rng(self, stream_id: int, *key: int) -> np.random.Generator:
+        return make_rng(self._reader.seed, stream_id, self._reader.rank, self._reader.incarnation, *key)
 
     def positions(self, epoch: int, position: int) -> Iterator[tuple[int, int]]:
         """Yield (epoch, position) for every batch from the given position onwards, forever."""
@@ -129,12 +123,8 @@ class SampleOrder:
 def interleave_classes(
     order: npt.NDArray[np.int64], labels: npt.NDArray[np.int64], generator: np.random.Generator
 ) -> npt.NDArray[np.int64]:
-    """Spread the samples of each class evenly over an epoch, and keep their order within the class.
-
-    Args:
-        order: indices of the samples, [N].
-        labels: class of each element of `order`, [N].
-        generator: RNG for each class's random offset.
-    """
-    counts = np.bincount(labels)
-    return order[np.argsort((index_within_class(labels) + generator.random(len(counts))[labels]) / counts[labels])]
+    """Reorder the indices in `order`, whose classes are `labels`, to spread each class evenly over the epoch."""
+    class_counts = np.bincount(labels)
+    return order[
+        np.argsort((index_within_class(labels) + generator.random(len(class_counts))[labels]) / class_counts[labels])
+    ]

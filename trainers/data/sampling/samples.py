@@ -20,58 +20,48 @@ Indices = Tensor | slice
 
 
 def as_batch(found: Any, origin: str, classes: int | None = None) -> Batch:
-    """Validate the structure of a collated batch, and cast class labels to int64.
-
-    Args:
-        origin: name of the data set for error messages.
-
-    Raises:
-        UserError: the batch is neither an (inputs, targets) pair nor a dict of tensors, or a label is out of range.
-    """
+    """Validate the structure of a collated batch, and cast class labels to int64."""
     if isinstance(found, Mapping) and found and all(isinstance(part, Tensor) for part in found.values()):
         return _validate_labels(dict(found), origin, classes)
     parts = list(found) if isinstance(found, list | tuple | Mapping) else [found]
     has_multiple_inputs = isinstance(parts[0], list | tuple)
     inputs = tuple(parts[0]) if has_multiple_inputs else (parts[0],)
     if len(parts) != 2 or not all(isinstance(part, Tensor) for part in (*inputs, parts[1])):
-        got = ", ".join(type(part).__name__ for part in (found.values() if isinstance(found, Mapping) else parts))
+        type_names = ", ".join(
+            type(part).__name__ for part in (found.values() if isinstance(found, Mapping) else parts)
+        )
         raise UserError(
-            f"{origin}: got batches of ({got}), expected (x, y): a tensor of inputs and a tensor of labels, or else a"
-            " dictionary of tensors"
+            f"{origin}: got batches of ({type_names}), expected (x, y): a tensor of inputs and a tensor of labels, or"
+            " else a dictionary of tensors"
         )
     return _validate_labels((inputs if has_multiple_inputs else inputs[0], parts[1]), origin, classes)
 
 
-def _validate_labels(batch: Batch, origin: str, classes: int | None) -> Batch:
+def _validate_labels(batch: Batch, data_name: str, classes: int | None) -> Batch:
     if default_task(batch) != "classification":
         return batch
     targets = get_targets(batch).long()
     if classes:
-        check_classes(targets, classes, origin)
+        check_classes(targets, classes, data_name)
     return with_targets(batch, targets)
 
 
 def check_classes(y: Tensor, classes: int, origin: str) -> None:
     """Raise a `UserError` unless all labels `y` [N] are in 0 ... classes - 1."""
-    out_of_range = y[(y < 0) | (y >= classes)]
-    if len(out_of_range):
+    invalid_labels = y[(y < 0) | (y >= classes)]
+    if len(invalid_labels):
         raise UserError(
-            f"{origin}: got class {int(out_of_range.max())}, expected 0 ... {classes - 1}; check the labels and the"
+            f"{origin}: got class {int(invalid_labels.max())}, expected 0 ... {classes - 1}; check the labels and the"
             " number of classes (data.classes for custom data)"
         )
 
 
 @dataclass
 class TensorSource:
-    """Samples in memory.
+    """Samples and labels that are held in memory as tensors."""
 
-    Args:
-        x: [N, C, H, W] or [N, F]; 8-bit images stay uint8 until a batch is scaled.
-        labels: class of every sample, int64 [N], or its regression target as a float.
-    """
-
-    x: Tensor
-    labels: Tensor
+    x: Tensor  # inputs, [N, C, H, W] or [N, F]; 8-bit images stay uint8 until a batch is normalized
+    labels: Tensor  # int64 class indices or float regression targets, [N]
 
     def __len__(self) -> int:
         return len(self.labels)
@@ -97,24 +87,16 @@ class TensorSource:
 
 @dataclass
 class DatasetSource:
-    """Lazily loads and collates samples from a map-style `Dataset`.
-
-    Args:
-        labels: class of every sample, int64 [N], if known without reading the samples.
-        classes: number of classes, used to validate the labels of each batch.
-        indices: the subset of the dataset to use, int64 [N]; all samples by default.
-        pixels: zero padding on each side of an image.
-        mapping: lookup table from the dataset's labels to the model's class indices, if they differ.
-    """
+    """Lazily loads and collates samples from a map-style `Dataset`."""
 
     dataset: Any
-    labels: Tensor | None = None
+    labels: Tensor | None = None  # class labels, int64 [N], if known without reading the samples
     collate: Callable[[list[Any]], Any] = default_collate
     worker_init_fn: Callable[[int], None] | None = None
-    classes: int | None = None
-    indices: Tensor | None = None
+    classes: int | None = None  # number of classes, used to validate the labels of each batch
+    indices: Tensor | None = None  # the subset of the dataset to use; all samples by default
     pixels: int = 0
-    mapping: Tensor | None = None
+    mapping: Tensor | None = None  # lookup table from the dataset's labels to the model's class indices
     device = torch.device("cpu")
 
     def __post_init__(self) -> None:
@@ -132,21 +114,21 @@ class DatasetSource:
         return replace(self, pixels=pixels)
 
     def to(self, device: torch.device) -> DatasetSource:
-        """Returns the same object, because samples are read on the CPU."""
+        """Do nothing, because a Dataset's samples are loaded on the CPU and moved batch by batch."""
         return self
 
     def __getitem__(self, indices: Indices) -> Batch:
         sample_ids = self._indices[indices].tolist()
         getitems = getattr(self.dataset, "__getitems__", None)
         samples = getitems(sample_ids) if getitems is not None else [self.dataset[index] for index in sample_ids]
-        origin = type(self.dataset).__name__
+        data_name = type(self.dataset).__name__
         try:
-            collated = self.collate(samples)
+            raw_batch = self.collate(samples)
         except (RuntimeError, TypeError) as error:
             raise UserError(
-                f"{origin}: samples {sample_ids[:3]}... cannot be collated into a batch: {str(error)[:200]}"
+                f"{data_name}: samples {sample_ids[:3]}... cannot be collated into a batch: {str(error)[:200]}"
             ) from error
-        batch = as_batch(collated, origin, self.classes if self.mapping is None else len(self.mapping))
+        batch = as_batch(raw_batch, data_name, self.classes if self.mapping is None else len(self.mapping))
         if self.mapping is not None:
             labels = get_targets(batch)
             batch = with_targets(batch, self.mapping.to(labels.device)[labels])
@@ -163,25 +145,17 @@ def class_labels(source: SampleSource) -> Tensor | None:
 
 @dataclass
 class RawData:
-    """Training and test samples before preprocessing.
-
-    Args:
-        full_scale: maximum raw pixel value.
-        summary, warnings, class_names, feature_names: see `Data`.
-        images, table: see `Preprocessing`.
-        loader_workers: default number of DataLoader workers, used if the configuration does not set it.
-        is_validation: whether `test` is the data set's own validation split, so that none is taken from `train`.
-    """
+    """Training and test samples before preprocessing."""
 
     train: SampleSource
     test: SampleSource
-    classes: int
-    full_scale: float = 255.0
+    classes: int  # number of classes
+    full_scale: float = 255.0  # maximum raw pixel value
     summary: str | None = None
     warnings: Sequence[str] = ()
     class_names: Sequence[str] = ()
     feature_names: Sequence[str] = ()
-    is_validation: bool = False
+    is_validation: bool = False  # whether `test` is already a validation split, so that none is taken from `train`
     images: ImageFormat | None = None
     table: TableLayout | None = None
-    loader_workers: int = 0
+    loader_workers: int = 0  # default number of DataLoader workers, used if the configuration does not set it

@@ -20,8 +20,8 @@ def stratified_order(labels: npt.ArrayLike, seed: int = 0) -> Indices:
     NumPy versions.
     """
     labels = np.asarray(labels)
-    shuffled = np.random.RandomState(seed).permutation(len(labels))
-    return shuffled[np.lexsort((labels[shuffled], index_within_class(labels[shuffled])))]
+    permutation = np.random.RandomState(seed).permutation(len(labels))
+    return permutation[np.lexsort((labels[permutation], index_within_class(labels[permutation])))]
 
 
 def strata(source: SampleSource) -> npt.NDArray[Any]:
@@ -31,11 +31,7 @@ def strata(source: SampleSource) -> npt.NDArray[Any]:
 
 
 def balanced_subset(source: SampleSource, count: int | None) -> SampleSource:
-    """Return a class-balanced subset of `count` samples in their original order, or all samples if `count` is None.
-
-    Raises:
-        UserError: `count` is larger than the set.
-    """
+    """Return a class-balanced subset of `count` samples in their original order, or all samples if `count` is None."""
     if count is None:
         return source
     if count > len(source):
@@ -45,26 +41,28 @@ def balanced_subset(source: SampleSource, count: int | None) -> SampleSource:
 
 def split_off(source: SampleSource, count: int) -> tuple[SampleSource, SampleSource]:
     """Split off a deterministic stratified subset of `count` samples, and return (remainder, subset)."""
-    remaining, held_out = stratified_split(strata(source), count)
-    return source.subset(remaining), source.subset(held_out)
+    remaining_indices, held_out_indices = stratified_split(strata(source), count)
+    return source.subset(remaining_indices), source.subset(held_out_indices)
 
 
 def stratified_split(labels: npt.ArrayLike, test_size: int, seed: int = 0) -> tuple[Indices, Indices]:
     """Return sorted (train, test) indices of a deterministic stratified split with exactly `test_size` test samples."""
     labels = np.asarray(labels)
     assert 0 <= test_size <= len(labels), (test_size, len(labels))
-    _, classes, counts = np.unique(labels, return_inverse=True, return_counts=True)
-    fractional_quota = counts * test_size / max(len(labels), 1)
+    _, class_ids, class_counts = np.unique(labels, return_inverse=True, return_counts=True)
+    fractional_quota = class_counts * test_size / max(len(labels), 1)
     quota = np.floor(fractional_quota).astype(np.int64)
     quota[np.argsort(quota - fractional_quota, kind="stable")[: test_size - quota.sum()]] += 1
-    shuffled = np.random.RandomState(seed).permutation(len(labels))
-    held_out = index_within_class(labels[shuffled]) < quota[classes[shuffled]]
-    return np.sort(shuffled[~held_out]), np.sort(shuffled[held_out])
+    permutation = np.random.RandomState(seed).permutation(len(labels))
+    is_test = index_within_class(labels[permutation]) < quota[class_ids[permutation]]
+    return np.sort(permutation[~is_test]), np.sort(permutation[is_test])
 
 
 def index_within_class(labels: npt.NDArray[Any]) -> Indices:
     """Return each sample's index within its class, that is, the number of earlier samples with the same label."""
     class_positions = np.empty(len(labels), np.int64)
-    counts = np.unique(labels, return_counts=True)[1]
-    class_positions[np.argsort(labels, kind="stable")] = np.concatenate([class_positions[:0], *map(np.arange, counts)])
+    class_counts = np.unique(labels, return_counts=True)[1]
+    class_positions[np.argsort(labels, kind="stable")] = np.concatenate(
+        [class_positions[:0], *map(np.arange, class_counts)]
+    )
     return class_positions

@@ -20,27 +20,18 @@ def preview_rows(width: int) -> int:
 
 
 class TableFile(ABC):
-    """A file with a table, which is read in blocks of rows.
-
-    Attributes:
-        names: the names of the columns; None if the file has no header.
-        preview: the first rows of data as text, without surrounding spaces; at least one.
-        max_rows: upper bound of the number of rows.
-        index_columns: the columns that the file itself marks as an index.
-        notes: unusual properties of the file, for `Data.summary`.
-        skipped: descriptions of the skipped rows and columns.
-    """
+    """Base class of table files, which are read in blocks of rows."""
 
     format: str
-    names: list[str] | None
-    preview: list[Cells]
-    max_rows: int
+    names: list[str] | None  # column names; None if the file has no header
+    preview: list[Cells]  # the first data rows (at least one) as stripped strings
+    max_rows: int  # upper bound on the number of rows
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.index_columns: list[int] = []
-        self.notes: list[str] = []
-        self.skipped: list[str] = []
+        self.index_columns: list[int] = []  # columns that the file's metadata marks as a row index
+        self.notes: list[str] = []  # unusual properties of the file, for the printed dataset summary
+        self.skipped: list[str] = []  # descriptions of the skipped rows and columns
         self.warnings: list[str] = []
 
     @property
@@ -56,20 +47,16 @@ class TableFile(ABC):
         return self.names[column] if self.names and self.names[column] else f"column {column}"
 
     def cells(self, column: int) -> list[str]:
-        """Return the cells of a column in the preview."""
+        """Return a column's cells in the first rows of the file."""
         return [row[column] for row in self.preview]
 
     def may_hold_text(self, column: int) -> bool:
-        """Return whether the column's stored type can hold strings. The preview cannot tell, as it is all text."""
+        """Return whether the column's type can hold strings. Always True by default; typed formats override this."""
         return True
 
     @abstractmethod
     def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
-        """Yield the requested columns, one block of rows at a time.
-
-        Raises:
-            UserError: the file is damaged.
-        """
+        """Yield the requested columns, one block of rows at a time."""
 
     def place(self, row: int) -> str:
         """Format the location of a zero-based data row for error messages."""

@@ -42,9 +42,11 @@ class ColumnarTable(TableFile):
             raise UserError(f"{path}: has no rows of data")
         self.names = [name.strip() for name in schema.names]
         self._width = len(schema.names)
-        index = (schema.pandas_metadata or {}).get("index_columns", [])
+        index_names = (schema.pandas_metadata or {}).get("index_columns", [])
         self.index_columns = [
-            column for column, name in enumerate(schema.names) if name in index or name.startswith("__index_level_")
+            column
+            for column, name in enumerate(schema.names)
+            if name in index_names or name.startswith("__index_level_")
         ]
         first_block = next(self.blocks(range(self._width)))
         self.preview = _as_text([column[: preview_rows(self._width)] for column in first_block])
@@ -60,11 +62,7 @@ class ColumnarTable(TableFile):
 
 
 class MemoryTable(TableFile):
-    """A DataFrame, a dictionary of columns, or one dictionary for each row.
-
-    Raises:
-        UserError: there are no rows, or a column has values of several types.
-    """
+    """An in-memory table, given as a DataFrame, a dictionary of columns, or a list of row dictionaries."""
 
     format = "columnar"
 
@@ -91,11 +89,7 @@ class MemoryTable(TableFile):
 
 
 class NpzTable(TableFile):
-    """An .npz file with features `x` [N, F] and targets `y` [N]. With `needs_target`, `y` is the last column.
-
-    Raises:
-        UserError: the file is damaged, or lacks such arrays.
-    """
+    """An .npz file with features `x` [N, F] and targets `y` [N]. With `needs_target`, `y` is the last column."""
 
     format = "npz"
     names = None
@@ -113,10 +107,10 @@ class NpzTable(TableFile):
 
     def blocks(self, columns: Sequence[int]) -> Iterator[list[pa.Array]]:
         """Yield blocks with the features as float64 and the target as strings."""
-        size = _rows_in_block(len(columns))
-        for start in range(0, len(self._y), size):
-            features = self._x[start : start + size].T.astype(np.float64, order="C")
-            arrays = [*map(pa.array, features), pa.array(self._y[start : start + size].astype(str))]
+        block_rows = _rows_in_block(len(columns))
+        for start in range(0, len(self._y), block_rows):
+            features = self._x[start : start + block_rows].T.astype(np.float64, order="C")
+            arrays = [*map(pa.array, features), pa.array(self._y[start : start + block_rows].astype(str))]
             yield [arrays[column] for column in columns]
 
 

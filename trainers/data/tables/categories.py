@@ -63,18 +63,18 @@ class Categories:
 
         An unknown value is encoded as all zeros, or as 0.5 in a binary column, so that it favours no category.
         """
-        distinct, indices = _dictionary_encode(cells)
-        positions = np.array([self._position(value) for value in distinct])
-        encoded_positions = np.arange(len(self.values) - len(self.features), len(self.values))
-        features = (positions[:, None] == encoded_positions).astype(np.float32)
+        unique_values, indices = _dictionary_encode(cells)
+        category_ids = np.array([self._position(value) for value in unique_values])
+        feature_category_ids = np.arange(len(self.values) - len(self.features), len(self.values))
+        features = (category_ids[:, None] == feature_category_ids).astype(np.float32)
         if len(self.values) == 2:
-            features[positions < 0] = 0.5
-        return features[indices], [distinct[index] for index in np.flatnonzero(positions < 0)]
+            features[category_ids < 0] = 0.5
+        return features[indices], [unique_values[index] for index in np.flatnonzero(category_ids < 0)]
 
     def ambiguous_categories(self, cells: pa.Array) -> list[str]:
         """Return categories that became indistinguishable when the cells were parsed, such as `01` and `1`."""
-        parsed = (value for value in cells.unique().to_pylist() if not isinstance(value, str))
-        candidates = (self._spellings.get(_canonical_value(str(value)), []) for value in parsed)
+        non_strings = (value for value in cells.unique().to_pylist() if not isinstance(value, str))
+        candidates = (self._spellings.get(_canonical_value(str(value)), []) for value in non_strings)
         return next((spellings for spellings in candidates if len(spellings) > 1), [])
 
     def _position(self, value: str) -> int:
@@ -82,8 +82,8 @@ class Categories:
         if value in self._positions:
             return self._positions[value]
         spellings = self._spellings.get(_canonical_value(value), [])
-        may_be_a_name = normalize_name(value) in ("na", "none")  # `NA` may mean North America, for example
-        return self._positions[spellings[0]] if len(spellings) == 1 and not may_be_a_name else -1
+        may_be_real_value = normalize_name(value) in ("na", "none")  # `NA` may mean North America, for example
+        return self._positions[spellings[0]] if len(spellings) == 1 and not may_be_real_value else -1
 
 
 def _canonical_value(value: str) -> Decimal | str:
@@ -98,13 +98,7 @@ def _canonical_value(value: str) -> Decimal | str:
 
 
 def find_categories(file: TableFile, columns: Columns) -> dict[int, Categories]:
-    """Return the categories of each feature that holds text or is named by `data.categorical`.
-
-    This takes an extra pass over the file, because the number of categories determines the number of features.
-
-    Raises:
-        UserError: a column of text also holds numbers, or has too many different values to hold categories.
-    """
+    """Collect the distinct values of each categorical column, in an extra pass that determines the feature count."""
     values_by_col: dict[int, set[str]] = {
         column: set() for column in columns.features if column in columns.categorical or _holds_text(file, column)
     }
@@ -115,8 +109,8 @@ def find_categories(file: TableFile, columns: Columns) -> dict[int, Categories]:
         for (column, values), cells in zip(values_by_col.items(), block, strict=True):
             is_declared = column in columns.categorical
             if is_declared or len(values) <= _MAX_CATEGORIES:
-                distinct, indices = _dictionary_encode(as_text(file, column, cells))
-                for i, value in enumerate(distinct):
+                unique_values, indices = _dictionary_encode(as_text(file, column, cells))
+                for i, value in enumerate(unique_values):
                     if not is_declared and value not in values and _is_finite_number(value):
                         raise _number_in_text_error(file, column, rows + int(np.argmax(indices == i)), value)
                     values.add(value)
@@ -138,11 +132,7 @@ def are_prices(values: Collection[str]) -> bool:
 
 
 def as_text(file: TableFile, column: int, cells: pa.Array) -> pa.Array:
-    """Cast the cells of a categorical column to strings.
-
-    Raises:
-        UserError: the column type, such as a list, cannot be cast.
-    """
+    """Cast the cells of a categorical column to strings."""
     try:
         return cells.cast(pa.string())
     except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
@@ -152,7 +142,7 @@ def as_text(file: TableFile, column: int, cells: pa.Array) -> pa.Array:
 
 
 def _holds_text(file: TableFile, column: int) -> bool:
-    """Return whether a column's preview has no numbers, and has text other than bools and missing-value markers."""
+    """Return whether a column's first rows have no numbers, and text other than bools and missing-value markers."""
     cells = file.cells(column)
     if not file.may_hold_text(column) or any(map(_is_finite_number, cells)):
         return False
@@ -171,10 +161,10 @@ def _is_finite_number(cell: str) -> bool:
 
 def _dictionary_encode(cells: pa.Array) -> tuple[list[str], npt.NDArray[np.int32]]:
     """Dictionary-encode the cells as (values, indices), normalizing the case of `yes` and `no`."""
-    encoded = cells.fill_null("").dictionary_encode()
-    values = [cell.rstrip("\0").strip() for cell in encoded.dictionary.to_pylist()]
+    dictionary_array = cells.fill_null("").dictionary_encode()
+    values = [cell.rstrip("\0").strip() for cell in dictionary_array.dictionary.to_pylist()]
     values = [value.capitalize() if value.lower() in _YES_NO else value for value in values]
-    return values, np.asarray(encoded.indices)
+    return values, np.asarray(dictionary_array.indices)
 
 
 def _number_in_text_error(file: TableFile, column: int, row: int, value: str) -> UserError:
@@ -184,21 +174,23 @@ def _number_in_text_error(file: TableFile, column: int, row: int, value: str) ->
     )
 
 
-def _reject_free_text(file: TableFile, values_by_col: dict[int, set[str]], rows: int) -> None:
+def _reject_free_text(file: TableFile, values_by_col: dict[int, set[str]], num_rows: int) -> None:
     """Reject high-cardinality text such as names and dates, which would silently train badly if one-hot encoded."""
-    rejected = [column for column, values in values_by_col.items() if not _are_categories(sorted(values), rows)]
-    if rejected:
-        names = name_list([file.name(column) for column in rejected])
-        example = clip(max(file.cells(rejected[0])[:3], key=len), 40)
+    free_text_cols = [
+        column for column, values in values_by_col.items() if not _are_categories(sorted(values), num_rows)
+    ]
+    if free_text_cols:
+        names = name_list([file.name(column) for column in free_text_cols])
+        example = clip(max(file.cells(free_text_cols[0])[:3], key=len), 40)
         raise UserError(
-            f"{file.path}: {'column' if len(rejected) == 1 else 'columns'} {names}: got many distinct strings such as"
-            f" {example!r}, expected numbers or categories; convert them to numbers, or name them in data.ignore or"
-            " data.categorical"
+            f"{file.path}: {'column' if len(free_text_cols) == 1 else 'columns'} {names}: got many distinct strings"
+            f" such as {example!r}, expected numbers or categories; convert them to numbers, or name them in"
+            " data.ignore or data.categorical"
         )
 
 
-def _are_categories(values: Sequence[str], rows: int) -> bool:
+def _are_categories(values: Sequence[str], num_rows: int) -> bool:
     if len(values) <= _LOW_CARDINALITY:
         return True
     num_number_like = sum(_NUMBER_LIKE_PREFIX.match(value) is not None for value in values)
-    return len(values) <= min(_MAX_CATEGORIES, rows // 2) and 2 * num_number_like < len(values)
+    return len(values) <= min(_MAX_CATEGORIES, num_rows // 2) and 2 * num_number_like < len(values)

@@ -66,7 +66,7 @@ class CellReader:
         numeric = [*self._numeric_columns, columns.target] if columns.has_numeric_target else self._numeric_columns
         self._currencies = Currencies(file, numeric, currencies or {})
         self.decimal = decimal or self._find_decimal(numeric, usual_decimal)
-        self.rows = 0
+        self.rows = 0  # number of rows read so far
         self._missing: Counter[int] = Counter()
 
     def notes(self) -> str:
@@ -102,12 +102,12 @@ class CellReader:
 
     def feature_blocks(self, others: Sequence[int] = ()) -> Iterator[tuple[npt.NDArray[np.float64], list[list[Any]]]]:
         """For each block of rows, yield the features [rows, F] and the raw cells of the columns in `others`."""
-        count = len(self.columns.features)
+        num_features = len(self.columns.features)
         skipped_before = len(self.file.skipped)
         for arrays in self.file.blocks([*self.columns.features, *others]):
             yield (
-                self._encode_features(arrays[:count]).astype(np.float64),
-                [cells.to_pylist() for cells in arrays[count:]],
+                self._encode_features(arrays[:num_features]).astype(np.float64),
+                [cells.to_pylist() for cells in arrays[num_features:]],
             )
             self.rows += len(arrays[0])
         self._report_missing()
@@ -121,18 +121,18 @@ class CellReader:
             y: output regression targets, or label indices from `values`, [N].
             values: maps each distinct label to its index. New labels are added in place.
         """
-        features, empty = self.columns.features, self.columns.empty
-        for target, *other_arrays in self.file.blocks([self.columns.target, *features, *empty]):
-            block = slice(self.rows, self.rows + len(target))
-            x[block] = self._encode_features(other_arrays[: len(features)])
-            y[block] = (
+        features, empty_columns = self.columns.features, self.columns.empty
+        for target, *other_arrays in self.file.blocks([self.columns.target, *features, *empty_columns]):
+            row_slice = slice(self.rows, self.rows + len(target))
+            x[row_slice] = self._encode_features(other_arrays[: len(features)])
+            y[row_slice] = (
                 self._parse_regression_targets(target)
                 if self.columns.has_numeric_target
                 else self._encode_labels(target, values)
             )
-            for column, cells in zip(empty, other_arrays[len(features) :], strict=True):
+            for column, cells in zip(empty_columns, other_arrays[len(features) :], strict=True):
                 self._check_empty(column, cells)
-            self.rows = block.stop
+            self.rows = row_slice.stop
         self._report_missing()
         if self.columns.has_numeric_target:
             self._warn_if_totals_row(y[: self.rows])
@@ -150,10 +150,12 @@ class CellReader:
 
     def _report_missing(self) -> None:
         if self._missing:
-            counts = [f"{count:,} in {self.file.name(column)}" for column, count in self._missing.most_common()]
+            count_notes = [
+                f"{num_features:,} in {self.file.name(column)}" for column, num_features in self._missing.most_common()
+            ]
             self.file.warnings.append(
                 f"{self.file.path}: imputed {pluralize(self._missing.total(), 'missing value')} with the training mean"
-                f" ({name_list(counts)})"
+                f" ({name_list(count_notes)})"
             )
 
     def _find_decimal(self, numeric: list[int], fallback: DecimalSeparator | None) -> DecimalSeparator | None:
@@ -164,21 +166,22 @@ class CellReader:
         decimal, ambiguous = decimal_separator(row[col] for row in self.file.preview for col in numeric)
         if decimal or ambiguous is None:
             return decimal or fallback
-        locale = _DECIMAL_BY_DELIMITER.get(self.file.delimiter) if isinstance(self.file, CsvTable) else None
-        if fallback is not None and fallback == locale:
+        locale_decimal = _DECIMAL_BY_DELIMITER.get(self.file.delimiter) if isinstance(self.file, CsvTable) else None
+        if fallback is not None and fallback == locale_decimal:
             return fallback
         separator: DecimalSeparator = "comma" if "," in ambiguous else "point"
-        if locale is not None and fallback != separator:
-            fallback = None  # the training file has another locale, whose separator would misread decimals as thousands
+        if locale_decimal is not None and fallback != separator:
+            fallback = None  # do not reuse the training file's separator: this file's delimiter implies another locale
         message = f"{self.file.path}: {ambiguous!r} is ambiguous: it may have a decimal or a thousands separator"
-        if fallback is None and (
-            separator == "comma" or is_currency_amount(ambiguous)
-        ):  # few prices have three decimals
+        # Do not assume a decimal point for a price such as $1.234, because few prices have three decimals.
+        if fallback is None and (separator == "comma" or is_currency_amount(ambiguous)):
             raise UserError(f"{message}; set data.decimal to comma or point")
-        may_use_decimal_comma = "comma" in (fallback, locale, separator)
+        may_use_decimal_comma = "comma" in (fallback, locale_decimal, separator)
         if may_use_decimal_comma:
-            assumed = fallback or "point"
-            self.file.warnings.append(f"{message}, and was read with a decimal {assumed}; set data.decimal to choose")
+            assumed_mark = fallback or "point"
+            self.file.warnings.append(
+                f"{message}, and was read with a decimal {assumed_mark}; set data.decimal to choose"
+            )
         return fallback
 
     def _encode_features(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:
@@ -186,31 +189,31 @@ class CellReader:
         if not self.categories:
             return self._parse_numeric_columns(arrays)
         cells = dict(zip(self.columns.features, arrays, strict=True))
-        parts: dict[int, npt.NDArray[Any]] = {
+        features_by_column: dict[int, npt.NDArray[Any]] = {
             index: self._encode_categorical(index, cells[index]) for index in self.categories
         }
         if self._numeric_columns:
-            parts |= zip(
+            features_by_column |= zip(
                 self._numeric_columns,
                 self._parse_numeric_columns([cells[index] for index in self._numeric_columns]).T,
                 strict=True,
             )
-        return np.column_stack([parts[column] for column in self.columns.features])
+        return np.column_stack([features_by_column[column] for column in self.columns.features])
 
     def _encode_categorical(self, column: int, cells: pa.Array) -> npt.NDArray[np.float32]:
         categories = self.categories[column]
-        features, unknown = categories.encode(as_text(self.file, column, cells))
-        origin = f"{self.file.path}: column {self.file.name(column)}"
-        if unknown and column not in self.unknown_categories:
-            self.unknown_categories[column] = unknown[0]
+        features, unknown_values = categories.encode(as_text(self.file, column, cells))
+        location = f"{self.file.path}: column {self.file.name(column)}"
+        if unknown_values and column not in self.unknown_categories:
+            self.unknown_categories[column] = unknown_values[0]
             effect = "feature is 0.5, between the two known ones" if len(categories.values) == 2 else "features are 0"
             self.file.warnings.append(
-                f"{origin} has categories such as {clip(unknown[0], 60)!r} that the model's encoding does not"
+                f"{location} has categories such as {clip(unknown_values[0], 60)!r} that the model's encoding does not"
                 f" have; their {effect}"
             )
         if isinstance(self.file, MemoryTable) and (ambiguous := categories.ambiguous_categories(cells)):
             warning = (
-                f"{origin}: parsed values cannot tell the categories {ambiguous[0]!r} and {ambiguous[1]!r} apart;"
+                f"{location}: parsed values cannot tell the categories {ambiguous[0]!r} and {ambiguous[1]!r} apart;"
                 " pass the file, or read it with dtype=str and keep_default_na=False"
             )
             if warning not in self.file.warnings:
@@ -220,17 +223,17 @@ class CellReader:
     def _parse_numeric_columns(self, arrays: list[pa.Array]) -> npt.NDArray[np.float64]:
         """Return the values of the columns that hold numbers, [rows, columns], with NaN for missing ones."""
         if isinstance(self.file, CsvTable):  # one call for all columns is much faster for wide tables
-            cleaned = [
+            clean_cells = [
                 self._currencies.strip(*pair, self.rows) for pair in zip(self._numeric_columns, arrays, strict=True)
             ]
-            x = _to_numbers(pa.concat_arrays(cleaned), self.decimal).reshape(len(arrays), -1).T
+            x = _to_numbers(pa.concat_arrays(clean_cells), self.decimal).reshape(len(arrays), -1).T
         else:
             x = np.stack(
                 [self._column_to_float(*pair) for pair in zip(self._numeric_columns, arrays, strict=True)], axis=1
             )
         if not np.isfinite(x).all():
-            if len(invalid := np.argwhere(np.isinf(x))):
-                row, feature = invalid[0].tolist()
+            if len(bad_indices := np.argwhere(np.isinf(x))):
+                row, feature = bad_indices[0].tolist()
                 raise self._not_a_number_error(row, self._numeric_columns[feature], arrays[feature][row].as_py())
             self._missing += Counter(dict(zip(self._numeric_columns, np.isnan(x).sum(0).tolist(), strict=True)))
         return x
@@ -250,45 +253,45 @@ class CellReader:
 
     def _not_a_number_error(self, row: int, column: int, value: object) -> UserError:
         cell = "" if value is None else str(value).strip()
-        fix = "correct the cell or remove its row"
+        hint = "correct the cell or remove its row"
         if is_number(cell) and parse_number(split_currency(cell)[1], self.decimal) is None:
-            fix = f"the decimal separator is assumed to be a {self.decimal or 'point'}; set data.decimal to change it"
+            hint = f"the decimal separator is assumed to be a {self.decimal or 'point'}; set data.decimal to change it"
         elif self.rows + row == 0 and self.file.names is None:
-            fix = "correct the cell, or set data.header=true if this row names the columns"
+            hint = "correct the cell, or set data.header=true if this row names the columns"
         elif column == self.columns.target:
-            fix = f"this is data.target, which is never imputed, so {fix}"
+            hint = f"this is data.target, which is never imputed, so {hint}"
         elif not is_missing(cell) and 2 * len(set(self.file.cells(column))) <= len(self.file.preview):
-            fix += ", or name the column in data.categorical or data.ignore"
+            hint += ", or name the column in data.categorical or data.ignore"
         return UserError(
             f"{self.file.place(self.rows + row)}: column {self.file.name(column)}: got {clip(cell, 60)!r}, expected a"
-            f" finite number; {fix}"
+            f" finite number; {hint}"
         )
 
     def _parse_regression_targets(self, cells: pa.Array) -> npt.NDArray[np.float64]:
         values = self._column_to_float(self.columns.target, cells)
-        if len(invalid := np.flatnonzero(~np.isfinite(values))):
-            raise self._not_a_number_error(int(invalid[0]), self.columns.target, cells[int(invalid[0])].as_py())
+        if len(bad_indices := np.flatnonzero(~np.isfinite(values))):
+            raise self._not_a_number_error(int(bad_indices[0]), self.columns.target, cells[int(bad_indices[0])].as_py())
         return values
 
-    def _encode_labels(self, cells: pa.Array, values: dict[str, int]) -> npt.NDArray[np.int32]:
-        """Convert a block of labels to indices, adding unseen labels to `values`."""
-        column = self.file.name(self.columns.target)
+    def _encode_labels(self, cells: pa.Array, label_to_idx: dict[str, int]) -> npt.NDArray[np.int32]:
+        """Convert a block of labels to indices, adding unseen labels to `label_to_idx`."""
+        column_name = self.file.name(self.columns.target)
         try:
-            distinct = cells.cast(pa.string()).fill_null("").dictionary_encode()
+            encoded_cells = cells.cast(pa.string()).fill_null("").dictionary_encode()
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
             raise UserError(
-                f"{self.file.path}: column {column}: got {cells.type}, expected classes; set data.target to the label"
-                " column"
+                f"{self.file.path}: column {column_name}: got {cells.type}, expected classes; set data.target to the"
+                " label column"
             ) from error
-        indices = np.asarray(distinct.indices)
-        codes = []
-        for index, cell in enumerate(distinct.dictionary.to_pylist()):
+        indices = np.asarray(encoded_cells.indices)
+        label_ids = []
+        for index, cell in enumerate(encoded_cells.dictionary.to_pylist()):
             value = cell.rstrip("\0").strip()
             if problem := self._describe_invalid_label(value):
                 row = self.rows + int(np.argmax(indices == index))
-                raise UserError(f"{self.file.place(row)}: column {column}: {problem}")
-            codes.append(values.setdefault(value, len(values)))
-        return np.take(np.array(codes, np.int32), indices)
+                raise UserError(f"{self.file.place(row)}: column {column_name}: {problem}")
+            label_ids.append(label_to_idx.setdefault(value, len(label_to_idx)))
+        return np.take(np.array(label_ids, np.int32), indices)
 
     def _describe_invalid_label(self, value: str) -> str | None:
         if not value:
@@ -311,16 +314,16 @@ class CellReader:
 def _to_numbers(cells: pa.Array, decimal: DecimalSeparator | None) -> npt.NDArray[np.float64]:
     """Parse strings as floats. Missing values become NaN, bools become 1 or 0, and invalid text becomes infinity."""
     cells = pc.utf8_trim_whitespace(cells)
-    cleaned = cells = pc.if_else(pc.equal(cells, ""), None, cells)
+    clean_cells = cells = pc.if_else(pc.equal(cells, ""), None, cells)
     if decimal == "comma":
-        # Points are thousands separators here. Doubling them makes the fast cast fail and selects per-cell parsing.
-        cleaned = pc.replace_substring(pc.replace_substring(cells, ".", ".."), ",", ".")
+        # A point is a thousands separator here. Double it, so that the cast below fails instead of misreading it.
+        clean_cells = pc.replace_substring(pc.replace_substring(cells, ".", ".."), ",", ".")
     try:
-        return np.asarray(cleaned.cast(pa.float64()))
+        return np.asarray(clean_cells.cast(pa.float64()))
     except pa.ArrowInvalid:
-        distinct = cells.fill_null("").dictionary_encode()
-        values = np.array([_parse_cell(cell, decimal) for cell in distinct.dictionary.to_pylist()])
-        return np.asarray(values[np.asarray(distinct.indices)])
+        encoded_cells = cells.fill_null("").dictionary_encode()
+        values = np.array([_parse_cell(cell, decimal) for cell in encoded_cells.dictionary.to_pylist()])
+        return np.asarray(values[np.asarray(encoded_cells.indices)])
 
 
 def _parse_cell(cell: str, decimal: DecimalSeparator | None) -> float:

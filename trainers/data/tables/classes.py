@@ -24,27 +24,20 @@ class FractionalTargetError(UserError):
 def assign_class_indices(
     values: Sequence[str], decimal: DecimalSeparator | None, origin: str, fix: str
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
-    """Return the class index of each distinct target value, and the sorted class names.
-
-    Args:
-        origin, fix: the start and the end of an error message.
-
-    Raises:
-        UserError: the values are continuous, or there is only one class.
-    """
+    """Return each distinct label's class index, and the sorted class names. `origin` and `fix` are for errors."""
     numbers = [parse_number(value, decimal) for value in values]
     if None in numbers:
         # macOS stores an accent as a character of its own, so equal names can have different spellings.
         spellings: dict[str, str] = {}
-        keys = np.array([spellings.setdefault(unicodedata.normalize("NFC", value), value) for value in values])
+        sort_keys = np.array([spellings.setdefault(unicodedata.normalize("NFC", value), value) for value in values])
     else:
-        keys = np.array(numbers)
-        if len(non_integers := np.flatnonzero(~np.isfinite(keys) | (keys != np.round(keys)))):
+        sort_keys = np.array(numbers)
+        if len(non_integers := np.flatnonzero(~np.isfinite(sort_keys) | (sort_keys != np.round(sort_keys)))):
             raise FractionalTargetError(
                 f"{origin}: the target holds {values[non_integers[0]]}, expected classes (whole numbers or text), not"
                 f" continuous values; {fix}"
             )
-    _, first_indices, classes = np.unique(keys, return_index=True, return_inverse=True)
+    _, first_indices, classes = np.unique(sort_keys, return_index=True, return_inverse=True)
     if len(first_indices) < 2:
         raise UserError(f"{origin}: the target holds only {values[0]!r}, expected at least two classes; {fix}")
     return classes.astype(np.int64), [values[index] for index in first_indices]
@@ -54,21 +47,21 @@ def describe_similar_spellings(names: Sequence[str]) -> str | None:
     """Describe the first two names that look like spellings of the same label, or return None."""
     first_spelling: dict[str, str] = {}
     for name in names:
-        other = first_spelling.setdefault(normalize_name(name).rstrip("."), name)
-        if other != name:
-            difference = "case" if other.casefold() == name.casefold() else "how they are typed"
-            return f"{other!r} and {name!r} differ only in {difference}; if they are the same, use one spelling"
+        earlier_name = first_spelling.setdefault(normalize_name(name).rstrip("."), name)
+        if earlier_name != name:
+            difference = "case" if earlier_name.casefold() == name.casefold() else "how they are typed"
+            return f"{earlier_name!r} and {name!r} differ only in {difference}; if they are the same, use one spelling"
     return None
 
 
 def class_label_warnings(
-    names: Sequence[str], rows: npt.NDArray[np.int64], in_train: npt.NDArray[np.int64]
+    names: Sequence[str], rows: npt.NDArray[np.int64], train_counts: npt.NDArray[np.int64]
 ) -> list[str]:
     """Return warnings about suspicious class labels, at most one per kind of problem.
 
     Args:
         rows: the number of rows of each class, [C].
-        in_train: the number of rows of each class in the training file alone, [C].
+        train_counts: the number of rows of each class in the training file alone, [C].
     """
     warnings: dict[str, str] = {}
     if spelling_warning := describe_similar_spellings(names):
@@ -78,7 +71,7 @@ def class_label_warnings(
             warnings.setdefault(
                 "missing", f"{name!r} is treated as a class; if it marks a missing label, remove its rows"
             )
-    if len(unseen := np.flatnonzero(in_train == 0)):
+    if len(unseen := np.flatnonzero(train_counts == 0)):
         warnings["unseen"] = f"the class {names[unseen[0]]!r} occurs only in data.test_path, so it is never predicted"
     if not warnings and np.median(rows) >= _MIN_MEDIAN_CLASS_SIZE and len(singletons := np.flatnonzero(rows == 1)):
         warnings["single"] = f"the class {names[singletons[0]]!r} has only one row; check whether that row is data"

@@ -27,62 +27,47 @@ _MIN_ROWS_FOR_ID_CHECK = 10
 
 @dataclass
 class Columns:
-    """The column indices of a table file, grouped by role.
+    """The column indices of a table file, grouped by role."""
 
-    Attributes:
-        features: feature columns, in model input order.
-        empty: unnamed empty columns, caused by trailing delimiters.
-        categorical: feature columns listed in `data.categorical`.
-        has_numeric_target: whether the target holds numeric values instead of class labels.
-    """
-
-    target: int
-    features: list[int]
-    empty: list[int]
-    categorical: list[int] = field(default_factory=list)
+    target: int  # index of the target column
+    features: list[int]  # indices of the feature columns, in model input order
+    empty: list[int]  # indices of unnamed empty columns, caused by trailing delimiters
+    categorical: list[int] = field(default_factory=list)  # indices of the columns listed in `data.categorical`
     has_numeric_target: bool = False
 
 
 def choose_columns(file: TableFile, config: TableConfig) -> Columns:
-    """Select the target and feature columns, and record skipped columns and warnings on `file`.
-
-    Raises:
-        UserError: a column of the configuration does not exist, or no feature is left.
-    """
-    empty = _empty_columns(file)
-    nonempty = [column for column in range(file.width) if column not in empty]
-    if len(nonempty) < 2:
+    """Select the target and feature columns, and record skipped columns and warnings on `file`."""
+    empty_cols = _empty_columns(file)
+    nonempty_cols = [column for column in range(file.width) if column not in empty_cols]
+    if len(nonempty_cols) < 2:
         raise UserError(
             f"{file.path}: has one column, expected features and a target; set data.delimiter if the cells of"
             f" {clip(file.preview[0][0], 40)!r} are separated by another character"
         )
     # pandas appends its index to Parquet files as a hidden column, which negative column numbers must skip.
-    visible = [column for column in nonempty if column not in file.index_columns]
-    target = _resolve_column(file, "data.target", config.target, visible)
-    ignored = [_resolve_column(file, "data.ignore", name, visible) for name in config.ignore]
-    categorical = [_resolve_column(file, "data.categorical", name, visible) for name in config.categorical]
-    index = [column for column in _index_columns(file, config.index) if column in nonempty]
-    index = [column for column in index if column not in {target, *ignored, *categorical}]
-    features = [column for column in nonempty if column not in {target, *ignored, *index}]
+    visible_cols = [column for column in nonempty_cols if column not in file.index_columns]
+    target = _resolve_column(file, "data.target", config.target, visible_cols)
+    ignored_cols = [_resolve_column(file, "data.ignore", name, visible_cols) for name in config.ignore]
+    categorical = [_resolve_column(file, "data.categorical", name, visible_cols) for name in config.categorical]
+    index_cols = [column for column in _index_columns(file, config.index) if column in nonempty_cols]
+    index_cols = [column for column in index_cols if column not in {target, *ignored_cols, *categorical}]
+    features = [column for column in nonempty_cols if column not in {target, *ignored_cols, *index_cols}]
     if not features:
         raise UserError(
             f"{file.path}: has no feature columns, only the target {file.name(target)}; remove a column from"
             " data.ignore, or set data.index=false"
         )
-    file.skipped += [f"column {file.name(column)} (an index; see data.index)" for column in index]
-    _note_skipped(file, ignored, "data.ignore")
-    _note_skipped(file, empty, "empty")
-    columns = Columns(target, features, empty, categorical, config.target_type == "numbers")
+    file.skipped += [f"column {file.name(column)} (an index; see data.index)" for column in index_cols]
+    _note_skipped(file, ignored_cols, "data.ignore")
+    _note_skipped(file, empty_cols, "empty")
+    columns = Columns(target, features, empty_cols, categorical, config.target_type == "numbers")
     _add_column_warnings(file, columns, config)
     return columns
 
 
 def match_columns(file: TableFile, train: TableLayout, config: TableConfig) -> Columns:
-    """Find the columns of the training file in the test file: by name if both have a header, else by position.
-
-    Raises:
-        UserError: a column is missing.
-    """
+    """Find the columns of the training file in the test file: by name if both have a header, else by position."""
     if file.names is None or train.names is None:
         return _match_by_position(file, train, config)
     target, *features = _match_by_name(file, train, [train.target, *train.features])
@@ -90,11 +75,7 @@ def match_columns(file: TableFile, train: TableLayout, config: TableConfig) -> C
 
 
 def resumed_columns(file: TableFile, train: TableLayout, config: TableConfig) -> Columns:
-    """Choose the columns of a resumed run's training file, in the order of the model's inputs.
-
-    Raises:
-        UserError: the target or feature columns have changed since the run started.
-    """
+    """Choose the columns of a resumed run's training file, in the order of the model's inputs."""
     old_names: Sequence[str | int] = range(train.width)
     new_names: Sequence[str | int] = range(file.width)
     if file.names is not None and train.names is not None and file.names != train.names:
@@ -107,19 +88,19 @@ def resumed_columns(file: TableFile, train: TableLayout, config: TableConfig) ->
             f"{file.path}: got the target {file.name(columns.target)}, expected {train.title(train.target)!r}, with"
             " which the model was trained"
         )
-    unmatched, features = list(columns.features), []
+    unmatched_cols, features = list(columns.features), []
     for column in train.features:
-        match = next((candidate for candidate in unmatched if new_names[candidate] == old_names[column]), None)
+        match = next((candidate for candidate in unmatched_cols if new_names[candidate] == old_names[column]), None)
         if match is None:
             raise UserError(
                 f"{file.path}: the model was trained with the column {train.title(column)!r}, which is missing from"
                 f" the features {name_list([file.name(candidate) for candidate in columns.features])}"
             )
-        unmatched.remove(match)
+        unmatched_cols.remove(match)
         features.append(match)
-    if unmatched:
+    if unmatched_cols:
         raise UserError(
-            f"{file.path}: got the new column {file.name(unmatched[0])}, expected only the features with which the"
+            f"{file.path}: got the new column {file.name(unmatched_cols[0])}, expected only the features with which the"
             " model was trained; add it to data.ignore"
         )
     return replace(columns, features=features)
@@ -177,20 +158,20 @@ def _match_by_name(
     return required
 
 
-def _match_by_position(file: TableFile, train: TableLayout, config: TableConfig) -> Columns:
-    if file.width == train.width and _empty_columns(file) == train.empty and file.format == train.format:
-        return Columns(train.target, train.features, train.empty, has_numeric_target=config.target_type == "numbers")
+def _match_by_position(file: TableFile, layout: TableLayout, config: TableConfig) -> Columns:
+    if file.width == layout.width and _empty_columns(file) == layout.empty and file.format == layout.format:
+        return Columns(layout.target, layout.features, layout.empty, has_numeric_target=config.target_type == "numbers")
     columns = choose_columns(file, config)
-    if len(columns.features) != len(train.features):
+    if len(columns.features) != len(layout.features):
         raise UserError(
-            f"{file.path} has {len(columns.features)} features, expected {len(train.features)} as in {train.path}"
+            f"{file.path} has {len(columns.features)} features, expected {len(layout.features)} as in {layout.path}"
         )
     return columns
 
 
 def _empty_columns(file: TableFile) -> list[int]:
-    unnamed = [column for column in range(file.width) if file.names is None or _is_unnamed(file.names[column])]
-    return [column for column in unnamed if not any(file.cells(column))]
+    unnamed_cols = [column for column in range(file.width) if file.names is None or _is_unnamed(file.names[column])]
+    return [column for column in unnamed_cols if not any(file.cells(column))]
 
 
 def _is_unnamed(name: str) -> bool:
@@ -201,42 +182,42 @@ def _columns_with_name(file: TableFile, name: str) -> list[int]:
     """Return the columns with exactly this name, falling back to a case-insensitive match."""
     names = file.names or []
     if name in names:
-        return [column for column, other in enumerate(names) if other == name]
-    return [column for column, other in enumerate(names) if normalize_name(other) == normalize_name(name)]
+        return [column for column, column_name in enumerate(names) if column_name == name]
+    return [column for column, column_name in enumerate(names) if normalize_name(column_name) == normalize_name(name)]
 
 
-def _resolve_column(file: TableFile, key: str, name_or_index: str | int, visible: list[int]) -> int:
+def _resolve_column(file: TableFile, config_key: str, name_or_index: str | int, visible_cols: list[int]) -> int:
     """Resolve a configured column name or number to an index. Negative numbers count from the last visible column."""
     if isinstance(name_or_index, int):
-        if not -len(visible) <= name_or_index <= visible[-1]:
+        if not -len(visible_cols) <= name_or_index <= visible_cols[-1]:
             raise UserError(
-                f"{file.path}: got {key} {name_or_index}, expected a column number from {-len(visible)} to"
-                f" {visible[-1]}"
+                f"{file.path}: got {config_key} {name_or_index}, expected a column number from {-len(visible_cols)} to"
+                f" {visible_cols[-1]}"
             )
-        return visible[name_or_index] if name_or_index < 0 else name_or_index
+        return visible_cols[name_or_index] if name_or_index < 0 else name_or_index
     if file.names is None:
         raise UserError(
-            f"{file.path}: got {key} {name_or_index!r}, but the file has no header; give the column number instead,"
-            " or set data.header=true"
+            f"{file.path}: got {config_key} {name_or_index!r}, but the file has no header; give the column number"
+            " instead, or set data.header=true"
         )
     if not (matches := _columns_with_name(file, name_or_index)):
         known_names = clip(", ".join(file.names), 300)
         raise UserError(
-            f"{file.path}: got {key} {name_or_index!r}, but the file has columns"
+            f"{file.path}: got {config_key} {name_or_index!r}, but the file has columns"
             f" {known_names}{suggestion(name_or_index, file.names)}"
         )
     if len(matches) > 1:
         file.warnings.append(
-            f"{file.path} has {len(matches)} columns called {name_or_index!r}; {key} is the first of them"
+            f"{file.path} has {len(matches)} columns called {name_or_index!r}; {config_key} is the first of them"
         )
     return matches[0]
 
 
-def _index_columns(file: TableFile, index: bool | None) -> list[int]:
+def _index_columns(file: TableFile, has_index: bool | None) -> list[int]:
     """Return the row-index columns. There may be several, because pandas can prepend one on every save."""
-    if index is False:
+    if has_index is False:
         return []
-    index_columns = [0] if index else []
+    index_columns = [0] if has_index else []
     for column, name in enumerate(file.names or []):
         cells = file.cells(column)
         if _are_identifiers(cells):
@@ -262,7 +243,7 @@ def _note_skipped(file: TableFile, columns: list[int], reason: str) -> None:
 
 
 def likely_target(file: TableFile, columns: Columns) -> str | None:
-    """Return a feature name such as `label` that suggests the real target, unless the target has such a name."""
+    """Return the name of a feature column that is named like a target, such as `label`, unless the target is too."""
     if file.names is None or normalize_name(file.names[columns.target]) in TARGET_NAMES:
         return None
     return next(
@@ -271,17 +252,19 @@ def likely_target(file: TableFile, columns: Columns) -> str | None:
 
 
 def _labels_appear_first(file: TableFile, columns: Columns) -> bool:
-    """Guess whether the labels are in the first feature: only it has text, and the target has no name like `label`."""
-    first, *others = (file.preview[0][column] for column in (*columns.features, columns.target))
-    is_text = not is_number(first) and first.lower() not in BOOLEAN_VALUES
-    return is_text and all(map(is_number, others)) and normalize_name(file.title(columns.target)) not in TARGET_NAMES
+    """Guess whether the real labels are in the first feature column, because it is the only column with text."""
+    first_cell, *other_cells = (file.preview[0][column] for column in (*columns.features, columns.target))
+    is_text = not is_number(first_cell) and first_cell.lower() not in BOOLEAN_VALUES
+    return (
+        is_text and all(map(is_number, other_cells)) and normalize_name(file.title(columns.target)) not in TARGET_NAMES
+    )
 
 
 def _add_column_warnings(file: TableFile, columns: Columns, config: TableConfig) -> None:
-    if "target" not in config.model_fields_set and (other := likely_target(file, columns)):
+    if "target" not in config.model_fields_set and (likely_name := likely_target(file, columns)):
         file.warnings.append(
             f"{file.path}: the target is taken from the last column, {file.name(columns.target)}, but another one is"
-            f" called {other!r}; to use that, set data.target={other}"
+            f" called {likely_name!r}; to use that, set data.target={likely_name}"
         )
     elif (
         "target" not in config.model_fields_set
@@ -292,9 +275,9 @@ def _add_column_warnings(file: TableFile, columns: Columns, config: TableConfig)
             f"{file.path}: the classes are taken from the last column, {file.name(columns.target)}, but only the"
             f" first, {file.name(columns.features[0])}, holds text; set data.target to the column of the classes"
         )
-    is_guessed = "target" not in config.model_fields_set and columns.has_numeric_target
+    is_target_guessed = "target" not in config.model_fields_set and columns.has_numeric_target
     if (
-        is_guessed
+        is_target_guessed
         and len(file.preview) >= _MIN_ROWS_FOR_ID_CHECK
         and (verb := _describe_id_column(file, columns.target))
     ):
@@ -312,7 +295,7 @@ def _add_column_warnings(file: TableFile, columns: Columns, config: TableConfig)
 
 
 def _describe_id_column(file: TableFile, column: int) -> str | None:
-    """If a column looks like a row counter or a unique ID such as `userId`, return the verb for the warning."""
+    """Return a phrase for a warning if a column looks like a row counter or a unique ID such as `userId`."""
     cells = file.cells(column)
     if is_row_counter(cells):
         return "counts"

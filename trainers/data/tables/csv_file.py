@@ -20,7 +20,7 @@ from gosgd.trainers.data.tables.base import TableFile, preview_rows
 from gosgd.trainers.data.tables.options import TableConfig
 from gosgd.utils.errors import UserError
 
-# Arrow's Ctrl-C handler closes its pipe after every fork, even if the descriptor has been reused for another file.
+# Disable pyarrow's Ctrl-C handler: after a fork, it closes a pipe descriptor that may now belong to another file.
 pa.enable_signal_handlers(False)
 
 _ROWS_FOR_DELIMITER = 50
@@ -31,14 +31,7 @@ _BLANK_CHARACTERS = ' \t\n\xa0"`\x1a\0'
 
 
 class CsvTable(TableFile):
-    """A CSV table whose encoding, delimiter and header are detected automatically.
-
-    Args:
-        expected: the names that the columns are likely to have.
-
-    Raises:
-        UserError: the file cannot be decoded, has no rows, or has rows of different widths.
-    """
+    """A CSV table whose encoding, delimiter and header are auto-detected. `expected` lists likely column names."""
 
     format = "csv"
 
@@ -56,8 +49,8 @@ class CsvTable(TableFile):
         records = self._first_records(self.delimiter, skip, _ROWS_FOR_DELIMITER)
         if not records:
             raise UserError(f"{self.path}: has no rows of data")
-        rows = max(preview_rows(len(records[-1].cells)), _ROWS_FOR_DELIMITER)
-        records = self._first_records(self.delimiter, skip, rows)
+        num_preview_rows = max(preview_rows(len(records[-1].cells)), _ROWS_FOR_DELIMITER)
+        records = self._first_records(self.delimiter, skip, num_preview_rows)
         layout = layout_by_cells(
             records, self.delimiter, config.header, config.skip_rows is None, config.target, expected
         )
@@ -79,7 +72,7 @@ class CsvTable(TableFile):
         """
         names = [str(column) for column in range(self.width)]
         selected_names = [names[column] for column in columns]
-        # pyarrow takes only ASCII delimiters, so others are replaced by the unit separator.
+        # pyarrow accepts only ASCII delimiters, so replace any other delimiter with the control character 0x1F.
         delimiter = self.delimiter if self.delimiter.isascii() else "\x1f"
         parse_options = arrow_csv.ParseOptions(delimiter=delimiter, newlines_in_values=True)
         convert_options = arrow_csv.ConvertOptions(
@@ -87,10 +80,10 @@ class CsvTable(TableFile):
         )
         has_line_breaks = False
         for text in self._text_blocks():
-            encoded = text.replace(self.delimiter, delimiter).encode()
-            read_options = arrow_csv.ReadOptions(use_threads=False, block_size=len(encoded) + 1, column_names=names)
+            csv_bytes = text.replace(self.delimiter, delimiter).encode()
+            read_options = arrow_csv.ReadOptions(use_threads=False, block_size=len(csv_bytes) + 1, column_names=names)
             try:
-                block = arrow_csv.read_csv(pa.py_buffer(encoded), read_options, parse_options, convert_options)
+                block = arrow_csv.read_csv(pa.py_buffer(csv_bytes), read_options, parse_options, convert_options)
             except pa.ArrowInvalid as error:
                 for record in self._records(self.delimiter, self._lines_before_data):
                     self._check_width(record, self.width)
@@ -102,10 +95,10 @@ class CsvTable(TableFile):
             self._check_quotes()
 
     def _check_quotes(self) -> None:
-        quotes = StrayQuoteDetector(self.path, self.delimiter)
+        quote_detector = StrayQuoteDetector(self.path, self.delimiter)
         for row in csv_rows(self._text, self.delimiter, self._lines_before_data, strict=False):
-            quotes.check(row)
-        warning = quotes.warning()
+            quote_detector.check(row)
+        warning = quote_detector.warning()
         if warning is not None and warning not in self.warnings:
             self.warnings.append(warning)
 
@@ -116,35 +109,35 @@ class CsvTable(TableFile):
 
     def _text_blocks(self) -> Iterator[str]:
         """Return the rows of data in blocks, without empty rows."""
-        size = max(_CHARACTERS_IN_BLOCK, _CHARACTERS_PER_COLUMN * self.width)
-        blank = _BLANK_CHARACTERS + self.delimiter
-        empty_rows = 0
+        block_chars = max(_CHARACTERS_IN_BLOCK, _CHARACTERS_PER_COLUMN * self.width)
+        blank_chars = _BLANK_CHARACTERS + self.delimiter
+        num_empty_rows = 0
         with self._text.open() as file:
             for _ in range(self._lines_before_data):
                 file.readline()
-            while lines := file.readlines(size):
+            while lines := file.readlines(block_chars):
                 in_quotes = "".join(lines).count('"') % 2
-                # Extend the block to the closing quote, but only up to a limit, as a lone quote (5") never closes.
-                for line in islice(file, size // 64 if in_quotes else 0):
+                # Do not end a block inside a quoted cell. Limit the search, as an inch mark (5") has no closing quote.
+                for line in islice(file, block_chars // 64 if in_quotes else 0):
                     lines.append(line)
                     if line.count('"') % 2:
                         break
-                nonempty_lines = [line for line in lines if line.strip(blank) or line.count('"') % 2]
-                empty_rows += len(lines) - len(nonempty_lines)
+                nonempty_lines = [line for line in lines if line.strip(blank_chars) or line.count('"') % 2]
+                num_empty_rows += len(lines) - len(nonempty_lines)
                 if nonempty_lines:
                     yield "".join(nonempty_lines)
-        note = pluralize(empty_rows, "empty row")
-        if empty_rows and note not in self.skipped:  # a file with categories is read twice
+        note = pluralize(num_empty_rows, "empty row")
+        if num_empty_rows and note not in self.skipped:  # a file with categories is read twice
             self.skipped.append(note)
 
-    def _records(self, delimiter: str, skip: int) -> Iterator[CsvRow]:
-        """Return the rows that are not empty, after the first `skip` lines."""
-        for line, cells in csv_rows(self._text, delimiter, skip, strict=False):
+    def _records(self, delimiter: str, skip_lines: int) -> Iterator[CsvRow]:
+        """Return the rows that are not empty, after the first `skip_lines` lines."""
+        for line, cells in csv_rows(self._text, delimiter, skip_lines, strict=False):
             if "".join(cells).strip(_BLANK_CHARACTERS):
                 yield CsvRow(line, [cell.strip() for cell in cells])
 
-    def _first_records(self, delimiter: str, skip: int, count: int) -> list[CsvRow]:
-        return list(islice(self._records(delimiter, skip), count))
+    def _first_records(self, delimiter: str, skip_lines: int, max_rows: int) -> list[CsvRow]:
+        return list(islice(self._records(delimiter, skip_lines), max_rows))
 
     def _names(self, layout: CsvLayout) -> list[str] | None:
         """Return the column names, adding an empty name if the header omits an index or trailing empty column."""
@@ -157,20 +150,20 @@ class CsvTable(TableFile):
             return names
         if not any(self.cells(-1)):
             return [*names, ""]
-        first = self.cells(0)
-        if is_row_counter(first) or not any(map(is_number, first)):
+        first_column = self.cells(0)
+        if is_row_counter(first_column) or not any(map(is_number, first_column)):
             return ["", *names]  # R writes row names without a header cell
         return names
 
     def _check_width(self, record: CsvRow, width: int) -> None:
         if len(record.cells) == width:
             return
-        fix = "correct the line"
+        hint = "correct the line"
         if any("\n" in cell or self.delimiter in cell for cell in record.cells):
-            fix = "check the quotes in this line"
+            hint = "check the quotes in this line"
         elif record.line == self._lines_before_data + 1:
-            fix = "correct the line, or set data.delimiter, or data.skip_rows for lines above the table"
-        raise row_width_error(self.path, record, width, self.delimiter, fix)
+            hint = "correct the line, or set data.delimiter, or data.skip_rows for lines above the table"
+        raise row_width_error(self.path, record, width, self.delimiter, hint)
 
     def _report_layout(self, config: TableConfig, records: list[CsvRow], layout: CsvLayout) -> None:
         """Record the detected delimiter, encoding and header in the file's notes and warnings."""

@@ -12,14 +12,7 @@ from gosgd.utils.errors import UserError, clip
 
 
 class Currencies:
-    """The currencies of the numeric columns of one file.
-
-    Args:
-        expected: the training file's currencies, keyed by column index in this file.
-
-    Attributes:
-        by_column: each price column's currency, from `expected` or else the preview. Other columns allow no currency.
-    """
+    """Tracks the currency of each price column, from the training file (`expected`) or else this file's first rows."""
 
     def __init__(self, file: TableFile, columns: Iterable[int], expected: Mapping[int, str]) -> None:
         self._file = file
@@ -34,21 +27,21 @@ class Currencies:
 
     def strip(self, column: int, cells: pa.Array, first_row: int) -> pa.Array:
         """Strip the currency symbol from a block of cells. Mixed currencies in a column raise a `UserError`."""
-        if (expected := self.by_column.get(column)) is None:
+        if (column_currency := self.by_column.get(column)) is None:
             return cells
-        distinct = cells.fill_null("").dictionary_encode()
+        encoded_cells = cells.fill_null("").dictionary_encode()
         amounts = []
-        for cell in distinct.dictionary.to_pylist():
+        for cell in encoded_cells.dictionary.to_pylist():
             currency, amount = split_currency(cell.strip())
-            if currency and currency != expected:
+            if currency and currency != column_currency:
                 raise UserError(
                     f"{self._file.place(first_row + cells.index(cell).as_py())}: column {self._file.name(column)}: got"
-                    f" {clip(cell, 60)!r}, expected an amount in {expected}; convert the column to one currency"
+                    f" {clip(cell, 60)!r}, expected an amount in {column_currency}; convert the column to one currency"
                 )
             if not currency and column in self._columns_with_symbol and is_number(amount) and not is_missing(amount):
                 self._warn_about_bare_number(column, amount)
             amounts.append(amount)
-        return pa.array(amounts, cells.type).take(distinct.indices)
+        return pa.array(amounts, cells.type).take(encoded_cells.indices)
 
     def _warn_about_bare_number(self, column: int, cell: str) -> None:
         if column not in self._warned_columns:

@@ -10,7 +10,7 @@ from gosgd.trainers.data.files.text_file import Encoding
 
 
 class TableConfig(DataConfig):
-    """Options of a table."""
+    """Options of a tabular data set."""
 
     name: Literal["table"] = "table"
     path: str = Field(min_length=1, description="CSV, Parquet or Arrow file, or .npz with arrays x [N, F] and y [N]")

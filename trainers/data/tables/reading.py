@@ -43,16 +43,10 @@ _FORMAT_DESCRIPTIONS = {"parquet": PARQUET, "json": "JSON"}
 
 @dataclass
 class Table:
-    """The rows of the training file, followed by those of the test file if there is one.
+    """The rows of the training file, followed by those of the test file if there is one."""
 
-    Attributes:
-        x: the features, [N, F].
-        y: int64 class indices or float64 regression targets, [N].
-        num_train_rows: the number of rows of the training file.
-    """
-
-    x: npt.NDArray[np.float64]
-    y: npt.NDArray[Any]
+    x: npt.NDArray[np.float64]  # features, [rows, features]
+    y: npt.NDArray[Any]  # int64 class indices or float64 regression targets, [rows]
     class_names: list[str]
     feature_names: list[str]
     num_train_rows: int
@@ -96,25 +90,26 @@ def read_table(
     feature_names = train.feature_names()
     x = _allocate(train.file.path, sum(reader.file.max_rows for reader in readers), len(feature_names))
     y = np.empty(len(x), np.float64 if train.columns.has_numeric_target else np.int32)
-    values = {name: index for index, name in enumerate(class_names)}
-    rows = 0
+    label_to_idx = {name: index for index, name in enumerate(class_names)}
+    num_rows = 0
     for reader in readers:
-        reader.read_into(x[rows:], y[rows:], values)
-        rows += reader.rows
+        reader.read_into(x[num_rows:], y[num_rows:], label_to_idx)
+        num_rows += reader.rows
     if is_resumed and layout is not None and not layout.allows_new_categories:
         _reject_unknown_categories(train)
-    y = y[:rows]
-    target = train.file.name(train.columns.target)
+    y = y[:num_rows]
+    target_name = train.file.name(train.columns.target)
     names: list[str] = []
     if train.columns.has_numeric_target:
-        targets = f"targets from {y.min():g} to {y.max():g} in column {target}"
+        target_note = f"targets from {y.min():g} to {y.max():g} in column {target_name}"
     else:
-        class_of_value, names = _resolve_classes(train, list(values), class_names, config.path)
+        class_of_value, names = _resolve_classes(train, list(label_to_idx), class_names, config.path)
         y = class_of_value[y]
-        targets = f"{len(names):,} classes in column {target} ({name_list(names)})"
+        target_note = f"{len(names):,} classes in column {target_name} ({name_list(names)})"
 
     notes = [
-        f"{config.path}{train.notes()}: {pluralize(train.rows, 'row')}, {pluralize(x.shape[1], 'feature')}, {targets}"
+        f"{config.path}{train.notes()}: {pluralize(train.rows, 'row')}, {pluralize(x.shape[1], 'feature')},"
+        f" {target_note}"
     ]
     if train.categories:
         encoded = [f"{train.file.name(column)} ({len(encoder.values)})" for column, encoder in train.categories.items()]
@@ -126,26 +121,28 @@ def read_table(
     warnings = [warning for reader in readers for warning in reader.file.warnings]
     if layout is None and names:
         warnings += class_label_warnings(names, np.bincount(y), np.bincount(y[: train.rows], minlength=len(names)))
-    return Table(x[:rows], y, names, feature_names, train.rows, summary_line(notes, skipped), warnings, train.layout())
+    return Table(
+        x[:num_rows], y, names, feature_names, train.rows, summary_line(notes, skipped), warnings, train.layout()
+    )
 
 
 def _resolve_classes(
-    train: CellReader, values: list[str], expected: Sequence[str], path: str
+    train: CellReader, values: list[str], model_classes: Sequence[str], path: str
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
     """Return the class index of each distinct target value, and the class names."""
     fix = f"that is column {train.file.name(train.columns.target)}; set data.target to use another one"
-    if other := likely_target(train.file, train.columns):
-        fix += f", such as {other!r}"
+    if likely_name := likely_target(train.file, train.columns):
+        fix += f", such as {likely_name!r}"
     try:
-        if not expected and are_prices(values):
+        if not model_classes and are_prices(values):
             raise FractionalTargetError(f"{path}: the target holds prices such as {values[0]}, expected classes; {fix}")
         class_of_value, names = assign_class_indices(values, train.decimal, path, fix)
     except FractionalTargetError as error:
         raise FractionalTargetError(f"{error}; to predict continuous values, set task.name=regression") from None
-    if expected and names != list(expected):
-        unknown = next(name for name in names if name not in expected)
+    if model_classes and names != list(model_classes):
+        unknown_class = next(name for name in names if name not in model_classes)
         raise UserError(
-            f"{path}: got the class {unknown!r}, expected one of the model's classes: {name_list(expected)}"
+            f"{path}: got the class {unknown_class!r}, expected one of the model's classes: {name_list(model_classes)}"
         )
     return class_of_value, names
 
@@ -194,17 +191,17 @@ def _open_readers(config: TableConfig, layout: TableLayout | None, is_resumed: b
     return [train_reader, _open_with_layout(train_reader.layout(), config, "data.test_path", config.test_path)]
 
 
-def _open_with_layout(train: TableLayout, config: TableConfig, key: str, name: str) -> CellReader:
-    file = _open(config, key, name, train.names or [])
-    return _reader_with_layout(train, file, match_columns(file, train, _config_for_file(file, config)), config)
+def _open_with_layout(layout: TableLayout, config: TableConfig, config_key: str, name: str) -> CellReader:
+    file = _open(config, config_key, name, layout.names or [])
+    return _reader_with_layout(layout, file, match_columns(file, layout, _config_for_file(file, config)), config)
 
 
-def _reader_with_layout(train: TableLayout, file: TableFile, columns: Columns, config: TableConfig) -> CellReader:
-    column_mapping = dict(zip(train.features, columns.features, strict=True))
-    categories = {column_mapping[column]: Categories(values) for column, values in train.categories.items()}
-    column_mapping[train.target] = columns.target
-    currencies = {column_mapping[column]: currency for column, currency in train.currencies.items()}
-    return CellReader(file, columns, categories, config.decimal, train.decimal, currencies)
+def _reader_with_layout(layout: TableLayout, file: TableFile, columns: Columns, config: TableConfig) -> CellReader:
+    column_mapping = dict(zip(layout.features, columns.features, strict=True))
+    categories = {column_mapping[column]: Categories(values) for column, values in layout.categories.items()}
+    column_mapping[layout.target] = columns.target
+    currencies = {column_mapping[column]: currency for column, currency in layout.currencies.items()}
+    return CellReader(file, columns, categories, config.decimal, layout.decimal, currencies)
 
 
 def _config_for_file(file: TableFile, config: TableConfig) -> TableConfig:
@@ -212,8 +209,8 @@ def _config_for_file(file: TableFile, config: TableConfig) -> TableConfig:
     return config.model_copy(update={"target": -1}) if isinstance(file, NpzTable) else config
 
 
-def _open(config: TableConfig, key: str, name: str, expected: list[str]) -> TableFile:
-    path = Path(name).expanduser()
+def _open(config: TableConfig, key: str, file_name: str, expected_names: list[str]) -> TableFile:
+    path = Path(file_name).expanduser()
     if not path.is_file():
         raise UserError(f"table: found no file {path} (in {Path.cwd()}); set {key} to a CSV, Parquet or .npz file")
     if path.suffix.lower() == ".npz":
@@ -221,7 +218,7 @@ def _open(config: TableConfig, key: str, name: str, expected: list[str]) -> Tabl
     file = DataFile(path)
     file_format = describe_format(path, file.head) or _FORMAT_DESCRIPTIONS.get(format_by_name(path))
     if file_format is None:
-        return CsvTable(file, config, expected)
+        return CsvTable(file, config, expected_names)
     if file_format in (PARQUET, ARROW):
         return ColumnarTable(path, ColumnarFile(file, is_parquet=file_format == PARQUET))
     raise UserError(f"{path}: got {file_format}, expected CSV, Parquet, Arrow or .npz; save the table in such a format")
@@ -229,10 +226,10 @@ def _open(config: TableConfig, key: str, name: str, expected: list[str]) -> Tabl
 
 def _allocate(path: Path, rows: int, features: int) -> npt.NDArray[np.float64]:
     # Check up front: Linux overcommits memory, so the allocation would succeed and the OOM killer would strike later.
-    needed_bytes, available = _BYTES_PER_CELL * rows * features, available_memory()
-    if needed_bytes > available:
+    needed_bytes, free_bytes = _BYTES_PER_CELL * rows * features, available_memory()
+    if needed_bytes > free_bytes:
         raise UserError(
             f"{path}: {rows:,} rows of {features:,} features need {needed_bytes:,} bytes of memory, but only"
-            f" {available:,} bytes are available; use fewer rows, or drop columns with data.ignore"
+            f" {free_bytes:,} bytes are available; use fewer rows, or drop columns with data.ignore"
         )
     return np.empty((rows, features))

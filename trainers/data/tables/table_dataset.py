@@ -22,11 +22,7 @@ _CELLS_PER_CHUNK = 2**14
 
 @DATA.register(TableConfig)
 def table(config: TableConfig) -> RawData:
-    """Read a table; the classes are the values of the target in ascending order.
-
-    Raises:
-        UserError: a file is missing, damaged or ambiguous, a cell is not a number, or the table is too large.
-    """
+    """Read a table; the classes are the values of the target in ascending order."""
     return split_table(config, None, ())
 
 
@@ -51,9 +47,9 @@ def load_test_table(config: TableConfig, path: str, layout: TableLayout, class_n
 
     if not Path(path).expanduser().is_file():
         raise UserError(f"data.test_path: found no file {path} (in {Path.cwd()})")
-    loaded = read_table(config.model_copy(update={"path": path, "test_path": None}), layout, class_names)
-    rows = TensorSource(torch.from_numpy(loaded.x), torch.from_numpy(loaded.y))
-    return RawData(rows, rows, len(class_names) or 1, summary=loaded.summary, warnings=loaded.warnings, table=layout)
+    table = read_table(config.model_copy(update={"path": path, "test_path": None}), layout, class_names)
+    rows = TensorSource(torch.from_numpy(table.x), torch.from_numpy(table.y))
+    return RawData(rows, rows, len(class_names) or 1, summary=table.summary, warnings=table.warnings, table=layout)
 
 
 def _read_and_split(
@@ -61,32 +57,32 @@ def _read_and_split(
 ) -> RawData:
     from gosgd.trainers.data.tables.reading import read_table  # lazy, so that other datasets need no pyarrow
 
-    loaded = read_table(config, layout, class_names, is_resumed)
-    x, y, train_size = loaded.x, loaded.y, loaded.num_train_rows
+    full_table = read_table(config, layout, class_names, is_resumed)
+    x, y, train_size = full_table.x, full_table.y, full_table.num_train_rows
     if config.test_path is None:
-        strata = y if loaded.class_names else np.zeros(len(y))
+        strata = y if full_table.class_names else np.zeros(len(y))
         train, test = stratified_split(strata, max(1, round(config.test_fraction * len(y))), config.split_seed)
         _move_test_rows_to_end(x, train, test)
         y = np.concatenate([y[train], y[test]])
         train_size = len(train)
     samples = TensorSource(torch.from_numpy(x), torch.from_numpy(y))
-    parts = TensorSource(*samples[:train_size]), TensorSource(*samples[train_size:])
+    splits = TensorSource(*samples[:train_size]), TensorSource(*samples[train_size:])
     return RawData(
-        *parts,
-        len(loaded.class_names) or 1,
-        summary=loaded.summary,
-        warnings=loaded.warnings,
-        class_names=loaded.class_names,
-        feature_names=loaded.feature_names,
-        table=loaded.layout,
+        *splits,
+        len(full_table.class_names) or 1,
+        summary=full_table.summary,
+        warnings=full_table.warnings,
+        class_names=full_table.class_names,
+        feature_names=full_table.feature_names,
+        table=full_table.layout,
     )
 
 
-def _move_test_rows_to_end(x: npt.NDArray[np.float64], train: Indices, test: Indices) -> None:
-    """Reorder the rows in place, so that the training rows need no copy. `train` must be ascending."""
-    test_rows = x[test]
-    size = max(1, _CELLS_PER_CHUNK // x.shape[1])
-    for start in range(0, len(train), size):
-        rows = train[start : start + size]
-        x[start : start + len(rows)] = x[rows]
-    x[len(train) :] = test_rows
+def _move_test_rows_to_end(x: npt.NDArray[np.float64], train_indices: Indices, test_indices: Indices) -> None:
+    """Reorder the rows in place, so that the training rows need no copy. `train_indices` must be ascending."""
+    test_rows = x[test_indices]
+    rows_per_chunk = max(1, _CELLS_PER_CHUNK // x.shape[1])
+    for start in range(0, len(train_indices), rows_per_chunk):
+        row_indices = train_indices[start : start + rows_per_chunk]
+        x[start : start + len(row_indices)] = x[row_indices]
+    x[len(train_indices) :] = test_rows

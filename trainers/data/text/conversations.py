@@ -25,15 +25,11 @@ _PAD_TO_MULTIPLE = 8
 
 @dataclass(frozen=True)
 class Conversations:
-    """Tokenized conversations; see `conversation_arrays`.
-
-    Attributes:
-        index: (token offset, length, tokens before the first answer) of each conversation, shape [N, 3].
-    """
+    """Tokenized conversations, concatenated into flat arrays."""
 
     tokens: Tokens
-    answers: npt.NDArray[np.bool_]
-    index: npt.NDArray[np.int64]
+    answers: npt.NDArray[np.bool_]  # loss mask, True for the tokens of the assistant's answers
+    index: npt.NDArray[np.int64]  # [N, 3]: each conversation's token offset, length and first answer position
 
     @classmethod
     def of(cls, arrays: Arrays) -> Conversations:
@@ -53,28 +49,24 @@ class Conversations:
 
     def answered_within(self, context: int) -> Conversations:
         """Return the conversations whose first answer starts within the first `context` tokens."""
-        fits = self.index[:, 2] <= context
-        return self if fits.all() else self[fits]
+        has_answer = self.index[:, 2] <= context
+        return self if has_answer.all() else self[has_answer]
 
     def split(self, test_fraction: float, context: int) -> tuple[Conversations, Conversations]:
-        """Hold out the last conversations, making sure that both splits have an answer within `context` tokens.
-
-        Raises:
-            UserError: fewer than two conversations have an answer within the context.
-        """
-        usable = np.flatnonzero(self.index[:, 2] <= context)
-        if len(usable) < 2:
+        """Hold out the last conversations, making sure that both splits have an answer within `context` tokens."""
+        usable_ids = np.flatnonzero(self.index[:, 2] <= context)
+        if len(usable_ids) < 2:
             raise UserError(
-                f"got only {pluralize(len(usable), 'conversation')} whose answer begins within data.context = {context}"
-                " tokens, too few to hold some out for testing; raise data.context"
+                f"got only {pluralize(len(usable_ids), 'conversation')} whose answer begins within data.context ="
+                f" {context} tokens, too few to hold some out for testing; raise data.context"
             )
 
         def train_count(count: int) -> int:
             return max(1, count - max(1, round(test_fraction * count)))
 
         split_index = train_count(len(self))
-        if not usable[0] < split_index <= usable[-1]:
-            split_index = int(usable[train_count(len(usable))])
+        if not usable_ids[0] < split_index <= usable_ids[-1]:
+            split_index = int(usable_ids[train_count(len(usable_ids))])
         return self[:split_index], self[split_index:]
 
 
@@ -113,24 +105,26 @@ class ConversationData(Data):
         self._train = train.answered_within(context)
         self._test = test.answered_within(context)
         self._test_tokens = test_tokens
-        for usable, name in ((self._train, "training"), (self._test, "held-out")):
-            if not len(usable):
+        for conversations, name in ((self._train, "training"), (self._test, "held-out")):
+            if not len(conversations):
                 raise UserError(
                     f"got no {name} conversation whose answer begins within data.context = {context} tokens; raise"
                     " data.context"
                 )
         self.sizes = len(self._train), len(self._test)
         total = len(train) + len(test)
-        num_truncated = sum(int((part.lengths > context + 1).sum()) for part in (self._train, self._test))
-        skipped = total - sum(self.sizes)
+        num_truncated = sum(int((split.lengths > context + 1).sum()) for split in (self._train, self._test))
+        num_skipped = total - sum(self.sizes)
         self.too_long = ", ".join(
-            f"{count:,} {outcome}" for count, outcome in ((num_truncated, "cut"), (skipped, "skipped")) if count
+            f"{count:,} {outcome}" for count, outcome in ((num_truncated, "cut"), (num_skipped, "skipped")) if count
         )
         if self.too_long:
-            result = f" ({self.too_long} because no answer would be left)" if skipped else ", and are truncated"
+            outcome_note = (
+                f" ({self.too_long} because no answer would be left)" if num_skipped else ", and are truncated"
+            )
             self.warnings = [
-                f"{num_truncated + skipped:,} of {total:,} conversations are longer than data.context = {context}"
-                f" tokens{result}; raise it"
+                f"{num_truncated + num_skipped:,} of {total:,} conversations are longer than data.context = {context}"
+                f" tokens{outcome_note}; raise it"
             ]
 
     def train_size(self) -> int:
@@ -150,9 +144,9 @@ class ConversationData(Data):
         )
 
     def _iter_training_batches(
-        self, reader: SamplerSpec, first_epoch: int, first_position: int
+        self, sampler_spec: SamplerSpec, first_epoch: int, first_position: int
     ) -> Iterator[BatchWithPosition]:
-        order = SampleOrder(len(self._train), self.batch_size, reader)
+        order = SampleOrder(len(self._train), self.batch_size, sampler_spec)
         shuffled_epoch = -1
         for epoch, position in order.positions(first_epoch, first_position):
             if epoch != shuffled_epoch:
@@ -165,8 +159,8 @@ class ConversationData(Data):
     ) -> Iterator[Batch]:
         """Yield batches of evenly spaced conversations, limited to about `test_tokens` tokens in total."""
         mean_length = float(np.minimum(samples.lengths, self.shape[0]).mean())
-        count = min(len(samples), max(1, int(self._test_tokens / mean_length)), most or len(samples))
-        indices = np.linspace(0, len(samples) - 1, count).round().astype(np.int64)[shard.of(count)]
+        num_samples = min(len(samples), max(1, int(self._test_tokens / mean_length)), most or len(samples))
+        indices = np.linspace(0, len(samples) - 1, num_samples).round().astype(np.int64)[shard.of(num_samples)]
         for offset in range(0, len(indices), self.batch_size):
             yield self._batch(samples, indices[offset : offset + self.batch_size])
 
@@ -179,7 +173,7 @@ class ConversationData(Data):
             yield {"input_ids": torch.from_numpy(tokens)[None], "labels": torch.from_numpy(labels)[None]}
 
     def _batch(self, conversations: Conversations, indices: npt.NDArray[np.int64]) -> Batch:
-        """Return inputs and targets, int64 [B, T] with T <= context, for the B selected conversations."""
+        """Return padded input ids and next-token targets, int64 [batch, length], for the selected conversations."""
         (context,) = self.shape
         lengths = np.minimum(conversations.lengths[indices] - 1, context)
         padded_length = min(context, -(-int(lengths.max()) // _PAD_TO_MULTIPLE) * _PAD_TO_MULTIPLE)

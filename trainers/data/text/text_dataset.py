@@ -35,7 +35,7 @@ from gosgd.utils.errors import UserError
 _DEFAULT_TEXT_CONTEXT = 512
 _DEFAULT_CHAT_CONTEXT = 2048
 _MIN_BATCHES = 8
-"""With `context: null`, sequences are shortened until a small corpus has this many batches for workers to split."""
+"""The default context length is reduced until a small corpus yields at least this many batches per epoch."""
 
 Source = LocalFiles | HubSplit
 
@@ -116,11 +116,7 @@ class _Corpus(NamedTuple):
 
 @DATA.register(TextConfig)
 def text(config: TextConfig) -> Data:
-    """Load a corpus from the token cache, tokenizing it first on a cache miss.
-
-    Raises:
-        UserError: the corpus or the tokenizer cannot be found or read, or the corpus is too short.
-    """
+    """Load a corpus from the token cache, tokenizing it first on a cache miss."""
     return _build_data(config, is_partial=False)
 
 
@@ -138,13 +134,13 @@ def _build_data(config: TextConfig, is_partial: bool) -> Data:
         source: Source = _standard_library()
     else:
         source = _find_source("data.path", config.path, config, options)
-    source, held_out = _with_held_out(source, config, options)
+    source, test_source = _with_held_out(source, config, options)
     tokenizer = _load_tokenizer(config)
     train = _read(source, config, options, tokenizer)
-    if held_out is None and isinstance(source, HubSplit):
+    if test_source is None and isinstance(source, HubSplit):
         candidates = [split for split in HELD_OUT_SPLITS if split in train.account.splits and split != source.split]
-        held_out = dataclasses.replace(source, split=candidates[0]) if candidates else None
-    test = None if held_out is None else _read(held_out, config, options, tokenizer)
+        test_source = dataclasses.replace(source, split=candidates[0]) if candidates else None
+    test = None if test_source is None else _read(test_source, config, options, tokenizer)
     if test is not None and test.is_chat != train.is_chat:
         raise UserError(
             f"got plain text in one of {train.name} and {test.name} and conversations in the other, expected the same"
@@ -157,8 +153,8 @@ def _build_data(config: TextConfig, is_partial: bool) -> Data:
         data = _text_data(config, train, test, tokenizer)
     if tokenizer is not None:
         data.tokenizer = tokenizer
-        rows = (row for _, targets in data.test_batches() for row in targets)
-        data.bytes_per_token = tokenizers.bytes_per_token(tokenizer, rows)
+        target_rows = (row for _, targets in data.test_batches() for row in targets)
+        data.bytes_per_token = tokenizers.bytes_per_token(tokenizer, target_rows)
     data.summary = _summary(config, data, train, test)
     warnings = (test.account.warnings if test else {}) | train.account.warnings
     all_stats = [train.account] if test is None else [train.account, test.account]
@@ -180,8 +176,8 @@ def _summary(config: TextConfig, data: Data, train: _Corpus, test: _Corpus | Non
     if test is not None:
         parts.append(f"held out: {test.describe()}")
     elif isinstance(data, ConversationData) and not train.account.is_partial and config.held_out == "test":
-        training, held_out = data.sizes
-        parts.append(f"{training:,} for training, the last {held_out:,} held out")
+        num_train, num_test = data.sizes
+        parts.append(f"{num_train:,} for training, the last {num_test:,} held out")
     else:
         parts.append(f"held out: the last {100 * config.test_fraction:g} %")
     if config.held_out == "validation":
@@ -200,25 +196,25 @@ def _standard_library() -> LocalFiles:
     return LocalFiles(str(folder), [file for file in files if file.is_file()], "texts")
 
 
-def _find_source(key: str, path: str, config: TextConfig, options: ReadOptions) -> Source:
+def _find_source(config_key: str, path: str, config: TextConfig, options: ReadOptions) -> Source:
     if files := local_files.find_files(path, options):
         return files
-    name = Path(path)
-    is_file_name = format_by_name(name) != "text" or data_suffix(name) in (".txt", ".md")
-    if "/" in path and hub.is_repo_id(path) and not is_file_name and not name.parent.is_dir():
+    local_path = Path(path)
+    is_file_name = format_by_name(local_path) != "text" or data_suffix(local_path) in (".txt", ".md")
+    if "/" in path and hub.is_repo_id(path) and not is_file_name and not local_path.parent.is_dir():
         return HubSplit(path, config.subset, config.split)
-    raise UserError(f"{key}: found no file or folder {name.expanduser()} (in {Path.cwd()})")
+    raise UserError(f"{config_key}: found no file or folder {local_path.expanduser()} (in {Path.cwd()})")
 
 
 def _with_held_out(source: Source, config: TextConfig, options: ReadOptions) -> tuple[Source, Source | None]:
     """Return the training corpus and any held-out corpus, found through `data.test_path` or the file names."""
-    held_out: Source | None = None
+    test_source: Source | None = None
     if isinstance(source, LocalFiles) and config.path is not None:
-        source, held_out = local_files.split_by_names(source, options)
-        held_out = held_out or local_files.find_held_out_siblings(source, options)
+        source, test_source = local_files.split_by_names(source, options)
+        test_source = test_source or local_files.find_held_out_siblings(source, options)
     if config.test_path is not None:
-        held_out = _find_source("data.test_path", config.test_path, config, options)
-    return source, held_out
+        test_source = _find_source("data.test_path", config.test_path, config, options)
+    return source, test_source
 
 
 def _load_tokenizer(config: TextConfig) -> Tokenizer | None:
@@ -253,12 +249,12 @@ def _read(source: Source, config: TextConfig, options: ReadOptions, tokenizer: T
         return tokenize_documents(documents, tokenizer, config.separator, has_template, stats)
 
     full_read_options = dataclasses.asdict(dataclasses.replace(options, is_partial=False))
-    identity = [source.identity(), full_read_options, config.tokenizer, config.separator, has_template]
-    version = [source.version(), None if tokenizer is None else tokenizers.fingerprint(tokenizer)]
+    cache_key = [source.identity(), full_read_options, config.tokenizer, config.separator, has_template]
+    fingerprint = [source.version(), None if tokenizer is None else tokenizers.fingerprint(tokenizer)]
     if options.is_partial:
-        arrays, stats = cache.look_up(identity, version) or cache.tokenize_uncached(tokenize)
+        arrays, stats = cache.look_up(cache_key, fingerprint) or cache.tokenize_uncached(tokenize)
     else:
-        arrays, stats = cache.load_or_tokenize(identity, version, tokenize)
+        arrays, stats = cache.load_or_tokenize(cache_key, fingerprint, tokenize)
     if "tokens" not in arrays and stats.columns:
         hints = "".join(
             f"; {warning}" for warning in [*stats.describe_chat_warnings()[:1], *describe_unused(stats)[:1]]
@@ -281,15 +277,15 @@ def _context_length(config: TextConfig, tokenizer: Tokenizer | None, default_len
     return min(default_length, tokenizers.max_context_length(config.tokenizer, tokenizer))
 
 
-def _text_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | None, tokenizer: Tokenizer | None) -> Data:
+def _text_data(config: TextConfig, corpus: _Corpus, test_corpus: _Corpus | None, tokenizer: Tokenizer | None) -> Data:
     train = corpus.arrays["tokens"]
-    if held_out is None and corpus.account.is_partial:
+    if test_corpus is None and corpus.account.is_partial:
         test = train  # a preview never reaches the held-out end of the corpus
-    elif held_out is None:
+    elif test_corpus is None:
         split_index = len(train) - round(config.test_fraction * len(train))
         train, test = train[:split_index], train[split_index:]
     else:
-        test = held_out.arrays["tokens"]
+        test = test_corpus.arrays["tokens"]
     if config.held_out == "validation" and not corpus.account.is_partial:
         split_index = len(train) - config.validation_size(len(train))
         train, test = train[:split_index], train[split_index:]
@@ -302,11 +298,11 @@ def _text_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | None, to
     return TextData(config, train, test, vocab_size=256 if tokenizer is None else len(tokenizer))
 
 
-def _conversation_data(config: TextConfig, corpus: _Corpus, held_out: _Corpus | None, tokenizer: Tokenizer) -> Data:
+def _conversation_data(config: TextConfig, corpus: _Corpus, test_corpus: _Corpus | None, tokenizer: Tokenizer) -> Data:
     context = _context_length(config, tokenizer, _DEFAULT_CHAT_CONTEXT)
     train = Conversations.of(corpus.arrays)
-    if held_out is not None:
-        test = Conversations.of(held_out.arrays)
+    if test_corpus is not None:
+        test = Conversations.of(test_corpus.arrays)
     elif len(train) < 2:
         raise UserError(
             f"{corpus.name}: got 1 conversation, expected more, because some are held out for testing; add"

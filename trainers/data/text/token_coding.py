@@ -19,14 +19,7 @@ class TokenCodec(NamedTuple):
 
 
 def choose_codec(own: str | None, tokenizer: Tokenizer | None, is_bytes: bool) -> TokenCodec:
-    """Use the custom tokenizer, else `tokenizer`, else bytes. As a last resort, text is a list of numeric ids.
-
-    Args:
-        own: `module:name` of an object with `encode` and `decode`, from the option `--tokenizer`.
-
-    Raises:
-        UserError: the custom tokenizer lacks `encode` or `decode`.
-    """
+    """Pick the first available codec: `own` (a `module:name`), `tokenizer`, bytes, or numeric ids."""
     if own is not None:
         return _custom_codec(own)
     if tokenizer is not None:

@@ -39,48 +39,43 @@ class TokensConfig(NextTokenConfig):
 
 @DATA.register(TokensConfig)
 def tokens(config: TokensConfig) -> NextTokenData:
-    """Map token files into memory.
-
-    Raises:
-        UserError: a file is missing, incomplete or of another format, or the files are too large to determine their
-            vocabulary.
-    """
-    train_files, test_files, skipped = _select_files(config)
+    """Load a dataset of memory-mapped token files."""
+    train_files, test_files, skip_notes = _select_files(config)
     train = _concatenate_files(train_files, config.dtype)
     train_summary = f"{config.path}: {_describe(train)}"
     if test_files:
         test = _concatenate_files(test_files, config.dtype)
-        held_out = f"held out: {name_list([path.name for path in test_files])} with {pluralize(len(test), 'token')}"
+        test_note = f"held out: {name_list([path.name for path in test_files])} with {pluralize(len(test), 'token')}"
     else:
         train, test = train.split(len(train) - round(config.test_fraction * len(train)))
-        held_out = f"held out: the last {len(test):,}"
+        test_note = f"held out: the last {len(test):,}"
     vocab_size = config.vocab_size or _infer_vocab_size(train, test)
     if config.held_out == "validation":
         train, test = train.split(len(train) - config.validation_size(len(train)))
-        held_out += f"; {validation_note(f'the last {len(test):,} tokens')}"
+        test_note += f"; {validation_note(f'the last {len(test):,} tokens')}"
     data = NextTokenData(config, train, test, vocab_size=vocab_size)
-    data.summary = summary_line([train_summary, held_out], skipped)
+    data.summary = summary_line([train_summary, test_note], skip_notes)
     return data
 
 
 def _select_files(config: TokensConfig) -> tuple[list[Path], list[Path], list[str]]:
     """Return the training files, the held-out files, which may be none, and descriptions of the skipped files."""
     path = Path(config.path).expanduser()
-    files, skipped = _find_token_files(path)
+    files, skip_notes = _find_token_files(path)
     train, validation, test = _group_by_split(files)
     if config.test_path is not None:
-        held_out, also_skipped = _find_token_files(Path(config.test_path).expanduser())
-        _, named_validation, named_test = _group_by_split(held_out)
-        held_out = named_validation or named_test or held_out
-        skipped += also_skipped
+        held_out_files, test_skip_notes = _find_token_files(Path(config.test_path).expanduser())
+        _, val_matches, test_matches = _group_by_split(held_out_files)
+        held_out_files = val_matches or test_matches or held_out_files
+        skip_notes += test_skip_notes
     else:
-        held_out = validation or test or _sibling_val_files(path)
+        held_out_files = validation or test or _sibling_val_files(path)
     if len(files) > 1:  # a pattern such as *.bin also matches the held-out files
-        resolved = {file.resolve() for file in held_out}
-        train = [file for file in train if file.resolve() not in resolved] or train
-    if unused := sorted(set(files) - set(train) - set(held_out)):
-        skipped.append(f"{name_list([file.name for file in unused])} (not for training)")
-    return train, held_out, skipped
+        held_out_paths = {file.resolve() for file in held_out_files}
+        train = [file for file in train if file.resolve() not in held_out_paths] or train
+    if unused_files := sorted(set(files) - set(train) - set(held_out_files)):
+        skip_notes.append(f"{name_list([file.name for file in unused_files])} (not for training)")
+    return train, held_out_files, skip_notes
 
 
 def _find_token_files(path: Path) -> tuple[list[Path], list[str]]:
@@ -132,9 +127,9 @@ def _group_by_split(files: Sequence[Path]) -> tuple[list[Path], list[Path], list
 
 def _concatenate_files(paths: Sequence[Path], dtype: str | None) -> ConcatenatedTokens:
     files = [inspect_file(path, dtype) for path in paths]
-    headerless = {file.dtype: file.path for file in files if not file.offset}
-    if len(headerless) > 1:
-        dtype_list = " and ".join(f"{file_dtype} in {path}" for file_dtype, path in headerless.items())
+    raw_file_by_dtype = {file.dtype: file.path for file in files if not file.offset}
+    if len(raw_file_by_dtype) > 1:
+        dtype_list = " and ".join(f"{file_dtype} in {path}" for file_dtype, path in raw_file_by_dtype.items())
         raise UserError(
             f"the token files seem to have different types ({dtype_list}), expected the same type in all; set"
             " data.dtype"

@@ -43,11 +43,7 @@ class TokenFile:
 def inspect_file(path: Path, dtype: str | None) -> TokenFile:
     """Detect a token file's layout from its content, because some tools give headerless files an .npy extension.
 
-    Args:
-        dtype: type of the ids if the file has no header; None: determine it from the first ids.
-
-    Raises:
-        UserError: the file has another format, or is incomplete.
+    `dtype` applies only to headerless files, and is inferred from the first ids if it is None.
     """
     with path.open("rb") as stream:
         file_format = describe_format(path, stream.read(32))
@@ -76,16 +72,16 @@ def _inspect_npy(path: Path) -> TokenFile:
         raise UserError(f"{path}: got an array of {ids.dtype}, expected integers: save it with .astype(np.uint32)")
     if not ids.flags.c_contiguous:
         raise UserError(f"{path}: got an array in Fortran order, expected C order: save it with .ravel()")
-    name = ".npy" if ids.ndim == 1 else ".npy with its rows joined"
-    return _with_checked_size(TokenFile(path, name, ids.dtype, ids.offset, math.prod(ids.shape)))
+    format_name = ".npy" if ids.ndim == 1 else ".npy with its rows joined"
+    return _with_checked_size(TokenFile(path, format_name, ids.dtype, ids.offset, math.prod(ids.shape)))
 
 
 def _with_checked_size(file: TokenFile) -> TokenFile:
     size = file.path.stat().st_size
-    expected = file.offset + file.count * file.dtype.itemsize
-    if size != expected:
+    expected_size = file.offset + file.count * file.dtype.itemsize
+    if size != expected_size:
         header_note = f"its header announces {file.count:,} ids of type {file.dtype}"
-        raise damaged_file_error(file.path, f"got {size:,} bytes, expected {expected:,}, as {header_note}")
+        raise damaged_file_error(file.path, f"got {size:,} bytes, expected {expected_size:,}, as {header_note}")
     return file
 
 
@@ -107,24 +103,20 @@ def _inspect_headerless(path: Path, dtype: str | None) -> TokenFile:
 
 
 def _detect_type(path: Path) -> str:
-    """Guess whether the ids are uint16 or uint32. The upper 16 bits of uint32 ids are zero or small.
-
-    Raises:
-        UserError: the ids are 64-bit, which is NumPy's default integer type.
-    """
-    halves = np.fromfile(path, "<u2", _BYTES_INSPECTED // 2)
-    lower, upper = (int(halves[start::2].max(initial=0)) for start in (0, 1))
+    """Guess whether the ids are uint16 or uint32. The upper 16 bits of uint32 ids are zero or small."""
+    uint16_values = np.fromfile(path, "<u2", _BYTES_INSPECTED // 2)
+    max_low_half, max_high_half = (int(uint16_values[start::2].max(initial=0)) for start in (0, 1))
     size = path.stat().st_size
-    if lower and size % 8 == 0 and not halves.reshape(-1, 4)[:, 2:].any():
+    if max_low_half and size % 8 == 0 and not uint16_values.reshape(-1, 4)[:, 2:].any():
         raise UserError(f"{path}: got token ids of 64 bits, expected 16 or 32: write them with .astype(np.uint32)")
-    return "uint32" if size % 4 == 0 and 1000 * upper < lower else "uint16"
+    return "uint32" if size % 4 == 0 and 1000 * max_high_half < max_low_half else "uint16"
 
 
 def _is_text(path: Path) -> bool:
-    """Guess whether a file is text. Text has no byte below the tab character, while every id below 2,304 does."""
-    start = np.fromfile(path, np.uint8, _BYTES_INSPECTED)
-    has_utf16_bom = start[:2].tobytes() == b"\xff\xfe"
-    return has_utf16_bom or bool((start >= ord("\t")).all())
+    """Guess whether a file is text: text has no byte below 9 (tab), whereas the high byte of a small token id is."""
+    first_bytes = np.fromfile(path, np.uint8, _BYTES_INSPECTED)
+    has_utf16_bom = first_bytes[:2].tobytes() == b"\xff\xfe"
+    return has_utf16_bom or bool((first_bytes >= ord("\t")).all())
 
 
 class ConcatenatedTokens:
@@ -157,12 +149,12 @@ class ConcatenatedTokens:
 
     def split(self, cut: int) -> tuple[ConcatenatedTokens, ConcatenatedTokens]:
         """Split the tokens into `[:cut]` and `[cut:]` without copying."""
-        before, after = [], []
+        files_before, files_after = [], []
         for file, start in zip(self.files, self._starts.tolist(), strict=False):
             local_cut = min(max(cut - start, 0), file.count)
-            before.append(file.part(0, local_cut))
-            after.append(file.part(local_cut, file.count))
-        return ConcatenatedTokens(before), ConcatenatedTokens(after)
+            files_before.append(file.part(0, local_cut))
+            files_after.append(file.part(local_cut, file.count))
+        return ConcatenatedTokens(files_before), ConcatenatedTokens(files_after)
 
     def _all_ids(self) -> Iterator[npt.NDArray[Any]]:
         for file_index in range(len(self.files)):
@@ -173,9 +165,9 @@ class ConcatenatedTokens:
         return np.frombuffer(map_file(self._folder / file.path, np.uint8), file.dtype, file.count, file.offset)
 
     def _check_non_negative(self, ids: npt.NDArray[Any], file_index: int) -> npt.NDArray[Any]:
-        if ids.dtype.kind == "i" and (smallest := ids.min()) < 0:
+        if ids.dtype.kind == "i" and (min_id := ids.min()) < 0:
             raise UserError(
-                f"{self.files[file_index].path}: got token id {smallest}, expected 0 or more: save the ids without"
+                f"{self.files[file_index].path}: got token id {min_id}, expected 0 or more: save the ids without"
                 " negative padding values, and in a dtype that does not overflow, such as np.uint32"
             )
         return ids

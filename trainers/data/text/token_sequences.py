@@ -94,12 +94,12 @@ class NextTokenData(Data):
         if tokens.nbytes <= MAX_BYTES_CHECKED:
             self._check_token_range(tokens)
 
-    def _check_length(self, tokens: TokenArray, name: str) -> None:
+    def _check_length(self, tokens: TokenArray, split_name: str) -> None:
         (context,) = self.shape
         if len(tokens) <= context:
             raise UserError(
-                f"got {len(tokens):,} tokens {name}, expected more than data.context = {context}; lower data.context,"
-                " or use a longer text"
+                f"got {len(tokens):,} tokens {split_name}, expected more than data.context = {context}; lower"
+                " data.context, or use a longer text"
             )
 
     def train_size(self) -> int:
@@ -115,30 +115,30 @@ class NextTokenData(Data):
         order, num_chunks = self._order(reader)
         return Batches(self._iter_training_batches, reader, order.steps * num_chunks, self.batch_size)
 
-    def _order(self, reader: SamplerSpec) -> tuple[SampleOrder, int]:
-        """Return the sequence order within one shuffle chunk, and the number of chunks per epoch."""
-        sequences = self.train_size()
-        num_chunks = -(-sequences // _MAX_SHUFFLE_SIZE)
-        return SampleOrder(sequences // num_chunks, self.batch_size, reader), num_chunks
+    def _order(self, sampler_spec: SamplerSpec) -> tuple[SampleOrder, int]:
+        """Split a large epoch into separately shuffled chunks, and return (order within a chunk, number of chunks)."""
+        num_sequences = self.train_size()
+        num_chunks = -(-num_sequences // _MAX_SHUFFLE_SIZE)
+        return SampleOrder(num_sequences // num_chunks, self.batch_size, sampler_spec), num_chunks
 
     def _iter_training_batches(self, reader: SamplerSpec, epoch: int, position: int) -> Iterator[BatchWithPosition]:
         """Yield training batches forever. Each epoch consists of interleaved chunks that are shuffled separately."""
         order, num_chunks = self._order(reader)
-        # A stride coprime to the world size gives each worker a different shard of each chunk in every epoch.
+        # A worker's shard rotates with `shuffle_id` below. A stride coprime to the world size makes it visit them all.
         stride = next(stride for stride in count(num_chunks) if math.gcd(stride, reader.world_size) == 1)
-        (context,), size, steps = self.shape, self.batch_size, order.steps * num_chunks
+        (context,), batch_size, epoch_steps = self.shape, self.batch_size, order.steps * num_chunks
         current_shuffle_id = -1
-        for batch in count(epoch * steps + position):
-            epoch, position = divmod(batch, steps)
+        for batch_index in count(epoch * epoch_steps + position):
+            epoch, position = divmod(batch_index, epoch_steps)
             chunk, offset = divmod(position, order.steps)
             if (shuffle_id := epoch * stride + chunk) != current_shuffle_id:
                 current_shuffle_id, indices = shuffle_id, order.permutation(shuffle_id)
                 first_sequence = order.parts(epoch, num_chunks)[chunk]
-            sequences = indices[offset * size : (offset + 1) * size] * num_chunks + first_sequence
+            sequence_ids = indices[offset * batch_size : (offset + 1) * batch_size] * num_chunks + first_sequence
             if self._subset is None:
-                starts = sequences * context + int(epoch * _EPOCH_SHIFT % 1 * context)
+                starts = sequence_ids * context + int(epoch * _EPOCH_SHIFT % 1 * context)
             else:
-                starts = self._subset[sequences] * context
+                starts = self._subset[sequence_ids] * context
             yield (epoch, position), self._batch(self._train, starts % (len(self._train) - context))
 
     def _evaluation(
@@ -146,9 +146,9 @@ class NextTokenData(Data):
     ) -> Iterator[Batch]:
         """Yield batches of evenly spaced, non-overlapping sequences, with at most `test_tokens` tokens in total."""
         (context,) = self.shape
-        sequences = max(1, min(len(tokens) - 1, self._test_tokens) // context)
-        sequences = min(sequences, most or sequences)
-        starts = np.linspace(0, len(tokens) - 1 - context, sequences).astype(np.int64)[shard.of(sequences)]
+        num_sequences = max(1, min(len(tokens) - 1, self._test_tokens) // context)
+        num_sequences = min(num_sequences, most or num_sequences)
+        starts = np.linspace(0, len(tokens) - 1 - context, num_sequences).astype(np.int64)[shard.of(num_sequences)]
         for offset in range(0, len(starts), self.batch_size):
             yield self._batch(tokens, starts[offset : offset + self.batch_size])
 
@@ -159,7 +159,7 @@ class NextTokenData(Data):
             yield self._batch(self._train, np.array([start]))
 
     def _batch(self, tokens: TokenArray, starts: npt.NDArray[np.int64]) -> Batch:
-        """Inputs and targets, int64 [B, context], of the sequences that begin at `starts` [B]."""
+        """Return input ids and next-token targets, int64 [batch, context], for sequences at the offsets `starts`."""
         windows = tokens[starts[:, None] + np.arange(self.shape[0] + 1)]
         self._check_token_range(windows)
         inputs, targets = (torch.from_numpy(part.astype(np.int64)) for part in (windows[:, :-1], windows[:, 1:]))
@@ -168,16 +168,16 @@ class NextTokenData(Data):
         return to_device((inputs, targets), self.device)
 
     def _check_token_range(self, tokens: TokenArray) -> None:
-        if (largest := tokens.max()) >= self.classes:
+        if (max_id := tokens.max()) >= self.classes:
             raise UserError(
-                f"got token id {largest}, expected ids below data.vocab_size = {self.classes}; raise data.vocab_size"
+                f"got token id {max_id}, expected ids below data.vocab_size = {self.classes}; raise data.vocab_size"
             )
 
 
 def map_file(path: Path, dtype: npt.DTypeLike) -> Tokens:
     """Map a file into memory; it must not be empty."""
     with path.open("rb") as file:
-        mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-    if len(mapped) > MAX_BYTES_CHECKED:
-        mapped.madvise(mmap.MADV_RANDOM)  # disable readahead, which would fetch 128 KiB for every sequence
-    return np.frombuffer(mapped, dtype)
+        memory_map = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    if len(memory_map) > MAX_BYTES_CHECKED:
+        memory_map.madvise(mmap.MADV_RANDOM)  # disable readahead, which would fetch 128 KiB for every sequence
+    return np.frombuffer(memory_map, dtype)

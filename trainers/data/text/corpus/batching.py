@@ -8,15 +8,15 @@ from typing import TypeVar
 Item = TypeVar("Item")
 
 
-def batch_by_size(items: Iterable[Item], size_of: Callable[[Item], int], size: int) -> Iterator[list[Item]]:
+def batch_by_size(items: Iterable[Item], size_fn: Callable[[Item], int], size: int) -> Iterator[list[Item]]:
     """Group items into lists, closing each list once its total size reaches `size`. The last list may be empty."""
     batch: list[Item] = []
-    total = 0
+    total_size = 0
     for item in items:
         batch.append(item)
-        total += size_of(item)
-        if total >= size:
+        total_size += size_fn(item)
+        if total_size >= size:
             yield batch
             batch = []
-            total = 0
+            total_size = 0
     yield batch

@@ -13,28 +13,28 @@ _MAX_CONVERSATIONS = 5000
 
 def preview_documents(documents: Iterable[Document], stats: ReadStats) -> Iterator[Document]:
     """Yield documents up to the preview limits, and set `stats.is_partial` if the corpus was truncated."""
-    characters = 0
+    num_chars = 0
 
-    def first_blocks(text: Text) -> Iterator[str]:
-        nonlocal characters
+    def truncated_blocks(text: Text) -> Iterator[str]:
+        nonlocal num_chars
         for block in text.blocks:
-            kept = block[: _MAX_CHARACTERS - characters]
-            characters += len(kept)
-            yield kept
-            if len(kept) < len(block):
+            kept_text = block[: _MAX_CHARACTERS - num_chars]
+            num_chars += len(kept_text)
+            yield kept_text
+            if len(kept_text) < len(block):
                 stats.is_partial = True
                 return
 
-    conversations = 0
+    num_conversations = 0
     for document in documents:
-        if characters >= _MAX_CHARACTERS or conversations >= _MAX_CONVERSATIONS:
+        if num_chars >= _MAX_CHARACTERS or num_conversations >= _MAX_CONVERSATIONS:
             stats.is_partial = True
             return
         if isinstance(document, Text):
-            yield Text(first_blocks(document))
+            yield Text(truncated_blocks(document))
             if stats.is_partial:
                 return
         else:
-            conversations += 1
-            characters += len(str([document.messages, document.tools]))
+            num_conversations += 1
+            num_chars += len(str([document.messages, document.tools]))
             yield document

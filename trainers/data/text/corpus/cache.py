@@ -40,8 +40,8 @@ Tokenize = Callable[[ReadStats], Iterable[Arrays]]
 
 
 def cache_folder() -> Path:
-    if configured := os.environ.get(CACHE_DIR_ENV_VAR):
-        return Path(configured).expanduser() / "corpora"
+    if custom_dir := os.environ.get(CACHE_DIR_ENV_VAR):
+        return Path(custom_dir).expanduser() / "corpora"
     home = Path(os.path.expanduser("~"))  # noqa: PTH111 (pathlib raises an error for a user without a home)
     return Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache") / "gosgd" / "corpora"
 
@@ -49,20 +49,15 @@ def cache_folder() -> Path:
 def load_or_tokenize(identity: Any, version: Any, tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
     """Memory-map a tokenized corpus from the cache, tokenizing it first if the entry is missing or stale.
 
-    Args:
-        identity: JSON-serializable cache key.
-        version: JSON-serializable fingerprint of the content.
-
-    Raises:
-        UserError: the corpus cannot be read, or the disk is full.
+    `identity` is the cache key, and `version` is a fingerprint of the content. Both must be JSON-serializable.
     """
-    entry, version_hash = _entry_path(identity), _digest(version)
+    entry_dir, version_hash = _entry_path(identity), _digest(version)
     with contextlib.ExitStack() as stack:
         try:
-            stack.enter_context(_lock_entry(entry))
+            stack.enter_context(_lock_entry(entry_dir))
         except OSError as error:
-            return _open(entry, version_hash) or _without_cache(tokenize, error)
-        return _open(entry, version_hash) or _write(entry, version_hash, tokenize)
+            return _open(entry_dir, version_hash) or _without_cache(tokenize, error)
+        return _open(entry_dir, version_hash) or _write(entry_dir, version_hash, tokenize)
 
 
 def look_up(identity: Any, version: Any) -> tuple[Arrays, ReadStats] | None:
@@ -76,8 +71,8 @@ def tokenize_uncached(tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
         return _write(Path(folder), "", tokenize)
 
 
-def _entry_path(identity: Any) -> Path:
-    return cache_folder() / _digest([_VERSION, identity])
+def _entry_path(cache_key: Any) -> Path:
+    return cache_folder() / _digest([_VERSION, cache_key])
 
 
 def _digest(value: Any) -> str:
@@ -85,12 +80,12 @@ def _digest(value: Any) -> str:
 
 
 @contextlib.contextmanager
-def _lock_entry(entry: Path) -> Iterator[None]:
+def _lock_entry(entry_dir: Path) -> Iterator[None]:
     """Hold an exclusive lock on a cache entry. The OS releases the lock if its holder is killed."""
-    tag = make_private_dir(entry.parent) / CACHE_TAG
-    if not tag.exists():
-        tag.write_text("Signature: 8a477f597d28d172789f06886806bc55\n")
-    with (make_private_dir(entry) / "lock").open("w") as lock:
+    tag_file = make_private_dir(entry_dir.parent) / CACHE_TAG
+    if not tag_file.exists():
+        tag_file.write_text("Signature: 8a477f597d28d172789f06886806bc55\n")
+    with (make_private_dir(entry_dir) / "lock").open("w") as lock:
         with contextlib.suppress(OSError):  # some network file systems have no locks
             fcntl.flock(lock, fcntl.LOCK_EX)
         yield
@@ -106,13 +101,13 @@ def _without_cache(tokenize: Tokenize, error: OSError) -> tuple[Arrays, ReadStat
     return arrays, stats
 
 
-def _open(entry: Path, version_hash: str) -> tuple[Arrays, ReadStats] | None:
+def _open(entry_dir: Path, version_hash: str) -> tuple[Arrays, ReadStats] | None:
     """Memory-map a cache entry. Return None if it is missing, stale or corrupt."""
     try:
-        metadata = json.loads((entry / _METADATA_FILE).read_text())
+        metadata = json.loads((entry_dir / _METADATA_FILE).read_text())
         if metadata["stamp"] != version_hash:
             return None
-        arrays = {name: map_file(entry / name, dtype) for name, (dtype, _) in metadata["arrays"].items()}
+        arrays = {name: map_file(entry_dir / name, dtype) for name, (dtype, _) in metadata["arrays"].items()}
     except (OSError, ValueError):
         return None
     if any(len(arrays[name]) != length for name, (_, length) in metadata["arrays"].items()):
@@ -120,35 +115,35 @@ def _open(entry: Path, version_hash: str) -> tuple[Arrays, ReadStats] | None:
     return arrays, ReadStats(**metadata["account"])
 
 
-def _write(entry: Path, version_hash: str, tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
+def _write(entry_dir: Path, version_hash: str, tokenize: Tokenize) -> tuple[Arrays, ReadStats]:
     stats = ReadStats()
-    _clear(entry)
+    _clear(entry_dir)
     try:
-        shapes = _append_all(entry, tokenize(stats))
-        metadata = json.dumps({"stamp": version_hash, "arrays": shapes, "account": dataclasses.asdict(stats)})
-        write_atomically(entry / _METADATA_FILE, lambda path: path.write_text(metadata))
+        array_specs = _append_all(entry_dir, tokenize(stats))
+        metadata = json.dumps({"stamp": version_hash, "arrays": array_specs, "account": dataclasses.asdict(stats)})
+        write_atomically(entry_dir / _METADATA_FILE, lambda path: path.write_text(metadata))
     except BaseException as error:
-        _clear(entry)
+        _clear(entry_dir)
         if isinstance(error, OSError):
             raise UserError(
-                f"cannot write the tokenized corpus to {entry.parent} ({error.strerror}); free up disk space, or set"
-                f" {CACHE_DIR_ENV_VAR} to another folder"
+                f"cannot write the tokenized corpus to {entry_dir.parent} ({error.strerror}); free up disk space, or"
+                f" set {CACHE_DIR_ENV_VAR} to another folder"
             ) from error
         raise
-    return {name: map_file(entry / name, dtype) for name, (dtype, _) in shapes.items()}, stats
+    return {name: map_file(entry_dir / name, dtype) for name, (dtype, _) in array_specs.items()}, stats
 
 
-def _clear(entry: Path) -> None:
+def _clear(entry_dir: Path) -> None:
     """Remove the files of an entry. They are never overwritten, because a running job may have mapped them."""
-    (entry / _METADATA_FILE).unlink(missing_ok=True)
-    for path in entry.iterdir():
+    (entry_dir / _METADATA_FILE).unlink(missing_ok=True)
+    for path in entry_dir.iterdir():
         if path.name != "lock":
             path.unlink(missing_ok=True)
 
 
-def _append_all(entry: Path, chunks: Iterable[Arrays]) -> dict[str, tuple[str, int]]:
+def _append_all(entry_dir: Path, chunks: Iterable[Arrays]) -> dict[str, tuple[str, int]]:
     """Append the chunks to one file per non-empty array, and return each array's dtype and length."""
-    shapes: dict[str, tuple[str, int]] = {}
+    array_specs: dict[str, tuple[str, int]] = {}
     files: dict[str, IO[bytes]] = {}
     with contextlib.ExitStack() as stack:
         for chunk in chunks:
@@ -156,14 +151,14 @@ def _append_all(entry: Path, chunks: Iterable[Arrays]) -> dict[str, tuple[str, i
                 if not len(array):
                     continue
                 if name not in files:
-                    files[name] = stack.enter_context((entry / name).open("wb"))
-                    shapes[name] = (array.dtype.str, 0)
+                    files[name] = stack.enter_context((entry_dir / name).open("wb"))
+                    array_specs[name] = (array.dtype.str, 0)
                 files[name].write(array.data)
-                shapes[name] = (array.dtype.str, shapes[name][1] + len(array))
+                array_specs[name] = (array.dtype.str, array_specs[name][1] + len(array))
         for file in files.values():
             file.flush()
             os.fsync(file.fileno())
-    return shapes
+    return array_specs
 
 
 def progress_bar(name: str, total: int, unit: str) -> tqdm[Any]:

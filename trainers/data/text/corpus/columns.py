@@ -65,13 +65,9 @@ _MESSAGE_METADATA_FIELDS = (
 
 
 class Columns(NamedTuple):
-    """Names of the columns that a document is read from, as spelled in the file.
+    """Names of the columns that a document is read from, as spelled in the file."""
 
-    Attributes:
-        main: the column with the text, the conversation or the answer.
-    """
-
-    main: str
+    main: str  # the column with the text, the conversation or the answer
     prompt: str | None = None
 
     @property
@@ -96,8 +92,8 @@ class MissingColumnError(UserError):
     def __init__(self, where: object, options: ReadOptions, found: Iterable[str], fix: str | None = None) -> None:
         names = list(found)
         got = f"the columns {clip(', '.join(map(repr, names)), 200)}" if names else "no columns"
-        wanted = [name for name in (options.prompt_column, options.column) if name is not None]
-        expected = " and ".join(map(repr, wanted)) or "'text' or 'messages'"
+        wanted_names = [name for name in (options.prompt_column, options.column) if name is not None]
+        expected = " and ".join(map(repr, wanted_names)) or "'text' or 'messages'"
         if options.prompt_column is not None and options.column is None:
             expected += " and a column of answers"
         fix = fix or (
@@ -106,10 +102,10 @@ class MissingColumnError(UserError):
         )
         if {"role", "content"} <= set(names) or {"from", "value"} <= set(names):
             fix = 'these are single messages: save each conversation as {"messages": [...]}'
-        missing = next((name for name in wanted if not match_names(names, [name])), "text")
+        missing_name = next((name for name in wanted_names if not match_names(names, [name])), "text")
         # Exclude auxiliary columns, so that `context` is not suggested as a misspelling of `text`.
-        candidates = [name for name in names if wanted or normalize_name(name) not in AUXILIARY_COLUMNS]
-        super().__init__(f"{where}: got {got}, expected {expected}; {fix}{suggestion(missing, candidates)}")
+        candidates = [name for name in names if wanted_names or normalize_name(name) not in AUXILIARY_COLUMNS]
+        super().__init__(f"{where}: got {got}, expected {expected}; {fix}{suggestion(missing_name, candidates)}")
 
 
 def is_significant_field(name: str, value: Any) -> bool:
@@ -131,8 +127,8 @@ def match_names(names: Iterable[str], wanted: Iterable[str]) -> list[str]:
     names = list(names)
     matches = []
     for wanted_name in wanted:
-        exact = [name for name in names if name == wanted_name]
-        matches += exact or [name for name in names if normalize_name(name) == normalize_name(wanted_name)]
+        exact_matches = [name for name in names if name == wanted_name]
+        matches += exact_matches or [name for name in names if normalize_name(name) == normalize_name(wanted_name)]
     return matches
 
 
@@ -156,25 +152,21 @@ def known_pairs(names: Sequence[str]) -> list[Columns]:
     return _match_pairs(names, _PROMPT_ANSWER_PAIRS)
 
 
-def _match_pairs(names: Sequence[str], wanted: Iterable[tuple[str, str]]) -> list[Columns]:
+def _match_pairs(names: Sequence[str], wanted_names: Iterable[tuple[str, str]]) -> list[Columns]:
     matches = []
-    for prompt, answer in dict.fromkeys(wanted):
+    for prompt, answer in dict.fromkeys(wanted_names):
         matches += [
-            Columns(main, question)
-            for question in match_names(names, [prompt])
-            for main in match_names(names, [answer])
+            Columns(answer_column, prompt_column)
+            for prompt_column in match_names(names, [prompt])
+            for answer_column in match_names(names, [answer])
         ]
     return [columns for columns in matches if columns.main != columns.prompt]
 
 
 def needed_columns(where: object, names: Sequence[str], options: ReadOptions) -> list[str]:
-    """Return only the columns needed for training, because the rest may be large (images, for example).
-
-    Raises:
-        MissingColumnError: no column holds the text.
-    """
+    """Return only the columns needed for training, because the rest may be large (images, for example)."""
     matches = matching_columns(names, options)
     if not matches:
         raise MissingColumnError(where, options, names)
-    needed = [*matches[0].names, *match_names(names, AUXILIARY_COLUMNS)]
-    return [name for name in names if name in needed]
+    needed_names = [*matches[0].names, *match_names(names, AUXILIARY_COLUMNS)]
+    return [name for name in names if name in needed_names]

@@ -45,35 +45,31 @@ class CorpusFile(DataFile):
         """Return the configured format, or else detect it from the content and the file name."""
         if self._options.format is not None:
             return self._options.format
-        detected = detect_format(self.path, self.head)
-        return "json" if detected == "text" and self._begins_with_record() else detected
+        detected_format = detect_format(self.path, self.head)
+        return "json" if detected_format == "text" and self._begins_with_record() else detected_format
 
     def text(self) -> TextFile:
-        """Open the file as text. Guess cp1252 only if it is plausible, because the model would learn garbled text."""
-        text = TextFile(self, self._options.encoding, guess="if western", is_partial=self._options.is_partial)
-        if text.warning is not None:
-            self._stats.warn("guessed encoding", text.warning)
-        return text
+        """Open the file as text. Non-UTF-8 files are read as cp1252 only if they look like Western European text."""
+        text_file = TextFile(self, self._options.encoding, guess="if western", is_partial=self._options.is_partial)
+        if text_file.warning is not None:
+            self._stats.warn("guessed encoding", text_file.warning)
+        return text_file
 
     def blocks(self) -> Iterator[str]:
         """Read the whole file as a single document, in blocks of text."""
         if self._options.as_bytes:
-            text = TextFile(self, self._options.encoding, guess="never", is_partial=self._options.is_partial)
-            return text.verbatim_blocks()
+            text_file = TextFile(self, self._options.encoding, guess="never", is_partial=self._options.is_partial)
+            return text_file.verbatim_blocks()
         return self.text().blocks()
 
     def check_document(self) -> None:
-        """Check that the file is usable as a plain-text document, and warn about binary or non-UTF-8 content.
-
-        Raises:
-            UserError: a tokenizer would get binary data.
-        """
+        """Check that the file is usable as a plain-text document, and warn about binary or non-UTF-8 content."""
         if self.is_binary:
-            got = f"{self.path}: got binary data, expected text, JSON Lines, CSV or Parquet"
+            problem = f"{self.path}: got binary data, expected text, JSON Lines, CSV or Parquet"
             if not self._options.as_bytes:
-                raise UserError(f"{got}; for token ids use data.name=tokens")
+                raise UserError(f"{problem}; for token ids use data.name=tokens")
             self._stats.warn(
-                "binary", f"{got}; each byte is read as a token; if the file holds token ids, use data.name=tokens"
+                "binary", f"{problem}; each byte is read as a token; if the file holds token ids, use data.name=tokens"
             )
         elif self._options.as_bytes and not self._needs_decoding and not self._begins_as_utf8():
             warning = f"{self.path} is not UTF-8, and its bytes are used as they are; set data.encoding"

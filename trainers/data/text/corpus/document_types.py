@@ -38,21 +38,14 @@ class UnreadValue(Enum):
 
 
 class Conversation(NamedTuple):
-    """The messages of a chat.
-
-    Attributes:
-        trained: indices of the assistant messages that are included in the loss.
-        place: file and line, for error messages.
-        tools: tool schemas passed to the chat template.
-        options: variables for the chat template.
-    """
+    """The messages of one chat, with the settings needed to render it for training."""
 
     messages: list[Message]
-    trained: frozenset[int]
-    place: str
+    trained: frozenset[int]  # indices of the assistant messages that are included in the loss
+    place: str  # file and line, for error messages
     form: ConversationFormat
-    tools: list[Any] | None = None
-    options: dict[str, Any] | None = None
+    tools: list[Any] | None = None  # tool schemas passed to the chat template
+    options: dict[str, Any] | None = None  # extra variables passed to the chat template
 
 
 class Text(NamedTuple):
@@ -66,47 +59,31 @@ Document = Text | Conversation
 
 @dataclass(frozen=True)
 class ReadOptions:
-    """Options that control how corpus files are parsed into documents.
-
-    Attributes:
-        as_bytes: whether each byte is a token. Text files then keep their line ends, and need not be valid UTF-8.
-        is_data_set: False for plain-text collections such as source code, where prompt/answer keys are not detected.
-        is_partial: whether only the start of the corpus is read, including for encoding detection.
-    """
+    """Options that control how corpus files are parsed into documents."""
 
     column: str | None
     encoding: str | None
     format: Format | None
-    as_bytes: bool
+    as_bytes: bool  # whether each byte is a token; files then keep their line endings and need not be UTF-8
     prompt_column: str | None = None
-    is_data_set: bool = True
-    is_partial: bool = False
+    is_data_set: bool = True  # False for plain-text collections, in which prompt/answer columns are not detected
+    is_partial: bool = False  # whether only the start of the corpus is read
 
 
 @dataclass
 class ReadStats:
-    """Statistics and warnings collected while reading a corpus. They are cached along with the tokens.
+    """Statistics and warnings collected while reading a corpus. They are cached along with the tokens."""
 
-    Attributes:
-        columns: the columns from which the documents were taken.
-        unused: maps each unused column to its first location and advice for the user.
-        skipped: maps each skip reason to the number of files or rows and the first location.
-        doubts: maps each conversation warning to its count and first location.
-        templates: descriptions of the templates that have formatted the conversations.
-        splits: all splits of a data set on the Hub.
-        is_partial: whether only the beginning of the corpus was read.
-    """
-
-    files: int = 0
-    documents: int = 0
-    columns: list[str] = field(default_factory=list)
-    unused: dict[str, tuple[str, str]] = field(default_factory=dict)
-    skipped: dict[str, tuple[int, str]] = field(default_factory=dict)
+    files: int = 0  # number of files read
+    documents: int = 0  # number of documents read
+    columns: list[str] = field(default_factory=list)  # names of the columns used for training
+    unused: dict[str, tuple[str, str]] = field(default_factory=dict)  # unused column -> (first location, advice)
+    skipped: dict[str, tuple[int, str]] = field(default_factory=dict)  # skip reason -> (count, first location)
     warnings: dict[str, str] = field(default_factory=dict)
-    doubts: dict[str, tuple[int, str]] = field(default_factory=dict)
-    templates: list[str] = field(default_factory=list)
-    splits: list[str] = field(default_factory=list)
-    is_partial: bool = False
+    doubts: dict[str, tuple[int, str]] = field(default_factory=dict)  # chat warning -> (count, first location)
+    templates: list[str] = field(default_factory=list)  # descriptions of the chat templates used
+    splits: list[str] = field(default_factory=list)  # split names of a Hugging Face Hub dataset
+    is_partial: bool = False  # whether only the start of the corpus was read
 
     def record_used_column(self, name: str) -> None:
         if name not in self.columns:
@@ -122,11 +99,7 @@ class ReadStats:
             self.templates.append(description)
 
     def skip(self, reason: str, place: str) -> None:
-        """Record a skipped file, row or conversation.
-
-        Args:
-            reason: a noun in the singular, followed by the cause, such as `row without text`.
-        """
+        """Count a skipped item. `reason` must start with a singular noun, as in `row without text`."""
         count, first_location = self.skipped.get(reason, (0, place))
         self.skipped[reason] = (count + 1, first_location)
 
@@ -149,25 +122,25 @@ class ReadStats:
 
     def describe_skipped(self) -> str:
         """Return a `; skipped ...` suffix for the summary, or an empty string if nothing was skipped."""
-        parts = []
+        descriptions = []
         for reason, (count, first_location) in self.skipped.items():
             noun, _, cause = reason.partition(" ")
-            parts.append(f"{pluralize(count, noun)} {cause} ({_format_first_location(count, first_location)})")
-        return f"; skipped {', '.join(parts)}" if parts else ""
+            descriptions.append(f"{pluralize(count, noun)} {cause} ({_format_first_location(count, first_location)})")
+        return f"; skipped {', '.join(descriptions)}" if descriptions else ""
 
 
 def describe_unused(*all_stats: ReadStats) -> list[str]:
     """Return warnings about unused columns, grouping the columns that have the same advice."""
-    unused: dict[str, tuple[str, str]] = {}
+    unused_columns: dict[str, tuple[str, str]] = {}
     for stats in all_stats:
         for name, location_and_advice in stats.unused.items():
-            unused.setdefault(name, location_and_advice)
+            unused_columns.setdefault(name, location_and_advice)
     warnings = []
-    for advice in dict.fromkeys(advice for _, advice in unused.values()):
-        names = [name for name in unused if unused[name][1] == advice]
-        first_location, _ = unused[names[0]]
-        quoted = join_with_and([describe(name) for name in names])
-        subject = f"the column {quoted} is" if len(names) == 1 else f"the columns {quoted} are"
+    for advice in dict.fromkeys(advice for _, advice in unused_columns.values()):
+        names = [name for name in unused_columns if unused_columns[name][1] == advice]
+        first_location, _ = unused_columns[names[0]]
+        quoted_names = join_with_and([describe(name) for name in names])
+        subject = f"the column {quoted_names} is" if len(names) == 1 else f"the columns {quoted_names} are"
         warnings.append(f"{first_location}: {subject} not used; {advice}")
     return warnings
 

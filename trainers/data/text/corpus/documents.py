@@ -41,13 +41,13 @@ def rows_to_documents(rows: Iterable[Row], where: object, options: ReadOptions, 
         UserError: a value is neither text nor a list of messages.
     """
     reader = None
-    names: dict[str, None] = {}
+    seen_columns: dict[str, None] = {}
     skipped_locations: list[str] = []
     text_locations: dict[str, str] = {}
     for location, values in rows:
         if reader is None:
             if not matching_columns(values, options):
-                names |= dict.fromkeys(values)
+                seen_columns |= dict.fromkeys(values)
                 text_locations = {name: location for name in values if has_text(values[name])} | text_locations
                 skipped_locations.append(location)
                 if len(skipped_locations) == _MAX_ROWS_WITHOUT_COLUMN:
@@ -61,7 +61,7 @@ def rows_to_documents(rows: Iterable[Row], where: object, options: ReadOptions, 
         if (document := reader.read(values, location)) is not None:
             yield document
     if reader is None and skipped_locations:
-        raise MissingColumnError(where, options, names)
+        raise MissingColumnError(where, options, seen_columns)
 
 
 class _RowReader:
@@ -90,7 +90,7 @@ class _RowReader:
     def skip_without_column(self, place: str) -> None:
         self._stats.skip(f"row without the column {self._columns.main!r}", place)
 
-    def _document(self, values: dict[str, Any], extras: dict[str, Any], location: str) -> Document | None:
+    def _document(self, values: dict[str, Any], extra_cells: dict[str, Any], location: str) -> Document | None:
         columns = self._columns
         if columns.main not in values:
             self.skip_without_column(location)
@@ -106,19 +106,21 @@ class _RowReader:
         prompt = (
             None if columns.prompt is None else _decode_if_bytes(values.get(columns.prompt), columns.prompt, location)
         )
-        return row_to_conversation(value, prompt, extras, columns, location, self._stats)
+        return row_to_conversation(value, prompt, extra_cells, columns, location, self._stats)
 
 
 def _advice_on_other_columns(names: list[str], options: ReadOptions) -> dict[str, str]:
     """For each alternative training column, return a hint with the config options that would select it."""
-    chosen, *alternatives = matching_columns(names, options)
+    used_columns, *alternatives = matching_columns(names, options)
     advice = {other.main: f"data.column={other.main} selects it" for other in alternatives if other.prompt is None}
-    for pair in known_pairs(names) if chosen.prompt is None else []:
-        keys = f"data.prompt_column={pair.prompt} data.column={pair.main}"
-        if pair.main == chosen.main:
-            return dict.fromkeys(pair.names, f"to train with it, set {keys}") | advice
-        if chosen.pair == ("text",) and options.column is None:
-            answers_only_hint = f"all of {chosen.main!r} counts in the loss; to train only on the answers, set {keys}"
+    for pair in known_pairs(names) if used_columns.prompt is None else []:
+        overrides = f"data.prompt_column={pair.prompt} data.column={pair.main}"
+        if pair.main == used_columns.main:
+            return dict.fromkeys(pair.names, f"to train with it, set {overrides}") | advice
+        if used_columns.pair == ("text",) and options.column is None:
+            answers_only_hint = (
+                f"all of {used_columns.main!r} counts in the loss; to train only on the answers, set {overrides}"
+            )
             return dict.fromkeys(pair.names, answers_only_hint) | advice
     return advice
 
@@ -131,7 +133,7 @@ def _decode_if_bytes(value: Any, column: str, location: str) -> Any:
 
 
 def _has_chats(value: Any, columns: Columns, location: str, options: ReadOptions) -> bool:
-    """Decide from a file's first value whether it holds chats. A later source-code row may merely look like a chat."""
+    """Decide whether a file holds chats from its first row only, as later text rows may merely resemble chats."""
     name = normalize_name(columns.main)
     if columns.prompt is not None or name in CHAT_COLUMNS or (options.column is None and name != "text"):
         return True

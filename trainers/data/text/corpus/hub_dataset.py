@@ -17,15 +17,10 @@ from gosgd.utils.errors import UserError
 
 @dataclass(frozen=True)
 class HubSplit:
-    """One split of a dataset on the Hugging Face Hub.
+    """One split of a dataset on the Hugging Face Hub."""
 
-    Attributes:
-        path: `owner/name`, optionally with `@revision`.
-        subset: name of one of the data set's configurations; None for its default.
-    """
-
-    path: str
-    subset: str | None
+    path: str  # `owner/name`, optionally with `@revision`
+    subset: str | None  # dataset configuration name; None for the default
     split: str
 
     @property
@@ -38,15 +33,11 @@ class HubSplit:
         return [self.path, self.subset, self.split]
 
     def version(self) -> Any:
-        """Return a constant cache version, so that workers and resumed runs reuse the cache without network access."""
+        """Return None, so that the token cache never expires and can be reused without network access."""
         return None
 
     def documents(self, options: ReadOptions, stats: ReadStats) -> Iterator[Document]:
-        """Download the data set, and read the documents of the split with a progress bar.
-
-        Raises:
-            UserError: the data set cannot be downloaded, or lacks the subset, the split or the column.
-        """
+        """Download the data set, and read the documents of the split with a progress bar."""
         splits = self._download()
         stats.splits = list(splits)
         if self.split not in splits:
@@ -56,12 +47,12 @@ class HubSplit:
         table = table.select_columns(needed_columns(self.name, table.column_names, options))
         with progress_bar(self.name, len(table), " rows") as bar:
 
-            def rows() -> Iterator[Row]:
-                for number, values in enumerate(table, start=1):
-                    yield f"{self.name}, row {number}", arrow_row(values, placeholders)
+            def iter_rows() -> Iterator[Row]:
+                for row_number, values in enumerate(table, start=1):
+                    yield f"{self.name}, row {row_number}", arrow_row(values, placeholders)
                     bar.update()
 
-            yield from rows_to_documents(rows(), self.name, options, stats)
+            yield from rows_to_documents(iter_rows(), self.name, options, stats)
 
     def _download(self) -> Any:
         datasets = hub.require(

@@ -26,7 +26,7 @@ from gosgd.utils.errors import UserError
 HELD_OUT_SPLITS = (*VALIDATION, *TEST)
 """Names of held-out splits, in order of preference."""
 _RUN_MARKER_FILE = "config.resolved.yaml"
-"""File that every run directory contains."""
+"""Identifies the output directories of training runs, which are excluded from a corpus."""
 _METADATA_FILE_PATTERN = re.compile(
     r"(readme|licen[sc]e|citation|changelog|notice)(\.(md|txt|rst|cff))?"
     r"|(dataset_infos?|dataset_dict|state)\.json|cache-\w+\.arrow",
@@ -62,18 +62,14 @@ class LocalFiles:
         return [list(map(str, self.paths)), fingerprints, list(map(str, self.skipped))]
 
     def documents(self, options: ReadOptions, stats: ReadStats) -> Iterator[Document]:
-        """Read the documents of all files, with a progress bar.
-
-        Raises:
-            UserError: a file is damaged, is in another encoding, or lacks the column.
-        """
+        """Read the documents of all files, with a progress bar."""
         options = replace(options, is_data_set=self.kind != "texts")
         for path, reason in self.skipped.items():
             stats.skip(reason, str(path))
-        sizes = [path.stat().st_size for path in self.paths]
-        with progress_bar(self.name, sum(sizes), "B") as bar:
+        file_sizes = [path.stat().st_size for path in self.paths]
+        with progress_bar(self.name, sum(file_sizes), "B") as bar:
             bytes_done = 0
-            for path, size in zip(self.paths, sizes, strict=True):
+            for path, size in zip(self.paths, file_sizes, strict=True):
                 try:
                     file = CorpusFile(path, options, stats)
                 except ArchiveError:
@@ -152,22 +148,22 @@ def _classify_files(name: str, paths: list[Path], options: ReadOptions) -> Local
     """Classify the files as records or plain texts. For records, skip metadata files and unrelated formats."""
     if options.format == "text":
         return LocalFiles(name, paths, "texts")
-    data = [path for path in paths if not _METADATA_FILE_PATTERN.fullmatch(path.name)]
-    tables = {path for path in data if options.format is not None or format_by_name(path) != "text"}
-    table_bytes = sum(path.stat().st_size for path in tables)
-    other_bytes = sum(path.stat().st_size for path in data if path not in tables)
-    if not tables or (options.column is None and table_bytes <= other_bytes):
+    data_files = [path for path in paths if not _METADATA_FILE_PATTERN.fullmatch(path.name)]
+    record_files = {path for path in data_files if options.format is not None or format_by_name(path) != "text"}
+    table_bytes = sum(path.stat().st_size for path in record_files)
+    other_bytes = sum(path.stat().st_size for path in data_files if path not in record_files)
+    if not record_files or (options.column is None and table_bytes <= other_bytes):
         return LocalFiles(name, paths, "texts")
-    kept = []
-    skipped = {}
+    kept_paths = []
+    skip_reasons = {}
     for path in paths:
         if _METADATA_FILE_PATTERN.fullmatch(path.name):
-            skipped[path] = "metadata file"
-        elif path in tables or data_suffix(path) in _PROSE_SUFFIXES:
-            kept.append(path)
+            skip_reasons[path] = "metadata file"
+        elif path in record_files or data_suffix(path) in _PROSE_SUFFIXES:
+            kept_paths.append(path)
         else:
-            skipped[path] = "file of another format"
-    return LocalFiles(name, kept, "records", skipped)
+            skip_reasons[path] = "file of another format"
+    return LocalFiles(name, kept_paths, "records", skip_reasons)
 
 
 def find_held_out_siblings(files: LocalFiles, options: ReadOptions) -> LocalFiles | None:
@@ -176,8 +172,8 @@ def find_held_out_siblings(files: LocalFiles, options: ReadOptions) -> LocalFile
     if "train" not in path.name:
         return None
     for split in HELD_OUT_SPLITS if _detects_split_names(files, options) else ("val",):
-        if held_out := find_files(str(path.with_name(path.name.replace("train", split))), options):
-            return held_out
+        if held_out_files := find_files(str(path.with_name(path.name.replace("train", split))), options):
+            return held_out_files
     return None
 
 
@@ -188,24 +184,26 @@ def split_by_names(files: LocalFiles, options: ReadOptions) -> tuple[LocalFiles,
     root = os.path.commonpath([path.parent.absolute() for path in files.paths])
     splits = {path: _infer_split(path.absolute().relative_to(root)) for path in files.paths}
     names = set(splits.values())
-    held_out = next((split for split in HELD_OUT_SPLITS if split in names), None)
+    test_split = next((split for split in HELD_OUT_SPLITS if split in names), None)
     # In a source code repository, names such as train.py and test_model.py do not indicate splits.
-    if held_out is None or "train" not in names or (files.kind == "texts" and None in names):
+    if test_split is None or "train" not in names or (files.kind == "texts" and None in names):
         return files, None
-    training = [path for path, split in splits.items() if split in ("train", None)]
-    unused = {path: "file of another split" for path, split in splits.items() if split not in ("train", None, held_out)}
-    test = [path for path, split in splits.items() if split == held_out]
-    train = replace(files, paths=training, skipped=files.skipped | unused)
-    return train, LocalFiles(f"{files.name} ({held_out})", test, files.kind)
+    train_paths = [path for path, split in splits.items() if split in ("train", None)]
+    skip_reasons = {
+        path: "file of another split" for path, split in splits.items() if split not in ("train", None, test_split)
+    }
+    test_paths = [path for path, split in splits.items() if split == test_split]
+    train = replace(files, paths=train_paths, skipped=files.skipped | skip_reasons)
+    return train, LocalFiles(f"{files.name} ({test_split})", test_paths, files.kind)
 
 
 def _detects_split_names(files: LocalFiles, options: ReadOptions) -> bool:
-    """Return whether to detect all common split names. Byte-level plain text does not, for backward compatibility."""
+    """Return whether file names such as `test` mark splits. Not for byte-level plain text, to keep old runs' splits."""
     return not options.as_bytes or (files.kind != "texts" and format_by_name(files.paths[0]) != "text")
 
 
-def _infer_split(relative: Path) -> str | None:
-    for word in split_into_words(str(relative)):
+def _infer_split(relative_path: Path) -> str | None:
+    for word in split_into_words(str(relative_path)):
         if word in TRAINING:
             return "train"
         if word in HELD_OUT_SPLITS:

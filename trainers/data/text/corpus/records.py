@@ -78,8 +78,8 @@ def _unwrap_rows(location: str, document: dict[str, Any], options: ReadOptions, 
 def _flatten_json_rows(value: Any, location: str, options: ReadOptions) -> Iterator[Row]:
     """Return the rows in a JSON value: an object, a text, or an array of them."""
     if isinstance(value, list):
-        for number, entry in enumerate(value, start=1):
-            yield from _flatten_json_rows(entry, f"{location}, entry {number}", options)
+        for entry_number, entry in enumerate(value, start=1):
+            yield from _flatten_json_rows(entry, f"{location}, entry {entry_number}", options)
     elif isinstance(value, dict):
         yield location, value
     else:
@@ -103,7 +103,7 @@ def _csv_rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Itera
     names = _distinct_names(header)
     for line in range(1, header_line):
         stats.skip("line above the header", f"{file.path}, line {line}")
-    quotes = StrayQuoteDetector(file.path, delimiter, has_spaces=skip_spaces)
+    quote_detector = StrayQuoteDetector(file.path, delimiter, has_spaces=skip_spaces)
     for row in csv_rows(text, delimiter, header_line, strict=True, skip_spaces=skip_spaces):
         if row.cells == header:
             continue
@@ -115,27 +115,27 @@ def _csv_rows(file: CorpusFile, options: ReadOptions, stats: ReadStats) -> Itera
                 delimiter,
                 "put quotes around cells that contain the delimiter or line breaks",
             )
-        quotes.check(row)
+        quote_detector.check(row)
         if options.is_partial and len(header) > 1:  # warn now, because a preview may stop before the end of the file
-            _warn_about_stray_quotes(quotes, file, stats)
+            _warn_about_stray_quotes(quote_detector, file, stats)
         yield f"{file.path}, line {row.line}", dict(zip(names, row.cells, strict=False))
-    _warn_about_stray_quotes(quotes, file, stats)
+    _warn_about_stray_quotes(quote_detector, file, stats)
 
 
-def _warn_about_stray_quotes(quotes: StrayQuoteDetector, file: CorpusFile, stats: ReadStats) -> None:
-    if (warning := quotes.warning()) is not None:
+def _warn_about_stray_quotes(quote_detector: StrayQuoteDetector, file: CorpusFile, stats: ReadStats) -> None:
+    if (warning := quote_detector.warning()) is not None:
         stats.warn(f"quotes in {file.path}", warning)
 
 
 def _distinct_names(header: list[str]) -> list[str]:
     """Make empty or duplicate column names unique by adding the column number."""
-    last_position = {name: number for number, name in enumerate(header, start=1)}
+    last_position = {name: column_number for column_number, name in enumerate(header, start=1)}
     names = []
-    for number, name in enumerate(header, start=1):
+    for column_number, name in enumerate(header, start=1):
         if not name.strip():
-            names.append(f"column {number}")
+            names.append(f"column {column_number}")
         else:
-            names.append(name if number == last_position[name] else f"{name} (column {number})")
+            names.append(name if column_number == last_position[name] else f"{name} (column {column_number})")
     return names
 
 
@@ -144,14 +144,14 @@ def _columnar_rows(file: CorpusFile, options: ReadOptions) -> Iterator[Row]:
     from gosgd.trainers.data.files.columnar_file import ColumnarFile  # lazy, so other corpora need no pyarrow
 
     table = ColumnarFile(file, is_parquet=file.format() == "parquet")
-    unread = column_placeholders(table.schema)
+    placeholders = column_placeholders(table.schema)
     batches = table.batches(_ROWS_PER_BATCH, needed_columns(file.path, table.schema.names, options))
     all_values = (values for batch in batches for values in batch.to_pylist())
-    for number, values in enumerate(all_values, start=1):
-        location = f"{file.path}, row {number}"
+    for row_number, values in enumerate(all_values, start=1):
+        location = f"{file.path}, row {row_number}"
         if is_too_deep(values):
             raise nesting_too_deep_error(location)
-        yield location, arrow_row(values, unread)
+        yield location, arrow_row(values, placeholders)
 
 
 def arrow_row(values: dict[str, Any], unread: dict[str, UnreadValue | None]) -> dict[str, Any]:

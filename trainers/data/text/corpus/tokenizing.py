@@ -50,11 +50,11 @@ def tokenize_documents(
     Raises:
         UserError: the corpus has both texts and conversations, or the tokenizer cannot format conversations.
     """
-    first = next(documents, None)
-    if first is None:
+    first_doc = next(documents, None)
+    if first_doc is None:
         return
-    checked_documents = _check_same_type(itertools.chain([first], documents), type(first), stats)
-    if isinstance(first, Conversation):
+    checked_documents = _check_same_type(itertools.chain([first_doc], documents), type(first_doc), stats)
+    if isinstance(first_doc, Conversation):
         yield from conversation_arrays(checked_documents, tokenizer, has_custom_template, stats)
     elif tokenizer is None:
         yield from _encode_as_bytes(checked_documents, separator)
@@ -74,19 +74,19 @@ def _check_same_type(documents: Iterable[Document], document_type: type, stats: 
 
 
 def _encode_as_bytes(texts: Iterable[Text], separator: str | None) -> Iterator[Arrays]:
-    pending = bytearray()
+    byte_buffer = bytearray()
     last_block = None
     for text in texts:
         if last_block is not None and separator is not None:
-            pending += separator.encode()
+            byte_buffer += separator.encode()
         elif last_block is not None and not last_block.endswith("\n"):
-            pending += b"\n"
+            byte_buffer += b"\n"
         for last_block in text.blocks:
-            pending += last_block.encode(errors="surrogateescape")
-            if len(pending) >= _BATCH_CHARS:
-                yield {"tokens": np.frombuffer(pending, np.uint8)}
-                pending = bytearray()
-    yield {"tokens": np.frombuffer(pending, np.uint8)}
+            byte_buffer += last_block.encode(errors="surrogateescape")
+            if len(byte_buffer) >= _BATCH_CHARS:
+                yield {"tokens": np.frombuffer(byte_buffer, np.uint8)}
+                byte_buffer = bytearray()
+    yield {"tokens": np.frombuffer(byte_buffer, np.uint8)}
 
 
 class _Piece(NamedTuple):
@@ -133,7 +133,7 @@ def _encode_with_tokenizer(texts: Iterable[Text], tokenizer: Tokenizer, separato
 
 
 def _split_text(text: Text) -> Iterator[_Piece]:
-    """Split a text at word boundaries, so that tokenizing the pieces gives the same ids as tokenizing it whole."""
+    """Split a long text into chunks at word boundaries, where splitting does not change the tokenization."""
     buffer = ""
     is_first_piece = True
     for block in text.blocks:
@@ -142,9 +142,9 @@ def _split_text(text: Text) -> Iterator[_Piece]:
         while len(buffer) - start > _MAX_PIECE_CHARS:
             end = start + _MAX_PIECE_CHARS
             word = _LAST_SPACE_BETWEEN_WORDS.match(buffer, start, end) or _LAST_LINE_BREAK.match(buffer, start, end)
-            cut = end if word is None else word.end()
-            yield _Piece(buffer[start:cut], is_first_piece, ends_document=False)
+            split_at = end if word is None else word.end()
+            yield _Piece(buffer[start:split_at], is_first_piece, ends_document=False)
             is_first_piece = False
-            start = cut
+            start = split_at
         buffer = buffer[start:]
     yield _Piece(buffer, is_first_piece, ends_document=True)

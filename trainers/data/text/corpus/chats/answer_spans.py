@@ -20,24 +20,15 @@ _SPACE = re.compile(r"\s*")
 
 
 class FormattedConversation(NamedTuple):
-    """A conversation rendered as training text.
-
-    Attributes:
-        spans: the character ranges that are included in the loss.
-        warnings: warnings for the user.
-    """
+    """A conversation rendered as training text."""
 
     text: str
-    spans: list[Span]
+    spans: list[Span]  # character ranges that are included in the loss
     warnings: Iterable[str] = ()
 
 
 def format_conversation(conversation: Conversation, template: ChatTemplate) -> FormattedConversation:
-    """Render a conversation with a chat template, and locate the answers, including their end-of-turn tokens.
-
-    Raises:
-        UserError: the template rejects the conversation or drops a turn, or the answers cannot be located.
-    """
+    """Render a conversation with a chat template, and locate the answers, including their end-of-turn tokens."""
     try:
         return _AnswerSpanFinder(conversation, template).result()
     except TemplateError as error:
@@ -89,7 +80,7 @@ class _AnswerSpanFinder:
         self._warnings[warning] = None
 
     def _check_text(self) -> None:
-        """Raise an error if the template drops a turn. Smaller omissions also occur at inference, so only warn."""
+        """Raise an error if the template drops a whole message, and warn if it drops only details such as reasoning."""
         location = self._conversation.place
         for passage in self._tagged.passages:
             if passage.places:
@@ -108,8 +99,8 @@ class _AnswerSpanFinder:
                 )
             else:
                 is_standard_role = self._messages[passage.message]["role"] in ROLES
-                fix = _CHANGE_TEMPLATE_HINT if is_standard_role else f"use one of the roles {', '.join(ROLES)}"
-                raise UserError(f"{location}: the chat template drops {self._describe(passage)}; {fix}")
+                hint = _CHANGE_TEMPLATE_HINT if is_standard_role else f"use one of the roles {', '.join(ROLES)}"
+                raise UserError(f"{location}: the chat template drops {self._describe(passage)}; {hint}")
         if self._conversation.tools and not self._template.renders_tools:
             self._warn(f"the chat template drops the descriptions of the tools; {_CHANGE_TEMPLATE_HINT}")
         if self._answers and self._conversation.trained - self._answers.keys():
@@ -140,14 +131,14 @@ class _AnswerSpanFinder:
         occurrences = sorted(
             (start, passage.message) for passage in self._rendered_passages for start, _ in passage.places
         )
-        kept = []
+        trained_spans = []
         for start, end in spans:
             first, last = (bisect.bisect_left(occurrences, (position,)) for position in (start, end))
             # A span without message text, such as a lone EOS token, belongs to the preceding message.
-            turns = {message for _, message in occurrences[first:last] or occurrences[max(first - 1, 0) : first]}
-            if turns.isdisjoint(untrained_answers) and not turns.isdisjoint(self._answers):
-                kept.append((start, end))
-        return kept
+            message_ids = {message for _, message in occurrences[first:last] or occurrences[max(first - 1, 0) : first]}
+            if message_ids.isdisjoint(untrained_answers) and not message_ids.isdisjoint(self._answers):
+                trained_spans.append((start, end))
+        return trained_spans
 
     def _infer_answer_span(self, index: int) -> Span:
         """Locate an answer by comparing the rendered conversation with the generation prompt for that answer.
@@ -157,8 +148,8 @@ class _AnswerSpanFinder:
         """
         messages = self._tagged.messages
         question_index = next((turn for turn in range(index, 0, -1) if messages[turn]["role"] == "user"), 0)
-        system = messages[:1] if question_index and messages[0]["role"] == "system" else []
-        prompt_messages = [*system, *messages[question_index:index]]
+        system_messages = messages[:1] if question_index and messages[0]["role"] == "system" else []
+        prompt_messages = [*system_messages, *messages[question_index:index]]
         occurrences = [passage.places[0] for passage in self._answers[index]]
         start, end = min(occurrences)[0], max(occurrences)[1]
         if prompt_messages:
@@ -169,8 +160,8 @@ class _AnswerSpanFinder:
         text_with_answer = self._template.render([*prompt_messages, messages[index]], self._conversation.tools).text
         position, suffix = self._tagged.after_last_passage(text_with_answer)
         if position >= end:
-            for marker in self._template.stops:  # some templates always append a generation prompt
-                suffix = "".join(suffix.partition(marker)[:2])
+            for stop_token in self._template.stops:  # cut at the stop token, as some templates add a prompt after it
+                suffix = "".join(suffix.partition(stop_token)[:2])
             end = self._template.common_prefix_end(suffix, self._text, position)
         return start, end
 
@@ -181,19 +172,19 @@ class _AnswerSpanFinder:
         for start, end in _merge_spans(spans):
             span_text = self._text[start:end].rstrip()
             if not span_text.endswith(end_of_turn_tokens):
-                space = _SPACE.match(self._text, end)
-                assert space is not None
+                whitespace = _SPACE.match(self._text, end)
+                assert whitespace is not None
                 if marker := next(
-                    (token for token in end_of_turn_tokens if self._text.startswith(token, space.end())), None
+                    (token for token in end_of_turn_tokens if self._text.startswith(token, whitespace.end())), None
                 ):
-                    extended_spans.append((start, space.end() + len(marker)))
+                    extended_spans.append((start, whitespace.end() + len(marker)))
                     continue
             ends_with_stop = span_text.endswith(end_of_turn_tokens) or span_text.endswith(self._template.special_tokens)
             extended_spans.append((start, start + len(span_text) if ends_with_stop else end))
         return _merge_spans(extended_spans)
 
     def _find_wrongly_masked(self, spans: list[Span]) -> Passage | None:
-        """Return the first passage that `spans` wrongly includes in or excludes from the loss, or None."""
+        """Return the first piece of message text that `spans` wrongly includes in or excludes from the loss, if any."""
         for passage in self._rendered_passages:
             overlaps = [(char_range, _overlapping_span(spans, char_range)) for char_range in passage.places]
             if passage.message in self._answers:
@@ -208,10 +199,10 @@ class _AnswerSpanFinder:
             occurrences = [
                 (bounds, _overlapping_span(spans, bounds)) for passage in passages for bounds in passage.places
             ]
-            (_, last), (_, end) = max((bounds, span) for bounds, span in occurrences if span is not None)
+            (_, text_end), (_, end) = max((bounds, span) for bounds, span in occurrences if span is not None)
             if self._text.endswith(self._template.special_tokens, 0, end):
                 continue
-            markers = self._template.marker.findall(self._text, last, end)
+            markers = self._template.marker.findall(self._text, text_end, end)
             if not markers:
                 self._warn(
                     "no stop token ends an answer, so the model will not learn to stop; let the chat template write {{"
@@ -227,13 +218,13 @@ class _AnswerSpanFinder:
 
 def _merge_spans(spans: Iterable[Span]) -> list[Span]:
     """Sort spans, join those that touch, and remove empty ones."""
-    merged: list[Span] = []
+    merged_spans: list[Span] = []
     for start, end in sorted(spans):
-        if merged and start <= merged[-1][1]:
-            merged[-1] = (merged[-1][0], max(end, merged[-1][1]))
+        if merged_spans and start <= merged_spans[-1][1]:
+            merged_spans[-1] = (merged_spans[-1][0], max(end, merged_spans[-1][1]))
         elif start < end:
-            merged.append((start, end))
-    return merged
+            merged_spans.append((start, end))
+    return merged_spans
 
 
 def _overlapping_span(spans: list[Span], char_range: Span) -> Span | None:

@@ -35,27 +35,24 @@ _BOOL_STRINGS = {"true": True, "false": False}
 
 
 def row_to_conversation(
-    main: Any, prompt: Any, others: dict[str, Any], columns: Columns, place: str, stats: ReadStats
+    main_cell: Any, prompt: Any, others: dict[str, Any], columns: Columns, place: str, stats: ReadStats
 ) -> Conversation | None:
     """Return the conversation of a row, or None if the row is skipped.
 
     Args:
-        main, prompt: the values of the two `columns`.
+        main_cell: the cell that holds the message list or the answer.
         others: the row's other non-empty values by column. Consumed columns are removed in place.
-
-    Raises:
-        UserError: a value has the wrong form.
     """
-    row = _ConversationBuilder(others, place, stats)
-    if row.is_rejected():
+    builder = _ConversationBuilder(others, place, stats)
+    if builder.is_rejected():
         stats.skip("row with a rejected answer", place)
         return None
     if columns.prompt is None:
-        return row.build_from_messages(_parse_message_list(main, columns.main, place), columns)
-    if not row.has_prompt(prompt, columns):
+        return builder.build_from_messages(_parse_message_list(main_cell, columns.main, place), columns)
+    if not builder.has_prompt(prompt, columns):
         stats.skip("row without a prompt", place)
         return None
-    return row.pair(prompt, main, columns)
+    return builder.pair(prompt, main_cell, columns)
 
 
 def _parse_message_list(value: Any, column: str, location: str) -> list[Any]:
@@ -82,15 +79,15 @@ def _parse_bool(value: Any) -> bool | None:
 
 
 def _parse_weight(value: Any) -> float | None:
-    flag = _parse_bool(value)
+    bool_value = _parse_bool(value)
     try:
-        return float(value if flag is None else flag)
+        return float(value if bool_value is None else bool_value)
     except (TypeError, ValueError, OverflowError):
         return None
 
 
 class _ConversationBuilder:
-    """Builds a conversation, and removes the columns that it uses from `unused`."""
+    """Builds a conversation from one dataset row, and removes each column that it consumes from the `unused` dict."""
 
     def __init__(self, unused: dict[str, Any], place: str, stats: ReadStats) -> None:
         self._unused_columns = unused
@@ -109,15 +106,15 @@ class _ConversationBuilder:
         return self._unused_columns.pop(name)
 
     def is_rejected(self) -> bool:
-        """Return whether a rating column rejects the row. `label` must be `false` for that, as 0 may be a class."""
-        rejected = False
+        """Return whether the row is rated as bad. A `label` of `false` counts, but 0 does not: it may be a class."""
+        has_bad_rating = False
         for name in known.match_names(self._unused_columns, known.RATING):
             value = self._unused_columns[name]
             rating = _parse_weight(value) if normalize_name(name) == "weight" else _parse_bool(value)
             if rating in (0, 1):
                 self._pop_column([name])
-                rejected = rejected or not rating
-        return rejected
+                has_bad_rating = has_bad_rating or not rating
+        return has_bad_rating
 
     def has_prompt(self, prompt: Any, columns: Columns) -> bool:
         if columns.pair == known.PROMPT_COMPLETION_PAIR and isinstance(prompt, str):
@@ -129,9 +126,9 @@ class _ConversationBuilder:
 
     def build_from_messages(self, entries: list[Any], columns: Columns) -> Conversation:
         """Build a conversation from a message list, appending the `chosen` answer of a preference dataset."""
-        chosen = self._find_column(known.CHOSEN)
-        if chosen is not None and message_list(entries, self._location) and not is_assistant_message(entries[-1]):
-            return self.pair(entries, self._pop_column([chosen]), Columns(chosen, prompt=columns.main))
+        chosen_col = self._find_column(known.CHOSEN)
+        if chosen_col is not None and message_list(entries, self._location) and not is_assistant_message(entries[-1]):
+            return self.pair(entries, self._pop_column([chosen_col]), Columns(chosen_col, prompt=columns.main))
         return self.chat(entries, len(entries))
 
     def pair(self, prompt: Any, answer: Any, columns: Columns) -> Conversation:
@@ -194,11 +191,11 @@ class _ConversationBuilder:
             raise UserError(
                 f"{location}: got {len(entries):,} messages, expected at most {MAX_MESSAGES:,}; split the conversation"
             )
-        converted = [
+        message_groups = [
             convert_entry(entry, f"{location}, message {index}") for index, entry in enumerate(entries, start=1)
         ]
-        messages = [message for entry_messages in converted for message in entry_messages]
-        trained = sum(map(len, converted[len(entries) - trained :]))
+        messages = [message for entry_messages in message_groups for message in entry_messages]
+        trained = sum(map(len, message_groups[len(entries) - trained :]))
         for role in dict.fromkeys(message["role"] for message in messages):
             if role not in ROLES and role not in ROLE_FALLBACKS:
                 self._stats.add_chat_warning(
@@ -210,8 +207,8 @@ class _ConversationBuilder:
         is_share_gpt = any(isinstance(entry, dict) and "from" in entry for entry in entries)
         has_bare_functions = is_share_gpt or form == "instruction" or self._find_column(["tools"]) is None
         tools = convert_tools(self._pop_column(known.TOOLS), location, wrap=has_bare_functions)
-        answers = self._trained_answers(messages, len(messages) - trained)
-        return Conversation(messages, answers, location, form, tools, self._template_options())
+        answer_ids = self._trained_answers(messages, len(messages) - trained)
+        return Conversation(messages, answer_ids, location, form, tools, self._template_options())
 
     def _add_system_prompt(self, messages: list[Message]) -> None:
         name = self._find_column(known.SYSTEM)
@@ -219,26 +216,26 @@ class _ConversationBuilder:
             return
         raw_prompt = self._unused_columns[name]
         entry = raw_prompt if isinstance(raw_prompt, dict) else {"content": raw_prompt}
-        system, *_ = convert_entry(entry | {"role": "system"}, f"{self._location}, column {name!r}")
+        system_message, *_ = convert_entry(entry | {"role": "system"}, f"{self._location}, column {name!r}")
         if not messages or messages[0]["role"] not in ("system", "developer"):
-            messages.insert(0, system)
-        if messages[0]["content"] == system["content"]:
+            messages.insert(0, system_message)
+        if messages[0]["content"] == system_message["content"]:
             self._pop_column([name])
 
     def _trained_answers(self, messages: list[Message], first_trained: int) -> frozenset[int]:
-        answers = set()
+        answer_ids = set()
         weights: set[float | None] = set()
         for index, message in enumerate(messages):
             if message["role"] == "assistant" and index >= first_trained:
                 message_weights = {_parse_weight(message[key]) for key in WEIGHT_KEYS if key in message}
                 weights |= message_weights
                 if 0 not in message_weights:
-                    answers.add(index)
+                    answer_ids.add(index)
         if weights - {0, 1}:
             self._stats.add_chat_warning(
                 "an answer has a weight other than 0 or 1, and is trained with weight 1", self._location
             )
-        return frozenset(answers)
+        return frozenset(answer_ids)
 
     def _template_options(self) -> dict[str, Any] | None:
         options = parse_nested(self._pop_column(known.TEMPLATE_OPTIONS), self._location)

@@ -58,16 +58,7 @@ class _AnswerStart(NamedTuple):
 
 
 class ChatTemplate:
-    """A Jinja template with the special tokens of a tokenizer.
-
-    Args:
-        options: additional template variables, such as `enable_thinking`.
-
-    Attributes:
-        special_tokens: the tokenizer's added tokens, excluding whitespace.
-        stops: the special tokens that end a text.
-        marker: regex that matches special tokens and text that looks like one.
-    """
+    """A Jinja chat template bound to a tokenizer. `options` holds template variables such as `enable_thinking`."""
 
     def __init__(self, source: str, tokenizer: Tokenizer, options: dict[str, Any]) -> None:
         self._source = source
@@ -77,18 +68,14 @@ class ChatTemplate:
         self._render = hub.require("transformers.utils.chat_template_utils", "chats").render_jinja_template
         self._has_generation_blocks = _GENERATION_BLOCK.search(source) is not None
         self.special_tokens = added_tokens(tokenizer)
-        self.stops = eos_token_strings(tokenizer)
+        self.stops = eos_token_strings(tokenizer)  # end-of-sequence token strings
         irregular_tokens = sorted(
             (token for token in self.special_tokens if not re.fullmatch(_SPECIAL_TOKEN_PATTERN, token)), key=len
         )
         self.marker = re.compile("|".join([*map(re.escape, reversed(irregular_tokens)), _SPECIAL_TOKEN_PATTERN]))
 
     def render(self, messages: list[Message], tools: list[Any] | None = None, *, asks: bool = False) -> Rendering:
-        """Render messages as text. With `asks`, append the prompt for the assistant's next turn.
-
-        Raises:
-            TemplateError: the template rejects the messages or has a bug.
-        """
+        """Render messages as text. With `asks`, append the prompt for the assistant's next turn."""
         try:
             texts, generation_spans = self._render(
                 conversations=[[_with_all_reasoning_keys(message) for message in messages]],
@@ -114,10 +101,10 @@ class ChatTemplate:
             return start + len(expected)
         matched_length = 0
         while text.startswith(expected[matched_length], start + matched_length):
-            marker = self.marker.match(text, start + matched_length)
-            if marker is not None and not expected.startswith(marker[0], matched_length):
+            token_match = self.marker.match(text, start + matched_length)
+            if token_match is not None and not expected.startswith(token_match[0], matched_length):
                 break
-            matched_length += 1 if marker is None else len(marker[0])
+            matched_length += 1 if token_match is None else len(token_match[0])
         return start + matched_length
 
     @cached_property
@@ -127,8 +114,8 @@ class ChatTemplate:
             text, generation_spans = self.render([_QUESTION, _ANSWER])
         except TemplateError:
             return _AnswerStart(follows_prompt=False, generation_offset=0)
-        first_mark = next((start for start, end in generation_spans if start < end), None)
-        generation_offset = 0 if first_mark is None else first_mark - self.common_prefix_end(prompt, text)
+        span_start = next((start for start, end in generation_spans if start < end), None)
+        generation_offset = 0 if span_start is None else span_start - self.common_prefix_end(prompt, text)
         return _AnswerStart(text.startswith(prompt), generation_offset)
 
     @property
@@ -137,7 +124,7 @@ class ChatTemplate:
         return self._start.generation_offset < 0
 
     def can_be_replaced_by(self, other: ChatTemplate) -> bool:
-        """Return whether `other` gives plain chats the same text and loss mask, or fixes their generation prompt."""
+        """Return whether `other` renders and masks simple chats identically, or better matches the inference prompt."""
         if other._start.follows_prompt and not self._start.follows_prompt:
             return True
         return self.plain_text == other.plain_text and other._start.generation_offset == 0
@@ -148,9 +135,9 @@ class ChatTemplate:
 
     def adapt_messages(self, messages: list[Message]) -> list[Message]:
         """Convert the roles, reasoning and tool calls of `messages` to the format that this template expects."""
-        converted = []
-        for original in messages:
-            message = dict(original)
+        chat_messages = []
+        for original_message in messages:
+            message = dict(original_message)
             role = message["role"]
             if role in ROLE_FALLBACKS and not re.search(f"role.{{1,60}}['\"]{role}['\"]", self._source):
                 message["role"] = ROLE_FALLBACKS[role]
@@ -159,17 +146,17 @@ class ChatTemplate:
                 message = self._with_reasoning(message)
             if "tool_calls" in message:
                 message = _convert_tool_calls(message, self._tool_call_format)
-            converted.append(message)
+            chat_messages.append(message)
         bos_token = self._tokenizer.bos_token
-        if bos_token and converted[0]["content"].startswith(bos_token) and bos_token in self.plain_text:
-            converted[0]["content"] = converted[0]["content"].removeprefix(bos_token)
-        return converted
+        if bos_token and chat_messages[0]["content"].startswith(bos_token) and bos_token in self.plain_text:
+            chat_messages[0]["content"] = chat_messages[0]["content"].removeprefix(bos_token)
+        return chat_messages
 
     def _strip_end_token(self, answer: str) -> str:
         """Strip a trailing end-of-turn token from an answer if the template appends its own."""
-        for end in self._end_tokens_to_strip:
-            if answer.rstrip().endswith(end):
-                return answer.rstrip().removesuffix(end)
+        for end_token in self._end_tokens_to_strip:
+            if answer.rstrip().endswith(end_token):
+                return answer.rstrip().removesuffix(end_token)
         return answer
 
     @cached_property
@@ -181,10 +168,10 @@ class ChatTemplate:
             if _PROBE_REASONING not in self._text_with_reasoning_key and "</think>" in self._source:
                 reasoning = message.pop("reasoning_content").strip("\n")
                 message["content"] = f"<think>\n{reasoning}\n</think>\n\n{message['content']}"
-        elif (inline := _INLINE_REASONING.fullmatch(message["content"])) and self._needs_reasoning_key:
-            message["content"] = inline[2].lstrip()
-            if inline[1].strip():
-                message["reasoning_content"] = inline[1].strip("\n")
+        elif (think_match := _INLINE_REASONING.fullmatch(message["content"])) and self._needs_reasoning_key:
+            message["content"] = think_match[2].lstrip()
+            if think_match[1].strip():
+                message["reasoning_content"] = think_match[1].strip("\n")
         return message
 
     @cached_property
@@ -194,10 +181,10 @@ class ChatTemplate:
     @cached_property
     def _needs_reasoning_key(self) -> bool:
         """Whether inline `<think>` text must move to `reasoning_content` to avoid lost reasoning or duplicate tags."""
-        keyed = self._text_with_reasoning_key
-        inline = self._probe(_ANSWER | {"content": f"<think>\n{_PROBE_REASONING}\n</think>\n\n{_REPLY}"})
-        return _PROBE_REASONING in keyed and (
-            _PROBE_REASONING not in inline or inline.count("</think>") > keyed.count("</think>")
+        text_with_key = self._text_with_reasoning_key
+        inline_text = self._probe(_ANSWER | {"content": f"<think>\n{_PROBE_REASONING}\n</think>\n\n{_REPLY}"})
+        return _PROBE_REASONING in text_with_key and (
+            _PROBE_REASONING not in inline_text or inline_text.count("</think>") > text_with_key.count("</think>")
         )
 
     @cached_property
@@ -219,20 +206,20 @@ class ChatTemplate:
 
     @cached_property
     def plain_text(self) -> str:
-        """The rendering of a two-round probe chat without tools or reasoning."""
+        """The rendered text of a dummy two-round chat without tools or reasoning, used to compare templates."""
         return self._probe(_ANSWER, _QUESTION, _ANSWER)
 
     @cached_property
     def end_of_turn_tokens(self) -> tuple[str, ...]:
         """End-of-turn tokens of assistant messages. Some templates use a different token for the final answer."""
-        markers = self._markers_after_replies(self.plain_text)
-        return tuple(filter(None, dict.fromkeys([*markers, self.missing_stop_token(has_calls=True)])))
+        end_tokens = self._markers_after_replies(self.plain_text)
+        return tuple(filter(None, dict.fromkeys([*end_tokens, self.missing_stop_token(has_calls=True)])))
 
     @property
     def generation_stop_tokens(self) -> list[str]:
         """Stop tokens for generation."""
-        markers = self._markers_after_replies(self._probe(_ANSWER))
-        return list(filter(None, dict.fromkeys([*markers, *self._next_turn_markers])))
+        end_tokens = self._markers_after_replies(self._probe(_ANSWER))
+        return list(filter(None, dict.fromkeys([*end_tokens, *self._next_turn_markers])))
 
     def _markers_after_replies(self, text: str) -> list[str]:
         return re.findall(rf"{_REPLY}\s*({self.marker.pattern})", text)
@@ -245,16 +232,16 @@ class ChatTemplate:
     def _next_turn_markers(self) -> tuple[str, str]:
         if not self.plain_text.rstrip().endswith(_REPLY):
             return "", ""
-        calling = _convert_tool_calls(_TOOL_CALL_MESSAGE, self._tool_call_format)
+        call_message = _convert_tool_calls(_TOOL_CALL_MESSAGE, self._tool_call_format)
         return self._next_turn_marker(_ANSWER, _QUESTION, _REPLY), self._next_turn_marker(
-            calling, _TOOL_RESULT_MESSAGE, _FUNCTION
+            call_message, _TOOL_RESULT_MESSAGE, _FUNCTION
         )
 
     def _next_turn_marker(self, answer: Message, next_message: Message, probe_text: str) -> str:
         rest_of_answer = self._probe(answer).partition(probe_text)[2].rstrip()
-        rest = self._probe(answer, next_message).partition(probe_text)[2]
-        marker = self.marker.match(rest.removeprefix(rest_of_answer).lstrip())
-        return "" if marker is None else marker[0]
+        following_text = self._probe(answer, next_message).partition(probe_text)[2]
+        token_match = self.marker.match(following_text.removeprefix(rest_of_answer).lstrip())
+        return "" if token_match is None else token_match[0]
 
 
 def stop_markers(tokenizer: Tokenizer) -> list[str]:

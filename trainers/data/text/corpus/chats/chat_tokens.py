@@ -50,34 +50,33 @@ def conversation_arrays(
     formatter = _Formatter(tokenizer, has_custom_template, stats)
     backend = tokenizers.plain_backend(tokenizer)
     dtype = tokenizers.token_dtype(tokenizer)
-    position = 0
+    token_offset = 0
     samples = map(formatter.sample, conversations)
-    # Count the location string too, so that a run of empty (answerless) samples cannot grow a batch without bound.
+    # Add the length of the file location to each sample's size, so that empty samples also fill up a batch.
     for batch in batch_by_size(samples, lambda item: len(item.formatted.text) + len(item.place), _BATCH_CHARS):
         texts = [without_surrogates(sample.formatted.text) for sample in batch]
         for sample, encoding in zip(batch, backend.encode_batch(texts, add_special_tokens=False), strict=True):
             ids = encoding.ids
-            start = [] if ids[:1] == sample.start else sample.start
-            mask = np.concatenate(
-                [np.zeros(len(start), bool), _spans_to_token_mask(encoding.offsets, sample.formatted.spans)]
+            prefix_ids = [] if ids[:1] == sample.start else sample.start
+            loss_mask = np.concatenate(
+                [np.zeros(len(prefix_ids), bool), _spans_to_token_mask(encoding.offsets, sample.formatted.spans)]
             )
-            mask[:1] = False  # the first token has no context, so it cannot be a target
+            loss_mask[:1] = False  # the first token has no context, so it cannot be a target
             for warning in sample.formatted.warnings:
                 stats.add_chat_warning(warning, sample.place)
-            if not mask.any():
+            if not loss_mask.any():
                 stats.documents -= 1
                 stats.skip("conversation without an answer to train on", sample.place)
                 continue
-            index = np.array([position, len(mask), mask.argmax()], np.int64)
-            yield {"tokens": np.array(start + ids, dtype), "answers": mask, "index": index}
-            position += len(mask)
+            index_row = np.array([token_offset, len(loss_mask), loss_mask.argmax()], np.int64)
+            yield {"tokens": np.array(prefix_ids + ids, dtype), "answers": loss_mask, "index": index_row}
+            token_offset += len(loss_mask)
 
 
 class _Sample(NamedTuple):
     formatted: FormattedConversation
-    place: str
-    start: list[int]
-    """Token ids to prepend to the text, such as BOS."""
+    place: str  # file and line, for warnings
+    start: list[int]  # token ids to prepend to the text, such as BOS
 
 
 class _Formatter:
@@ -113,15 +112,15 @@ class _Formatter:
         return FormattedConversation(prompt + completion, [(len(prompt), len(prompt) + len(completion))], warnings)
 
     def _template_for(self, conversation: Conversation) -> ChatTemplate:
-        options = json.dumps(conversation.options or {}, default=str)
+        options_json = json.dumps(conversation.options or {}, default=str)
         if not self._tokenizer.chat_template:
             self._stats.record_template(INSTRUCTION_TEMPLATE)
-            return self._template(tokenizers.instruction_template(self._tokenizer), options)
+            return self._template(tokenizers.instruction_template(self._tokenizer), options_json)
         source = tokenizers.chat_template(self._tokenizer, bool(conversation.tools))
-        model_template = self._template(source, options)
+        model_template = self._template(source, options_json)
         if (training_source := self._training_source(source)) is not None:
-            trl_template = self._template(training_source, options)
-            # TRL's training template alters some plain chats, so keep the model's template for those.
+            trl_template = self._template(training_source, options_json)
+            # Use the TRL library's training version of the template, unless it would change how a simple chat renders.
             if not _is_plain(conversation) or model_template.can_be_replaced_by(trl_template):
                 renders_same_text = _is_plain(conversation) and model_template.plain_text == trl_template.plain_text
                 self._stats.record_template(TOKENIZER_TEMPLATE if renders_same_text else _TRAINING_TEMPLATE)
@@ -129,8 +128,8 @@ class _Formatter:
         self._stats.record_template(TOKENIZER_TEMPLATE)
         return model_template
 
-    def _make_template(self, source: str, options: str) -> ChatTemplate:
-        return ChatTemplate(source, self._tokenizer, json.loads(options))
+    def _make_template(self, source: str, options_json: str) -> ChatTemplate:
+        return ChatTemplate(source, self._tokenizer, json.loads(options_json))
 
 
 def _is_plain(conversation: Conversation) -> bool:
@@ -146,6 +145,6 @@ def _spans_to_token_mask(offsets: list[Span], spans: list[Span]) -> npt.NDArray[
     starts, ends = np.array(offsets, np.int64).reshape(-1, 2).T
     mask = np.zeros(len(ends), bool)
     for start, end in spans:
-        last = max(starts.searchsorted(end), ends.searchsorted(end, "right"))
-        mask[ends.searchsorted(start, "right") : last] = True
+        end_token_index = max(starts.searchsorted(end), ends.searchsorted(end, "right"))
+        mask[ends.searchsorted(start, "right") : end_token_index] = True
     return mask

@@ -63,8 +63,12 @@ def message_list(value: Any, place: str) -> list[Any] | None:
     """Return `value` as a list of messages, parsing it if it is a string, or None if it is not such a list."""
     if isinstance(value, str) and _LIST_OF_OBJECTS.match(value):
         value = parse_nested(value, place)
-    first = value[0] if isinstance(value, list) and value else None
-    is_message = isinstance(first, dict) and {*first} & {*_ROLE_KEYS} and {*first} & {*_CONTENT_KEYS, "tool_calls"}
+    first_item = value[0] if isinstance(value, list) and value else None
+    is_message = (
+        isinstance(first_item, dict)
+        and {*first_item} & {*_ROLE_KEYS}
+        and {*first_item} & {*_CONTENT_KEYS, "tool_calls"}
+    )
     return value if is_message else None
 
 
@@ -82,13 +86,7 @@ def is_assistant_message(entry: Any) -> bool:
 
 
 def convert_entry(entry: Any, place: str) -> list[Message]:
-    """Convert a raw message to standard messages, moving any reasoning to `reasoning_content`.
-
-    Anthropic and Gemini embed tool results in the user's turn. Each result becomes a separate message.
-
-    Raises:
-        UserError: the entry is not a message, or has no text.
-    """
+    """Convert a raw message to Hugging Face messages. Tool results inside a user turn become separate messages."""
     entry = parse_nested(entry, place)
     if get_role(entry) is None:
         roles = [entry[key] for key in _ROLE_KEYS if key in entry] if isinstance(entry, dict) else []
@@ -112,8 +110,8 @@ def convert_entry(entry: Any, place: str) -> list[Message]:
 
 def extra_fields(message: Message) -> list[str]:
     """Return a message's non-empty, non-standard fields, which have no effect unless the template reads them."""
-    used = ("role", "content", "tool_calls", *REASONING_KEYS, *WEIGHT_KEYS)
-    return [key for key, value in message.items() if key not in used and not is_empty(value)]
+    standard_keys = ("role", "content", "tool_calls", *REASONING_KEYS, *WEIGHT_KEYS)
+    return [key for key, value in message.items() if key not in standard_keys and not is_empty(value)]
 
 
 def _convert_message(entry: dict[str, Any], location: str) -> Message:
@@ -149,9 +147,9 @@ def _convert_message(entry: dict[str, Any], location: str) -> Message:
 
 def _pop_first(message: Message, keys: tuple[str, ...]) -> Any:
     """Pop the first of `keys` that is present, preferring non-empty values, as merged datasets have empty fields."""
-    present = [key for key in keys if key in message]
-    nonempty = [key for key in present if not is_empty(message[key])]
-    return message.pop((nonempty or present)[0]) if present else None
+    present_keys = [key for key in keys if key in message]
+    nonempty_keys = [key for key in present_keys if not is_empty(message[key])]
+    return message.pop((nonempty_keys or present_keys)[0]) if present_keys else None
 
 
 def _is_reasoning(part: Any) -> bool:
@@ -200,8 +198,8 @@ def _describe_keys(value: Any) -> str:
 
 
 def _has_parts(content: Any) -> bool:
-    first = content[0] if isinstance(content, list) and content else None
-    return isinstance(first, dict) and first.get("type") in _TEXT_PARTS
+    first_item = content[0] if isinstance(content, list) and content else None
+    return isinstance(first_item, dict) and first_item.get("type") in _TEXT_PARTS
 
 
 def _content_to_text(content: Any, location: str) -> str:
@@ -250,14 +248,7 @@ def _convert_tool_call(entry: Any, location: str) -> dict[str, Any]:
 
 
 def convert_tools(value: Any, place: str, *, wrap: bool) -> list[Any] | None:
-    """Convert a row's tool schemas to the format that chat templates expect.
-
-    Args:
-        wrap: whether to wrap bare function schemas in `{"type": "function", "function": ...}`.
-
-    Raises:
-        UserError: the value is not a list of objects.
-    """
+    """Parse a row's tool schemas. With `wrap`, a bare schema becomes `{"type": "function", "function": schema}`."""
     tools = parse_nested(value, place)
     if not tools:
         return None
@@ -265,7 +256,7 @@ def convert_tools(value: Any, place: str, *, wrap: bool) -> list[Any] | None:
     for tool in tools:
         if not isinstance(tool, dict):
             raise UserError(f"{place}: got {describe(tool)} as a tool, expected a JSON object that describes it")
-    return [converted for tool in tools for converted in _normalize_tool(tool, wrap)]
+    return [schema for tool in tools for schema in _normalize_tool(tool, wrap)]
 
 
 def _normalize_tool(tool: dict[str, Any], wrap: bool) -> list[Any]:

@@ -27,17 +27,12 @@ _TEMPLATE_DELIMITERS = re.compile(r"(</?think>|</?tool_response>)")
 
 @dataclass
 class Passage:
-    """A whitespace-stripped piece of message text that templates never split. For a tool call, it is the tool name.
+    """A piece of message text that chat templates render without splitting it. For a tool call, it is the tool name."""
 
-    Attributes:
-        message: index of the message that contains the passage.
-        places: character spans in the rendered conversation; empty if the template drops the passage.
-    """
-
-    message: int
+    message: int  # index of the message that contains this text
     kind: PassageKind
     text: str
-    places: list[Span] = field(default_factory=list)
+    places: list[Span] = field(default_factory=list)  # character spans in the rendered chat; empty if not rendered
 
 
 class TaggedMessages:
@@ -48,17 +43,19 @@ class TaggedMessages:
         self.messages = [self._tagged_message(message_index, message) for message_index, message in enumerate(messages)]
 
     def _tagged_message(self, message_index: int, message: Message) -> Message:
-        tagged = dict(message)
+        message_copy = dict(message)
         if "reasoning_content" in message:
-            tagged["reasoning_content"] = self._tagged_parts(message_index, "reasoning", message["reasoning_content"])
+            message_copy["reasoning_content"] = self._tagged_parts(
+                message_index, "reasoning", message["reasoning_content"]
+            )
         if content := message["content"]:
             start = content.rfind("</think>") if message["role"] == "assistant" else -1
-            reasoning, rest = content[: max(start, 0)], content[max(start, 0) :]
-            tagged["content"] = self._tagged_parts(message_index, "reasoning", reasoning)
-            tagged["content"] += self._tagged_parts(message_index, "content", rest)
+            reasoning, answer_text = content[: max(start, 0)], content[max(start, 0) :]
+            message_copy["content"] = self._tagged_parts(message_index, "reasoning", reasoning)
+            message_copy["content"] += self._tagged_parts(message_index, "content", answer_text)
         if "tool_calls" in message:
-            tagged["tool_calls"] = [self._tagged_call(message_index, call) for call in message["tool_calls"]]
-        return tagged
+            message_copy["tool_calls"] = [self._tagged_call(message_index, call) for call in message["tool_calls"]]
+        return message_copy
 
     def _tagged_call(self, message_index: int, call: dict[str, Any]) -> dict[str, Any]:
         name = self._tag_passage(message_index, "tool call", call["function"]["name"])
@@ -76,28 +73,28 @@ class TaggedMessages:
         return "".join(parts)
 
     def _tag_passage(self, message_index: int, kind: PassageKind, text: str) -> str:
-        stripped = text.strip()
-        if not stripped:
+        stripped_text = text.strip()
+        if not stripped_text:
             return text
         tag = f"{_TAG_PREFIX}{len(self.passages):08d}"
-        self.passages.append(Passage(message_index, kind, stripped))
+        self.passages.append(Passage(message_index, kind, stripped_text))
         start = len(text) - len(text.lstrip())
-        return f"{text[:start]}{tag}0{stripped}{tag}1{text[start + len(stripped) :]}"
+        return f"{text[:start]}{tag}0{stripped_text}{tag}1{text[start + len(stripped_text) :]}"
 
     def locate(self, text: str, tagged_text: str) -> None:
         """Record each passage's spans in `text`, using `tagged_text`, the rendering of the tagged messages."""
-        untagged = _TAG.sub("", tagged_text)
+        untagged_text = _TAG.sub("", tagged_text)
         # The two renderings can differ if the template prints the time or branches on message content.
-        prefix_length = len(text) if untagged == text else _common_prefix_length(text, untagged)
-        suffix_length = _common_prefix_length(text[prefix_length:][::-1], untagged[prefix_length:][::-1])
-        shift = len(text) - len(untagged)
+        prefix_length = len(text) if untagged_text == text else _common_prefix_length(text, untagged_text)
+        suffix_length = _common_prefix_length(text[prefix_length:][::-1], untagged_text[prefix_length:][::-1])
+        length_delta = len(text) - len(untagged_text)
         search_start = prefix_length
         for passage, start, end in self._iter_tagged_spans(tagged_text):
             if end <= prefix_length:
                 passage.places.append((start, end))
-            elif start >= len(untagged) - suffix_length:
-                passage.places.append((start + shift, end + shift))
-            elif (match_start := text.find(untagged[start:end], min(start, search_start))) >= 0:
+            elif start >= len(untagged_text) - suffix_length:
+                passage.places.append((start + length_delta, end + length_delta))
+            elif (match_start := text.find(untagged_text[start:end], min(start, search_start))) >= 0:
                 search_start = match_start + end - start
                 passage.places.append((match_start, search_start))
 
@@ -123,8 +120,8 @@ class TaggedMessages:
         if tag is None or int(tag[1]) >= len(self.passages):
             return 0, tagged_text
         # Some templates render a tool name several times, so select the matching occurrence.
-        places = self.passages[int(tag[1])].places[: tagged_text.count(tag[0])]
-        return (places[-1][1], tagged_text[tag.end() :]) if places else (0, tagged_text)
+        spans = self.passages[int(tag[1])].places[: tagged_text.count(tag[0])]
+        return (spans[-1][1], tagged_text[tag.end() :]) if spans else (0, tagged_text)
 
 
 def _common_prefix_length(first: str, second: str) -> int:
