@@ -14,7 +14,7 @@ from gosgd.utils.errors import UserError, suggestion
 
 Component = TypeVar("Component")
 
-# Names with a colon are custom components, so no registered component can have this name.
+# Union tag for all custom components. It contains a colon, so it cannot clash with a registered component's name.
 CUSTOM_TAG = "package.module:name"
 
 
@@ -56,15 +56,15 @@ class Registry(Generic[Component]):
         self._entries: dict[str, tuple[Component, Any]] = {}
 
     def register(self, config: type[BaseModel]) -> Callable[[Component], Component]:
-        """Decorator that registers a component under the value of the `Literal` field of `config`."""
+        """Decorator that registers a component under the name in its config class, such as `name: Literal["sgd"]`."""
         (name,) = get_args(config.model_fields[self.key].annotation)
 
-        def add(component: Component) -> Component:
+        def decorator(component: Component) -> Component:
             assert name not in self._entries, f"{self.kind} {name!r} registered twice"
             self._entries[name] = component, config
             return component
 
-        return add
+        return decorator
 
     def names(self) -> list[str]:
         return sorted(self._entries)
@@ -87,7 +87,7 @@ class Registry(Generic[Component]):
         component = import_object(name)
         if hasattr(component, "Options"):
             component_options = set(component.Options.model_fields)
-        else:  # an object, such as a data set, takes no options
+        else:  # a non-callable object, such as a data set instance, has no options
             component_options = set(signature(component).parameters) if callable(component) else set()
         return {*self.custom.model_fields, *component_options}
 
@@ -106,9 +106,9 @@ class Registry(Generic[Component]):
             UserError: the component cannot be imported or called, or rejects an option.
         """
         factory = import_callable(self.kind, config.path)
-        bound = factory.keywords if isinstance(factory, partial) else {}
-        accepted = signature(factory).parameters.keys() - bound.keys()
-        options = {name: value for name, value in offered.items() if name in accepted} | config.options()
+        bound_kwargs = factory.keywords if isinstance(factory, partial) else {}
+        accepted_names = signature(factory).parameters.keys() - bound_kwargs.keys()
+        options = {name: value for name, value in offered.items() if name in accepted_names} | config.options()
         check_call(self.kind, config.path, factory, *arguments, **options)
         try:
             return factory(*arguments, **options)
@@ -128,11 +128,11 @@ class Registry(Generic[Component]):
         The registry is attached as metadata, for use in error messages and the generated configuration reference.
         """
 
-        def tag(value: Any) -> Any:
+        def union_tag(value: Any) -> Any:
             name = value.get(self.key) if isinstance(value, dict) else getattr(value, self.key, None)
             return CUSTOM_TAG if isinstance(name, str) and ":" in name else name
 
         union: Any = Annotated[self.custom, Tag(CUSTOM_TAG)]
         for name, (_, config) in self._entries.items():
             union = union | Annotated[config, Tag(name)]
-        return Annotated[union, Discriminator(tag), self]
+        return Annotated[union, Discriminator(union_tag), self]

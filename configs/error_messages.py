@@ -45,7 +45,7 @@ class Problem(NamedTuple):
     """A validation error for one key: the actual value, the expected value and an optional hint."""
 
     path: KeyPath
-    got: str
+    got: str  # describes the actual value
     expected: str = ""
     hint: str = ""
 
@@ -66,7 +66,7 @@ def problems(error: ValidationError, schema: type[BaseModel]) -> list[Problem]:
             expected = f"{previous.expected} or {problem.expected}"
             problem = previous._replace(expected=expected, hint=previous.hint or problem.hint)
         problems_by_path[problem.path] = problem
-    # A misspelt required key would otherwise be reported as unknown and as missing.
+    # Collect the "did you mean" hints, to avoid reporting a misspelt required key as both unknown and missing.
     hints = {(path[:-1], problem.hint) for path, problem in problems_by_path.items() if problem.hint}
 
     def is_misspelt(path: KeyPath) -> bool:
@@ -89,27 +89,25 @@ def _problem(details: Mapping[str, Any], schema: type[BaseModel], with_hint: boo
     if error_type == "missing":
         return Problem(path, MISSING, "a value (the key is required)")
     if error_type == "extra_forbidden":
-        fields = list(_resolve(schema, details["loc"][:-1])[1].model_fields)
+        field_names = list(_resolve(schema, details["loc"][:-1])[1].model_fields)
         hint = ""
         if with_hint:
-            hint = suggestion(str(path[-1]), fields) or _suggest_section(path, schema)
-        return Problem(path, "got an unknown key", f"one of {', '.join(fields)}", hint)
+            hint = suggestion(str(path[-1]), field_names) or _suggest_section(path, schema)
+        return Problem(path, "got an unknown key", f"one of {', '.join(field_names)}", hint)
     if registry and error_type in ("union_tag_invalid", "union_tag_not_found"):
         return _component_problem(path, value, registry)
-    got, message, start = describe(value, kind=error_type.endswith("_type")), details["msg"], "Input should be "
+    got, message, prefix = describe(value, kind=error_type.endswith("_type")), details["msg"], "Input should be "
     if error_type not in EXPECTED:
-        if message.startswith(start):
-            return Problem(path, f"got {got}", message.removeprefix(start))
+        if message.startswith(prefix):
+            return Problem(path, f"got {got}", message.removeprefix(prefix))
         return Problem(path, f"got {got}: {message}")
     expected = EXPECTED[error_type].format(**{name: _number(limit) for name, limit in context.items()})
     hint = ""
     if error_type == "literal_error" and isinstance(value, str):
         hint = suggestion(value, expected.split("'")[1::2])
     number = str(value).replace("_", "").removesuffix(".0")
-    if (
-        error_type in ("int_type", "float_type") and number.isdecimal() and number != value
-    ):  # the user wrote 20_000 or 2e4
-        hint = f"; write {number}"
+    if error_type in ("int_type", "float_type") and number.isdecimal() and number != value:
+        hint = f"; write {number}"  # the user wrote 20_000 or 2e4
     if error_type == "string_type" and isinstance(value, bool | int | float):
         hint = "; put it in quotes"
     return Problem(path, f"got {got}", expected, hint)
@@ -120,10 +118,10 @@ def _suggest_section(path: KeyPath, schema: type[BaseModel]) -> str:
     name = str(path[-1])
     all_keys = [tuple(key.split(".")) for key in key_paths(schema)]
     sections = {key[: key.index(name)] for key in all_keys if name in key}
-    if path[:-1] in sections or any(isinstance(part, int) for part in path):  # an option of another component
+    if path[:-1] in sections or any(isinstance(part, int) for part in path):  # only the component is wrong
         return ""
-    nearest = sorted(section for section in sections if len(section) == min(map(len, sections)))
-    names = [repr(".".join([*section, name])) if section else "the key at the top level" for section in nearest]
+    shallowest = sorted(section for section in sections if len(section) == min(map(len, sections)))
+    names = [repr(".".join([*section, name])) if section else "the key at the top level" for section in shallowest]
     return f"; did you mean {' or '.join(names)}?" if names else ""
 
 
@@ -167,8 +165,8 @@ def _resolve(schema: type[BaseModel], loc: KeyPath) -> tuple[KeyPath, Any, Regis
             annotation = registry.config(str(part)) if part in registry.names() else registry.custom
             registry = None
         elif get_origin(annotation) in (Union, types.UnionType):
-            members = [member for member in get_args(annotation) if getattr(member, "__name__", None) == part]
-            annotation, registry = _unwrap(members[0] if members else Any)
+            union_types = [arg for arg in get_args(annotation) if getattr(arg, "__name__", None) == part]
+            annotation, registry = _unwrap(union_types[0] if union_types else Any)
         else:
             path = (*path, part)
             annotation, registry = child_annotation(annotation, part)
@@ -180,8 +178,8 @@ def child_annotation(annotation: Any, key: str | int) -> tuple[Any, Registry[Any
     if is_section(annotation):
         field = annotation.model_fields.get(str(key))
         return _unwrap(field.annotation, field.metadata) if field else (Any, None)
-    arguments = get_args(annotation)
-    return _unwrap(arguments[-1 if get_origin(annotation) is dict else 0] if arguments else Any)
+    type_args = get_args(annotation)
+    return _unwrap(type_args[-1 if get_origin(annotation) is dict else 0] if type_args else Any)
 
 
 def is_section(annotation: Any) -> TypeGuard[type[BaseModel]]:
@@ -198,16 +196,16 @@ def components(schema: type[BaseModel]) -> dict[str, Registry[Any]]:
 def _unwrap(annotation: Any, metadata: Any = ()) -> tuple[Any, Registry[Any] | None]:
     """Remove `Annotated` and `| None` from an annotation; also returns the registry in its metadata, if any."""
     while True:
-        registry = next((mark for mark in metadata if isinstance(mark, Registry)), None)
+        registry = next((item for item in metadata if isinstance(item, Registry)), None)
         if registry:
             return annotation, registry
         if get_origin(annotation) is Annotated:
             annotation, *metadata = get_args(annotation)
             continue
-        members = [member for member in get_args(annotation) if member is not type(None)]
-        if get_origin(annotation) not in (Union, types.UnionType) or len(members) != 1:
+        union_types = [arg for arg in get_args(annotation) if arg is not type(None)]
+        if get_origin(annotation) not in (Union, types.UnionType) or len(union_types) != 1:
             return annotation, None
-        annotation, metadata = members[0], ()
+        annotation, metadata = union_types[0], ()
 
 
 def _number(limit: Any) -> Any:

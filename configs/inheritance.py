@@ -13,13 +13,13 @@ Settings = dict[str, Any]
 _COMPONENT_KEYS = ("name", "method")
 
 
-def merge_settings(base: Settings, change: Settings) -> Settings:
+def merge_settings(base: Settings, overrides: Settings) -> Settings:
     """Recursively merge overrides into `base`. A section that selects a different component is replaced entirely."""
     result = dict(base)
     for duration_key, conflicting_key in (("steps", "epochs"), ("epochs", "steps")):
-        if change.get(duration_key) is not None:
+        if overrides.get(duration_key) is not None:
             result.pop(conflicting_key, None)
-    for key, value in change.items():
+    for key, value in overrides.items():
         base_value = result.get(key)
         if isinstance(value, dict) and isinstance(base_value, dict) and _is_same_component(base_value, value):
             value = merge_settings(base_value, value)
@@ -27,8 +27,8 @@ def merge_settings(base: Settings, change: Settings) -> Settings:
     return result
 
 
-def _is_same_component(base: Settings, change: Settings) -> bool:
-    return all(key not in change or change[key] == base.get(key) for key in _COMPONENT_KEYS)
+def _is_same_component(base: Settings, overrides: Settings) -> bool:
+    return all(key not in overrides or overrides[key] == base.get(key) for key in _COMPONENT_KEYS)
 
 
 def merge_documents(base: Document, own: Document) -> Document:

@@ -44,7 +44,7 @@ class LoadedConfig(Generic[Schema]):
     path: Path
     text: str
     data: dict[str, Any]
-    places: dict[str, str]
+    places: dict[str, str]  # source location of each section and overridden key
     warnings: Sequence[str] = field(default=(), kw_only=True)
 
 
@@ -54,7 +54,7 @@ def recipes() -> list[str]:
 
 
 def bundled_sweeps() -> dict[str, Path]:
-    """The files of the recipes for `gosgd sweep`, by name."""
+    """Return the path of each bundled `gosgd sweep` recipe, by name."""
     return {path.stem: path for path in sorted(RECIPES.glob("sweeps/*.yaml"))}
 
 
@@ -96,14 +96,14 @@ def read_document(
     Raises:
         ConfigError: the file cannot be read, or is not a mapping in plain YAML.
     """
-    path, raw = _read(source)
+    path, raw_bytes = _read(source)
     stored_objects.add_to_search_path(path.parent)
-    text = _decode(path, raw)
+    text = _decode(path, raw_bytes)
     document = parse(text, lambda line: f"{path}:{line}")
     if not isinstance(document.data, dict):
-        got = "an empty file" if document.data is None else describe(document.data, kind=True)
+        actual = "an empty file" if document.data is None else describe(document.data, kind=True)
         keys = ", ".join(schema.model_fields)
-        raise ConfigError(f"{document.place(())[1]}: got {got}, expected a mapping with keys among {keys}")
+        raise ConfigError(f"{document.place(())[1]}: got {actual}, expected a mapping with keys among {keys}")
     if path.name == RESOLVED or text.startswith(_RESOLVED_HEADER):
         document.data = escape_references(document.data)
     if "extends" in document.data and "extends" not in schema.model_fields:
@@ -122,10 +122,10 @@ def _merge_with_base(path: Path, document: Document, schema: type[Config], exten
     sibling_path = path.parent / name
     source = sibling_path if os.path.isfile(sibling_path) else name  # noqa: PTH113 (Path.is_file raises on overlong names)
     try:
-        base = read_document(source, schema, [*extended_by, path])[2]
+        base_document = read_document(source, schema, [*extended_by, path])[2]
     except ConfigError as error:
         raise ConfigError(f"{location}: {error}") from None
-    return merge_documents(base, document)
+    return merge_documents(base_document, document)
 
 
 def validate(
@@ -152,8 +152,8 @@ def validate(
 
 def _format_with_locations(document: Document, issues: Sequence[Problem]) -> list[str]:
     """Return messages that begin with the file and line, in the order of the document."""
-    located = sorted({(*document.place(problem.path), problem.text) for problem in issues})
-    return [f"{location}: {text}" for _, location, text in located]
+    located_messages = sorted({(*document.place(problem.path), problem.text) for problem in issues})
+    return [f"{location}: {text}" for _, location, text in located_messages]
 
 
 def dump(config: Config) -> str:
@@ -174,10 +174,10 @@ def flatten(value: Any, separator: str = ".", prefix: str = "") -> dict[str, Any
         value = dict(enumerate(value))
     if not isinstance(value, dict) or not value:
         return {prefix.removesuffix(separator): value}
-    flat: dict[str, Any] = {}
+    flat_values: dict[str, Any] = {}
     for name, child in value.items():
-        flat |= flatten(child, separator, f"{prefix}{name}{separator}")
-    return flat
+        flat_values |= flatten(child, separator, f"{prefix}{name}{separator}")
+    return flat_values
 
 
 def _names() -> str:
@@ -191,7 +191,7 @@ def _read(source: str | Path) -> tuple[Path, bytes]:
         if name in recipes() and not path.is_file():
             path = recipe_path(name)
         with path.open("rb") as file:
-            text = file.read(MAX_BYTES + 1)
+            raw_bytes = file.read(MAX_BYTES + 1)
     except (FileNotFoundError, NotADirectoryError):
         if name in bundled_sweeps():
             raise ConfigError(
@@ -206,17 +206,17 @@ def _read(source: str | Path) -> tuple[Path, bytes]:
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise ConfigError(f"{clip(name, 300)}: cannot read the file ({reason})") from None
-    if len(text) > MAX_BYTES:  # check before decoding, because a file this large is probably binary
+    if len(raw_bytes) > MAX_BYTES:  # check before decoding, because a file this large is probably binary
         raise ConfigError(f"{clip(name, 300)}: got a file of more than {MAX_BYTES >> 20} MiB, expected a YAML file")
-    return path, text
+    return path, raw_bytes
 
 
-def _decode(path: Path, raw: bytes) -> str:
+def _decode(path: Path, raw_bytes: bytes) -> str:
     try:
-        return raw.decode("utf-8-sig")
+        return raw_bytes.decode("utf-8-sig")
     except UnicodeDecodeError as error:
-        line = raw.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{path}:{line}: got the byte 0x{raw[error.start]:02x}, expected UTF-8 text") from None
+        line = raw_bytes.count(b"\n", 0, error.start) + 1
+        raise ConfigError(f"{path}:{line}: got the byte 0x{raw_bytes[error.start]:02x}, expected UTF-8 text") from None
 
 
 class _Dumper(yaml.SafeDumper):

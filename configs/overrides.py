@@ -26,14 +26,14 @@ def override(document: Document, text: str, schema: type[BaseModel]) -> None:
         ConfigError: `text` is not `key=value`, or does not match the structure of the document.
     """
     location = f"override {clip(text, 80)!r}"
-    key, equals, value = text.partition("=")
-    parts = key.strip().split(".")
-    if not equals or not all(parts):
+    key, separator, value = text.partition("=")
+    key_parts = key.strip().split(".")
+    if not separator or not all(key_parts):
         raise ConfigError(f"{location}: expected KEY=VALUE, such as optimizer.lr=0.01")
     section: Any = document.data
     path: KeyPath = ()
     annotation, registry = options_class(schema, None, section), None
-    for part, next_part in zip(parts, [*parts[1:], None], strict=True):
+    for part, next_part in zip(key_parts, [*key_parts[1:], None], strict=True):
         item_key = part if isinstance(section, dict) else _index(section, part, f"{location}: {dotted(path)}")
         path = (*path, item_key)
         if next_part is None:
@@ -50,24 +50,24 @@ def override(document: Document, text: str, schema: type[BaseModel]) -> None:
         section = child
         annotation, registry = child_annotation(annotation, part)
         annotation = options_class(annotation, registry, section)
-    new = parse(value, lambda _: location, path)
-    if " #" in value and isinstance(new.data, str) and "#" not in new.data:
+    parsed_value = parse(value, lambda _: location, path)
+    if " #" in value and isinstance(parsed_value.data, str) and "#" not in parsed_value.data:
         raise ConfigError(f"{location}: ' #' begins a comment in YAML; write {key}=\"'{value}'\"")
-    if isinstance(new.data, int | float) and child_annotation(annotation, item_key)[0] is str:
-        new.data = value.strip()  # the shell has removed the quotes of name='42'
-    obsolete: list[str] = []
+    if isinstance(parsed_value.data, int | float) and child_annotation(annotation, item_key)[0] is str:
+        parsed_value.data = value.strip()  # keep name='42' a string, although the shell has stripped its quotes
+    obsolete_options: list[str] = []
     if registry and item_key == registry.key:
-        obsolete = _options_of_old_component(section, registry, new.data)
-    elif new.data is not None and item_key in (alternatives := getattr(annotation, "alternatives", ())):
-        obsolete = [name for name in alternatives if name != item_key and name in section]
-    for option in obsolete:
+        obsolete_options = _options_of_old_component(section, registry, parsed_value.data)
+    elif parsed_value.data is not None and item_key in (alternatives := getattr(annotation, "alternatives", ())):
+        obsolete_options = [name for name in alternatives if name != item_key and name in section]
+    for option in obsolete_options:
         if not document.places.get((*path[:-1], option), location).startswith("override "):
             del section[option]
             _remove_locations(document, (*path[:-1], option))
     _remove_locations(document, path)
-    for new_path in new.places:
+    for new_path in parsed_value.places:
         document.set_location(new_path, location)
-    _set_item(section, item_key, new.data)
+    _set_item(section, item_key, parsed_value.data)
 
 
 def options_class(annotation: Any, registry: Registry[Any] | None, section: Any) -> Any:
@@ -78,16 +78,16 @@ def options_class(annotation: Any, registry: Registry[Any] | None, section: Any)
     return registry.config(name) if name in registry.names() else registry.custom
 
 
-def _options_of_old_component(section: dict[str, Any], registry: Registry[Any], new: Any) -> list[str]:
-    """Return the options to drop from a section when it switches to the component `new`."""
-    old = section.get(registry.key)
+def _options_of_old_component(section: dict[str, Any], registry: Registry[Any], new_name: Any) -> list[str]:
+    """Return the options to drop from a section when it switches to the component `new_name`."""
+    old_name = section.get(registry.key)
     try:
-        before, after = (registry.option_names(str(name)) for name in (old, new))
+        old_options, new_options = (registry.option_names(str(name)) for name in (old_name, new_name))
     except ValueError:  # an unknown component, which is reported later
         return []
-    if new != old and new in registry.names():
-        after -= set(getattr(registry.config(new), "not_inherited", ()))
-    return [option for option in section if option in before - after]
+    if new_name != old_name and new_name in registry.names():
+        new_options -= set(getattr(registry.config(new_name), "not_inherited", ()))
+    return [option for option in section if option in old_options - new_options]
 
 
 def _index(section: list[Any], part: str, error_prefix: str) -> int:

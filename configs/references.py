@@ -102,7 +102,7 @@ class References:
             return self._keep_as_text(
                 match, path, "refers to an unknown key", suggestion(match["key"], self._schema.model_fields)
             )
-        # A custom component may fill in placeholders such as ${name} or ${task} itself.
+        # In a custom component's option, ${name} may be meant as that component's own template placeholder.
         may_be_placeholder = len(_parts(match)) == 1 and self._annotation(path) is Any
         if len(_parts(match)) == 1 and not isinstance(self._find(match)[0], str | int | float):
             return self._keep_as_text(match, path, "refers to a whole section")

@@ -16,7 +16,7 @@ __all__ = ["Config", "Field"]
 class Config(BaseModel):
     """Options of one component. Unknown keys are errors, types are strict, and instances are immutable."""
 
-    # Registered components do not accept infinity, but custom ones may, so dumping must preserve it.
+    # `ser_json_inf_nan` keeps infinite values when dumping, because custom components may accept them as options.
     model_config = ConfigDict(
         extra="forbid", frozen=True, strict=True, allow_inf_nan=False, ser_json_inf_nan="constants"
     )
@@ -29,14 +29,14 @@ class Config(BaseModel):
     def _check_alternatives(self) -> Self:
         values = {name: getattr(self, name) for name in self.alternatives}
         if values and (count := sum(value is not None for value in values.values())) != 1:
-            got = " and ".join(f"{name}={value}" for name, value in values.items())
-            fix = "set the other to null" if count else f"set {self.alternatives[0]}"
-            raise UserError(f"got {got}, expected exactly one of them; {fix}")
+            actual_values = " and ".join(f"{name}={value}" for name, value in values.items())
+            fix_hint = "set the other to null" if count else f"set {self.alternatives[0]}"
+            raise UserError(f"got {actual_values}, expected exactly one of them; {fix_hint}")
         return self
 
     @classmethod
     def long_form(cls, key: str, value: Any) -> Any:
-        """Expand a shorthand value of `key` to its full section. Other values are returned unchanged."""
+        """Hook that expands a shorthand value of `key` to a full section. By default, the value is unchanged."""
         return value
 
     @classmethod

@@ -58,8 +58,8 @@ def load(name: str) -> Any:
     import numpy as np  # imported lazily to keep CLI startup fast
 
     try:
-        with file.open("rb") as content:
-            return np.load(content, allow_pickle=False) if file.suffix == ".npy" else pickle.load(content)
+        with file.open("rb") as stream:
+            return np.load(stream, allow_pickle=False) if file.suffix == ".npy" else pickle.load(stream)
     except Exception as error:  # unpickling imports user modules, which may raise anything
         raise UserError(f"{file}: cannot be loaded: {type(error).__name__}: {error}") from error
 
@@ -68,8 +68,8 @@ def copy_into(directory: Path, config: str) -> None:
     """Copy the stored objects that a configuration refers to into `directory`, making the run self-contained."""
     for name in set(_REFERENCE.findall(config)):
         for file in _find_files(name):
-            if not (copy := directory / FOLDER / file.name).exists():
-                write_atomically(copy, functools.partial(shutil.copyfile, file))
+            if not (destination := directory / FOLDER / file.name).exists():
+                write_atomically(destination, functools.partial(shutil.copyfile, file))
 
 
 def _find_files(name: str) -> list[Path]:

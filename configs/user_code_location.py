@@ -14,9 +14,7 @@ from gosgd.utils.errors import UserError
 
 _ROOT = Path(__file__).resolve().parent.parent
 _GOSGD_DIRS = {_ROOT / name for name in ("configs", "gossip", "regularizers", "trainers", "launch", "benchmarks")}
-_GOSGD_DIRS.add(
-    Path(utils.__file__).resolve().parents[1]
-)  # the gosgd/ directory, which is separate in a source checkout
+_GOSGD_DIRS.add(Path(utils.__file__).resolve().parents[1])  # in a source checkout, gosgd/ is a separate directory
 _STDLIB_DIRS = {Path(sysconfig.get_path(name)).resolve() for name in ("stdlib", "platstdlib")}
 _SITE_PACKAGE_DIRS = {"site-packages", "dist-packages"}
 _DATALOADER_TRACEBACK = "\nOriginal Traceback (most recent call last):\n"
@@ -73,9 +71,9 @@ def _location(error: BaseException) -> str:
     frames = [(frame.filename, str(frame.lineno)) for frame in traceback.extract_tb(error.__traceback__)]
     if _DATALOADER_TRACEBACK in str(error):
         frames += _FRAME.findall(str(error))
-    for name, line in reversed(frames):
-        if code_origin(name) is CodeOrigin.GOSGD:
+    for filename, line in reversed(frames):
+        if code_origin(filename) is CodeOrigin.GOSGD:
             return ""
-        if code_origin(name) is CodeOrigin.USER:
-            return f" ({name}, line {line})"
+        if code_origin(filename) is CodeOrigin.USER:
+            return f" ({filename}, line {line})"
     return ""

@@ -30,7 +30,7 @@ def import_object(path: str) -> Any:
             f"{path!r} names a file, expected a module name as in an import statement; write '{module}:{attribute}'"
         )
     try:
-        imported: Any = importlib.import_module(module_name)
+        imported_object: Any = importlib.import_module(module_name)
     except ImportError as error:
         raise UserError(
             f"cannot import {module_name!r} for {path!r}: {error}; is the module installed or on PYTHONPATH?"
@@ -48,13 +48,13 @@ def import_object(path: str) -> Any:
         ) from end
     try:
         for part in attribute.split("."):
-            imported = getattr(imported, part)
+            imported_object = getattr(imported_object, part)
     except AttributeError as error:
-        file = getattr(sys.modules.get(module_name), "__file__", None)  # reveals name clashes, as with stdlib `test`
+        file = getattr(sys.modules.get(module_name), "__file__", None)  # shows if the wrong module was imported
         raise UserError(f"module {module_name!r} has no {attribute!r}" + f" ({file})" * bool(file)) from error
     except Exception as error:  # attributes of a module may be imported lazily
         raise UserError(f"cannot get {path!r}: {type(error).__name__}: {message(error)}") from error
-    return imported
+    return imported_object
 
 
 def import_callable(kind: str, path: str, expected: str = "a class or function") -> Any:
@@ -63,10 +63,10 @@ def import_callable(kind: str, path: str, expected: str = "a class or function")
     Raises `UserError` if the import fails or the object is not callable. `kind` (such as "model") and `expected` are
     used in the error message.
     """
-    imported = import_object(path)
-    if not callable(imported):
-        raise UserError(f"{kind} {path!r} is a {type(imported).__name__}, expected {expected}")
-    return imported
+    imported_object = import_object(path)
+    if not callable(imported_object):
+        raise UserError(f"{kind} {path!r} is a {type(imported_object).__name__}, expected {expected}")
+    return imported_object
 
 
 def signature(function: Callable[..., Any]) -> inspect.Signature:

@@ -53,7 +53,7 @@ class Document:
     """Parsed YAML data with the source location of each key, such as `run.yaml:3`."""
 
     data: Any = None
-    places: dict[KeyPath, str] = field(default_factory=dict)
+    places: dict[KeyPath, str] = field(default_factory=dict)  # source location of each key
     _positions: dict[KeyPath, int] = field(default_factory=dict, init=False, repr=False)
     _counter: Iterator[int] = field(default_factory=itertools.count, init=False, repr=False, compare=False)
 
@@ -65,8 +65,8 @@ class Document:
 
     def place(self, path: KeyPath) -> tuple[int, str]:
         """Return the sort index and source location of a key, falling back to its nearest known parent."""
-        nearest = next(path[:length] for length in range(len(path), -1, -1) if path[:length] in self.places)
-        return self._positions[nearest], self.places[nearest]
+        known_path = next(path[:length] for length in range(len(path), -1, -1) if path[:length] in self.places)
+        return self._positions[known_path], self.places[known_path]
 
 
 def parse(text: str, place: Callable[[int], str], at: KeyPath = ()) -> Document:
@@ -109,7 +109,7 @@ class _Loader(yaml.SafeLoader):
         self._document = Document()
         self._depth = 0
         self._parsed_values = 0
-        # These counters measure the expanded document, so an anchored value counts once per alias.
+        # The next two counters measure the document after alias expansion, so they count a value once per use.
         self._values = 0
         self._characters = 0
 
@@ -129,7 +129,7 @@ class _Loader(yaml.SafeLoader):
         event: Any = self.peek_event()  # type: ignore[no-untyped-call]
         if getattr(event, "tag", None) is not None:
             raise self._error(event, (), f"got the YAML tag {event.tag!r}, expected a value without a tag")
-        if index is not None:  # keys and the root have no index
+        if index is not None:  # count only values; mapping keys and the root have no index
             self._parsed_values += 1
         if self._parsed_values > MAX_VALUES:
             raise self._error(event, (), f"got more than {MAX_VALUES} values, expected fewer")
@@ -169,22 +169,22 @@ class _Loader(yaml.SafeLoader):
 
     def _mapping(self, node: yaml.MappingNode, path: KeyPath, ancestors: tuple[yaml.Node, ...]) -> dict[str, Any]:
         data: dict[str, Any] = {}
-        lines: dict[str, int] = {}
+        key_lines: dict[str, int] = {}
         for key_node, value_node, is_explicit in self._pairs(node, path, ancestors):
             key = self._scalar(key_node, path) if isinstance(key_node, yaml.ScalarNode) else None
             if not isinstance(key, str):
                 key_description = describe(key) if isinstance(key_node, yaml.ScalarNode) else "a list or mapping"
                 raise self._error(key_node, path, f"got {key_description} as a key, expected text")
-            plain = isinstance(key_node, yaml.ScalarNode) and key_node.style is None
+            is_unquoted = isinstance(key_node, yaml.ScalarNode) and key_node.style is None
             has_value = value_node.end_mark.index > value_node.start_mark.index
-            if node.flow_style and plain and ":" in key and not has_value:
+            if node.flow_style and is_unquoted and ":" in key and not has_value:
                 raise self._error(key_node, path, f"got {describe(key)} without a value, expected a space after ':'")
             if key not in data:
-                lines[key] = key_node.start_mark.line + 1
-                self._document.set_location((*path, key), self._format_location(lines[key]))
+                key_lines[key] = key_node.start_mark.line + 1
+                self._document.set_location((*path, key), self._format_location(key_lines[key]))
                 data[key] = self._value(value_node, (*path, key), ancestors)
             elif is_explicit:
-                text = f"got a duplicate key, also given on line {lines[key]}, expected it once"
+                text = f"got a duplicate key, also given on line {key_lines[key]}, expected it once"
                 raise self._error(key_node, (*path, key), text)
             else:  # a key merged with `<<` that is already overridden
                 self._count(key_node, path, ancestors)
@@ -202,8 +202,8 @@ class _Loader(yaml.SafeLoader):
                         text = "got '<<' before something else, expected an alias of a mapping"
                         raise self._error(key, path, text)
                     self._count(parent, path, ancestors)
-                    inherited = self._pairs(parent, path, (*ancestors, parent))
-                    yield from ((name, content, False) for name, content, _ in inherited)
+                    merged_pairs = self._pairs(parent, path, (*ancestors, parent))
+                    yield from ((name, content, False) for name, content, _ in merged_pairs)
 
     def _scalar(self, node: yaml.Node, path: KeyPath) -> Any:
         self._characters += len(node.value)

@@ -22,87 +22,87 @@ class Clock:
         return time.monotonic()
 
     def times(self) -> list[float]:
-        """Return the simulated clock values to save in a checkpoint. Their maximum is the consensus model's time."""
+        """Return the simulated times to checkpoint (none in real time). The latest is the consensus model's time."""
         return []
 
     def same_node(self, rank: int, other: int) -> bool:
-        """Return whether two workers of this host are also on the same simulated node."""
+        """Return whether two local workers are on the same simulated node. Always True without simulation."""
         return True
 
     def simulated_bytes(self, nbytes: int) -> int:
-        """Scale a real message size to the model size given by `simulate.model_size`."""
+        """Return a message's simulated size. Simulations scale it to `simulate.model_size`; this default does not."""
         return nbytes
 
     # ---- worker life cycle
 
     def begin_step(self, step: int) -> None:
-        """Report that the worker starts to compute a local step, counted from 0."""
+        """Hook called before the worker computes local step `step`, counted from 0."""
 
     def wait_for_turn(self) -> None:
-        """Block until this clock reaches the end of the step's computation. Call before accessing shared state."""
+        """Hook called before accessing shared state. Simulations block here until the step's compute time is over."""
 
     def finish(self) -> None:
-        """Report that the worker has taken its last step and is about to start the final merge."""
+        """Hook called after the worker's last step, before the workers merge their weights into the final model."""
 
     def close(self) -> None:
-        """Report that the worker has left the job, so that no other worker waits for it."""
+        """Hook called when the worker leaves the job, so that simulated workers stop waiting for it."""
 
     # ---- asynchronous methods
 
     def send(self, message: Hashable, receiver: int, nbytes: int) -> None:
-        """Report a non-blocking send."""
+        """Hook that simulates the transfer time of a non-blocking send. A no-op in real time."""
 
     def in_flight(self, message: Hashable) -> bool:
-        """Return whether a sent message is still in simulated transit, and must be hidden from its receiver."""
+        """Return whether a message's simulated transfer is still in progress. Always False in real time."""
         return False
 
     def send_to_server(self, nbytes: int) -> None:
-        """Wait until a request has reached the parameter server."""
+        """Hook that simulates the transfer time of a request to the parameter server. A no-op in real time."""
 
     def receive_from_server(self, nbytes: int) -> None:
-        """Wait until the parameter server's response has arrived."""
+        """Hook that simulates the transfer time of the parameter server's response. A no-op in real time."""
 
     def idle(self, seconds: float) -> None:
         """Yield to other workers between two iterations of a polling loop."""
         time.sleep(seconds)
 
     def polling_time(self) -> float:
-        """Return the time in seconds for timeouts that affect the training result. `idle` advances this time."""
+        """Return the time in seconds for polling timeouts that must be reproducible in simulations; see `idle`."""
         return time.monotonic()
 
     # ---- synchronous methods, in which all workers make the same calls
 
     def all_reduce(self, nbytes: int) -> None:
-        """Report an all-reduce of a tensor."""
+        """Hook that simulates the duration of an all-reduce. A no-op in real time."""
 
     def all_reduce_gradients(self, parameters: Iterable[Tensor]) -> None:
-        """Report a gradient all-reduce that overlaps with the backward pass. `parameters` are in backward order."""
+        """Hook that simulates a gradient all-reduce during the backward pass. `parameters` are in backward order."""
 
     def exchange(
         self, senders: Sequence[int], receivers: Sequence[int], nbytes: int, group: ProcessGroup | None = None
     ) -> None:
-        """Report one round of a group's point-to-point messages. Each message blocks its sender and its receiver."""
+        """Hook that simulates the duration of one round of blocking point-to-point messages. A no-op in real time."""
 
     def in_background(self, report: Callable[[], None]) -> list[float]:
-        """Call `report` for communication that overlaps computation, and return each worker's simulated end time."""
+        """Simulate the hooks that `report` calls as overlapping computation. Returns per-worker end times, if any."""
         report()
         return []
 
     def wait_for_background(self, ends: Sequence[float]) -> None:
-        """Report that the workers block until the communication started by `in_background` completes."""
+        """Hook that simulates waiting until the end times returned by `in_background`. A no-op in real time."""
 
     def all_gather(self) -> None:
-        """Report that each worker sends a few bytes directly to all others."""
+        """Hook that simulates the latency of an all-gather of a few bytes. A no-op in real time."""
 
     def compute_seconds(self, samples: int, measured: float) -> float:
-        """Return this worker's compute time for its `samples` in a load-balanced step."""
+        """Return the compute time that load balancing should assume for `samples`: `measured`, unless simulated."""
         return measured
 
     def divide_step(self, began: float, seconds: Mapping[int, float]) -> None:
-        """Report when a load-balanced step began, and the `compute_seconds` of each rank that took part."""
+        """Hook that simulates a load-balanced step, given its start time and each rank's compute time."""
 
     def step_began(self) -> float:
-        """Return the simulated start time of the current step. A restarted worker gets this value from its peers."""
+        """Return the current step's simulated start time (0 in real time), which peers pass to a restarted worker."""
         return 0.0
 
 

@@ -41,7 +41,7 @@ STATE = 1
 STEP = 2  # position in the learning-rate schedule
 PROCESS_STEPS = 3  # local steps taken by this process
 INITIAL_MASS = 4  # initial push-sum weight, in mass units
-MINTED_MASS = 5  # mass units that the worker created because it had almost run out
+MINTED_MASS = 5  # push-sum weight that the worker added to the job because its own had almost reached zero
 NUMEL = 6  # number of elements in the flat weight vector
 FINGERPRINT = 7  # hash that identifies the model
 PUBLISHING = 8  # number of weight blocks that the worker has started to publish
@@ -51,7 +51,7 @@ STEP_NS = 11  # for `rho: auto`: duration of a local step
 MESSAGE_NS = 12  # for `rho: auto`: time to send one message and merge one message
 LINK_INTERVAL_NS = 13  # for `rho: auto`: shortest message interval per worker pair that the network sustains
 STOP_REASON = 14  # a `StopReason` value
-HELD_MASS = 15  # current mass of the first weight block, as a hint for peers
+HELD_MASS = 15  # current push-sum weight (of the first weight block); only a hint for peers
 DRIFT = 16  # estimated distance from the mean weights (see adaptive_peers.py), in units of 1 / DRIFT_SCALE
 STEPS_BEFORE_RESUME = 17  # total steps of all workers before the job was resumed, as known to this worker
 JOB_PHASE = 18  # a `JobPhase` value
@@ -59,28 +59,28 @@ READS_GPU = 19  # 1 if the worker can read its peers' GPU memory; fixed once the
 LOST_STEPS = 20  # steps lost because all workers failed; set by the worker that restarted training
 PUBLISHED_AT = 21  # global step at which the weights were last published
 BOOTSTRAP_PEER = 22  # 1 + rank of the remote peer that should send this joining worker its weights, or 0
-UPDATE_WEIGHT = 23  # relative mass summed over all local steps (see compensation.py), in units of 1 / WEIGHT_SCALE
-MASS_CLAIM = 24  # mass held + sent - received, modulo 2^64 (see compensation.py)
-MASS_CLAIM_CHECKSUM = 25  # the previous word plus a checksum of the peers that it covers, modulo 2^64
+UPDATE_WEIGHT = 23  # sum of the worker's relative push-sum weight over its steps, scaled by `WEIGHT_SCALE`
+MASS_CLAIM = 24  # push-sum weight held + sent - received, modulo 2^64 (see compensation.py)
+MASS_CLAIM_CHECKSUM = 25  # `MASS_CLAIM` plus a checksum of the peers included in it, modulo 2^64
 NOTE_COUNT = 26  # number of membership messages posted (see balanced_sync/quorum.py)
 HEARTBEAT = 27  # heartbeat counter (see failure_detector.py)
 LOCAL_BATCH_SIZE = 28  # 1 + local batch size of the last step if the workers split a global batch, otherwise 0
-PUBLICATION = HEADER_SIZE - 2 * (MAX_BLOCKS + 1)  # (step, mass) of every published block
+PUBLICATION = HEADER_SIZE - 2 * (MAX_BLOCKS + 1)  # start of the (step, mass) pairs of published blocks
 
 DRIFT_SCALE = 1 << 20
 WEIGHT_SCALE = 1 << 16
 
 ANNOUNCEMENT_SIZE = 16
-GIVEN_UP_MASS = 1  # total mass of the messages to this rank that were written off as lost
+GIVEN_UP_MASS = 1  # offset of the total mass of lost messages to this rank
 DETAILS = 2
 DETAILS_SIZE = 4
 SLOT, MASS, SENDER_STEP, SENT_MASS = range(DETAILS_SIZE)
 TRANSFER_NS = DETAILS + 2 * DETAILS_SIZE  # network transfer time; set only in the receiving host's copy
 
 SLOT_INDEX = (1 << 32) - 1
-"""Mask for the slot index in a SLOT word. vector_layout.py defines the higher bits."""
+"""Mask that extracts the buffer index from a message's packed slot descriptor (see vector_layout.py)."""
 ON_GPU = 1 << 40
-"""Flag in a SLOT word: the message is stored in the sender's GPU memory."""
+"""Flag in a message's packed slot descriptor: the buffer is in the sender's GPU memory."""
 
 ACKNOWLEDGEMENT_SIZE = 4
 RECEIVED_MASS = 1  # offset of the double-buffered running total of received mass
@@ -89,7 +89,7 @@ _SEQUENCE_BITS = 40
 _SEQUENCE_MASK = (1 << _SEQUENCE_BITS) - 1
 _GENERATION_MASK = (1 << 22) - 1
 FLAG = 1 << 62
-"""In an announcement, marks a message reclaimed by its sender. In an acknowledgement, selects the active total."""
+"""Set in an announcement if the sender reclaimed the message. In an acknowledgement, it is the double-buffer index."""
 GIVEN_UP = 1 << 63
 """Announcement flag: the receiver has exited, and the sender cannot tell whether it read the message."""
 
@@ -97,8 +97,8 @@ GIVEN_UP = 1 << 63
 class MailboxLayout(NamedTuple):
     """Indexing of a worker's mailboxes. There is one mailbox per peer rank and weight block."""
 
-    capacity: int
-    blocks: int
+    capacity: int  # maximum number of ranks
+    blocks: int  # number of blocks that the weights are split into
 
     @property
     def total(self) -> int:
@@ -109,9 +109,9 @@ class MailboxLayout(NamedTuple):
         return rank * self.blocks + block
 
 
-def size(mailboxes: int) -> int:
+def size(num_mailboxes: int) -> int:
     """Return the size of a control block in 64-bit words."""
-    return HEADER_SIZE + mailboxes * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE)
+    return HEADER_SIZE + num_mailboxes * (ANNOUNCEMENT_SIZE + ACKNOWLEDGEMENT_SIZE)
 
 
 def blocks(words: int, capacity: int) -> int:
@@ -129,9 +129,9 @@ def details_index(mailbox: int, sequence: int) -> int:
     return announcement_index(mailbox) + DETAILS + DETAILS_SIZE * (sequence & 1)
 
 
-def acknowledgement_index(mailboxes: int, mailbox: int) -> int:
+def acknowledgement_index(num_mailboxes: int, mailbox: int) -> int:
     """Return the word index of a mailbox's acknowledgement, which is followed by the running mass totals."""
-    return HEADER_SIZE + mailboxes * ANNOUNCEMENT_SIZE + mailbox * ACKNOWLEDGEMENT_SIZE
+    return HEADER_SIZE + num_mailboxes * ANNOUNCEMENT_SIZE + mailbox * ACKNOWLEDGEMENT_SIZE
 
 
 def pack(sequence: int, generation: int) -> int:
@@ -145,5 +145,4 @@ def unpack_sequence(word: int) -> int:
 
 
 def unpack_generation(word: int) -> int:
-    """Extract the peer's generation from an announcement or acknowledgement word."""
     return word >> _SEQUENCE_BITS & _GENERATION_MASK

@@ -43,7 +43,7 @@ class Liveness(Enum):
 
     RESPONDS = auto()
     FROZEN = auto()
-    """The host is reachable but the process is suspended. Once resumed, it will see what its peers have decided."""
+    """The host is reachable, but the process is suspended (for example by SIGSTOP) and may resume later."""
     UNREACHABLE = auto()
     """The process may still be training on the other side of a network partition."""
     ENDED = auto()
@@ -73,7 +73,7 @@ class _HeartbeatState:
     checked_at: float
     silent_s: float = 0.0
     probe_result: Liveness | None = None
-    testing: bool = False
+    testing: bool = False  # whether a TCP probe is in progress
 
 
 class FailureDetector(Generic[Process]):
@@ -159,7 +159,7 @@ class FailureDetector(Generic[Process]):
             threading.Thread(target=self._connect, args=(address, state), daemon=True).start()
 
     def _connect(self, address: Address, state: _HeartbeatState) -> None:
-        result = Liveness.UNREACHABLE  # also if the probe is answered: the process runs, but its heartbeats are lost
+        result = Liveness.UNREACHABLE  # also if the peer answers: it is running, but its heartbeats do not reach us
         try:
             with socket.create_connection(address, self.silence_s / 2) as connection:
                 try:

@@ -23,12 +23,10 @@ _PARTITION_FILE = "sides"
 
 
 def map_uint64_array(path: Path, count: int, create: bool = False) -> memoryview:
-    """Map a file as an array of 64-bit words."""
     return memoryview(map_file(path, control_block.WORD_BYTES * count, create)).cast("Q")
 
 
 def control_block_bytes(capacity: int, blocks: int) -> int:
-    """Return the size of a control block in bytes."""
     return control_block.size(capacity * blocks) * control_block.WORD_BYTES
 
 
@@ -45,9 +43,6 @@ class JobMembers(MemberTable):
 
     Args:
         blocks: number of weight blocks. By default it is inferred from the size of the control blocks.
-
-    Attributes:
-        board: shared array with the number of processes that each rank has had.
     """
 
     def __init__(self, directory: ShmDirectory, blocks: int = 0) -> None:
@@ -55,9 +50,9 @@ class JobMembers(MemberTable):
         self.directory = directory
         self.capacity = directory.capacity
         self._blocks = blocks
-        self.board = map_uint64_array(directory.path / "board", self.capacity)
-        sides = directory.path / _PARTITION_FILE
-        self._sides = map_uint64_array(sides, self.capacity) if sides.exists() else None
+        self.board = map_uint64_array(directory.path / "board", self.capacity)  # shared restart counters, by rank
+        partition_file = directory.path / _PARTITION_FILE
+        self._sides = map_uint64_array(partition_file, self.capacity) if partition_file.exists() else None
         self._fence = load_fence()
         self._cached_board = bytes(control_block.WORD_BYTES * self.capacity)
         self._generation_counts = [0] * self.capacity
@@ -69,8 +64,8 @@ class JobMembers(MemberTable):
     def blocks(self) -> int:
         """Number of blocks that the weights are split into, or 1 until a worker has joined."""
         if not self._blocks:
-            files = [file.stat().st_size for file in self.directory.path.glob("*.words")]
-            self._blocks = control_block.blocks(max(files, default=0) // control_block.WORD_BYTES, self.capacity)
+            file_sizes = [file.stat().st_size for file in self.directory.path.glob("*.words")]
+            self._blocks = control_block.blocks(max(file_sizes, default=0) // control_block.WORD_BYTES, self.capacity)
         return self._blocks or 1
 
     @property
@@ -86,35 +81,35 @@ class JobMembers(MemberTable):
                     self._add(rank, count)
         return self._generation_counts
 
-    def _add(self, rank: int, count: int) -> None:
+    def _add(self, rank: int, generation_count: int) -> None:
         """Register a rank's new processes. A process always creates its lock file before it becomes visible."""
-        newest = WorkerId(rank, count - 1)
-        if not self.file(newest, "lock").exists():
+        newest_id = WorkerId(rank, generation_count - 1)
+        if not self.file(newest_id, "lock").exists():
             if self.directory.path.is_dir():  # otherwise the job has ended
                 _log.warning(
                     "worker %d: left out of the exchange, because its process (restart number %d) has no lock file to"
                     " show that it is alive; check that nothing deletes the job's shared-memory files",
                     rank,
-                    newest.generation,
+                    newest_id.generation,
                 )
             return
-        if newest.generation == 0:
-            older = []  # skip the directory scan, which is slow when hundreds of workers start together
+        if newest_id.generation == 0:
+            predecessors = []  # skip the directory scan, which is slow when hundreds of workers start together
         else:
-            older = [worker_id for worker_id in self.workers_with_file(rank, "lock") if worker_id < newest]
-        for worker_id in {*self._workers_by_rank.get(rank, ())} - {*older}:
+            predecessors = [worker_id for worker_id in self.workers_with_file(rank, "lock") if worker_id < newest_id]
+        for worker_id in {*self._workers_by_rank.get(rank, ())} - {*predecessors}:
             self._forget(worker_id)
-        self._generation_counts[rank] = count
-        self._workers_by_rank[rank] = [*older, newest]
-        for worker_id in older:
+        self._generation_counts[rank] = generation_count
+        self._workers_by_rank[rank] = [*predecessors, newest_id]
+        for worker_id in predecessors:
             self._archive(worker_id)
         for worker_id in self._workers_by_rank[rank]:
             self.open(worker_id)
 
     def workers_with_file(self, rank: int, kind: str) -> list[WorkerId]:
         """Return the processes of a rank that have a file with the given suffix on this host, oldest first."""
-        numbers = [path.stem.partition("-")[2] for path in self.directory.glob(f"{rank}-*.{kind}")]
-        return sorted(WorkerId(rank, int(number)) for number in numbers if number.isdecimal())
+        generations = [path.stem.partition("-")[2] for path in self.directory.glob(f"{rank}-*.{kind}")]
+        return sorted(WorkerId(rank, int(number)) for number in generations if number.isdecimal())
 
     def members_of(self, rank: int, count: int) -> list[WorkerId]:
         return [worker_id for worker_id in self._workers_by_rank.get(rank, ()) if worker_id.generation < count]
@@ -143,29 +138,29 @@ class JobMembers(MemberTable):
 
     def _map(self, worker_id: WorkerId) -> memoryview:
         size, file = self._size, self.file(worker_id, "words")
-        empty = memoryview(bytes(control_block.WORD_BYTES * size)).cast("Q")
+        zeroed_block = memoryview(bytes(control_block.WORD_BYTES * size)).cast("Q")
         try:
             available_words = min(size, file.stat().st_size // control_block.WORD_BYTES)
             if available_words < control_block.HEADER_SIZE:
-                return empty  # the worker died while creating the file
-            mapped = map_uint64_array(file, available_words)
+                return zeroed_block  # the worker died while creating the file
+            mapped_block = map_uint64_array(file, available_words)
         except (OSError, ValueError) as error:
             if open_file_limit.limit_reached(error):
                 raise
-            return empty  # the worker died while creating the file
-        if mapped[control_block.VALID] not in (0, control_block.MAGIC):
+            return zeroed_block  # the worker died while creating the file
+        if mapped_block[control_block.VALID] not in (0, control_block.MAGIC):
             _log.warning(
                 "worker %d: left out of the exchange, because its shared-memory header is invalid (it begins with"
                 " %#x); training continues without this worker",
                 worker_id.rank,
-                mapped[0],
+                mapped_block[0],
             )
-            return empty
-        if available_words < size:  # the worker has a smaller model, and the header is enough to reject it
+            return zeroed_block
+        if available_words < size:  # the worker has a smaller model; keep its header to report the mismatch
             return memoryview(
-                bytes(mapped[: control_block.HEADER_SIZE]).ljust(control_block.WORD_BYTES * size, b"\0")
+                bytes(mapped_block[: control_block.HEADER_SIZE]).ljust(control_block.WORD_BYTES * size, b"\0")
             ).cast("Q")
-        return mapped
+        return mapped_block
 
     def dead(self, member: WorkerId) -> bool:
         """Return whether the worker's process has exited, as shown by its released lock."""
@@ -195,6 +190,6 @@ class JobMembers(MemberTable):
         if probe is not None:
             probe.close()
         self._probes[worker_id] = None
-        words = self._words.get(worker_id)
-        if words is not None and not words.readonly:
-            self._words[worker_id] = memoryview(bytes(words)).cast("Q")
+        control_words = self._words.get(worker_id)
+        if control_words is not None and not control_words.readonly:
+            self._words[worker_id] = memoryview(bytes(control_words)).cast("Q")

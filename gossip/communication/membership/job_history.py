@@ -25,19 +25,12 @@ _MAX_TRACKED_GENERATIONS = 4
 
 @dataclass
 class _RankHistory:
-    """Step counts of all processes that have held one rank.
+    """Step counts of all processes (generations) that have held one rank."""
 
-    Attributes:
-        first: oldest generation whose steps may be counted separately.
-        compacted_steps: total steps of all older generations.
-        ended: all generations below this number have exited.
-        steps: step count of each recent generation.
-    """
-
-    first: int = 0
-    compacted_steps: int = 0
-    ended: int = 0
-    steps: dict[int, int] = field(default_factory=dict)
+    first: int = 0  # oldest generation whose steps may be counted separately
+    compacted_steps: int = 0  # total steps of all older generations
+    ended: int = 0  # all generations below this number have exited
+    steps: dict[int, int] = field(default_factory=dict)  # step count of each recent generation
 
     @property
     def total(self) -> int:
@@ -45,9 +38,9 @@ class _RankHistory:
 
     def merge(self, other: _RankHistory) -> None:
         """Merge by taking the maximum of each value. This also modifies `other`."""
-        first = max(self.first, other.first)
-        self._compact_before(first)
-        other._compact_before(first)
+        first_generation = max(self.first, other.first)
+        self._compact_before(first_generation)
+        other._compact_before(first_generation)
         self.compacted_steps = max(self.compacted_steps, other.compacted_steps)
         for generation, steps in other.steps.items():
             self.steps[generation] = max(steps, self.steps.get(generation, 0))
@@ -55,28 +48,21 @@ class _RankHistory:
         if len(self.steps) > _MAX_TRACKED_GENERATIONS:
             self._compact_before(sorted(self.steps)[-_MAX_TRACKED_GENERATIONS])
 
-    def _compact_before(self, first: int) -> None:
-        self.first = first
-        for generation in [generation for generation in self.steps if generation < first]:
+    def _compact_before(self, first_generation: int) -> None:
+        self.first = first_generation
+        for generation in [generation for generation in self.steps if generation < first_generation]:
             self.compacted_steps += self.steps.pop(generation)
 
 
 class JobHistory:
-    """Step counts of all past and present workers of a job. Thread-safe.
-
-    Attributes:
-        steps: total local steps of all workers.
-        earlier_steps: see `WorkerStatus.earlier_steps`.
-        lost_steps: see `WorkerStatus.lost_steps`.
-        phase: the `JobPhase` of the job.
-    """
+    """Step counts of all past and present workers of a job. Thread-safe."""
 
     def __init__(self) -> None:
         self._ranks: dict[int, _RankHistory] = {}
         self._lock = threading.Lock()
-        self.steps = 0
-        self.earlier_steps = 0
-        self.lost_steps = 0
+        self.steps = 0  # total local steps of all workers
+        self.earlier_steps = 0  # steps taken before the job was resumed
+        self.lost_steps = 0  # steps lost because all workers failed
         self.phase = int(JobPhase.NOT_BEGUN)
 
     @classmethod
@@ -93,8 +79,8 @@ class JobHistory:
 
     def steps_of(self, worker_id: WorkerId) -> int | None:
         """Return a worker's step count, or None if the worker is unknown or no longer counted separately."""
-        rank = self._ranks.get(worker_id.rank)
-        return None if rank is None else rank.steps.get(worker_id.generation)
+        history = self._ranks.get(worker_id.rank)
+        return None if history is None else history.steps.get(worker_id.generation)
 
     def steps_of_rank(self, rank: int) -> int:
         """Return a rank's total steps across all restarts."""
@@ -102,21 +88,21 @@ class JobHistory:
 
     def has_ended(self, worker_id: WorkerId) -> bool:
         """Return whether a worker has exited or its rank has been reassigned."""
-        rank = self._ranks.get(worker_id.rank)
-        return rank is not None and worker_id.generation < rank.ended
+        history = self._ranks.get(worker_id.rank)
+        return history is not None and worker_id.generation < history.ended
 
     def generations(self) -> dict[int, int]:
         """Map each rank that has been used to its latest generation plus one."""
         with self._lock:
-            return {number: max(rank.steps) + 1 for number, rank in self._ranks.items() if rank.steps}
+            return {rank: max(history.steps) + 1 for rank, history in self._ranks.items() if history.steps}
 
     def ranks_with_other_workers(self, worker_ids: set[WorkerId]) -> set[int]:
         """Return the ranks that have ever been held by a worker outside the given set."""
         with self._lock:
             return {
-                number
-                for number, rank in self._ranks.items()
-                if rank.first or any(WorkerId(number, generation) not in worker_ids for generation in rank.steps)
+                rank
+                for rank, history in self._ranks.items()
+                if history.first or any(WorkerId(rank, generation) not in worker_ids for generation in history.steps)
             }
 
     def record(self, member: WorkerId, status: WorkerStatus, ended: bool = False) -> None:
@@ -136,8 +122,8 @@ class JobHistory:
         """Return the history as a JSON-serializable dict."""
         with self._lock:
             ranks = [
-                [number, rank.first, rank.compacted_steps, rank.ended, sorted(rank.steps.items())]
-                for number, rank in sorted(self._ranks.items())
+                [rank, history.first, history.compacted_steps, history.ended, sorted(history.steps.items())]
+                for rank, history in sorted(self._ranks.items())
             ]
             return {"earlier": self.earlier_steps, "lost": self.lost_steps, "phase": self.phase, "ranks": ranks}
 
@@ -145,8 +131,8 @@ class JobHistory:
         """Merge in another history that was serialized with `to_record`."""
         with self._lock:
             self._merge_job(record["earlier"], record["lost"], record["phase"])
-            for number, first, compacted_steps, ended, steps in record["ranks"]:
-                self._merge_rank(number, _RankHistory(first, compacted_steps, ended, dict(steps)))
+            for rank, first_generation, compacted_steps, ended, steps in record["ranks"]:
+                self._merge_rank(rank, _RankHistory(first_generation, compacted_steps, ended, dict(steps)))
 
     def load(self, directory: ShmDirectory) -> None:
         """Merge in the history file that the workers on this host share."""
@@ -169,8 +155,8 @@ class JobHistory:
         self.lost_steps = max(self.lost_steps, lost_steps)
         self.phase = max(self.phase, phase)
 
-    def _merge_rank(self, number: int, update: _RankHistory) -> None:
-        rank = self._ranks.setdefault(number, _RankHistory())
-        before = rank.total
-        rank.merge(update)
-        self.steps += rank.total - before
+    def _merge_rank(self, rank: int, update: _RankHistory) -> None:
+        history = self._ranks.setdefault(rank, _RankHistory())
+        previous_total = history.total
+        history.merge(update)
+        self.steps += history.total - previous_total

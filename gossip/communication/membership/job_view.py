@@ -70,8 +70,8 @@ class JobView:
 
     def left_early(self, rank: int) -> bool:
         """Return whether a worker has shut down early while other workers are still in the job."""
-        newest = self.newest(rank)
-        if newest is None or self.status(newest).finish != StopReason.WITHDRAWN:
+        worker_id = self.newest(rank)
+        if worker_id is None or self.status(worker_id).finish != StopReason.WITHDRAWN:
             return False
         return not all(self.status(member).gone for member in self.members())
 
@@ -83,7 +83,7 @@ class JobView:
 
     def common_step(self) -> int | None:
         """Return the global step if the workers split one global batch, otherwise None."""
-        statuses = [self.status(member) for member in self.members()]
+        statuses = [self.status(worker_id) for worker_id in self.members()]
         return max((status.step for status in statuses if status.part is not None), default=None)
 
     def steps_on_all_hosts(self) -> int:
@@ -91,7 +91,7 @@ class JobView:
         return JobHistory.read(self._directory).contained_steps
 
     def position(self) -> int:
-        """Return the total steps reflected in the weights. A synchronous step counts once per initial worker."""
+        """Return the job's progress in local steps, summed over workers (global step * initial workers if in sync)."""
         if (step := self.common_step()) is not None:
             return step * self._directory.founders
         return max(self.total_steps(earlier=True), self.steps_on_all_hosts())
@@ -114,13 +114,13 @@ class JobView:
 
     def all_founders_completed(self) -> bool:
         """Return whether only the initial workers have joined, and all of them have finished their steps."""
-        reasons = [status.finish for status in self._table.all_statuses()]
-        return reasons == [StopReason.ALL_STEPS_DONE] * self._directory.founders
+        stop_reasons = [status.finish for status in self._table.all_statuses()]
+        return stop_reasons == [StopReason.ALL_STEPS_DONE] * self._directory.founders
 
     # ---- evaluation
 
     def _evaluated(self) -> list[WorkerId]:
-        return [member for member in self.members() if self._table.evaluated_here(member)]
+        return [worker_id for worker_id in self.members() if self._table.evaluated_here(worker_id)]
 
     def evaluates(self, member: WorkerId, among: Container[int] | None = None) -> bool:
         """Return whether a worker must evaluate the consensus model, because no lower rank is still training.
@@ -128,10 +128,10 @@ class JobView:
         Args:
             among: the ranks that are able to evaluate; all by default.
         """
-        lower_ranked = [
+        lower_ranked_ids = [
             other for other in self._evaluated() if other < member and (among is None or other.rank in among)
         ]
-        return not any(self.trains(other) for other in lower_ranked)
+        return not any(self.trains(other) for other in lower_ranked_ids)
 
     def contributors(self) -> list[WorkerId]:
         """Return the workers whose weights are averaged into the consensus model: all live or finished workers.
@@ -139,8 +139,8 @@ class JobView:
         Workers that left early on a signal are included only if all workers did.
         """
         members = [member for member in self._evaluated() if self.status(member).gone or not self.dead(member)]
-        remaining = [member for member in members if self.status(member).finish != StopReason.WITHDRAWN]
-        return remaining or members
+        remaining_ids = [member for member in members if self.status(member).finish != StopReason.WITHDRAWN]
+        return remaining_ids or members
 
     def all_published(self, job_step: int, on_host_of: WorkerId | None = None) -> bool:
         """Return whether every worker that is still training has published its weights at or after a global step.
@@ -149,8 +149,8 @@ class JobView:
             on_host_of: if given, only workers on the same host as this worker are checked.
         """
         return all(
-            self.status(member).published_at >= job_step
-            for member in self._evaluated()
-            if self.status(member).state == State.ACTIVE and self.trains(member)
-            if on_host_of is None or self._table.same_host(member, on_host_of)
+            self.status(worker_id).published_at >= job_step
+            for worker_id in self._evaluated()
+            if self.status(worker_id).state == State.ACTIVE and self.trains(worker_id)
+            if on_host_of is None or self._table.same_host(worker_id, on_host_of)
         )

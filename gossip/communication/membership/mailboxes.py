@@ -15,19 +15,12 @@ from gosgd.gossip.communication.membership.memory_fence import load as load_fenc
 
 
 class Announcement(NamedTuple):
-    """A sender's notification about the latest message in a mailbox.
+    """A sender's notification about the latest message in a mailbox."""
 
-    Attributes:
-        sequence: 1-based message number within the mailbox, or 0 if the mailbox has never been used.
-        generation: generation of the intended receiver.
-        taken_back: whether the sender has reclaimed the message, because the receiver exited without reading it.
-        given_up: whether the message counts as lost, because the receiver exited and may or may not have read it.
-    """
-
-    sequence: int
-    generation: int
-    taken_back: bool
-    given_up: bool
+    sequence: int  # 1-based message number within the mailbox, or 0 if the mailbox has never been used
+    generation: int  # restart count of the intended receiver
+    taken_back: bool  # the sender took the message back, because the receiver exited without reading it
+    given_up: bool  # the message counts as lost, because the receiver exited and may or may not have read it
 
     @classmethod
     def decode(cls, word: int) -> Announcement:
@@ -42,17 +35,11 @@ class Announcement(NamedTuple):
 
 
 class MessageDetails(NamedTuple):
-    """Metadata that the receiver needs to merge a message.
+    """Metadata that the receiver needs to merge a message."""
 
-    Attributes:
-        shares: push-sum weight of the message, in mass units.
-        step: the sender's step at send time.
-        location: the SLOT word, which encodes the slot index and the wire format.
-    """
-
-    shares: int
-    step: int
-    location: int
+    shares: int  # push-sum weight of the message
+    step: int  # the sender's step at send time
+    location: int  # packed buffer index and wire format
 
 
 class MailboxReader:
@@ -172,10 +159,9 @@ class MailboxWriter:
         self._control_block[index] = control_block.pack(sequence, receiver.generation) | FLAG
 
     def give_up(self, receiver: WorkerId, block: int, sequence: int, mass_units: int) -> None:
-        """Mark an announced message as lost."""
         index = control_block.announcement_index(self._mailboxes.of(receiver.rank, block))
-        total = index + control_block.GIVEN_UP_MASS
-        self._control_block[total] = (self._control_block[total] + mass_units) & MASK
+        lost_mass_index = index + control_block.GIVEN_UP_MASS
+        self._control_block[lost_mass_index] = (self._control_block[lost_mass_index] + mass_units) & MASK
         self._fence()
         self._control_block[index] = control_block.pack(sequence, receiver.generation) | GIVEN_UP
 

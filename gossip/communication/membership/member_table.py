@@ -17,7 +17,7 @@ class MemberTable(ABC):
 
     @property
     def blocks(self) -> int:
-        """Number of blocks that the weights are split into."""
+        """Number of blocks that the weights are split into. By default, they are not split."""
         return 1
 
     @abstractmethod
@@ -26,30 +26,30 @@ class MemberTable(ABC):
 
     @abstractmethod
     def open(self, member: WorkerId) -> ControlBlock:
-        """Return a worker's control block. It stays available after the worker exits, for the mass audit."""
+        """Return a worker's control block. It outlives the worker, so that mass conservation can be checked."""
 
     @abstractmethod
     def dead(self, member: WorkerId) -> bool:
         """Return whether the worker's process has definitely exited. A suspended process never counts as dead."""
 
     def reachable(self, member: WorkerId) -> bool:
-        """Return whether the worker's control block and slots are readable now. If not, it may still be alive."""
+        """Return whether the worker's memory is readable now (default: True). An unreachable worker may be alive."""
         return True
 
     def same_host(self, one: WorkerId, other: WorkerId) -> bool:
-        """Return whether two workers share a host, in which case their messages stay readable after either exits."""
+        """Return whether two workers share a host (default: True), so that their messages survive either's exit."""
         return True
 
     def evaluated_here(self, member: WorkerId) -> bool:
-        """Return whether this host's evaluations include a worker. In an elastic job, hosts evaluate separately."""
+        """Return whether this host's evaluations include a worker (default: True). Elastic jobs evaluate per host."""
         return True
 
     def words_known(self, member: WorkerId) -> bool:
-        """Return whether a worker's complete control block is available locally. It is not if its host was lost."""
+        """Return whether a worker's whole control block is available here (default: True; not if its host is lost)."""
         return True
 
     def ranks_with_unknown_words(self) -> set[int]:
-        """Return the ranks with a past or present worker whose control block is not available locally."""
+        """Return the ranks with a past or present worker whose control block is unavailable. Empty on one host."""
         return set()
 
     def status_of(self, member: WorkerId) -> WorkerStatus:
@@ -68,8 +68,13 @@ class MemberTable(ABC):
 
     def all_members(self) -> list[WorkerId]:
         """Return the ids of all workers so far, including exited workers; see `members_of`."""
-        counts = [*self.generations()]
-        return [worker_id for rank, count in enumerate(counts) if count for worker_id in self.members_of(rank, count)]
+        generation_counts = [*self.generations()]
+        return [
+            worker_id
+            for rank, count in enumerate(generation_counts)
+            if count
+            for worker_id in self.members_of(rank, count)
+        ]
 
     def all_words(self) -> list[ControlBlock]:
         """Return the control blocks of all past and present workers."""
@@ -79,7 +84,6 @@ class MemberTable(ABC):
         return [WorkerStatus(control_block) for control_block in self.all_words()]
 
     def lost_steps(self) -> int:
-        """Return the number of steps that were lost because all workers failed."""
         return max((status.lost_steps for status in self.all_statuses()), default=0)
 
     def phase(self) -> int:

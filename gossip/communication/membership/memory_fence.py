@@ -22,7 +22,7 @@ def _no_op_fence() -> None:
     """No-op fence for strongly ordered CPUs. Interpreted code needs no compiler barrier either."""
 
 
-@cache  # find_library spawns a subprocess
+@cache  # cached because `find_library` spawns a subprocess
 def load(machine: str | None = None, library: str | None = None) -> Callable[[], None]:
     """Return the memory fence function for a CPU architecture.
 
@@ -36,14 +36,14 @@ def load(machine: str | None = None, library: str | None = None) -> Callable[[],
     machine = machine or platform.machine()
     if machine.lower() in _STRONGLY_ORDERED:
         return _no_op_fence
-    name = library or ctypes.util.find_library("atomic") or "libatomic.so.1"
+    library_name = library or ctypes.util.find_library("atomic") or "libatomic.so.1"
     try:
-        function = ctypes.CDLL(name).atomic_thread_fence
+        thread_fence = ctypes.CDLL(library_name).atomic_thread_fence
     except (OSError, AttributeError) as error:
         raise UserError(
             f"got processor {machine!r} without a usable libatomic ({error}), which gosgd needs for memory fences on"
             " this CPU architecture; install libatomic1 (Debian) or libatomic (Fedora)"
         ) from error
-    function.argtypes = [ctypes.c_int]
-    function.restype = None
-    return lambda: function(_SEQUENTIALLY_CONSISTENT)
+    thread_fence.argtypes = [ctypes.c_int]
+    thread_fence.restype = None
+    return lambda: thread_fence(_SEQUENTIALLY_CONSISTENT)

@@ -28,20 +28,20 @@ class TooManyFilesError(OSError, UserError):
 def raise_soft_limit() -> None:
     """Raise the soft limit of this process and its children to the hard limit: the usual 1,024 are too few."""
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    target = _MAX_OPEN_FILES if hard_limit == resource.RLIM_INFINITY else min(hard_limit, _MAX_OPEN_FILES)
-    if soft_limit != resource.RLIM_INFINITY and soft_limit < target:
+    new_limit = _MAX_OPEN_FILES if hard_limit == resource.RLIM_INFINITY else min(hard_limit, _MAX_OPEN_FILES)
+    if soft_limit != resource.RLIM_INFINITY and soft_limit < new_limit:
         with contextlib.suppress(ValueError, OSError):  # some containers forbid raising the limit
-            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard_limit))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard_limit))
 
 
 def check(workers: int, slots: int) -> None:
     """Raise `UserError` if the hard open-file limit is too low for `workers` local workers with `slots` slots each."""
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    needed = _BASE_FILES + slots + (workers - 1) * (_FILES_PER_PEER + slots)
-    if hard != resource.RLIM_INFINITY and hard < needed:
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    required_files = _BASE_FILES + slots + (workers - 1) * (_FILES_PER_PEER + slots)
+    if hard_limit != resource.RLIM_INFINITY and hard_limit < required_files:
         raise UserError(
-            f"got a hard limit of {hard:,} open files for a process, expected {needed:,} or more for {workers} workers;"
-            f" {_FIX_HINT}"
+            f"got a hard limit of {hard_limit:,} open files for a process, expected {required_files:,} or more for"
+            f" {workers} workers; {_FIX_HINT}"
         )
 
 

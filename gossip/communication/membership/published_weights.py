@@ -24,19 +24,13 @@ _log = logging.getLogger("gosgd")
 
 
 class PublishedWeights(NamedTuple):
-    """A snapshot of a worker's weights, or of one weight block.
-
-    Attributes:
-        vector: the weights, which the worker may overwrite later.
-        mass: the worker's push-sum weight in mass units, or 0 for methods without mass.
-        intact: call this after reading `vector` to check that it has not been overwritten.
-    """
+    """A snapshot of a worker's weights, or of one weight block."""
 
     member: WorkerId
-    vector: Tensor
+    vector: Tensor  # the weights, which the worker may overwrite later
     step: int
-    mass: int
-    intact: Callable[[], bool] = lambda: True
+    mass: int  # push-sum weight in integer units, or 0 for methods without push-sum
+    intact: Callable[[], bool] = lambda: True  # call after reading `vector`, to check that it was not overwritten
 
 
 class SnapshotStorage(Protocol):
@@ -68,23 +62,27 @@ class PublicationReader:
         """Return a zero-copy view of the latest published version of a weight block, or None if there is none."""
         control_words = self._transport.open(member)
         try:
-            ring = self._transport.publication(member)  # for a remote worker, this also starts the download
+            ring_buffer = self._transport.publication(member)  # for a remote worker, this also starts the download
         except (FileNotFoundError, ValueError):  # nothing is published yet, or the model size differs
             return None
-        sequence = newest(control_words[control_block.PUBLISHED], block, len(ring) - 1)
+        sequence = newest(control_words[control_block.PUBLISHED], block, len(ring_buffer) - 1)
         if sequence <= 0:
             return None
         self._fence()
-        ring_index = sequence % len(ring)
+        ring_index = sequence % len(ring_buffer)
         metadata_index = control_block.PUBLICATION + 2 * ring_index
 
         def intact() -> bool:
             self._fence()
-            return control_words[control_block.PUBLISHING] < sequence + len(ring)
+            return control_words[control_block.PUBLISHING] < sequence + len(ring_buffer)
 
-        length = max(0, self._transport.words[control_block.NUMEL] - block * ring.shape[1])
+        length = max(0, self._transport.words[control_block.NUMEL] - block * ring_buffer.shape[1])
         return PublishedWeights(
-            member, ring[ring_index, :length], control_words[metadata_index], control_words[metadata_index + 1], intact
+            member,
+            ring_buffer[ring_index, :length],
+            control_words[metadata_index],
+            control_words[metadata_index + 1],
+            intact,
         )
 
     def read(self, worker_id: WorkerId, attempts: int = 3) -> PublishedWeights | None:
@@ -93,12 +91,12 @@ class PublicationReader:
         if snapshot is None:
             return None
         weights = snapshot.vector.new_empty(self._transport.words[control_block.NUMEL], device="cpu")
-        for block, part in enumerate(torch.split(weights, len(snapshot.vector))):
+        for block, block_weights in enumerate(torch.split(weights, len(snapshot.vector))):
             for _ in range(attempts):
                 snapshot = self.newest(worker_id, block)
                 if snapshot is None:
                     return None
-                part.copy_(snapshot.vector)
+                block_weights.copy_(snapshot.vector)
                 if snapshot.intact():
                     break
             else:
@@ -125,8 +123,8 @@ class Publisher(PublicationReader):
             control_words[control_block.PUBLISHING] = sequence
             self._fence()
             ring_index = sequence % len(self._ring)
-            part = vector[start : start + self._size]
-            self._ring[ring_index, : len(part)].copy_(part)
+            block_weights = vector[start : start + self._size]
+            self._ring[ring_index, : len(block_weights)].copy_(block_weights)
             metadata_index = control_block.PUBLICATION + 2 * ring_index
             control_words[metadata_index] = step
             control_words[metadata_index + 1] = mass

@@ -93,37 +93,33 @@ def map_file(path: Path, size: int, create: bool = False, load: bool = True) -> 
         os.close(descriptor)
 
 
-def out_of_space_message(where: Path, needed: int) -> str:
-    """Error message for a shared-memory file system in which `needed` bytes do not fit."""
+def out_of_space_message(where: Path, required_bytes: int) -> str:
+    """Error message for a shared-memory file system in which `required_bytes` bytes do not fit."""
     try:
         usage = shutil.disk_usage(where)
-        free, used = f"{usage.free:,} bytes free", usage.used
+        free_text, used_bytes = f"{usage.free:,} bytes free", usage.used
     except OSError:
-        free, used = "no such directory", 0
-    size = suggest_shm_size(used + needed)
+        free_text, used_bytes = "no such directory", 0
+    suggested_size = suggest_shm_size(used_bytes + required_bytes)
     return (
-        f"shared memory: got {free} in {where}, expected {needed:,} bytes; enlarge it (docker run --shm-size={size},"
-        f" mount -o remount,size={size}), use fewer workers, or set GOSGD_SHM_DIR to a larger memory-backed directory"
+        f"shared memory: got {free_text} in {where}, expected {required_bytes:,} bytes; enlarge it (docker run"
+        f" --shm-size={suggested_size}, mount -o remount,size={suggested_size}), use fewer workers, or set"
+        " GOSGD_SHM_DIR to a larger memory-backed directory"
     )
 
 
-def suggest_shm_size(needed: int) -> str:
+def suggest_shm_size(required_bytes: int) -> str:
     """Suggest a `--shm-size` value, with headroom for the extra message buffers allocated when peers stall."""
-    return f"{math.ceil(1.5 * needed / 2**30)}g"
+    return f"{math.ceil(1.5 * required_bytes / 2**30)}g"
 
 
 @dataclass(frozen=True)
 class ShmDirectory:
-    """A job's shared-memory directory on this host.
-
-    Attributes:
-        capacity: maximum number of workers alive at once.
-        founders: number of initial workers, which split the job's push-sum mass among them.
-    """
+    """A job's shared-memory directory on this host."""
 
     path: Path
-    capacity: int
-    founders: int
+    capacity: int  # maximum number of workers alive at once
+    founders: int  # number of initial workers
 
     @classmethod
     def find_or_create(cls, token: str, capacity: int, founders: int) -> ShmDirectory:
@@ -184,7 +180,7 @@ class ShmDirectory:
     def place_tensors(self, where: Path) -> bool:
         """Store the job's tensors under `where`, unless a location is already set. Returns whether this call set it.
 
-        Every process calls this before mapping a tensor, and locks the spill directory against `remove_stale`.
+        Every process calls this before mapping a tensor. It also locks an on-disk location against `remove_stale`.
         """
         top_dir = self.top_level_directory().path
         is_first = not self.has_tensor_location() and _propose_tensor_location(top_dir, where)
@@ -276,12 +272,12 @@ class ShmDirectory:
 
     def record_start_time(self, timestamp: float) -> float:
         """Record a Unix time at which the job was training, and return the earliest time recorded so far."""
-        marker = self.top_level_directory().path / _START_TIME_FILE
+        marker_file = self.top_level_directory().path / _START_TIME_FILE
         with contextlib.suppress(FileExistsError):
-            marker.touch(mode=0o600, exist_ok=False)
-        if timestamp < marker.stat().st_mtime:
-            os.utime(marker, (timestamp, timestamp))
-        return marker.stat().st_mtime
+            marker_file.touch(mode=0o600, exist_ok=False)
+        if timestamp < marker_file.stat().st_mtime:
+            os.utime(marker_file, (timestamp, timestamp))
+        return marker_file.stat().st_mtime
 
     def claim(self, name: str) -> bool:
         """Atomically create a marker file. Returns True only for the first worker that uses this name."""
@@ -293,9 +289,11 @@ class ShmDirectory:
 
     def ranks_in_use(self) -> set[int]:
         """Return the ranks that are reserved or held by live workers."""
-        names = [file.name.removeprefix(_RESERVED_RANK_PREFIX) for file in self.path.glob("*.lock") if is_held(file)]
-        numbered = [name for name in names if name[0].isdigit()]  # skip the launcher's and the server's locks
-        return {int(name.partition("-")[0].partition(".")[0]) for name in numbered}
+        lock_names = [
+            file.name.removeprefix(_RESERVED_RANK_PREFIX) for file in self.path.glob("*.lock") if is_held(file)
+        ]
+        worker_locks = [name for name in lock_names if name[0].isdigit()]  # skip the launcher's and server's locks
+        return {int(name.partition("-")[0].partition(".")[0]) for name in worker_locks}
 
     def release(self) -> None:
         """Release this process's locks, and remove the directory if no other process holds a lock in it."""
@@ -307,22 +305,22 @@ class ShmDirectory:
 
     def remove(self) -> None:
         """Remove the directory and everything in it. Mappings that are still open stay valid."""
-        hidden = self.path.with_name(f".{self.path.name}")
+        hidden_path = self.path.with_name(f".{self.path.name}")
         try:
-            self.path.rename(hidden)  # rename first, so that no process can add files during the removal
+            self.path.rename(hidden_path)  # rename first, so that no process can add files during the removal
         except OSError:
-            hidden = self.path
-        _unlock_spill_directory(hidden)
-        _remove(hidden)
+            hidden_path = self.path
+        _unlock_spill_directory(hidden_path)
+        _remove(hidden_path)
         unlock(self.path / _OWNER_LOCK)
         unlock(self.path)
 
 
 def _propose_tensor_location(path: Path, parent_dir: Path) -> bool:
-    """Record `parent_dir` as the job's tensor location unless one is already set. Returns whether this choice won."""
+    """Record `parent_dir` as the job's tensor location unless one is set. Returns whether it is now the location."""
     spill_dir = ""
     if parent_dir != path.parent:
-        spill_dir = tempfile.mkdtemp(prefix=f".{SPILL_PREFIX}", dir=parent_dir)  # cleanup spares new hidden directories
+        spill_dir = tempfile.mkdtemp(prefix=f".{SPILL_PREFIX}", dir=parent_dir)  # hidden, so that cleanup waits for it
     write_shm_text(path / _TENSOR_LOCATION_FILE, spill_dir, replace=False)
     is_first = (path / _TENSOR_LOCATION_FILE).read_text() == spill_dir
     if spill_dir and not is_first:
@@ -351,20 +349,19 @@ def _remove(path: Path) -> None:
 
 
 def _init_directory(path: Path, capacity: int, founders: int) -> None:
-    """Create a directory with the files that every job has."""
     path.mkdir(mode=0o700)
     (path / "board").touch(mode=0o600)
-    with (path / "board").open("r+b") as board:
-        os.posix_fallocate(board.fileno(), 0, 8 * capacity)
+    with (path / "board").open("r+b") as counter_file:
+        os.posix_fallocate(counter_file.fileno(), 0, 8 * capacity)
     metadata = json.dumps({"capacity": capacity, "founders": founders, "host": secrets.token_hex(12)})
     write_shm_text(path / "job.json", metadata)
 
 
 def _check_private(path: Path) -> None:
-    info = path.lstat()
-    if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.getuid() or info.st_mode & 0o077:
+    stats = path.lstat()
+    if not stat.S_ISDIR(stats.st_mode) or stats.st_uid != os.getuid() or stats.st_mode & 0o077:
         raise UserError(
-            f"got job directory {path} of user {info.st_uid} with mode {stat.filemode(info.st_mode)}, expected a"
+            f"got job directory {path} of user {stats.st_uid} with mode {stat.filemode(stats.st_mode)}, expected a"
             f" directory that you (user {os.getuid()}) own with mode 0700: another user may have put files into it"
         )
 
@@ -372,7 +369,7 @@ def _check_private(path: Path) -> None:
 def remove_stale(where: Path | None = None, prefix: str = PREFIX) -> list[Path]:
     """Remove this user's shared-memory directories that no live process uses, and return their paths."""
     where = where or root()
-    removed = []
+    removed_paths = []
     for path in [*where.glob(f"{prefix}*"), *where.glob(f".{prefix}*")]:
         try:
             file_stat = path.lstat()
@@ -382,8 +379,8 @@ def remove_stale(where: Path | None = None, prefix: str = PREFIX) -> list[Path]:
         except OSError:
             continue
         _remove(path)
-        removed.append(path)
-    return removed
+        removed_paths.append(path)
+    return removed_paths
 
 
 def in_use(path: Path) -> bool:

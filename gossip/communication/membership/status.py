@@ -40,7 +40,7 @@ class IllegalTransitionError(RuntimeError):
 class ModelIdentity(NamedTuple):
     """Size and fingerprint that workers compare to check that they train the same model."""
 
-    dimension: int
+    dimension: int  # number of elements in the flat weight vector
     fingerprint: int
 
 
@@ -98,14 +98,14 @@ class WorkerStatus:
     @property
     def model(self) -> ModelIdentity | None:
         """Size and fingerprint of the worker's model, or None if the worker has not written them yet."""
-        words = self._control_block
-        if not words[control_block.VALID]:
+        header = self._control_block
+        if not header[control_block.VALID]:
             return None
-        return ModelIdentity(words[control_block.NUMEL], words[control_block.FINGERPRINT])
+        return ModelIdentity(header[control_block.NUMEL], header[control_block.FINGERPRINT])
 
     @property
     def reads_gpu(self) -> bool:
-        """Whether the worker can read messages from its peers' GPU memory. Fixed once the worker is visible."""
+        """Whether the worker can read messages from its peers' GPU memory. Constant once the worker has joined."""
         return bool(self._control_block[control_block.READS_GPU])
 
     @property
@@ -164,12 +164,12 @@ class WorkerStatus:
 
     @property
     def minted_mass(self) -> int:
-        """Mass that the worker has created because it had almost run out."""
+        """Push-sum weight that the worker has added to the job because its own had almost reached zero."""
         return self._control_block[control_block.MINTED_MASS]
 
     @property
     def held_mass(self) -> int:
-        """Current mass of the worker's first weight block. This is only a hint, and the mass audit ignores it."""
+        """Current push-sum weight of the worker's first weight block. Only a hint, not used for exact accounting."""
         return self._control_block[HELD_MASS]
 
     @property
@@ -181,7 +181,7 @@ class WorkerStatus:
 
     @property
     def update_weight(self) -> float:
-        """The worker's mass relative to an even split, summed over its local steps."""
+        """Sum over all local steps of the worker's push-sum weight, divided by an even share of the total weight."""
         return self._control_block[control_block.UPDATE_WEIGHT] / control_block.WEIGHT_SCALE
 
     def claim(self, checksum: int) -> int | None:
@@ -207,29 +207,28 @@ class WorkerStatus:
         return self._control_block[control_block.LINK_INTERVAL_NS] / _NANOSECONDS
 
 
-# These functions run after every step, so they bypass the properties, which would take a quarter of their time.
+# The functions below run after every step, so they index the control block directly. Properties would be slower.
 
 
 def contained_steps(control_blocks: Iterable[ControlBlock]) -> int:
-    """Return the sum of `process_steps`, plus the largest `earlier_steps`, minus the largest `lost_steps`."""
-    total = earlier = lost = 0
-    for words in control_blocks:
-        total += words[PROCESS_STEPS]
-        if words[STEPS_BEFORE_RESUME] > earlier:
-            earlier = words[STEPS_BEFORE_RESUME]
-        if words[LOST_STEPS] > lost:
-            lost = words[LOST_STEPS]
-    return total + earlier - lost
+    """Return the steps reflected in the weights: this run's steps, plus steps before a resume, minus lost steps."""
+    total_steps = resumed_steps = lost_steps = 0
+    for header in control_blocks:
+        total_steps += header[PROCESS_STEPS]
+        if header[STEPS_BEFORE_RESUME] > resumed_steps:
+            resumed_steps = header[STEPS_BEFORE_RESUME]
+        if header[LOST_STEPS] > lost_steps:
+            lost_steps = header[LOST_STEPS]
+    return total_steps + resumed_steps - lost_steps
 
 
 def total_steps_and_mass(statuses: Iterable[WorkerStatus]) -> tuple[int, int]:
-    """Return the sums of `process_steps` and of `held_mass`."""
     steps = 0
     mass = 0
     for status in statuses:
-        words = status._control_block
-        steps += words[PROCESS_STEPS]
-        mass += words[HELD_MASS]
+        header = status._control_block
+        steps += header[PROCESS_STEPS]
+        mass += header[HELD_MASS]
     return steps, mass
 
 
@@ -264,7 +263,7 @@ class OwnStatus(WorkerStatus):
         self._control_block[control_block.VALID] = control_block.MAGIC
 
     def become_joining(self) -> None:
-        """Ask the peers for weights."""
+        """Enter the JOINING state, which signals the peers to send their weights to this worker."""
         self._enter(State.JOINING)
 
     def become_active(self) -> None:
@@ -277,19 +276,21 @@ class OwnStatus(WorkerStatus):
         self._enter(State.ACTIVE)
 
     def become_leaving(self) -> None:
-        """Tell the peers that this worker accepts no more mass."""
+        """Enter the LEAVING state, which signals the peers to send no more push-sum weight to this worker."""
         self._enter(State.LEAVING)
 
     def become_gone(self) -> None:
-        """Tell the peers that this worker will read no more messages."""
+        """Enter the GONE state, which signals the peers that this worker will read no more messages."""
         self._enter(State.GONE)
 
     def _enter(self, state: State) -> None:
-        current = self.state
-        if state == current:
+        current_state = self.state
+        if state == current_state:
             return
-        if state not in _NEXT_STATES[current]:
-            raise IllegalTransitionError(f"a worker in state {State(current).name} cannot enter state {state.name}")
+        if state not in _NEXT_STATES[current_state]:
+            raise IllegalTransitionError(
+                f"a worker in state {State(current_state).name} cannot enter state {state.name}"
+            )
         self._control_block[STATE] = state
 
     # ---- receiving weights while joining
@@ -343,14 +344,13 @@ class OwnStatus(WorkerStatus):
         """Increment the heartbeat counter. Only one thread may call this."""
         self._control_block[control_block.HEARTBEAT] += 1
 
-    def set_steps(self, step: int, made: int) -> None:
-        """Set `step` and `process_steps`."""
-        words = self._control_block
-        words[STEP] = step
-        words[PROCESS_STEPS] = made
+    def set_steps(self, step: int, process_steps: int) -> None:
+        header = self._control_block
+        header[STEP] = step
+        header[PROCESS_STEPS] = process_steps
 
     def set_part(self, samples: int) -> None:
-        """Record the local batch size. This also tells readers that `step` is the global step."""
+        """Record the local batch size, plus 1 because 0 means unset. Once it is set, `step` is the global step."""
         self._control_block[control_block.LOCAL_BATCH_SIZE] = samples + 1
 
     def set_earlier_steps(self, steps: int) -> None:
@@ -363,15 +363,15 @@ class OwnStatus(WorkerStatus):
         """Record the global step of the published weights. Call this after they have been written."""
         self._control_block[control_block.PUBLISHED_AT] = job_step
 
-    def set_initial_mass(self, shares: int) -> None:
+    def set_initial_mass(self, mass_units: int) -> None:
         """Record the worker's starting mass. Call this before `Transport.appear`."""
-        self._control_block[control_block.INITIAL_MASS] = shares
+        self._control_block[control_block.INITIAL_MASS] = mass_units
 
-    def add_minted_mass(self, shares: int) -> None:
-        self._control_block[control_block.MINTED_MASS] += shares
+    def add_minted_mass(self, mass_units: int) -> None:
+        self._control_block[control_block.MINTED_MASS] += mass_units
 
-    def set_held_mass(self, shares: int) -> None:
-        self._control_block[HELD_MASS] = shares
+    def set_held_mass(self, mass_units: int) -> None:
+        self._control_block[HELD_MASS] = mass_units
 
     def set_drift(self, drift: float) -> None:
         self._control_block[control_block.DRIFT] = int(drift * control_block.DRIFT_SCALE)
@@ -379,10 +379,10 @@ class OwnStatus(WorkerStatus):
     def set_update_weight(self, weight: float) -> None:
         self._control_block[control_block.UPDATE_WEIGHT] = int(weight * control_block.WEIGHT_SCALE)
 
-    def set_claim(self, shares: int, checksum: int) -> None:
+    def set_claim(self, mass_units: int, checksum: int) -> None:
         """Publish this worker's mass held + sent - received, with a checksum of the peers included in that sum."""
-        self._control_block[control_block.MASS_CLAIM] = shares & MASK
-        self._control_block[control_block.MASS_CLAIM_CHECKSUM] = (shares + checksum) & MASK
+        self._control_block[control_block.MASS_CLAIM] = mass_units & MASK
+        self._control_block[control_block.MASS_CLAIM_CHECKSUM] = (mass_units + checksum) & MASK
 
     def set_costs(self, step_s: float, message_s: float) -> None:
         """Record the step time and the message time, each clamped to at least 1 ns because 0 means unmeasured."""

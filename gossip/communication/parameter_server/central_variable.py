@@ -19,20 +19,13 @@ _ALIGNMENT = 64
 
 
 class Snapshot(NamedTuple):
-    """A snapshot of the central weights.
+    """A snapshot of the central weights."""
 
-    Attributes:
-        vector: the parameters followed by the averaged buffers, shape [D].
-        parameters: number of leading elements of `vector` that are parameters.
-        version: number of mixing operations applied so far, including earlier runs.
-        job_step: global step at the time of the snapshot.
-    """
-
-    vector: Tensor
-    parameters: int
-    version: int
+    vector: Tensor  # flat parameters, followed by the averaged module buffers
+    parameters: int  # number of leading elements of `vector` that are parameters
+    version: int  # number of updates and fetches served so far, including earlier runs
     fingerprint: int
-    job_step: int = 0
+    job_step: int = 0  # global step at the time of the snapshot
 
 
 class CentralVariable:
@@ -43,23 +36,23 @@ class CentralVariable:
 
     The file starts with these 64-bit words:
 
-        header   [_HEADER]         indices of the active vector and record, and metadata of the weights
-        left     [ranks]           1 for each worker that has left the job
-        records  [2, 2, ranks]     each rank's last request id, and the sequence number of the resulting operation
+        header    [_HEADER_SIZE]   indices of the active vector and record, and metadata of the weights
+        has_left  [ranks]          1 for each worker that has left the job
+        records   [2, 2, ranks]    each rank's last request id, and the sequence number of the resulting operation
 
     Attributes:
         model: (number of elements, model fingerprint).
         parameters: number of leading elements that are parameters rather than buffers.
     """
 
-    def __init__(self, mapped: Any, ranks: int) -> None:
-        words = memoryview(mapped)[: _WORD_BYTES * _num_metadata_words(ranks)].cast("Q")
-        self._header, self.left = words[:_HEADER], words[_HEADER : _HEADER + ranks]
-        first, second = _HEADER + ranks, _HEADER + 3 * ranks
-        self._records, self._ranks = (words[first:second], words[second:]), ranks
+    def __init__(self, mapped_file: Any, ranks: int) -> None:
+        metadata = memoryview(mapped_file)[: _WORD_BYTES * _num_metadata_words(ranks)].cast("Q")
+        self._header, self.left = metadata[:_HEADER], metadata[_HEADER : _HEADER + ranks]
+        record0_start, record1_start = _HEADER + ranks, _HEADER + 3 * ranks
+        self._records, self._ranks = (metadata[record0_start:record1_start], metadata[record1_start:]), ranks
         numel, dtype = self._header[_NUMEL], _DTYPES[self._header[_DTYPE]]
         self._vectors = [
-            torch.frombuffer(mapped, dtype=dtype, count=numel, offset=_offset(numel * dtype.itemsize, ranks, n))
+            torch.frombuffer(mapped_file, dtype=dtype, count=numel, offset=_offset(numel * dtype.itemsize, ranks, n))
             for n in (0, 1)
         ]
         self.parameters, self.model = self._header[_PARAMETERS], (numel, self._header[_FINGERPRINT])
@@ -71,11 +64,11 @@ class CentralVariable:
 
         def write(temp_path: Path) -> CentralVariable:
             temp_path.unlink()  # `map_file` reserves the memory only for a new file
-            mapped = map_file(temp_path, size(vector.nbytes, ranks), create=True)
-            header = memoryview(mapped)[: _WORD_BYTES * _HEADER].cast("Q")
+            mapped_file = map_file(temp_path, size(vector.nbytes, ranks), create=True)
+            header = memoryview(mapped_file)[: _WORD_BYTES * _HEADER].cast("Q")
             header[_NUMEL], header[_PARAMETERS], header[_START_VERSION] = len(vector), start.parameters, start.version
             header[_FINGERPRINT], header[_DTYPE] = start.fingerprint, _DTYPES.index(vector.dtype)
-            variable = cls(mapped, ranks)
+            variable = cls(mapped_file, ranks)
             variable.vector.copy_(vector)
             return variable
 
@@ -107,12 +100,12 @@ class CentralVariable:
 
     @property
     def moves(self) -> int:
-        """Number of mixing operations applied in this job."""
+        """Number of operations (updates and fetches) that the server has applied in this job."""
         return int(max(self._record[self._ranks :]))
 
     @property
     def version(self) -> int:
-        """Number of mixing operations applied so far, including earlier runs."""
+        """Number of operations (updates and fetches) applied so far, including earlier runs."""
         return self._header[_START_VERSION] + self.moves
 
     def snapshot(self) -> Snapshot:
@@ -123,7 +116,7 @@ class CentralVariable:
         return self._record[rank], self._record[self._ranks + rank]
 
     def elastic(self, buffer: Tensor, alpha: float, rank: int, request: int) -> int:
-        """EASGD update: d = buffer - w~; w~ += alpha * d; buffer = d. Returns the 1-based operation number."""
+        """EASGD update: buffer -= center; center += alpha * buffer. Returns the 1-based operation number."""
         torch.add(self.vector, buffer.sub_(self.vector), alpha=alpha, out=self._next_vector)
         return self._commit(rank, request, changed=True)
 
@@ -132,9 +125,9 @@ class CentralVariable:
 
         Parameters are incremented by `buffer`. Module buffers are interpolated towards it with the weight `share`.
         """
-        end, old, new = self.parameters, self.vector, self._next_vector
-        torch.add(old[:end], buffer[:end], out=new[:end])
-        torch.lerp(old[end:], buffer[end:], share, out=new[end:])
+        num_parameters, old_weights, new_weights = self.parameters, self.vector, self._next_vector
+        torch.add(old_weights[:num_parameters], buffer[:num_parameters], out=new_weights[:num_parameters])
+        torch.lerp(old_weights[num_parameters:], buffer[num_parameters:], share, out=new_weights[num_parameters:])
         return self._commit(rank, request, changed=True)
 
     def fetch(self, buffer: Tensor, rank: int, request: int) -> int:
@@ -142,18 +135,17 @@ class CentralVariable:
         buffer.copy_(self.vector)
         return self._commit(rank, request, changed=False)
 
-    def _commit(self, rank: int, request: int, changed: bool) -> int:
+    def _commit(self, rank: int, request_id: int, changed: bool) -> int:
         """Atomically activate the new request record and, if `changed`, the new central weights."""
-        current, number = self._header[_CURRENT], self.moves + 1
-        record = self._records[1 - (current & 1)]
+        active_bits, op_number = self._header[_CURRENT], self.moves + 1
+        record = self._records[1 - (active_bits & 1)]
         record[:] = self._record
-        record[rank], record[self._ranks + rank] = request, number
-        self._header[_CURRENT] = current ^ (0b11 if changed else 0b01)
-        return number
+        record[rank], record[self._ranks + rank] = request_id, op_number
+        self._header[_CURRENT] = active_bits ^ (0b11 if changed else 0b01)
+        return op_number
 
 
 def size(vector: int, ranks: int) -> int:
-    """Return the file size in bytes for a weight vector of `vector` bytes."""
     return _offset(vector, ranks, 2)
 
 
@@ -161,8 +153,8 @@ def _num_metadata_words(ranks: int) -> int:
     return _HEADER + 5 * ranks
 
 
-def _offset(vector: int, ranks: int, index: int) -> int:
-    return _aligned(_WORD_BYTES * _num_metadata_words(ranks)) + index * _aligned(vector)
+def _offset(vector_bytes: int, ranks: int, index: int) -> int:
+    return _aligned(_WORD_BYTES * _num_metadata_words(ranks)) + index * _aligned(vector_bytes)
 
 
 def _aligned(count: int) -> int:
@@ -171,7 +163,7 @@ def _aligned(count: int) -> int:
 
 def map_vector(path: Path, dimension: int, dtype: torch.dtype) -> Tensor:
     """Memory-map a file as a 1-D tensor, creating the file unless it already exists with the right size."""
-    exists = path.exists() and path.stat().st_size == dimension * dtype.itemsize
-    if not exists:
+    is_reusable = path.exists() and path.stat().st_size == dimension * dtype.itemsize
+    if not is_reusable:
         path.unlink(missing_ok=True)
-    return map_tensor(path, dimension, dtype, create=not exists)
+    return map_tensor(path, dimension, dtype, create=not is_reusable)

@@ -32,19 +32,12 @@ _GENERATION_SHIFT = 40  # a request id stores the worker's generation above this
 
 
 class LocalAddress:
-    """Address of a server on this host.
+    """Address of a server on this host. `alive` returns whether the server is running or will be restarted."""
 
-    Args:
-        alive: returns whether the server is running or will be restarted.
+    grace_s = 0.5  # how long an interrupted worker keeps waiting for a response
 
-    Attributes:
-        grace_s: how long an interrupted worker keeps waiting for a response.
-    """
-
-    grace_s = 0.5
-
-    def __init__(self, transport: Transport, alive: Callable[[], bool] = lambda: True) -> None:
-        self._job, self._alive = transport.directory.path, alive
+    def __init__(self, transport: Transport, is_alive: Callable[[], bool] = lambda: True) -> None:
+        self._job, self._alive = transport.directory.path, is_alive
 
     def connect(self) -> tuple[socket.socket, bytes]:
         """Make one connection attempt, and return the socket and the job's authentication key.
@@ -121,9 +114,9 @@ class _InterruptibleWait:
     """
 
     def __init__(
-        self, warn: Callable[..., None], awaited: str, interrupted: Callable[[], bool], grace_s: float = 0.0
+        self, warn: Callable[..., None], description: str, interrupted: Callable[[], bool], grace_s: float = 0.0
     ) -> None:
-        self._warn, self._awaited, self._interrupted, self._grace_s = warn, awaited, interrupted, grace_s
+        self._warn, self._awaited, self._interrupted, self._grace_s = warn, description, interrupted, grace_s
         self._start_time = self._logged_at = time.monotonic()
         self._deadline = math.inf
 
@@ -140,7 +133,7 @@ class _InterruptibleWait:
 
 
 class CentralClient:
-    """A worker's connection to the parameter server, which holds the central weights w~.
+    """A worker's connection to the parameter server, which holds the central weights.
 
     If the connection is lost, a request waits for the server to come back and is resent if necessary. Each mixing
     operation is applied exactly once.
@@ -179,7 +172,7 @@ class CentralClient:
         self._leaving = False
         self._request_id = transport.me.generation << _GENERATION_SHIFT
         self._peer_steps = (0, 0, 0)
-        self.before = (0, 0, 0)
+        self.before = (0, 0, 0)  # step counters of this rank's previous processes
         path = transport.directory.tensors / protocol.buffer(self._rank)
         self.buffer = map_vector(path, transport.spec.dimension, transport.spec.dtype)
         self.version = 0
@@ -199,11 +192,11 @@ class CentralClient:
         response = self._call_server("join", vector, version=version, parameters=self._parameters)
         if response is not None:
             self.before, self.job_step = response["before"], response["job_step"]
-            self.requests, self.waited_s = 0, 0.0  # time spent waiting for other workers is not server latency
+            self.requests, self.waited_s = 0, 0.0  # reset, so that the start-up wait is not counted as latency
         return response is not None
 
     def elastic(self, vector: Tensor, alpha: float) -> int | None:
-        """Request an EASGD update: d = vector - w~; w~ += alpha * d; buffer = d.
+        """Request an EASGD update: buffer = vector - center; center += alpha * buffer.
 
         Returns the 1-based operation number, or None if the worker was interrupted before the response.
         """
@@ -266,8 +259,8 @@ class CentralClient:
     def _steps(self) -> tuple[int, int, int]:
         """Return (current step, this rank's local steps across restarts, total steps before the job was resumed)."""
         status = self._transport.status
-        _, done, earlier = self.before
-        return status.step, status.process_steps + done, max(status.earlier_steps, earlier)
+        _, previous_steps, resumed_steps = self.before
+        return status.step, status.process_steps + previous_steps, max(status.earlier_steps, resumed_steps)
 
     # ---- requests
 
@@ -294,7 +287,7 @@ class CentralClient:
             raise
         self.version = response["version"]
         self._peer_steps = response.get("others", self._peer_steps)
-        if response.get("phase") == JobPhase.STOPPING:  # relayed, since the evaluating worker is on another host
+        if response.get("phase") == JobPhase.STOPPING:  # a worker on another host has triggered early stopping
             self._transport.status.set_job_phase(JobPhase.STOPPING)
         self.requests += 1
         self.waited_s += time.monotonic() - start_time
@@ -303,25 +296,25 @@ class CentralClient:
     def _answer(self, message: dict[str, Any], vector: Tensor | None) -> dict[str, Any]:
         """Send a request and wait for the response, reconnecting and resending if the connection is lost."""
         op, disconnected_at = message["do"], 0.0
-        awaited = f"the server to answer a {op!r} request"
+        description = f"the server to answer a {op!r} request"
         grace_s = self._address.grace_s + self.buffer.nbytes / _BYTES_PER_S
         if op == "join":
-            awaited, grace_s = "the other workers to start", 0.0
+            description, grace_s = "the other workers to start", 0.0
         while True:
             try:
                 if self._channel is None:
-                    last = self._connect()
-                    was_applied = last["request"] == self._request_id
+                    last_response = self._connect()
+                    was_applied = last_response["request"] == self._request_id
                     if disconnected_at:
                         outcome = "had been carried out" if was_applied else "is sent again"
-                        waited = time.monotonic() - disconnected_at
-                        self._warn("reconnected after %.1f s; the %r request %s", waited, op, outcome)
+                        waited_s = time.monotonic() - disconnected_at
+                        self._warn("reconnected after %.1f s; the %r request %s", waited_s, op, outcome)
                     if was_applied:
-                        return last
+                        return last_response
                 if vector is not None:
                     self.buffer.copy_(vector)
                 self._send(message, None if vector is None else self.buffer)
-                return self._receive(_InterruptibleWait(self._warn, awaited, self._interrupted, grace_s))
+                return self._receive(_InterruptibleWait(self._warn, description, self._interrupted, grace_s))
             except (EOFError, OSError):
                 self._disconnect()
             if not self._wait_for_restart:
@@ -360,10 +353,10 @@ class CentralClient:
 
     def _send(self, message: dict[str, Any], vector: Tensor | None = None) -> None:
         assert self._channel is not None
-        finished = self._transport.status.finish
+        stop_reason = self._transport.status.finish
         if self._transport.clock.simulated:
             message = message | {"simulated_seconds": self._transport.clock.now()}
-        self._channel.send(message | {"steps": self._steps(), "finished": finished}, vector)
+        self._channel.send(message | {"steps": self._steps(), "finished": stop_reason}, vector)
 
     def _receive(self, wait: _InterruptibleWait) -> dict[str, Any]:
         assert self._channel is not None

@@ -32,7 +32,7 @@ from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
-START_S = 120.0
+START_S = 120.0  # timeout for all initial workers to join
 REPORT_S = 5.0
 GRACE_S, OUTAGE_GRACE_S = 5.0, 60.0
 """How long a remote worker may take to reconnect before it counts as failed. The first value applies when its host
@@ -45,23 +45,15 @@ _TIMED_REQUESTS = ("elastic", "flush", "fetch", "peek", "leave")
 
 @dataclass
 class _Client:
-    """Server-side state of a worker that is connected or may reconnect.
-
-    Attributes:
-        model: (number of elements, model fingerprint).
-        buffer: transfer buffer for request and response vectors, shape [D].
-        expires: deadline for reconnecting, or infinity while the worker is connected.
-        offer: the worker's proposal for the initial central weights.
-        remote: local proxy, if the worker runs on another host.
-    """
+    """Server-side state of a worker that is connected or may reconnect."""
 
     member: WorkerId
-    model: tuple[int, int]
-    buffer: Tensor
+    model: tuple[int, int]  # (number of elements, model fingerprint)
+    buffer: Tensor  # holds the weights of requests and responses
     channel: SocketChannel
-    expires: float = math.inf
-    offer: Snapshot | None = None
-    remote: RemoteWorker | None = None
+    expires: float = math.inf  # infinite while the worker is connected
+    offer: Snapshot | None = None  # this worker's candidate for the initial central weights
+    remote: RemoteWorker | None = None  # local proxy, if the worker runs on another host
 
 
 class Server:
@@ -93,7 +85,7 @@ class Server:
         self._lock = threading.Condition()
         self._clients: dict[int, _Client] = {}
         self._failed_ranks: set[int] = set()
-        # Separate limits, so that unauthenticated network clients cannot lock out local workers.
+        # Limit local and remote handshakes separately, so that network clients cannot lock out local workers.
         self._handshakes = {remote: threading.BoundedSemaphore(_MAX_HANDSHAKES) for remote in (False, True)}
         self._requests: list[tuple[str, int, float, float]] = []
         self._reported_at = time.monotonic()
@@ -107,8 +99,8 @@ class Server:
             _log.warning("parameter server: restarted, continuing after %d updates", self._variable.moves)
         self._key = key or secrets.token_bytes(32)
         write_atomically(directory.path / protocol.KEY, lambda temp_path: temp_path.write_bytes(self._key), flush=False)
-        local = protocol.listen(directory.path / protocol.SOCKET)
-        self._listeners = [local] if listener is None else [local, listener]
+        local_listener = protocol.listen(directory.path / protocol.SOCKET)
+        self._listeners = [local_listener] if listener is None else [local_listener, listener]
 
     def end(self) -> None:
         """Shut down as soon as no worker is connected. Safe to call from a signal handler."""
@@ -125,8 +117,8 @@ class Server:
                         parent, self._shutting_down = None, True
                 if time.monotonic() - self._reported_at >= REPORT_S:
                     self._report_requests()
-                due = 0 < self._snapshot_s <= time.monotonic() - self._saved_at
-                if due and (self._snapshot_thread is None or not self._snapshot_thread.is_alive()):
+                snapshot_due = 0 < self._snapshot_s <= time.monotonic() - self._saved_at
+                if snapshot_due and (self._snapshot_thread is None or not self._snapshot_thread.is_alive()):
                     # Save in a background thread, so that the server keeps accepting connections.
                     self._snapshot_thread = threading.Thread(target=self._save, name="gosgd-snapshot", daemon=True)
                     self._snapshot_thread.start()
@@ -156,24 +148,24 @@ class Server:
             channel.close()
 
     def _report_requests(self) -> None:
-        """Report metrics of the requests since the last report."""
+        """Pass the request rates, lock wait times and utilization since the last call to the metrics callback."""
         with self._lock:
             requests, self._requests = self._requests, []
             elapsed, self._reported_at = time.monotonic() - self._reported_at, time.monotonic()
             if self._report is None or self._variable is None or not requests:
                 return
             version = self._variable.version
-            workers = sum(not self._variable.left[rank] for rank in self._clients)
-        waited = {
-            rank: [waited for _, request_rank, waited, _ in requests if request_rank == rank]
+            num_workers = sum(not self._variable.left[rank] for rank in self._clients)
+        wait_s = {
+            rank: [wait_s for _, request_rank, wait_s, _ in requests if request_rank == rank]
             for _, rank, _, _ in requests
         }
         metrics = {
             "per_second": {op: count / elapsed for op, count in sorted(Counter(op for op, *_ in requests).items())},
-            "waiting_s": {str(rank): {"mean": sum(w) / len(w), "max": max(w)} for rank, w in sorted(waited.items())},
-            "busy": sum(busy for *_, busy in requests) / elapsed,
+            "waiting_s": {str(rank): {"mean": sum(w) / len(w), "max": max(w)} for rank, w in sorted(wait_s.items())},
+            "busy": sum(busy_s for *_, busy_s in requests) / elapsed,
             "version": version,
-            "workers": workers,
+            "workers": num_workers,
         }
         if self._simulated_seconds is not None:
             metrics["simulated_seconds"] = self._simulated_seconds
@@ -215,15 +207,19 @@ class Server:
 
     def _expected_ranks(self) -> set[int]:
         """Ranks of the workers that have connected or may still connect."""
-        expected = {*range(self._directory.founders), *self._failed_ranks}
-        return {*(rank for rank in expected if not self._directory.given_up(rank)), *self._clients}
+        ranks = {*range(self._directory.founders), *self._failed_ranks}
+        return {*(rank for rank in ranks if not self._directory.given_up(rank)), *self._clients}
 
     def _gone(self, rank: int) -> bool:
         """Return whether a worker has left (even without notifying the server), or has failed permanently."""
         if self._variable is not None and self._variable.left[rank] == 1:
             return True
-        count = self._members.generations()[rank]
-        if rank not in self._clients and count and self._members.status_of(WorkerId(rank, count - 1)).gone:
+        generation_count = self._members.generations()[rank]
+        if (
+            rank not in self._clients
+            and generation_count
+            and self._members.status_of(WorkerId(rank, generation_count - 1)).gone
+        ):
             return True
         return rank in self._failed_ranks and (self._shutting_down or not self._restarts)
 
@@ -231,7 +227,7 @@ class Server:
 
     def _serve(self, channel: SocketChannel) -> None:
         try:
-            hello = channel.authenticate_worker(self._key)
+            handshake = channel.authenticate_worker(self._key)
         except (EOFError, OSError, AuthenticationError, AssertionError):
             _log.warning(
                 "parameter server: rejected a connection without the key of this job (authentication failed or timed"
@@ -243,7 +239,7 @@ class Server:
             self._handshakes[channel.remote].release()
         grace_s = 0.0
         try:
-            client = self._register(channel, hello)
+            client = self._register(channel, handshake)
             while True:
                 message = channel.receive(client.buffer)
                 if response := self._answer(client, message):
@@ -266,9 +262,9 @@ class Server:
             channel.close()
             self._lock.notify_all()
 
-    def _register(self, channel: SocketChannel, hello: dict[str, Any]) -> _Client:
+    def _register(self, channel: SocketChannel, handshake: dict[str, Any]) -> _Client:
         """Register a connection, and send the worker the id of its last applied request."""
-        worker_id, model = WorkerId(*hello["member"]), (hello["dimension"], hello["fingerprint"])
+        worker_id, model = WorkerId(*handshake["member"]), (handshake["dimension"], handshake["fingerprint"])
         rank = worker_id.rank
         with self._lock:
             self._check(worker_id, model)
@@ -279,33 +275,35 @@ class Server:
                 self._remove(client)
                 client = None
             if client is None:
-                path, dtype = self._directory.tensors / protocol.buffer(rank), getattr(torch, hello["dtype"])
+                path, dtype = self._directory.tensors / protocol.buffer(rank), getattr(torch, handshake["dtype"])
                 client = _Client(worker_id, model, map_vector(path, model[0], dtype), channel)
                 if channel.remote:
                     client.remote = RemoteWorker(self._directory, rank, client.buffer, model[1])
             client.channel, client.expires, self._clients[rank] = channel, math.inf, client
             self._failed_ranks.discard(rank)
-            self._snapshot_s = hello["snapshot_s"]
-            request, number = (0, 0) if self._variable is None else self._variable.last(rank)
+            self._snapshot_s = handshake["snapshot_s"]
+            request, op_number = (0, 0) if self._variable is None else self._variable.last(rank)
             version = 0 if self._variable is None else self._variable.version
-        was_applied = 0 < request == hello["request"]  # the response was lost, but its vector is still in the buffer
-        channel.send({"request": request, "number": number, "version": version}, client.buffer if was_applied else None)
+        was_applied = 0 < request == handshake["request"]  # if so, resend the lost response, which is still buffered
+        channel.send(
+            {"request": request, "number": op_number, "version": version}, client.buffer if was_applied else None
+        )
         return client
 
     def _check(self, worker_id: WorkerId, model: tuple[int, int]) -> None:
         """Raise `UserError` if a worker has an invalid rank or a different model, or has been replaced."""
-        rank, existing = worker_id.rank, self._clients.get(worker_id.rank)
+        rank, old_client = worker_id.rank, self._clients.get(worker_id.rank)
         if not 0 <= rank < self._directory.capacity:
             raise UserError(
                 f"got a connection from worker {rank}, expected a rank from 0 to {self._directory.capacity - 1}"
             )
-        if existing is not None and worker_id < existing.member:
+        if old_client is not None and worker_id < old_client.member:
             raise UserError(
                 f"rejected a stale connection: process {worker_id.generation} of worker {rank} has been replaced by"
-                f" process {existing.member.generation} after a restart"
+                f" process {old_client.member.generation} after a restart"
             )
-        others = [client.model for client in self._clients.values() if client is not existing]
-        if any(other != model for other in (others if self._variable is None else [self._variable.model])):
+        other_models = [client.model for client in self._clients.values() if client is not old_client]
+        if any(other != model for other in (other_models if self._variable is None else [self._variable.model])):
             raise UserError(
                 f"got a different model on worker {rank}, expected the same model on every worker (names, shapes,"
                 " dtype, frozen values)"
@@ -338,7 +336,7 @@ class Server:
     def _execute_request(self, client: _Client, op: str, message: dict[str, Any]) -> dict[str, Any]:
         rank, buffer, variable = client.member.rank, client.buffer, self._variable
         assert variable is not None, f"got {op!r} before 'join'"
-        number, response = 0, dict[str, Any]()
+        op_number, response = 0, dict[str, Any]()
         match op:
             case "join":
                 variable.left[rank] = 0
@@ -349,11 +347,11 @@ class Server:
                     WorkerId(rank, generation) for generation in range(worker_id.generation)
                 )
             case "elastic":
-                number = variable.elastic(buffer, message["alpha"], rank, message["request"])
+                op_number = variable.elastic(buffer, message["alpha"], rank, message["request"])
             case "flush":
-                number = variable.flush(buffer, message["share"], rank, message["request"])
+                op_number = variable.flush(buffer, message["share"], rank, message["request"])
             case "fetch":
-                number = variable.fetch(buffer, rank, message["request"])
+                op_number = variable.fetch(buffer, rank, message["request"])
             case "peek":
                 buffer.copy_(variable.vector)
             case "leave":
@@ -367,38 +365,39 @@ class Server:
                 raise UserError(
                     f"the parameter server got the unknown request {op!r}; use the same gosgd version on all hosts"
                 )
-        return response | {"number": number, "version": variable.version}
+        return response | {"number": op_number, "version": variable.version}
 
     def _steps(self, worker_ids: Iterable[WorkerId]) -> list[int]:
         """Return [highest current step, total local steps in this job, total steps before the job was resumed]."""
         statuses = [self._members.status_of(worker_id) for worker_id in worker_ids]
         step = max((status.step for status in statuses), default=0)
         local_steps = sum(status.process_steps for status in statuses)
-        earlier = max((status.earlier_steps for status in statuses), default=0)
-        return [step, local_steps, earlier]
+        resumed_steps = max((status.earlier_steps for status in statuses), default=0)
+        return [step, local_steps, resumed_steps]
 
     def _wait_for_initial_workers(self, client: _Client, message: dict[str, Any]) -> None:
         """Wait for all initial workers or a timeout, then initialize the central weights from the newest version."""
         client.offer = Snapshot(client.buffer, message["parameters"], message["version"], client.model[1])
         while self._variable is None:
-            offers = {rank: other.offer for rank, other in self._clients.items() if other.offer is not None}
-            missing = self._expected_ranks() - self._failed_ranks - {*offers}
+            proposals = {rank: other.offer for rank, other in self._clients.items() if other.offer is not None}
+            missing_ranks = self._expected_ranks() - self._failed_ranks - {*proposals}
             if client.channel.poll():
                 raise EOFError("the worker has disconnected")
-            if missing and time.monotonic() < self._deadline:
+            if missing_ranks and time.monotonic() < self._deadline:
                 self._lock.wait(_POLL_S)
                 continue
-            if missing:
-                _log.warning("parameter server: starting without workers %s, which have not started", sorted(missing))
-                self._failed_ranks |= missing - {
-                    *self._clients
-                }  # connected workers may still be uploading their weights
-            rank, start = max(offers.items(), key=lambda offer: (offer[1].version, -offer[0]))
+            if missing_ranks:
+                _log.warning(
+                    "parameter server: starting without workers %s, which have not started", sorted(missing_ranks)
+                )
+                # Connected workers do not count as failed, because they may still be uploading their weights.
+                self._failed_ranks |= missing_ranks - {*self._clients}
+            rank, snapshot = max(proposals.items(), key=lambda offer: (offer[1].version, -offer[0]))
             source = f"worker {rank}'s vector"
             saved_snapshot = None if self._folder is None else snapshots.newest(self._folder, *client.model)
-            if saved_snapshot is not None and saved_snapshot.version > start.version:
-                start, source, self._job_step = saved_snapshot, "the newest snapshot", saved_snapshot.job_step
+            if saved_snapshot is not None and saved_snapshot.version > snapshot.version:
+                snapshot, source, self._job_step = saved_snapshot, "the newest snapshot", saved_snapshot.job_step
             path = self._directory.tensors / protocol.VARIABLE
-            self._variable = CentralVariable.create(path, start, self._directory.capacity)
-            _log.info("parameter server: starting with %s, version %d", source, start.version)
+            self._variable = CentralVariable.create(path, snapshot, self._directory.capacity)
+            _log.info("parameter server: starting with %s, version %d", source, snapshot.version)
             self._lock.notify_all()

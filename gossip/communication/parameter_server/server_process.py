@@ -58,17 +58,17 @@ def serve(
         report: callback for the server's metrics.
     """
     directory = ShmDirectory.open(job)
-    # The launcher and torchrun limit each process to one thread, so updating a large model would take seconds.
+    # Launchers limit each process to one thread. Use more, or updating a large model would take seconds.
     torch.set_num_threads(max(torch.get_num_threads(), usable_processors() // (directory.founders + 1)))
     while not try_lock(directory.path / _LOCK):  # the previous server is still running
         time.sleep(_POLL_S)
     if (directory.path / protocol.FINISHED).exists():
         return
-    remote: dict[str, Any] = {}
+    network_options: dict[str, Any] = {}
     if _LISTENER_FD_ENV in os.environ:
-        remote = {"listener": socket.socket(fileno=int(os.environ[_LISTENER_FD_ENV])), "key": job_key()}
-    server = Server(directory, supervised, report, folder=folder, **remote)
-    handle_stop_signals(lambda number, frame: server.end())
+        network_options = {"listener": socket.socket(fileno=int(os.environ[_LISTENER_FD_ENV])), "key": job_key()}
+    server = Server(directory, supervised, report, folder=folder, **network_options)
+    handle_stop_signals(lambda signum, frame: server.end())
     server.run(None if supervised else sys.stdin.fileno())
 
 
@@ -77,18 +77,19 @@ def listen(hosts: Hosts) -> socket.socket:
 
     The socket binds to the interface of MASTER_ADDR, or to all interfaces if that cannot be determined.
     """
-    name = os.environ.get("MASTER_ADDR", "127.0.0.1")
+    master_addr = os.environ.get("MASTER_ADDR", "127.0.0.1")
     try:
-        family, _, _, _, sockaddr = socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)[0]
+        family, _, _, _, sockaddr = socket.getaddrinfo(master_addr, 0, type=socket.SOCK_STREAM)[0]
         ip = str(sockaddr[0])
-        if (ip == "::1" or ip.startswith("127.")) and ip != name:  # hostnames often resolve to loopback
+        # A host name often resolves to a loopback address, which other hosts cannot reach.
+        if (ip == "::1" or ip.startswith("127.")) and ip != master_addr:
             raise OSError
         listener = socket.create_server((ip, 0), family=family, backlog=128)
     except OSError:
         dual_stack = socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if dual_stack else socket.AF_INET
         listener = socket.create_server(("", 0), family=family, backlog=128, dualstack_ipv6=dual_stack)
-    hosts.put(protocol.ADDRESS, [name, listener.getsockname()[1]])
+    hosts.put(protocol.ADDRESS, [master_addr, listener.getsockname()[1]])
     return listener
 
 
@@ -107,8 +108,8 @@ class ServerProcess:
     ) -> None:
         self._job, self._restarts, self._hosts = job, restarts, hosts
         self._command = [sys.executable, *command, str(job.path), *([] if folder is None else [str(folder)])]
-        path = {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "PYTHONSAFEPATH": "1"}
-        self._environment = os.environ | path
+        python_env = {"PYTHONPATH": os.pathsep.join(filter(None, sys.path)), "PYTHONSAFEPATH": "1"}
+        self._environment = os.environ | python_env
         self._process: subprocess.Popen[bytes] | None = None
         self._listener: socket.socket | None = None
         self._failures, self._start_time = 0, 0.0
@@ -122,15 +123,15 @@ class ServerProcess:
             if self._hosts is not None:
                 self._listener = listen(self._hosts)
                 self._environment[_LISTENER_FD_ENV] = str(self._listener.fileno())
-            (self._job.path / protocol.FINISHED).unlink(missing_ok=True)  # the central weights outlive failed workers
-        elif (code := self._process.poll()) is None:
+            (self._job.path / protocol.FINISHED).unlink(missing_ok=True)  # let restarted workers resume the same job
+        elif (exit_code := self._process.poll()) is None:
             return True
         else:
             self._failures = 1 if time.monotonic() - self._start_time >= _STABLE_UPTIME_S else self._failures + 1
             if self._failures > self._restarts:
                 return False
             text = "the parameter server has failed (exit code %d); restart %d of %d"
-            _log.warning(text, code, self._failures, self._restarts)
+            _log.warning(text, exit_code, self._failures, self._restarts)
         self._start_time = time.monotonic()
         self._process = subprocess.Popen(
             self._command,

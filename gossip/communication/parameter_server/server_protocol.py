@@ -25,13 +25,12 @@ from torch import Tensor
 from gosgd.utils.errors import UserError
 
 SOCKET, KEY, VARIABLE, FINISHED = "central.socket", "central.key", "central.variable", "central.finished"
-"""Files in the shared-memory directory: Unix socket, authentication key, central weights and end-of-job marker."""
 ADDRESS = "central"
 """Store key under which remote workers find the server's address."""
 ANSWERED_WITH_VECTOR = ("join", "elastic", "fetch", "peek")
 _MAX_SOCKET_PATH = 107  # maximum length of a Unix socket path, in bytes
 _MAX_MESSAGE_BYTES = 1 << 16
-HANDSHAKE_S = 10.0
+HANDSHAKE_S = 10.0  # timeout for authenticating a new connection
 _SAMPLE_DIRECTORY_NAME = "gosgd-" + "0" * 24
 # Keepalive probes detect a broken connection within 10 s.
 _SOCKET_OPTIONS = (
@@ -88,10 +87,10 @@ class SocketChannel:
 
     def send(self, message: Mapping[str, Any], vector: Tensor | None = None) -> None:
         """Send a message. `vector` is sent only to a remote peer, because a local peer reads it from shared memory."""
-        remaining = _bytes(vector) if vector is not None and self.remote else memoryview(b"")
-        self._connection.send_bytes(json.dumps({**message, "bytes": len(remaining)}).encode())
-        while remaining:
-            remaining = remaining[os.write(self._connection.fileno(), remaining) :]
+        unsent_bytes = _bytes(vector) if vector is not None and self.remote else memoryview(b"")
+        self._connection.send_bytes(json.dumps({**message, "bytes": len(unsent_bytes)}).encode())
+        while unsent_bytes:
+            unsent_bytes = unsent_bytes[os.write(self._connection.fileno(), unsent_bytes) :]
 
     def receive(self, vector: Tensor | None = None) -> dict[str, Any]:
         """Receive a message, and read its tensor payload, if any, into `vector`.
@@ -108,12 +107,12 @@ class SocketChannel:
                 f"invalid parameter server message {str(message)[:100]}: expected either no vector or a vector of"
                 f" {len(destination):,} bytes"
             )
-        remaining = destination[: message.pop("bytes")]
-        while remaining:
-            count = os.readv(self._connection.fileno(), [remaining])
-            if not count:
+        unfilled_bytes = destination[: message.pop("bytes")]
+        while unfilled_bytes:
+            bytes_read = os.readv(self._connection.fileno(), [unfilled_bytes])
+            if not bytes_read:
                 raise EOFError("the connection was closed in the middle of a vector")
-            remaining = remaining[count:]
+            unfilled_bytes = unfilled_bytes[bytes_read:]
         return message
 
     def poll(self, timeout_s: float = 0.0) -> bool:
@@ -121,7 +120,7 @@ class SocketChannel:
         return self._connection.poll(timeout_s)
 
     def shut_down(self) -> None:
-        """Interrupt the thread that uses this connection."""
+        """Shut down the socket, which wakes up any thread that is blocked on this connection."""
         with (
             contextlib.suppress(OSError),  # the connection is already closed
             socket.socket(fileno=os.dup(self._connection.fileno())) as sock,

@@ -43,9 +43,9 @@ def write(folder: Path, snapshot: Snapshot) -> None:
         return
     # Prune by modification time rather than version, because a job may have resumed from an older version. Always keep
     # the new file, in case the system clock was set back.
-    others = [other for _, other in _list_snapshots(folder) if other != path]
-    for old in sorted(others, key=lambda other: other.stat().st_mtime_ns)[: 1 - MAX_SNAPSHOTS]:
-        old.unlink(missing_ok=True)
+    older_paths = [other for _, other in _list_snapshots(folder) if other != path]
+    for old_path in sorted(older_paths, key=lambda other: other.stat().st_mtime_ns)[: 1 - MAX_SNAPSHOTS]:
+        old_path.unlink(missing_ok=True)
 
 
 def check_versions(folder: Path) -> None:
@@ -56,7 +56,7 @@ def check_versions(folder: Path) -> None:
                 SNAPSHOT.check_label(path, (file.metadata() or {}).get("format"))
         except NewerFormatError:
             raise
-        except (OSError, SafetensorError, UserError):  # `newest` reports damaged files
+        except (OSError, SafetensorError, UserError):  # damaged files are logged later, when they are loaded
             continue
 
 
@@ -67,7 +67,7 @@ def newest(folder: Path, dimension: int, fingerprint: int) -> Snapshot | None:
         NewerFormatError: any snapshot has a newer format. Ignoring that file would let `write` delete it.
     """
     check_versions(folder)
-    if _list_snapshots(folder):  # single-file snapshots are more recent than format 1, even if their version is lower
+    if _list_snapshots(folder):  # prefer single-file snapshots, which were written after any in the old split format
         return _newest_file(folder, dimension, fingerprint)
     candidates = []
     for path in sorted(folder.glob("part-*")):
@@ -76,17 +76,17 @@ def newest(folder: Path, dimension: int, fingerprint: int) -> Snapshot | None:
     return max(filter(None, candidates), key=lambda snapshot: snapshot.version, default=None)
 
 
-def _concatenate_parts(folder: Path, count: int, numel: int, fingerprint: int) -> Snapshot | None:
-    """Assemble a format 1 snapshot from the newest file of each part. The oldest part determines its version."""
+def _concatenate_parts(folder: Path, num_parts: int, numel: int, fingerprint: int) -> Snapshot | None:
+    """Load a snapshot in the old split format from the newest file of each part, using the lowest part version."""
     parts = []
-    for index in range(count):
-        part = _newest_file(folder / f"part-{index}-of-{count}", numel, fingerprint)
+    for index in range(num_parts):
+        part = _newest_file(folder / f"part-{index}-of-{num_parts}", numel, fingerprint)
         if part is None:
             _log.warning(
                 "skipping the parameter server snapshot in %s: part %d of %d is missing or unusable",
                 folder,
                 index,
-                count,
+                num_parts,
             )
             return None
         parts.append(part)
@@ -111,7 +111,7 @@ def _newest_file(folder: Path, numel: int, fingerprint: int) -> Snapshot | None:
 
 
 def _read(path: Path) -> tuple[Snapshot, int]:
-    """Return a file's snapshot and the full model's element count, since a format 1 file may hold only a part."""
+    """Return a file's snapshot and the full model's element count, which is larger if the file holds one part."""
     with safe_open(path, framework="pt") as file:
         metadata: dict[str, Any] = file.metadata() or {}
         format_version = SNAPSHOT.check_label(path, metadata.get("format"))
@@ -121,8 +121,8 @@ def _read(path: Path) -> tuple[Snapshot, int]:
     if format_version == 1:
         numel, fingerprint = json.loads(metadata["model"])
         return Snapshot(vector, int(metadata["weights"]), int(metadata["version"]), fingerprint), numel
-    numbers = (int(metadata.get(name, 0)) for name in ("parameters", "version", "fingerprint", "job_step"))
-    return Snapshot(vector, *numbers), len(vector)
+    int_fields = (int(metadata.get(name, 0)) for name in ("parameters", "version", "fingerprint", "job_step"))
+    return Snapshot(vector, *int_fields), len(vector)
 
 
 def _list_snapshots(folder: Path) -> list[tuple[int, Path]]:

@@ -39,25 +39,15 @@ class _PendingFragment(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Channel(KnownPeer):
-    """State of the bidirectional channel to one peer.
+    """State of the bidirectional channel to one peer. `seconds_per_byte` is measured only for remote peers."""
 
-    Attributes:
-        unsent: buffers not yet copied into a slot, each with the GPU event that marks its data as ready.
-        offset: number of bytes already sent from the first buffer in `unsent`.
-        fragments_received: number of fragments received in order, which excludes `early`.
-        unread: unacknowledged fragments, by mailbox.
-        early: fragments that arrived out of order, by fragment number.
-        received: reassembled bytes that do not form a complete record yet.
-        seconds_per_byte: inverse throughput of recent fragments, if the peer is remote.
-    """
-
-    unsent: deque[tuple[Bytes, Event | None]] = field(default_factory=deque)
-    offset: int = 0
+    unsent: deque[tuple[Bytes, Event | None]] = field(default_factory=deque)  # (data, GPU event: data is ready)
+    offset: int = 0  # bytes already sent from the first queued buffer
     fragments_sent: int = 0
-    fragments_received: int = 0
-    unread: dict[int, _PendingFragment] = field(default_factory=dict)
-    early: dict[int, bytes] = field(default_factory=dict)
-    received: bytearray = field(default_factory=bytearray)
+    fragments_received: int = 0  # excludes fragments that arrived out of order
+    unread: dict[int, _PendingFragment] = field(default_factory=dict)  # unacknowledged fragments, by mailbox
+    early: dict[int, bytes] = field(default_factory=dict)  # fragments that arrived out of order, by fragment number
+    received: bytearray = field(default_factory=bytearray)  # reassembled bytes that are not yet a complete record
     seconds_per_byte: deque[float] = field(default_factory=lambda: deque(maxlen=_THROUGHPUT_WINDOW))
 
     @property
@@ -65,14 +55,14 @@ class Channel(KnownPeer):
         """Whether the peer has acknowledged all records."""
         return not self.unsent and not self.unread
 
-    def has_read(self, fragments: int) -> bool:
-        """Return whether the peer has acknowledged the first `fragments` fragments, which must already be sent."""
-        return all(fragment.number >= fragments for fragment in self.unread.values())
+    def has_read(self, fragment_count: int) -> bool:
+        """Return whether the peer has acknowledged the first `fragment_count` fragments, which must already be sent."""
+        return all(fragment.number >= fragment_count for fragment in self.unread.values())
 
     def send(self, parts: Sequence[Bytes], ready: Event | None = None) -> None:
         """Enqueue `parts` as one record. They are copied lazily, so they must not change after the `ready` event."""
         self.unsent.append((_LENGTH.pack(sum(map(len, parts))), ready))
-        self.unsent.extend((part, None) for part in parts)
+        self.unsent.extend((chunk, None) for chunk in parts)
 
 
 class Channels(Peers[Channel]):
@@ -107,13 +97,13 @@ class Channels(Peers[Channel]):
             if mailbox in peer.unread or not _is_ready(peer.unsent[0][1]):
                 return
             slot = self._free_slot()
-            word = None if slot is None else self.transport.slot_word(slot, True, peer.member)
-            if slot is None or word is None:
+            slot_word = None if slot is None else self.transport.slot_word(slot, True, peer.member)
+            if slot is None or slot_word is None:
                 return
-            parts = self._take_fragment(peer)
-            length = sum(map(len, parts))
-            location = with_length(word, length)
-            self._write(self.transport.slot(self.transport.me, location), parts)
+            chunks = self._take_fragment(peer)
+            length = sum(map(len, chunks))
+            location = with_length(slot_word, length)
+            self._write(self.transport.slot(self.transport.me, location), chunks)
             peer.unread[mailbox] = _PendingFragment(peer.fragments_sent, slot)
             peer.fragments_sent += 1
             self.sent_bytes += length
@@ -121,32 +111,32 @@ class Channels(Peers[Channel]):
 
     def _free_slot(self) -> int | None:
         """Return the index of a free slot. If all are in use, start allocating another slot and return None."""
-        occupied = {fragment.slot for peer in self.peers for fragment in peer.unread.values()}
-        slot = next((slot for slot in range(self.transport.slots()) if slot not in occupied), None)
+        occupied_slots = {fragment.slot for peer in self.peers for fragment in peer.unread.values()}
+        slot = next((slot for slot in range(self.transport.slots()) if slot not in occupied_slots), None)
         if slot is None:
             self.transport.grow()
         return slot
 
     def _take_fragment(self, peer: Channel) -> list[memoryview]:
-        parts = []
+        chunks = []
         free_bytes = self._slot_bytes
         while free_bytes and peer.unsent and _is_ready(peer.unsent[0][1]):
             data = peer.unsent[0][0]
-            part = memoryview(data)[peer.offset : peer.offset + free_bytes]
-            parts.append(part)
-            free_bytes -= len(part)
-            peer.offset += len(part)
+            chunk = memoryview(data)[peer.offset : peer.offset + free_bytes]
+            chunks.append(chunk)
+            free_bytes -= len(chunk)
+            peer.offset += len(chunk)
             if peer.offset == len(data):
                 peer.unsent.popleft()
                 peer.offset = 0
-        return parts
+        return chunks
 
-    def _write(self, slot: Slot, parts: list[memoryview]) -> None:
+    def _write(self, slot: Slot, chunks: list[memoryview]) -> None:
         memory = slot.numpy().data
         start = 0
-        for part in parts:
-            memory[start : start + len(part)] = part
-            start += len(part)
+        for chunk in chunks:
+            memory[start : start + len(chunk)] = chunk
+            start += len(chunk)
 
     # ---- receiving
 
@@ -161,11 +151,11 @@ class Channels(Peers[Channel]):
                         del peer.unread[mailbox]
 
     def _receive(self, peer: Channel) -> None:
-        for mailbox, inbox in enumerate(self._inboxes):
-            word = peer.words[inbox]
-            if word != peer.seen[mailbox]:
-                peer.seen[mailbox] = word
-                self._receive_fragment(peer, mailbox, Announcement.decode(word))
+        for mailbox, inbox_index in enumerate(self._inboxes):
+            announcement_word = peer.words[inbox_index]
+            if announcement_word != peer.seen[mailbox]:
+                peer.seen[mailbox] = announcement_word
+                self._receive_fragment(peer, mailbox, Announcement.decode(announcement_word))
         if peer.early:
             self._deliver_in_order(peer)
 
@@ -206,16 +196,16 @@ class Channels(Peers[Channel]):
 
     def remove_dead(self) -> list[WorkerId]:
         """Remove and return the peers that have left or died, after reading their last fragments."""
-        exited = [peer for peer in self.peers if self._gone(peer)]
-        for peer in exited:
+        exited_peers = [peer for peer in self.peers if self._gone(peer)]
+        for peer in exited_peers:
             if peer.valid:
                 self._receive(peer)
             self._undiscarded.append(peer.member)
-        if exited:
-            self._set_peers([peer for peer in self.peers if peer not in exited])
+        if exited_peers:
+            self._set_peers([peer for peer in self.peers if peer not in exited_peers])
         while self._undiscarded:
             self.transport.discard(self._undiscarded.pop())
-        return [peer.member for peer in exited]
+        return [peer.member for peer in exited_peers]
 
 
 def seconds_per_byte(peers: Iterable[Channel]) -> float:

@@ -22,7 +22,7 @@ class CompletionQueue:
 
     def __init__(self, blocking: bool = False) -> None:
         self._blocking = blocking
-        self.waiting: deque[tuple[Event | None, Callable[[], None]]] = deque()
+        self.waiting: deque[tuple[Event | None, Callable[[], None]]] = deque()  # pending (event, callback) pairs
 
     def add(self, event: Event | None, callback: Callable[[], None]) -> None:
         """Run `callback` after `event` and all earlier callbacks, or immediately if nothing is pending."""

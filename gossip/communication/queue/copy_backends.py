@@ -21,7 +21,7 @@ from gosgd.gossip.communication.transports.cuda_driver import Driver, DriverErro
 
 _log = logging.getLogger("gosgd")
 TRANSIT_STEPS = 3
-"""Round-trip time of a GPU message in steps: one each for the copy, the receiver's next update, and the merge."""
+"""Steps until a GPU message is acknowledged: one to copy it, one for the receiver to notice it, one to merge it."""
 _SEND_STREAM, _RECEIVE_STREAM = 1, 2
 """Indices of the side streams for outgoing weight copies and for incoming host-to-device copies."""
 _CPU_CHUNK_SIZE = 1 << 16
@@ -75,13 +75,13 @@ class CopyBackend:
         return None
 
     def protect_snapshot(self) -> None:
-        """Make later work wait for the pending weight copy. Call this before modifying the weights."""
+        """Make later GPU work wait for the pending weight copy (no-op on CPU). Call before modifying the weights."""
 
     def end_step(self) -> None:
-        """Mark the end of a step, after the optimizer update and the message operations."""
+        """Record the end of a step's optimizer update and message copies on the GPU. A no-op on CPU."""
 
     def wait_for_last_step(self) -> None:
-        """Block until the device reaches the last `end_step`. Call this after enqueuing the next step."""
+        """Block until the GPU reaches the last `end_step` (no-op on CPU). Call after enqueuing the next step."""
 
 
 class MemoryPinner:
@@ -98,37 +98,39 @@ class MemoryPinner:
 
     def request(self, tensor: Tensor) -> None:
         """Pin a tensor's storage in the background. It stays pinned until the tensor is freed."""
-        start = tensor.untyped_storage().data_ptr()
-        if start not in self._pinned_addresses:
-            self._pinned_addresses.add(start)
-            base = tensor if tensor._base is None else tensor._base
-            threading.Thread(target=self._lock, args=(base, start), name="gosgd-page-lock", daemon=True).start()
+        address = tensor.untyped_storage().data_ptr()
+        if address not in self._pinned_addresses:
+            self._pinned_addresses.add(address)
+            base_tensor = tensor if tensor._base is None else tensor._base
+            threading.Thread(
+                target=self._lock, args=(base_tensor, address), name="gosgd-page-lock", daemon=True
+            ).start()
 
-    def _lock(self, base: Tensor, start: int) -> None:
+    def _lock(self, base_tensor: Tensor, address: int) -> None:
         try:
-            locked = self._register(start, base.untyped_storage().nbytes())
+            was_pinned = self._register(address, base_tensor.untyped_storage().nbytes())
         except DriverError as error:
             if not self._failed:
                 self._failed = True
                 _log.warning("host memory cannot be pinned, so message copies will block the CPU: %s", error)
             return
         # Unpin when the tensor is freed, because its address may be reused.
-        weakref.finalize(base, self._unlock, start, locked).atexit = False
+        weakref.finalize(base_tensor, self._unlock, address, was_pinned).atexit = False
 
-    def _unlock(self, start: int, locked: bool) -> None:
-        self._pinned_addresses.discard(start)
-        if locked:
+    def _unlock(self, address: int, was_pinned: bool) -> None:
+        self._pinned_addresses.discard(address)
+        if was_pinned:
             with contextlib.suppress(DriverError):  # the CUDA context may already be destroyed at exit
-                self._unregister(start)
+                self._unregister(address)
 
-    def _register(self, start: int, size: int) -> bool:
+    def _register(self, address: int, nbytes: int) -> bool:
         if self._driver is None:
             self._driver = Driver(self._device)
-        return self._driver.lock(start, size)
+        return self._driver.lock(address, nbytes)
 
-    def _unregister(self, start: int) -> None:
+    def _unregister(self, address: int) -> None:
         assert self._driver is not None
-        self._driver.unlock(start)
+        self._driver.unlock(address)
 
 
 class Streams:
@@ -140,7 +142,6 @@ class Streams:
         self._side_streams: list[Any] = [torch.Stream(device), torch.Stream(device)]
 
     def copy(self, to: Tensor, of: Tensor, stream_index: int = 0) -> None:
-        """Enqueue a non-blocking copy on the stream with index `stream_index`."""
         for tensor in (to, of):
             if tensor.device.type == "cpu":
                 self._page_locks.request(tensor)

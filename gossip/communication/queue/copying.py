@@ -21,7 +21,7 @@ from gosgd.gossip.weights.optimizer_hooks import before_step
 from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL, CompiledWithFallback
 
 _OBSERVATION_STEPS = 10
-"""Steps between consensus error measurements. For a small model, a measurement costs as much as the merge."""
+"""Steps between consensus error estimates. Estimating on every merge would double a small model's merge time."""
 _SMALL = 1 << 22
 """Below this many elements, the compiled copy's call overhead exceeds the cost of a second pass over the weights."""
 _ROW_LENGTH = 1024
@@ -38,10 +38,10 @@ def _copy_and_square(weights: Tensor, slot: Tensor) -> Tensor:
 def _fused_copy_and_square(weights: Tensor, slot: Tensor) -> Tensor:
     """Copy 2-D weights and return each row's sum of squares. When compiled, this takes a single pass."""
     torch._check(weights.shape[1] == _ROW_LENGTH)  # type: ignore[no-untyped-call]
-    squares = weights.square().sum(1, keepdim=True)
-    # Inductor fuses the loops only if the copy depends on the sum. This is safe because NaN messages are never sent.
-    slot.copy_(torch.where(squares.isnan(), squares, weights))
-    return squares
+    square_sum = weights.square().sum(1, keepdim=True)
+    # A fake dependency on the sum makes Inductor fuse both loops. It alters only rows with NaN, which are never sent.
+    slot.copy_(torch.where(square_sum.isnan(), square_sum, weights))
+    return square_sum
 
 
 class WeightCopier:
@@ -68,12 +68,12 @@ class WeightCopier:
         worker: tuple[int, ...] = (),
         compile_after: int = COMPILE_BREAK_EVEN_NUMEL,
     ) -> None:
-        self._blocks = [flat.vector[part] for part in parts]
-        self._parameters = [min(max(0, flat.parameter_size - part.start), len(flat.vector[part])) for part in parts]
+        self._blocks = [flat.vector[span] for span in parts]
+        self._parameters = [min(max(0, flat.parameter_size - span.start), len(flat.vector[span])) for span in parts]
         self.backend = backend_for(flat.vector) if backend is None else backend
         self.timer: DeviceTimer | None = None
-        elements = range(len(flat.vector))
-        self._layouts = [Int8Layout.of(elements[part], flat.parameter_size, flat.vector.dtype) for part in parts]
+        indices = range(len(flat.vector))
+        self._layouts = [Int8Layout.of(indices[span], flat.parameter_size, flat.vector.dtype) for span in parts]
         self._quantizer = Int8Quantizer(self._blocks[0], repr(("rounding", seed, *worker)), compile_after)
         self._copy_rows = CompiledWithFallback(_fused_copy_and_square, _copy_and_square, _SMALL, compile_after)
         self.can_measure = has_fast_dot(flat.vector) and not self.backend.asynchronous
@@ -111,24 +111,24 @@ class WeightCopier:
 
     def write_and_measure(self, slot: Tensor, block: int = 0) -> Magnitude:
         """Copy a block into a slot, and return the magnitude of its parameters without reading them a second time."""
-        weights, parameters = self._blocks[block], self._parameters[block]
+        weights, param_count = self._blocks[block], self._parameters[block]
         if slot.dtype == torch.int8:
             self._quantize(block, slot)
             layout = self._layouts[block]
-            head, tail = weights[: min(layout.head, parameters)], weights[len(weights) - layout.tail : parameters]
-            squares = (
+            head, tail = weights[: min(layout.head, param_count)], weights[len(weights) - layout.tail : param_count]
+            square_sum = (
                 self._quantizer.sum_of_squares_lower_bound(layout.split_message(slot).scales)
                 + head.dot(head)
                 + tail.dot(tail)
             )
         else:
-            end = parameters - parameters % _ROW_LENGTH
-            rest = weights[end:parameters]
-            squares = self._copy_rows(
-                weights[:end].view(-1, _ROW_LENGTH), slot[:end].view(-1, _ROW_LENGTH)
-            ).sum() + rest.dot(rest)
-            slot[end : len(weights)].copy_(weights[end:])
-        return Magnitude(weights[:parameters], None, squares)
+            aligned_end = param_count - param_count % _ROW_LENGTH
+            remainder = weights[aligned_end:param_count]
+            square_sum = self._copy_rows(
+                weights[:aligned_end].view(-1, _ROW_LENGTH), slot[:aligned_end].view(-1, _ROW_LENGTH)
+            ).sum() + remainder.dot(remainder)
+            slot[aligned_end : len(weights)].copy_(weights[aligned_end:])
+        return Magnitude(weights[:param_count], None, square_sum)
 
     def _quantize(self, block: int, slot: Tensor) -> None:
         layout = self._layouts[block]
@@ -156,42 +156,42 @@ class WeightCopier:
         return self.timer.run(Operation.MERGE, partial(self._merge, slot, weight, steps, block, overwrite))
 
     def _merge(self, slot: Tensor, weight: float, steps: int, block: int, overwrite: bool) -> Event | None:
-        observe = weight != 1.0 and steps >= self._observe_at[block]
-        if observe:
+        estimate_error = weight != 1.0 and steps >= self._observe_at[block]
+        if estimate_error:
             self._observe_at[block] = steps + _OBSERVATION_STEPS
         if overwrite:
             weight = 1.0
         message = self.backend.fetch(slot)
         if message.dtype == torch.int8:
-            self._merge_int8(message, weight, block, observe)
+            self._merge_int8(message, weight, block, estimate_error)
         else:
-            self._merge_floats(message, weight, block, observe)
+            self._merge_floats(message, weight, block, estimate_error)
         return self.backend.record()
 
-    def _merge_int8(self, slot: Tensor, weight: float, block: int, observe: bool) -> None:
+    def _merge_int8(self, slot: Tensor, weight: float, block: int, estimate_error: bool) -> None:
         layout = self._layouts[block]
         head, groups, tail = layout.split_block(self._blocks[block])
         message = layout.split_message(slot)
-        if observe:
+        if estimate_error:
             self._estimates[block].observe(groups.flatten(), message.values.flatten(), message.scales)
         self._quantizer.merge(groups, message.values, message.scales, weight)
         head.lerp_(message.head, weight)
         tail.lerp_(message.tail, weight)
 
-    def _merge_floats(self, slot: Tensor, weight: float, block: int, observe: bool) -> None:
-        vector, parameters = self._blocks[block], self._parameters[block]
+    def _merge_floats(self, slot: Tensor, weight: float, block: int, estimate_error: bool) -> None:
+        vector, param_count = self._blocks[block], self._parameters[block]
         received = slot[: len(vector)]
-        if observe:
-            self._estimates[block].observe(vector[:parameters], received[:parameters])
+        if estimate_error:
+            self._estimates[block].observe(vector[:param_count], received[:param_count])
         if received.dtype == vector.dtype:
             _lerp_or_copy(vector, received, weight)
             return
-        for local, quantized in self._chunks(vector[:parameters], received[:parameters]):
-            _lerp_or_copy(local, self._upcast(quantized), weight)
-        for local, quantized in self._chunks(vector[parameters:], received[parameters:]):
-            # Quantization error must not alter buffers that are identical on all workers.
-            same = (local.to(quantized.dtype) == quantized) & quantized.isfinite()
-            _lerp_or_copy(local, torch.where(same, local, self._upcast(quantized)), weight)
+        for local_values, quantized in self._chunks(vector[:param_count], received[:param_count]):
+            _lerp_or_copy(local_values, self._upcast(quantized), weight)
+        for local_values, quantized in self._chunks(vector[param_count:], received[param_count:]):
+            # Keep local module buffers that match the message up to rounding, so that constant buffers stay exact.
+            is_unchanged = (local_values.to(quantized.dtype) == quantized) & quantized.isfinite()
+            _lerp_or_copy(local_values, torch.where(is_unchanged, local_values, self._upcast(quantized)), weight)
 
     @cached_property
     def _scratch(self) -> Tensor:
@@ -199,8 +199,10 @@ class WeightCopier:
 
     def _chunks(self, vector: Tensor, received: Tensor) -> Iterable[tuple[Tensor, Tensor]]:
         """Split both vectors into matching chunks that fit in the scratch buffer."""
-        size = len(self._scratch)
-        return zip(torch.split(vector, size), torch.split(received, size), strict=True) if len(vector) else ()
+        chunk_size = len(self._scratch)
+        return (
+            zip(torch.split(vector, chunk_size), torch.split(received, chunk_size), strict=True) if len(vector) else ()
+        )
 
     def _upcast(self, chunk: Tensor) -> Tensor:
         """Upcast a chunk of a 16-bit message to the weights' dtype. The result is valid until the next call.
@@ -218,8 +220,8 @@ class WeightCopier:
 
     def message_distance(self) -> float | None:
         """Moving average of the squared distance between a message and the weights that it was merged into."""
-        error_of_pair = self.consensus_error(2)
-        return None if error_of_pair is None else 2 * error_of_pair
+        pairwise_error = self.consensus_error(2)
+        return None if pairwise_error is None else 2 * pairwise_error
 
     def record_staleness(self, steps: int) -> None:
         """Record that a message was merged `steps` after it was sent."""
@@ -234,9 +236,9 @@ class WeightCopier:
         return stats
 
 
-def _lerp_or_copy(local: Tensor, received: Tensor, weight: float) -> None:
-    """Interpolate `local` towards `received` in place. A weight of 1 copies, which also overwrites NaN and inf."""
+def _lerp_or_copy(local_values: Tensor, received: Tensor, weight: float) -> None:
+    """Interpolate towards the received values in place. A weight of 1 copies, which also overwrites NaN and inf."""
     if weight == 1.0:
-        local.copy_(received)
+        local_values.copy_(received)
     else:
-        local.lerp_(received, weight)
+        local_values.lerp_(received, weight)

@@ -25,15 +25,10 @@ class Operation(Enum):
 
 
 class StepTimes(NamedTuple):
-    """Time within a step that counts as neither host-side communication nor training computation.
+    """Durations to exclude when a step's time is split into communication and computation."""
 
-    Attributes:
-        waited_s: time the host spent waiting for earlier kernels before it could time an operation.
-        merging_s: GPU time spent merging messages.
-    """
-
-    waited_s: float
-    merging_s: float
+    waited_s: float  # host time spent waiting for earlier kernels before an operation could be timed
+    merging_s: float  # GPU time spent merging messages
 
 
 class DeviceTimer:

@@ -9,7 +9,7 @@ from gosgd.gossip.communication.membership.status import WorkerStatus
 from gosgd.gossip.communication.queue.peers import Peers
 
 WEIGHT_REQUEST_TIMEOUT_S = 10.0
-"""How long a diverged worker waits for new weights. The wait is bounded because peers may block on it in user code."""
+"""How long a diverged worker waits for a peer's weights. Bounded, as peers may be waiting for it in user code."""
 
 
 class JobOverError(RuntimeError):

@@ -18,7 +18,7 @@ from gosgd.gossip.weights.int8_format import GROUP
 from gosgd.utils.compile_with_fallback import COMPILE_BREAK_EVEN_NUMEL, CompiledWithFallback
 
 _QUANT_MAX = 126
-"""Not 127, because floating-point error could then produce 128, and clamping would need an extra pass."""
+"""Largest quantized magnitude. With 127, rounding error could overflow int8, and clamping would cost an extra pass."""
 _NOISE_PERIOD = 1 << 16
 _NOISE_GROUPS = 32
 """The fused kernel reuses its noise after this many groups, so that the noise fits in the CPU's L1 cache."""
@@ -38,16 +38,16 @@ def _fused_quantize(weights: Tensor, values: Tensor, noise: Tensor) -> Tensor:
     upcast = weights.to(noise.dtype)
     # `tiny` avoids dividing an all-zero group by zero. Adding it after `amax` would compile to a separate loop.
     scales = (upcast.abs() * (1 / _QUANT_MAX) + torch.finfo(noise.dtype).tiny).amax(1, keepdim=True)
-    repeated = noise[torch.arange(weights.shape[0], device=noise.device) % _NOISE_GROUPS]
-    values.copy_((upcast / scales + repeated).floor().to(torch.int32))  # CPUs cast int32 to int8 in one instruction
+    tiled_noise = noise[torch.arange(weights.shape[0], device=noise.device) % _NOISE_GROUPS]
+    values.copy_((upcast / scales + tiled_noise).floor().to(torch.int32))  # casting via int32 is faster on CPUs
     return scales
 
 
 def _fused_merge(weights: Tensor, values: Tensor, scales: Tensor, weight: float) -> None:
     """Dequantize a message and merge it into `weights`, in a single pass when compiled."""
     torch._check(weights.shape[1] == GROUP)  # type: ignore[no-untyped-call]
-    upcast = weights.to(scales.dtype)
-    weights.copy_(upcast + weight * (values * scales - upcast))
+    upcast_weights = weights.to(scales.dtype)
+    weights.copy_(upcast_weights + weight * (values * scales - upcast_weights))
 
 
 class Int8Quantizer:
@@ -79,9 +79,9 @@ class Int8Quantizer:
         is equally likely to get each value, and quantization stays unbiased.
         """
         generator = torch.Generator().manual_seed(self._generator.getrandbits(63))
-        order = torch.randperm(_NOISE_PERIOD, generator=generator, dtype=self._dtype, device="cpu")
-        periods = 1 + -(-max(self._groups, _NOISE_GROUPS) * GROUP // _NOISE_PERIOD)
-        return order.add_(0.5).div_(_NOISE_PERIOD).to(self._device, non_blocking=True).repeat(periods)
+        permutation = torch.randperm(_NOISE_PERIOD, generator=generator, dtype=self._dtype, device="cpu")
+        num_repeats = 1 + -(-max(self._groups, _NOISE_GROUPS) * GROUP // _NOISE_PERIOD)
+        return permutation.add_(0.5).div_(_NOISE_PERIOD).to(self._device, non_blocking=True).repeat(num_repeats)
 
     def round(self, weights: Tensor, values: Tensor, scales: Tensor) -> None:
         """Quantize `weights` [groups, GROUP] into `values` of the same shape and `scales` [groups, 1].
@@ -128,7 +128,7 @@ class Int8Quantizer:
             dequantized = scratch.copy_(chunk_values).mul_(chunk_scales)
             if chunk.dtype == dequantized.dtype:
                 chunk.lerp_(dequantized, weight)
-            else:  # 16-bit weights are rounded once, at the end
+            else:  # mix 16-bit weights in float32, so that they are rounded only once
                 chunk.copy_(dequantized.mul_(weight).add_(chunk, alpha=1 - weight))
 
     def _chunks(self, weights: Tensor, values: Tensor, scales: Tensor) -> Iterator[tuple[Tensor, ...]]:

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 TOTAL = 1 << 62
 """Total mass units in a job, which corresponds to a push-sum weight of 1."""
 LOW_MASS_THRESHOLD, MASS_TOP_UP = 1 << 20, 1 << 36
-"""A worker whose mass falls below `LOW_MASS_THRESHOLD` creates up to `MASS_TOP_UP` new units, because failures destroy
-mass and a single unit cannot be split. The amount is negligible while peers still hold mass; see `mass_top_up`."""
+"""A worker whose push-sum weight falls below the threshold adds up to `MASS_TOP_UP` units to it. Worker failures
+destroy weight, and without a top-up the integer weight would eventually be too small to halve for a message."""
 MAX_MASS = TOTAL + TOTAL // 16
 """Upper bound on the mass that one worker can hold."""
 
@@ -22,8 +22,8 @@ def initial_masses(workers: int) -> list[int]:
     """Split the total mass evenly among the initial workers. The lowest ranks get the remainder."""
     if workers < 1:
         raise ValueError(f"got {workers} workers, expected at least 1")
-    per_worker, remainder = divmod(TOTAL, workers)
-    return [per_worker + (worker < remainder) for worker in range(workers)]
+    mass_per_worker, remainder = divmod(TOTAL, workers)
+    return [mass_per_worker + (worker < remainder) for worker in range(workers)]
 
 
 def split(mass_units: int, parts: int = 2) -> tuple[int, int]:
@@ -32,8 +32,8 @@ def split(mass_units: int, parts: int = 2) -> tuple[int, int]:
     The default halves the mass (thesis alg. 4). The sender keeps the remainder, so a single unit is never sent.
     """
     assert mass_units >= 0
-    sent = mass_units // parts
-    return mass_units - sent, sent
+    sent_mass = mass_units // parts
+    return mass_units - sent_mass, sent_mass
 
 
 def mass_top_up(others: Iterable[int]) -> int:
@@ -46,30 +46,23 @@ def mass_top_up(others: Iterable[int]) -> int:
     return min(MASS_TOP_UP, max(LOW_MASS_THRESHOLD, max_peer_mass)) if max_peer_mass else MASS_TOP_UP
 
 
-def merge_weight(own: int, incoming: int) -> float:
+def merge_weight(own: int, message_mass: int) -> float:
     """Return a message's mixing coefficient in (0, 1], given the receiver's mass and the message's mass.
 
     The result is exactly 1 for a receiver without mass, so the message replaces its weights.
     """
-    assert own >= 0 and incoming > 0
-    return incoming / (own + incoming)
+    assert own >= 0 and message_mass > 0
+    return message_mass / (own + message_mass)
 
 
 @dataclass(frozen=True)
 class MassLedger:
-    """Breakdown of a job's push-sum mass at one instant, in mass units.
+    """Breakdown of a job's total push-sum weight (mass) at one instant, in integer units."""
 
-    Attributes:
-        held: mass of each live worker, by (rank, generation).
-        in_flight: mass of messages that a live worker will still read or reclaim.
-        lost: mass of dead workers and of messages between them.
-        minted: mass that workers created because they had almost run out.
-    """
-
-    held: dict[tuple[int, int], int]
-    in_flight: int
-    lost: int
-    minted: int
+    held: dict[tuple[int, int], int]  # mass of each live worker, by (rank, generation)
+    in_flight: int  # mass of messages that a live worker will still read or reclaim
+    lost: int  # mass of dead workers and of messages between them
+    minted: int  # mass that workers added because their own had almost reached zero
 
     @property
     def total(self) -> int:

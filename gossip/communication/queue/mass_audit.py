@@ -28,19 +28,12 @@ _Route = tuple[int, int, int]
 
 
 class _SentMass(NamedTuple):
-    """Summary of the mass that a worker has sent through one mailbox.
+    """Summary of the mass that a worker has sent through one mailbox."""
 
-    Attributes:
-        shares: total mass of all messages, except reclaimed messages.
-        unread: mass of the last message if it is unacknowledged, otherwise 0.
-        receiver: recipient of the last message.
-        given_up: whether the last message was written off as lost.
-    """
-
-    shares: int
-    unread: int
-    receiver: WorkerId
-    given_up: bool = False
+    shares: int  # total mass of all messages, except reclaimed messages
+    unread: int  # mass of the last message if it is unacknowledged, otherwise 0
+    receiver: WorkerId  # recipient of the last message
+    given_up: bool = False  # whether the last message was marked as lost
 
 
 class _MassFields(NamedTuple):
@@ -58,12 +51,12 @@ def _assume_same_host(worker_id: WorkerId, other: WorkerId) -> bool:
 
 def balance(
     words: Mapping[WorkerId, ControlBlock],
-    alive: set[WorkerId],
+    live_workers: set[WorkerId],
     capacity: int,
     founders: int,
     same_host: Callable[[WorkerId, WorkerId], bool] = _assume_same_host,
     blocks: int = 1,
-    unknown: Container[int] = (),
+    unknown_ranks: Container[int] = (),
 ) -> MassLedger:
     """Compute the mass ledger from a consistent snapshot of the control blocks.
 
@@ -73,67 +66,67 @@ def balance(
             because it has not started or died too early.
         same_host: returns whether two workers share a host. A message between hosts is lost if its sender dies, or if
             the receiver's host fails before the acknowledgement.
-        unknown: ranks with missing control blocks. The net mass sent to these ranks counts as lost. The ledger does not
-            balance if more mass came from these ranks than they could have held.
+        unknown_ranks: ranks with missing control blocks. The net mass sent to these ranks counts as lost. The ledger
+            does not balance if more mass came from these ranks than they could have held.
     """
     mailboxes = MailboxLayout(capacity, blocks)
     readers = {worker_id: MailboxReader(control_words, mailboxes) for worker_id, control_words in words.items()}
-    held: dict[tuple[int, int], int] = {}
+    held_mass: dict[tuple[int, int], int] = {}
     in_flight = 0
-    minted = 0
-    lost = 0
-    # Mass that was sent but is neither received nor pending, because later messages overwrote its announcement.
-    missing: Counter[_Route] = Counter()
+    minted_mass = 0
+    lost_mass = 0
+    # Per route, mass that was sent but neither received nor still pending. Only lost messages can explain it.
+    missing_mass: Counter[_Route] = Counter()
     # Upper bound on the mass of lost messages. If more mass is missing, the audit must fail.
-    max_lost: Counter[_Route] = Counter()
+    max_lost_mass: Counter[_Route] = Counter()
     for worker_id, reader in readers.items():
         status = WorkerStatus(words[worker_id])
-        minted += status.minted_mass
-        amount = status.initial_mass + status.minted_mass
+        minted_mass += status.minted_mass
+        worker_mass = status.initial_mass + status.minted_mass
         for rank, block in {*reader.announced(), *reader.acknowledged()}:
-            received = reader.received_mass(rank, block)
+            received_mass = reader.received_mass(rank, block)
             sent = _sent_mass(readers, worker_id, rank, block)
-            if rank in unknown and sent.receiver not in readers:
+            if rank in unknown_ranks and sent.receiver not in readers:
                 sent = sent._replace(unread=0)  # the unknown receiver may have read the message
-            amount += received - sent.shares
+            worker_mass += received_mass - sent.shares
             route = (worker_id.rank, rank, block)
-            missing[rank, worker_id.rank, block] -= received
-            missing[route] += sent.shares - sent.unread
-            max_lost[route] += reader.abandoned_mass(rank, block)
-            local = same_host(worker_id, sent.receiver)
-            if worker_id not in alive and not sent.unread and not local:
+            missing_mass[rank, worker_id.rank, block] -= received_mass
+            missing_mass[route] += sent.shares - sent.unread
+            max_lost_mass[route] += reader.abandoned_mass(rank, block)
+            is_same_host = same_host(worker_id, sent.receiver)
+            if worker_id not in live_workers and not sent.unread and not is_same_host:
                 # Either of the last two messages may have been lost on its way to the other host.
-                max_lost[route] += sum(reader.details(rank, block, sequence).shares for sequence in (0, 1))
-            recoverable = worker_id in alive or (sent.receiver in alive and local)
+                max_lost_mass[route] += sum(reader.details(rank, block, sequence).shares for sequence in (0, 1))
+            recoverable = worker_id in live_workers or (sent.receiver in live_workers and is_same_host)
             if recoverable and not sent.given_up:
                 in_flight += sent.unread
             else:
-                lost += sent.unread
-        if worker_id in alive:
-            held[worker_id] = amount & MASK
+                lost_mass += sent.unread
+        if worker_id in live_workers:
+            held_mass[worker_id] = worker_mass & MASK
         else:
-            lost += amount & MASK
+            lost_mass += worker_mass & MASK
     untracked_mass = _unclaimed_mass(words, founders)
-    for route, mass_units in missing.items():
-        if route[0] in unknown or route[1] in unknown:
-            untracked_mass += mass_units
-        elif mass_units & MASK <= max_lost[route]:
-            lost += mass_units & MASK
+    for route, route_mass in missing_mass.items():
+        if route[0] in unknown_ranks or route[1] in unknown_ranks:
+            untracked_mass += route_mass
+        elif route_mass & MASK <= max_lost_mass[route]:
+            lost_mass += route_mass & MASK
     if untracked_mass & MASK <= MAX_MASS:
-        lost += untracked_mass & MASK
+        lost_mass += untracked_mass & MASK
     elif -untracked_mass & MASK <= _MAX_UNTRACKED_TOP_UP:
-        minted += -untracked_mass & MASK
-    return MassLedger(held, in_flight, lost, minted)
+        minted_mass += -untracked_mass & MASK
+    return MassLedger(held_mass, in_flight, lost_mass, minted_mass)
 
 
 def _unclaimed_mass(control_blocks: Mapping[WorkerId, ControlBlock], initial_workers: int) -> int:
     """Return the mass assigned to initial workers that have not recorded it in their control blocks."""
-    unclaimed = 0
+    unclaimed_mass = 0
     for rank, mass_units in enumerate(initial_masses(initial_workers)):
         control_words = control_blocks.get(WorkerId(rank, 0))
         if control_words is None or not WorkerStatus(control_words).initial_mass:
-            unclaimed += mass_units
-    return unclaimed
+            unclaimed_mass += mass_units
+    return unclaimed_mass
 
 
 def _sent_mass(readers: Mapping[WorkerId, MailboxReader], worker_id: WorkerId, rank: int, block: int) -> _SentMass:
@@ -142,14 +135,14 @@ def _sent_mass(readers: Mapping[WorkerId, MailboxReader], worker_id: WorkerId, r
     sequence = announcement.sequence
     if sequence == 0:
         return _SentMass(0, 0, worker_id)
-    total = reader.sent_mass(rank, block, sequence)
-    last = reader.details(rank, block, sequence).shares
+    total_mass = reader.sent_mass(rank, block, sequence)
+    last_mass = reader.details(rank, block, sequence).shares
     if announcement.taken_back:
-        return _SentMass(total - last, 0, worker_id)
+        return _SentMass(total_mass - last_mass, 0, worker_id)
     receiver = WorkerId(rank, announcement.generation)
-    # Acknowledging a restarted sender also counts, because the previous process's messages are always read first.
-    read = receiver in readers and readers[receiver].has_acknowledged(worker_id, block, sequence)
-    return _SentMass(total, 0 if read else last, receiver, announcement.given_up)
+    # An acknowledgement to the sender's restarted process implies this one, because older messages are read first.
+    was_read = receiver in readers and readers[receiver].has_acknowledged(worker_id, block, sequence)
+    return _SentMass(total_mass, 0 if was_read else last_mass, receiver, announcement.given_up)
 
 
 def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float = math.inf) -> MassLedger:
@@ -164,36 +157,38 @@ def audit(job: MemberTable, founders: int, attempts: int = 100, timeout_s: float
     """
     fence = load_fence()
     size = control_block.size(job.capacity * job.blocks)
-    ended = {
+    exited_workers = {
         worker_id: job.open(worker_id)
         for worker_id in job.all_members()
         if job.dead(worker_id) and job.words_known(worker_id)
     }
-    before = _copy_mass_fields(job, ended)
+    fields_before = _copy_mass_fields(job, exited_workers)
     deadline = time.monotonic() + timeout_s
     num_attempts = 0
     while num_attempts == 0 or (num_attempts < attempts and time.monotonic() < deadline):
         num_attempts += 1
         fence()
-        control_blocks = {worker_id: _copy(job.open(worker_id), range(size)) for worker_id in before}
+        control_blocks = {worker_id: _copy(job.open(worker_id), range(size)) for worker_id in fields_before}
         fence()
-        after = _copy_mass_fields(job, ended)
-        if after == before:
-            alive = {
+        fields_after = _copy_mass_fields(job, exited_workers)
+        if fields_after == fields_before:
+            live_workers = {
                 worker_id
                 for worker_id, control_words in control_blocks.items()
                 if not WorkerStatus(control_words).gone and not job.dead(worker_id)
             }
-            control_blocks |= ended
+            control_blocks |= exited_workers
             # The worker with the final model counts as alive even after it exits, because its mass is not lost.
-            alive |= {
+            live_workers |= {
                 worker_id
                 for worker_id, control_words in control_blocks.items()
                 if WorkerStatus(control_words).final_model == FinalModel.HELD
             }
-            unknown = job.ranks_with_unknown_words()
-            return balance(control_blocks, alive, job.capacity, founders, job.same_host, job.blocks, unknown)
-        before = after
+            unknown_ranks = job.ranks_with_unknown_words()
+            return balance(
+                control_blocks, live_workers, job.capacity, founders, job.same_host, job.blocks, unknown_ranks
+            )
+        fields_before = fields_after
     raise TimeoutError(
         f"could not read a consistent snapshot of the push-sum weights in {num_attempts} attempts; try again"
     )
@@ -206,15 +201,17 @@ def _copy(control_words: ControlBlock, indices: range) -> ControlBlock:
     return [control_words[index] for index in indices]
 
 
-def _copy_mass_fields(job: MemberTable, ended: Container[WorkerId]) -> dict[WorkerId, _MassFields]:
-    """Copy the mass-related control block fields of every worker that is not in `ended`."""
-    mailboxes = job.capacity * job.blocks
-    first_acknowledgement = control_block.acknowledgement_index(mailboxes, 0)
+def _copy_mass_fields(job: MemberTable, exited_workers: Container[WorkerId]) -> dict[WorkerId, _MassFields]:
+    """Copy the mass-related control block fields of every worker that is not in `exited_workers`."""
+    num_mailboxes = job.capacity * job.blocks
+    first_acknowledgement = control_block.acknowledgement_index(num_mailboxes, 0)
     announcements = range(control_block.HEADER_SIZE, first_acknowledgement, control_block.ANNOUNCEMENT_SIZE)
-    acknowledgements = range(first_acknowledgement, control_block.size(mailboxes), control_block.ACKNOWLEDGEMENT_SIZE)
+    acknowledgements = range(
+        first_acknowledgement, control_block.size(num_mailboxes), control_block.ACKNOWLEDGEMENT_SIZE
+    )
     fields = {}
     for worker_id in job.all_members():
-        if worker_id not in ended and job.words_known(worker_id):
+        if worker_id not in exited_workers and job.words_known(worker_id):
             control_words = job.open(worker_id)
             status = WorkerStatus(control_words)
             fields[worker_id] = _MassFields(

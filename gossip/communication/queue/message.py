@@ -32,20 +32,13 @@ Returns the completion event, or None if the merge is already done."""
 
 @dataclass(slots=True)
 class PendingSend:
-    """A message that its receiver has not acknowledged.
-
-    Attributes:
-        slot: index of the message buffer.
-        location: the SLOT word, which encodes the slot index and the wire format.
-        shares: push-sum weight of the message, in mass units.
-        step: the sender's step at send time.
-    """
+    """A message that its receiver has not acknowledged."""
 
     id: MessageId
-    slot: int
-    location: int
-    shares: int
-    step: int
+    slot: int  # index of the message buffer
+    location: int  # packed buffer index and wire format
+    shares: int  # push-sum weight of the message
+    step: int  # the sender's step at send time
 
 
 ReusableSends = dict[int, PendingSend]
@@ -54,19 +47,12 @@ ReusableSends = dict[int, PendingSend]
 
 @dataclass(slots=True, eq=False)
 class Peer(KnownPeer):
-    """Per-peer state of the message queue.
+    """Per-peer state of the message queue."""
 
-    Attributes:
-        pending: unacknowledged messages to the peer, by weight block.
-        slot_lost: whether the peer's last message buffer vanished before its process exited, as in a normal shutdown.
-        next_block: next weight block to send while the peer is joining, so that blocks get slots round-robin.
-        net_sent: mass sent to the peer minus mass received from the peer.
-    """
-
-    pending: dict[int, PendingSend] = field(default_factory=dict)
-    slot_lost: bool = False
-    next_block: int = 0
-    net_sent: int = 0
+    pending: dict[int, PendingSend] = field(default_factory=dict)  # unacknowledged messages to the peer, by block
+    slot_lost: bool = False  # whether the peer's last message buffer vanished while it was alive, as during shutdown
+    next_block: int = 0  # next weight block to send while the peer is joining (round-robin)
+    net_sent: int = 0  # push-sum weight sent to the peer minus the weight received from it
 
 
 @dataclass(slots=True)
@@ -75,9 +61,9 @@ class Counters:
 
     sent: int = 0
     received: int = 0
-    returned: int = 0
-    given_up: int = 0
-    skipped_unread: int = 0
+    returned: int = 0  # messages reclaimed because the receiver exited without reading them
+    given_up: int = 0  # messages marked as lost
+    skipped_unread: int = 0  # sends skipped because the peer had not read the previous message
     skipped_no_slot: int = 0
     skipped_bandwidth: int = 0
 

@@ -22,20 +22,14 @@ _LIVENESS_CHECK_INTERVAL_S = 0.1
 
 @dataclass(slots=True, eq=False)
 class KnownPeer:
-    """A worker's view of one peer.
-
-    Attributes:
-        words: the peer's control block.
-        seen: the last processed announcement in each mailbox.
-        valid: False if the peer has a different model or sent an invalid announcement. Invalid peers are ignored.
-    """
+    """A worker's view of one peer."""
 
     member: WorkerId
-    words: ControlBlock
+    words: ControlBlock  # the peer's shared state
     status: WorkerStatus
     mailboxes: MailboxReader
-    seen: list[int]
-    valid: bool = field(default=True, kw_only=True)
+    seen: list[int]  # the last processed announcement in each mailbox
+    valid: bool = field(default=True, kw_only=True)  # False after a model mismatch or a corrupt announcement
 
     def state(self) -> int:
         return self.status.state
@@ -45,20 +39,15 @@ PeerType = TypeVar("PeerType", bound=KnownPeer)
 
 
 class Peers(ABC, Generic[PeerType]):
-    """Maintains the list of peers. Subclasses implement the messaging.
-
-    Attributes:
-        joining: policy that decides which peer sends weights to a joining worker.
-        checked_at: `time.monotonic()` of the last check for dead peers.
-    """
+    """Maintains the list of peers. Subclasses implement the messaging."""
 
     def __init__(self, transport: Transport, peer_type: type[PeerType]) -> None:
         self.transport = transport
         self.status = transport.status
         self.peers: list[PeerType] = []
         self.peer_statuses: list[WorkerStatus] = []
-        self.joining = JoinPolicy()
-        self.checked_at = 0.0
+        self.joining = JoinPolicy()  # decides which peer sends weights to a joining worker
+        self.checked_at = 0.0  # monotonic time of the last check for dead peers
         self._peer_type = peer_type
         self._mailboxes = MailboxLayout(transport.capacity, transport.blocks)
         self._known_generations = [0] * transport.capacity
@@ -72,23 +61,23 @@ class Peers(ABC, Generic[PeerType]):
         Raises:
             UserError: a peer has a different model, and this worker is not active yet.
         """
-        counts = [*self.transport.generations()]
-        if counts == self._known_generations:
+        generation_counts = [*self.transport.generations()]
+        if generation_counts == self._known_generations:
             return
-        newest = []
-        for rank, count in enumerate(counts):
+        new_peers = []
+        for rank, count in enumerate(generation_counts):
             known_generations = self._known_generations[rank]
             if rank != self.transport.me.rank and count > known_generations:
                 worker_ids = self.transport.members_of(rank, count)
-                *outdated, last = [
+                *replaced_peers, latest_peer = [
                     self._peer(worker_id) for worker_id in worker_ids if worker_id.generation >= known_generations
                 ]
-                if outdated:
-                    self._set_peers(self.peers + outdated)
-                newest.append(last)
-        self._known_generations = counts
+                if replaced_peers:
+                    self._set_peers(self.peers + replaced_peers)
+                new_peers.append(latest_peer)
+        self._known_generations = generation_counts
         self.remove_dead()
-        self._set_peers(self.peers + newest)
+        self._set_peers(self.peers + new_peers)
 
     def _set_peers(self, peers: list[PeerType]) -> None:
         self.peers = peers
@@ -96,9 +85,13 @@ class Peers(ABC, Generic[PeerType]):
 
     def _peer(self, worker_id: WorkerId) -> PeerType:
         control_block = self.transport.open(worker_id)
-        seen = [0] * self.transport.blocks
+        seen_words = [0] * self.transport.blocks
         peer = self._peer_type(
-            worker_id, control_block, WorkerStatus(control_block), MailboxReader(control_block, self._mailboxes), seen
+            worker_id,
+            control_block,
+            WorkerStatus(control_block),
+            MailboxReader(control_block, self._mailboxes),
+            seen_words,
         )
         try:
             self.transport.check(worker_id)
@@ -114,8 +107,8 @@ class Peers(ABC, Generic[PeerType]):
         """Return the peers that are reachable and valid."""
         if self.transport.reaches_all:
             return [peer for peer in self.peers if peer.valid]
-        reachable = self.transport.reachable
-        return [peer for peer in self.peers if peer.valid and reachable(peer.member)]
+        is_reachable = self.transport.reachable
+        return [peer for peer in self.peers if peer.valid and is_reachable(peer.member)]
 
     def reachable_statuses(self) -> list[WorkerStatus]:
         if self.transport.reaches_all:
@@ -130,9 +123,9 @@ class Peers(ABC, Generic[PeerType]):
 
     def check_members(self, now: float) -> None:
         """Periodically check that this worker still belongs to the job, and remove exited peers."""
-        # Simulated workers take turns, so the wall-clock time between a worker's steps grows with their number.
-        slowdown = max(1.0, len(self.peers) / 4) if self.transport.clock.simulated else 1.0
-        if now - self.checked_at > _LIVENESS_CHECK_INTERVAL_S * slowdown:
+        # Simulated workers run one at a time, so scale the interval with their number to avoid a check on every step.
+        interval_scale = max(1.0, len(self.peers) / 4) if self.transport.clock.simulated else 1.0
+        if now - self.checked_at > _LIVENESS_CHECK_INTERVAL_S * interval_scale:
             self.checked_at = now
             self.joining.check_membership()
             self.remove_dead()
@@ -142,8 +135,8 @@ class Peers(ABC, Generic[PeerType]):
         """Remove and return the peers that have left or have definitely died."""
 
     def _gone(self, peer: PeerType) -> bool:
-        replaced = self._known_generations[peer.member.rank] > peer.member.generation + 1
-        return replaced or (self.transport.reachable(peer.member) and self._ended(peer.member))
+        was_replaced = self._known_generations[peer.member.rank] > peer.member.generation + 1
+        return was_replaced or (self.transport.reachable(peer.member) and self._ended(peer.member))
 
     def _ended(self, worker_id: WorkerId) -> bool:
         return self.transport.status_of(worker_id).gone or self.transport.dead(worker_id)

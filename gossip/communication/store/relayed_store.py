@@ -106,20 +106,13 @@ def _write(folder: Path, key: str, value: str) -> None:
 
 @dataclass(frozen=True)
 class HostFile:
-    """Host settings that a supervisor passes to its workers through a file in the shared-memory directory.
+    """Host settings that a supervisor passes to its workers through a file in the shared-memory directory."""
 
-    Attributes:
-        key: the job's signing key, hex-encoded.
-        ranks: ranks of the workers on this host.
-        generations: the first generation to use on this host for each of these ranks.
-        elastic, interface: see `Hosts`.
-    """
-
-    key: str
-    ranks: Sequence[int]
-    generations: Sequence[int]
-    elastic: bool
-    interface: str | None
+    key: str  # the job's signing key, hex-encoded
+    ranks: Sequence[int]  # ranks of the workers on this host
+    generations: Sequence[int]  # initial restart count of each of these ranks
+    elastic: bool  # whether hosts may join and leave during training
+    interface: str | None  # network interface for weight transfers
 
     def write(self, directory: ShmDirectory) -> None:
         """Write the settings file. Call this before starting the workers."""
@@ -134,12 +127,18 @@ def supervised_hosts(directory: ShmDirectory, rank: int, shard: int) -> Hosts | 
         shard: index of this process within a multi-GPU worker. Processes with the same index exchange weights.
     """
     try:
-        host = HostFile(**json.loads((directory.path / _HOST_FILE).read_text()))
+        host_file = HostFile(**json.loads((directory.path / _HOST_FILE).read_text()))
     except FileNotFoundError:
         return None
-    key = bytes.fromhex(host.key)
+    key = bytes.fromhex(host_file.key)
     hosts = Hosts(
-        RelayedStore(directory), key, f"shard-{shard}", [host.ranks], host.ranks, host.elastic, host.interface
+        RelayedStore(directory),
+        key,
+        f"shard-{shard}",
+        [host_file.ranks],
+        host_file.ranks,
+        host_file.elastic,
+        host_file.interface,
     )
-    hosts.skip_generations(rank, host.generations[host.ranks.index(rank)])
+    hosts.skip_generations(rank, host_file.generations[host_file.ranks.index(rank)])
     return hosts

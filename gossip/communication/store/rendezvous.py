@@ -25,8 +25,8 @@ from gosgd.gossip.communication.store.signed_records import Records
 from gosgd.utils.errors import UserError
 
 _RUNNING_JOB_KEY = "gosgd/open"
-"""Store key (suffixed with the exchange's index) under which restarted workers find the running job's key prefix."""
-_SIOCGIFADDR = 0x8915
+"""Store key under which restarted workers find the running job's key prefix. Each exchange appends its index."""
+_SIOCGIFADDR = 0x8915  # ioctl request that returns an interface's IPv4 address
 _ROUTE_PROBE_ADDRESSES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
 """Unassigned addresses (reserved for documentation) that are used to look up the default route."""
 RENDEZVOUS_TIMEOUT_S = 300.0
@@ -104,22 +104,22 @@ def group_by_host(store: Store, key: bytes, attempt: str, rank: int, workers: in
         prefix = records.get(_running_job_key(attempt), RENDEZVOUS_TIMEOUT_S)
     elif rank == 0:
         records.put(f"{prefix}/directory", secrets.token_hex(12))
-    name = f"{prefix}/host/{rank}"
+    host_key = f"{prefix}/host/{rank}"
     try:
         token = records.get(f"{prefix}/directory", RENDEZVOUS_TIMEOUT_S)
     except TimeoutError:
-        store.set(name, "")  # an invalid record makes the other workers stop waiting too
+        store.set(host_key, "")  # an invalid record makes the other workers stop waiting too
         raise
     directory = ShmDirectory.find_or_create(token, workers, workers)
-    records.put(name, directory.host())
+    records.put(host_key, directory.host())
     try:
-        hosts = [records.get(f"{prefix}/host/{other}", RENDEZVOUS_TIMEOUT_S) for other in range(workers)]
+        host_ids = [records.get(f"{prefix}/host/{other}", RENDEZVOUS_TIMEOUT_S) for other in range(workers)]
     except TimeoutError:
         directory.release()
         raise
-    groups = [[other for other in range(workers) if hosts[other] == host] for host in dict.fromkeys(hosts)]
-    local_ranks = next(group for group in groups if rank in group)
-    return directory, Hosts(store, key, prefix, groups, local_ranks)
+    rank_groups = [[other for other in range(workers) if host_ids[other] == host] for host in dict.fromkeys(host_ids)]
+    local_ranks = next(group for group in rank_groups if rank in group)
+    return directory, Hosts(store, key, prefix, rank_groups, local_ranks)
 
 
 def _running_job_key(prefix: str) -> str:
@@ -140,12 +140,12 @@ def listening_address(hosts: Hosts) -> str:
     for address, name in _interfaces().items():
         if name == hosts.interface and not address.startswith("fe80:"):  # link-local IPv6 needs a scope id
             return address
-    master = os.environ.get("MASTER_ADDR", "127.0.0.1")
-    local_ip = _local_address_for(master)
+    master_addr = os.environ.get("MASTER_ADDR", "127.0.0.1")
+    local_ip = _local_address_for(master_addr)
     if local_ip is None:
         raise UserError(
-            f"got MASTER_ADDR={master}, which this host cannot resolve or has no route to; set it to an IP address of"
-            " the first host that all hosts can reach"
+            f"got MASTER_ADDR={master_addr}, which this host cannot resolve or has no route to; set it to an IP"
+            " address of the first host that all hosts can reach"
         )
     return local_ip
 
@@ -155,9 +155,8 @@ def _local_address_for(address: str) -> str | None:
         with contextlib.suppress(OSError):
             local_ip = _source_address(family, address)
             if ipaddress.ip_address(local_ip).is_loopback and not address.startswith(("127.", "::1")):
-                local_ip = _source_address(
-                    family, probe_address
-                )  # our hostname resolved to loopback, so use the default route
+                # This host's own name resolved to loopback, so use the address of the default route instead.
+                local_ip = _source_address(family, probe_address)
             return local_ip
     return None
 

@@ -107,16 +107,16 @@ class Records:
         path = self._path(name)
         while True:
             record = self._raw(path)
-            before = self._open(path, record)
-            after = change(before)
-            if after == before:
-                return after
-            sealed = self._seal(path, after)
-            if before is None and record:  # an invalid record may not be UTF-8, which `compare_set` requires
-                self._store.set(path, sealed)
-                return after
-            if self._store.compare_set(path, record.decode(), sealed) == sealed.encode():
-                return after
+            old_value = self._open(path, record)
+            new_value = change(old_value)
+            if new_value == old_value:
+                return new_value
+            signed_record = self._seal(path, new_value)
+            if old_value is None and record:  # overwrite an invalid record, as `compare_set` rejects non-UTF-8 bytes
+                self._store.set(path, signed_record)
+                return new_value
+            if self._store.compare_set(path, record.decode(), signed_record) == signed_record.encode():
+                return new_value
 
     def _path(self, name: str) -> str:
         return f"{self._prefix}/{name}" if self._prefix else name
@@ -134,7 +134,7 @@ class Records:
         name = self._path(name)
         start_time = time.monotonic()
         deadline = start_time + timeout_s
-        invalid: bytes | None = None
+        invalid_record: bytes | None = None
         reason = "none was written"
         while (remaining_s := deadline - time.monotonic()) > 0:
             try:
@@ -148,11 +148,11 @@ class Records:
                 break
             except ValueError as error:
                 reason = "the records found have a wrong signature"
-                if record != invalid:
+                if record != invalid_record:
                     _log.warning("rendezvous store: record %r is ignored: %s", name, error)
                     grace_s = _INVALID_S if record else 0.0  # an empty record means that its writer has timed out
                     deadline = min(start_time + timeout_s, time.monotonic() + grace_s)
-                invalid = record
+                invalid_record = record
                 time.sleep(_POLL_S)
         raise TimeoutError(
             f"rendezvous failed: got no record {name!r} of this job in {time.monotonic() - start_time:.0f} s, {reason};"
@@ -167,9 +167,9 @@ def job_key(environment: Mapping[str, str] = os.environ) -> bytes:
     Raises:
         UserError: the secret is unusable.
     """
-    names = ("TORCHELASTIC_RUN_ID", "MASTER_ADDR", "MASTER_PORT")
-    job = json.dumps([environment.get(name, "") for name in names])
-    return hmac.new(_secret(environment), job.encode(), hashlib.sha256).digest()
+    env_names = ("TORCHELASTIC_RUN_ID", "MASTER_ADDR", "MASTER_PORT")
+    job_identity = json.dumps([environment.get(name, "") for name in env_names])
+    return hmac.new(_secret(environment), job_identity.encode(), hashlib.sha256).digest()
 
 
 def secret_file() -> Path:
@@ -205,8 +205,8 @@ def _load_or_create_secret(path: Path) -> bytes:
             file_stat, secret = os.fstat(file.fileno()), file.read(1 << 12).strip()
     except (OSError, UnicodeDecodeError) as error:
         raise UserError(f"the secret file {path} cannot be created or read ({error}); set {SECRET} instead") from None
-    private = stat.S_ISREG(file_stat.st_mode) and file_stat.st_uid == os.getuid() and not file_stat.st_mode & 0o077
-    if not private or len(secret) < _MIN_SECRET_LENGTH:
+    is_private = stat.S_ISREG(file_stat.st_mode) and file_stat.st_uid == os.getuid() and not file_stat.st_mode & 0o077
+    if not is_private or len(secret) < _MIN_SECRET_LENGTH:
         raise UserError(
             f"the secret file {path} is readable by others or invalid, expected a file that you own with mode 0600 and"
             f" {_MIN_SECRET_LENGTH} characters or more; delete it, so that a new one is created, or set {SECRET}"

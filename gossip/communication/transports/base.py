@@ -37,21 +37,14 @@ class Transport(MemberTable):
     """A worker's access to the job's shared state and message buffers.
 
     The default implementations assume a single host and messages in host memory.
-
-    Attributes:
-        words: this worker's control block, which no other worker writes.
-        spec: size and format of the weight vectors.
-        directory: the job's shared-memory directory on this host.
-        reaches_all: whether `reachable` is always True, which lets callers skip per-peer checks.
-        clock: decides when messages arrive if time is simulated.
     """
 
-    me: WorkerId
-    words: ControlBlock
-    spec: VectorSpec
+    me: WorkerId  # this worker's id
+    words: ControlBlock  # this worker's shared state, which no other worker writes
+    spec: VectorSpec  # size and format of the weight vectors
     directory: ShmDirectory
-    reaches_all = False
-    clock: Clock = WALL_CLOCK
+    reaches_all = False  # whether all peers are always reachable, which lets callers skip per-peer checks
+    clock: Clock = WALL_CLOCK  # decides when messages arrive if time is simulated
 
     # ---- this worker
 
@@ -64,7 +57,7 @@ class Transport(MemberTable):
         """Make this worker visible to its peers. Its control block must be fully initialized."""
 
     def ended_predecessors(self) -> list[WorkerId]:
-        """Return this rank's previous processes whose slots this worker must free, as it may have no local peer."""
+        """Return this rank's previous processes whose message buffers this worker must free. Empty by default."""
         return []
 
     @abstractmethod
@@ -74,14 +67,14 @@ class Transport(MemberTable):
     # ---- peers
 
     def check(self, member: WorkerId) -> None:
-        """Raise `UserError` if a live peer is training a different model."""
+        """Hook that raises `UserError` if a live peer is training a different model. A no-op by default."""
 
     def is_local(self, member: WorkerId) -> bool:
-        """Return whether a worker is on this host."""
+        """Return whether a worker is on this host. Always True for single-host transports."""
         return True
 
     def has_ended(self, member: WorkerId) -> bool:
-        """Return whether a worker has exited or been replaced. Unlike `dead`, this is False for unknown workers."""
+        """Return whether a worker is known to have exited or been replaced. On one host, this equals `dead`."""
         return self.dead(member)
 
     def readable(self, member: WorkerId) -> bool:
@@ -89,19 +82,19 @@ class Transport(MemberTable):
         return self.reachable(member)
 
     def long_unreachable(self, member: WorkerId) -> bool:
-        """Return whether a peer has been unreachable for so long that leaving workers stop waiting for it."""
+        """Return whether a peer has been unreachable for too long to wait for it. Always False on one host."""
         return False
 
     def acknowledgements_known(self, member: WorkerId) -> bool:
-        """Return whether an exited peer's final acknowledgements are known, so unread messages can be reclaimed."""
+        """Return whether it is known which messages an exited peer has read. Always True on one host."""
         return True
 
     def auditable(self) -> bool:
-        """Return whether every worker's complete control block is available, as the mass audit requires."""
+        """Return whether all control blocks are available for checking mass conservation. Always True on one host."""
         return True
 
     def link_throughput(self) -> float | None:
-        """Return the throughput of recent messages from other hosts in bytes per second, or None if none arrived."""
+        """Return the recent throughput from other hosts in bytes per second, or None (the default) if unmeasured."""
         return None
 
     # ---- notes: short membership messages, one per worker. Optional for transports that only carry weights.
@@ -118,7 +111,7 @@ class Transport(MemberTable):
 
     @property
     def in_gpu_memory(self) -> bool:
-        """Whether this worker's message buffers are in GPU memory. The value is fixed once `reserve` returns."""
+        """Whether this worker's message buffers are in GPU memory (default: False). Fixed once `reserve` returns."""
         return False
 
     def describe_slots(self, device: torch.device) -> str:
@@ -130,10 +123,10 @@ class Transport(MemberTable):
         return "shared memory" if device.type == "cpu" else "host memory"
 
     def leave_room(self, elements: int) -> None:
-        """Make `reserve` keep enough GPU memory free for a later allocation of `elements` weight elements."""
+        """Make `reserve` keep GPU memory free for `elements` more weight elements. A no-op by default."""
 
     def reserve(self) -> None:
-        """Allocate this worker's slots if it has none. Initial workers call this once all peers have joined."""
+        """Hook that allocates this worker's message buffers, if it has none, once all initial workers have joined."""
 
     @abstractmethod
     def slots(self) -> int:
@@ -144,10 +137,10 @@ class Transport(MemberTable):
         """Allocate another slot in the background, unless an allocation is already in progress."""
 
     def map_slots(self, member: WorkerId) -> None:
-        """Map a new peer's message buffers before its first message arrives."""
+        """Hook that maps a new peer's message buffers before its first message arrives. A no-op by default."""
 
     def slot_word(self, slot: int, exact: bool, receiver: WorkerId) -> int | None:
-        """Encode a message's location and format as a SLOT word. Returns None if the receiver cannot read it yet.
+        """Pack a buffer index and wire format into a slot descriptor, or None if the receiver cannot read it yet.
 
         Args:
             exact: send the weights at full precision, without quantization.
@@ -156,7 +149,7 @@ class Transport(MemberTable):
 
     @abstractmethod
     def slot(self, member: WorkerId, word: int) -> Slot:
-        """Return the worker's message buffer that a SLOT word refers to.
+        """Return the worker's message buffer that `word`, a descriptor from `slot_word`, refers to.
 
         Raises:
             SlotLostError: the buffer was freed when its owner exited.

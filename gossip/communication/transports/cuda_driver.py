@@ -14,8 +14,7 @@ from typing import Any
 import torch
 
 _ERROR_ALREADY_REGISTERED = 712
-_PORTABLE = 1
-"""CU_MEMHOSTREGISTER_PORTABLE: pin the memory for all CUDA contexts, not only the current context."""
+_PORTABLE = 1  # pins the memory for all CUDA contexts, not only the current context
 
 
 class DriverError(OSError):
@@ -56,13 +55,13 @@ class Driver:
     def call(self, name: str, *arguments: Any) -> None:
         """Call a driver function. Raises `DriverError` if it fails or is missing from this driver version."""
         try:
-            result = getattr(self.library, name)(*arguments)
+            status_code = getattr(self.library, name)(*arguments)
         except AttributeError as error:
             raise DriverError(f"the CUDA driver is too old: {error}") from None
-        if result:
-            text = ctypes.c_char_p()
-            self.library.cuGetErrorName(result, ctypes.byref(text))
-            raise DriverError(result, f"{name}: {(text.value or b'unknown').decode()}")
+        if status_code:
+            error_name = ctypes.c_char_p()
+            self.library.cuGetErrorName(status_code, ctypes.byref(error_name))
+            raise DriverError(status_code, f"{name}: {(error_name.value or b'unknown').decode()}")
 
     def lock(self, address: int, size: int) -> bool:
         """Pin host memory for asynchronous GPU copies.

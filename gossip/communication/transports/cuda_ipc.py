@@ -24,7 +24,7 @@ _DTYPES = {torch.float32: (2, 32), torch.float64: (2, 64), torch.float16: (2, 16
 _ALLOCATION_GRANULARITY = 1 << 21
 """The driver's allocation and export granularity. A smaller allocation may share its block with unrelated data."""
 
-_is_allowed = True
+_is_allowed = True  # cleared to disable CUDA IPC in this process
 
 
 class _Handle(ctypes.Structure):
@@ -44,16 +44,16 @@ class CudaIpc:
             DriverError: the GPU is out of memory.
         """
         pointer, handle = ctypes.c_uint64(), _Handle()
-        size = -(-elements * dtype.itemsize // _ALLOCATION_GRANULARITY) * _ALLOCATION_GRANULARITY
+        nbytes = -(-elements * dtype.itemsize // _ALLOCATION_GRANULARITY) * _ALLOCATION_GRANULARITY
         with self._driver.current():
             try:
-                self._driver.call("cuMemAlloc_v2", ctypes.byref(pointer), ctypes.c_size_t(size))
+                self._driver.call("cuMemAlloc_v2", ctypes.byref(pointer), ctypes.c_size_t(nbytes))
             except DriverError:
                 if threading.current_thread() is not threading.main_thread():
-                    raise  # background allocations happen during training, which needs torch's cached memory
+                    raise  # do not empty torch's cache from a background thread, because training is using it
                 # Retry after releasing cached blocks, such as the parameters' storage from before flattening.
                 torch.cuda.empty_cache()
-                self._driver.call("cuMemAlloc_v2", ctypes.byref(pointer), ctypes.c_size_t(size))
+                self._driver.call("cuMemAlloc_v2", ctypes.byref(pointer), ctypes.c_size_t(nbytes))
             try:
                 self._driver.call("cuIpcGetMemHandle", ctypes.byref(handle), pointer)
             except DriverError:
@@ -132,15 +132,15 @@ def as_tensor(pointer: int, elements: int, dtype: torch.dtype, device: torch.dev
 
     For memory on a peer GPU, pass the local device, because torch rejects operations that mix devices.
     """
-    managed = _ManagedTensor()
-    managed.data = pointer
-    managed.device_type, managed.device_id = (_CPU, 0) if device.type == "cpu" else (_CUDA, device.index or 0)
-    managed.ndim, managed.length = 1, elements
-    managed.dtype = _DataType(*_DTYPES[dtype], 1)
-    managed.shape = ctypes.addressof(managed) + _ManagedTensor.length.offset
+    dl_tensor = _ManagedTensor()
+    dl_tensor.data = pointer
+    dl_tensor.device_type, dl_tensor.device_id = (_CPU, 0) if device.type == "cpu" else (_CUDA, device.index or 0)
+    dl_tensor.ndim, dl_tensor.length = 1, elements
+    dl_tensor.dtype = _DataType(*_DTYPES[dtype], 1)
+    dl_tensor.shape = ctypes.addressof(dl_tensor) + _ManagedTensor.length.offset
     # Leak the struct on purpose: torch reads it when freeing the tensor, possibly after Python has dropped it.
-    ctypes.pythonapi.Py_IncRef(ctypes.py_object(managed))
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(dl_tensor))
     new_capsule = ctypes.pythonapi.PyCapsule_New
     new_capsule.restype, new_capsule.argtypes = ctypes.py_object, [ctypes.c_void_p, ctypes.c_char_p, ctypes.c_void_p]
-    tensor: Tensor = torch.utils.dlpack.from_dlpack(new_capsule(ctypes.addressof(managed), b"dltensor", None))
+    tensor: Tensor = torch.utils.dlpack.from_dlpack(new_capsule(ctypes.addressof(dl_tensor), b"dltensor", None))
     return tensor

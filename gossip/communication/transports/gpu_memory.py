@@ -31,11 +31,7 @@ _deferred_frees: list[tuple[Path, CudaIpc, list[Tensor]]] = []
 
 
 class GpuSlots(SlotStorage):
-    """Message buffers stored in the sender's GPU memory.
-
-    Attributes:
-        spare: GPU memory that `reserve` must keep free, in weight elements.
-    """
+    """Message buffers stored in the sender's GPU memory."""
 
     suffix = "ipc"
 
@@ -43,7 +39,7 @@ class GpuSlots(SlotStorage):
         super().__init__(members, me, spec)
         self._ipc = ipc
         self._extra_allocations: list[Tensor] = []
-        self.spare = 0
+        self.spare = 0  # GPU memory that `reserve` must keep free, in weight elements
         free_deferred_memory()
 
     def allocate(self, elements: int, dtype: torch.dtype) -> tuple[Tensor, bytes]:
@@ -62,10 +58,10 @@ class GpuSlots(SlotStorage):
             pattern, handle = self.allocate(_TEST_PATTERN_NUMEL, torch.float32)
             expected = _test_pattern(self._worker_id).to(pattern.device)
             pattern.copy_(expected)
-            written = torch.equal(pattern, expected)  # this also waits for the GPU
+            is_written = torch.equal(pattern, expected)  # also synchronizes, before peers can read the pattern
             pattern_file = self._members.file(self._worker_id, "pattern")
             self._publish(pattern_file, handle)
-            return written and all(
+            return is_written and all(
                 map(self._verify_peer, sorted({*pattern_file.parent.glob("*.pattern")} - {pattern_file}))
             )
         except DriverError as error:
@@ -83,11 +79,11 @@ class GpuSlots(SlotStorage):
         worker_id, reason = WorkerId(int(rank), int(generation)), "the data read back differs from the data written"
         try:
             peer_pattern = self._ipc.map(bytes.fromhex(path.read_text()), _TEST_PATTERN_NUMEL, torch.float32)
-            correct = torch.equal(peer_pattern, _test_pattern(worker_id).to(peer_pattern.device))
+            is_correct = torch.equal(peer_pattern, _test_pattern(worker_id).to(peer_pattern.device))
             self._ipc.unmap(peer_pattern)
         except OSError as error:
-            correct, reason = False, str(error)
-        if correct or self._members.dead(worker_id):
+            is_correct, reason = False, str(error)
+        if is_correct or self._members.dead(worker_id):
             return True
         _log.warning(
             "worker %d: cannot read the GPU memory of worker %d, messages go through host memory: %s",
@@ -100,7 +96,7 @@ class GpuSlots(SlotStorage):
     def reserve(self, count: int) -> None:
         """Allocate `count` slots. On out-of-memory errors, halve the count until it fits, possibly down to 0."""
         try:
-            placeholder = self._ipc.make(self.spare, self._spec.dtype)[0] if self.spare else None
+            headroom = self._ipc.make(self.spare, self._spec.dtype)[0] if self.spare else None
         except DriverError as error:
             _log.warning(
                 "worker %d: no room for message buffers in GPU memory, so messages go through host memory: %s",
@@ -108,10 +104,10 @@ class GpuSlots(SlotStorage):
                 error,
             )
             return
-        allocated: list[tuple[Tensor, bytes]] = []
-        while len(allocated) < count:
+        allocations: list[tuple[Tensor, bytes]] = []
+        while len(allocations) < count:
             try:
-                allocated.append(self._ipc.make(self._spec.block_size, self._spec.dtype))
+                allocations.append(self._ipc.make(self._spec.block_size, self._spec.dtype))
             except DriverError as error:
                 count //= 2
                 _log.warning(
@@ -120,11 +116,11 @@ class GpuSlots(SlotStorage):
                     count,
                     error,
                 )
-                while len(allocated) > count:
-                    self._ipc.free(allocated.pop()[0])
-        if placeholder is not None:
-            self._ipc.free(placeholder)
-        for slot, handle in allocated:
+                while len(allocations) > count:
+                    self._ipc.free(allocations.pop()[0])
+        if headroom is not None:
+            self._ipc.free(headroom)
+        for slot, handle in allocations:
             self._append(slot, handle)
 
     def add(self) -> None:
@@ -160,13 +156,13 @@ class GpuSlots(SlotStorage):
 
 def free_deferred_memory() -> None:
     """Free the GPU memory of closed transports whose jobs have no live workers left."""
-    closed = [*_deferred_frees]
+    pending_frees = [*_deferred_frees]
     _deferred_frees.clear()
-    for directory, ipc, memory in closed:
+    for directory, ipc, tensors in pending_frees:
         if any(map(is_held, directory.glob("[0-9]*-*.lock"))):
-            _deferred_frees.append((directory, ipc, memory))
+            _deferred_frees.append((directory, ipc, tensors))
         else:
-            for vector in memory:
+            for vector in tensors:
                 ipc.free(vector)
 
 

@@ -13,7 +13,7 @@ class JoinPolicy:
     """Single-host join policy: every worker sees all peers immediately and can read their memory."""
 
     def check_membership(self) -> None:
-        """Check that this worker still belongs to the job.
+        """Check that this worker still belongs to the job. A no-op on a single host.
 
         Raises:
             ReplacedError: the worker's rank has been reassigned.
@@ -21,24 +21,24 @@ class JoinPolicy:
         """
 
     def awaits_members(self) -> bool:
-        """Return whether any known remote peer has not responded yet, but still might."""
+        """Return whether a remote peer's first response is still expected. Always False on a single host."""
         return False
 
     def may_begin_with_own_weights(self) -> bool:
-        """Return whether this worker may restart training from its local weights if no peer has any."""
+        """Return whether this worker may restart from its local weights if no peer has any. True on a single host."""
         return True
 
     def may_send_first_weights(self, member: WorkerId) -> bool:
-        """Return whether this worker may send its weights to the given joining worker."""
+        """Return whether this worker may send its weights to a joining worker. Always True on a single host."""
         return True
 
     def offer_initial(self, weights: Tensor) -> None:
-        """Make the job's initial weights readable by other hosts."""
+        """Make the job's initial weights readable by other hosts. A no-op on a single host."""
 
-    def fetch_initial(self, place: Callable[[], Tensor], arrived: Callable[[], None]) -> None:
-        """Start downloading the job's initial weights from another host, if there is one.
+    def fetch_initial(self, place: Callable[[], Tensor], on_complete: Callable[[], None]) -> None:
+        """Start downloading the job's initial weights from another host. A no-op on a single host.
 
         Args:
             place: allocates the destination tensor.
-            arrived: called from another thread when the download completes.
+            on_complete: called from another thread when the download completes.
         """

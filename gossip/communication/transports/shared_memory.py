@@ -59,9 +59,9 @@ class SharedMemory(JobMembers, Transport):
         self._exhausted: set[SlotStorage] = set()
         self._notes: dict[int, tuple[tuple[int, int], str]] = {}
         try:
-            mapped = map_uint64_array(self.file(self.me, "words"), self._size, create=True)
-            self.words: ControlBlock = mapped
-            self._words[self.me] = mapped
+            control_words = map_uint64_array(self.file(self.me, "words"), self._size, create=True)
+            self.words: ControlBlock = control_words
+            self._words[self.me] = control_words
             self.status.set_reads_gpu(self._gpu is not None and self._gpu.verify())
             if not self.status.reads_gpu:
                 self.reserve()
@@ -155,7 +155,7 @@ class SharedMemory(JobMembers, Transport):
         return None
 
     def slot(self, member: WorkerId, word: int) -> Tensor:
-        """Return the message that a SLOT word refers to, shape [block_size].
+        """Return the message that the packed slot descriptor `word` refers to, shape [block_size].
 
         Raises:
             SlotLostError: the sender exited before its GPU memory was mapped.
@@ -185,7 +185,7 @@ class SharedMemory(JobMembers, Transport):
         if storage in self._exhausted or (self._background is not None and self._background.is_alive()):
             return
 
-        def add() -> None:
+        def allocate_slots() -> None:
             try:
                 while storage.count < count:
                     storage.add()
@@ -200,15 +200,13 @@ class SharedMemory(JobMembers, Transport):
 
         spec = self.spec
         megabytes = (count - storage.count) * spec.slot_size * spec.slot_dtype.itemsize >> 20
-        above_one_copy = count > spec.blocks and not spec.slot_bytes
-        level = logging.WARNING if above_one_copy and not planned else logging.INFO
+        exceeds_model_size = count > spec.blocks and not spec.slot_bytes
+        level = logging.WARNING if exceeds_model_size and not planned else logging.INFO
         _log.log(level, "worker %d: %s; allocating %d MB for more message buffers", self.me.rank, reason, megabytes)
-        self._background = threading.Thread(target=add, name="gosgd-slots", daemon=True)
+        self._background = threading.Thread(target=allocate_slots, name="gosgd-slots", daemon=True)
         self._background.start()
-        if (
-            self.clock.simulated
-        ):  # keep simulations deterministic: thread timing must not decide which sends are skipped
-            self._background.join()
+        if self.clock.simulated:
+            self._background.join()  # thread timing must not decide which sends a simulation skips
 
     def publication(self, member: WorkerId, create: bool = False) -> Tensor:
         """Map the ring buffer of a worker's published weights, shape [blocks + 1, block_size].
@@ -225,13 +223,13 @@ class SharedMemory(JobMembers, Transport):
         # Readers skip prefaulting, because evaluation maps each file once per block and reads only that block.
         return map_tensor(path, math.prod(shape), self.spec.dtype, create, load=create).view(shape)
 
-    def _remove_publications(self, outdated: list[WorkerId]) -> None:
-        complete = [
-            worker_id for worker_id in outdated if self.open(worker_id)[control_block.PUBLISHED] >= self.spec.blocks
+    def _remove_publications(self, old_ids: list[WorkerId]) -> None:
+        fully_published_ids = [
+            worker_id for worker_id in old_ids if self.open(worker_id)[control_block.PUBLISHED] >= self.spec.blocks
         ]
-        if complete and self.status.state < State.ACTIVE:
-            outdated.remove(complete[-1])
-        for member in outdated:
+        if fully_published_ids and self.status.state < State.ACTIVE:
+            old_ids.remove(fully_published_ids[-1])
+        for member in old_ids:
             self.file(member, "published").unlink(missing_ok=True)
 
     def discard(self, member: WorkerId) -> None:

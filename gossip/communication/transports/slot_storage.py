@@ -18,8 +18,8 @@ from gosgd.gossip.communication.transports.vector_layout import VectorSpec
 
 def map_tensor(path: Path, elements: int, dtype: torch.dtype, create: bool = False, load: bool = True) -> Tensor:
     """Memory-map a file as a 1-D tensor. See `map_file` for the arguments and errors."""
-    mapped: Any = map_file(path, elements * dtype.itemsize, create, load)
-    return torch.frombuffer(mapped, dtype=dtype)
+    mapped_file: Any = map_file(path, elements * dtype.itemsize, create, load)
+    return torch.frombuffer(mapped_file, dtype=dtype)
 
 
 class SlotStorage(ABC):
@@ -53,11 +53,11 @@ class SlotStorage(ABC):
 
     def discard(self, worker_id: WorkerId) -> None:
         """Delete an exited worker's slots. This is idempotent."""
-        # Probe by index, since listing a large directory is slow. Delete in reverse, so that a crash leaves no gap.
+        # Try indices until one is missing, as listing is slow. Delete in reverse, so a crash leaves no index gap.
         files = (self._file(worker_id, index) for index in itertools.count())
         for path in reversed([*itertools.takewhile(Path.exists, files)]):
             path.unlink(missing_ok=True)
-        for key in [key for key in [*self._slots] if key[0] == worker_id]:  # another thread may be adding a slot
+        for key in [key for key in [*self._slots] if key[0] == worker_id]:  # copy: another thread may add a slot
             self._unmap(self._slots.pop(key))
 
     def close(self) -> None:
@@ -75,7 +75,7 @@ class SlotStorage(ABC):
         """Map another worker's slot."""
 
     def _unmap(self, slot: Tensor) -> None:  # noqa: B027 (host memory is released with its tensor)
-        """Release another worker's slot."""
+        """Unmap another worker's message buffer. A no-op by default."""
 
 
 class HostSlots(SlotStorage):

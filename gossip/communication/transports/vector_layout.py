@@ -11,7 +11,7 @@ from gosgd.gossip.communication.membership.member import MAX_BLOCKS
 from gosgd.gossip.weights.int8_format import Int8Layout
 
 _WIRE_DTYPES = (None, torch.float32, torch.float16, torch.bfloat16, torch.int8)
-# Bit fields of a SLOT word, from low to high: slot index, wire dtype index, ON_GPU flag, weight block.
+# Bit fields of a 64-bit slot descriptor, from low to high: buffer index, wire dtype index, ON_GPU flag, weight block.
 # For raw byte messages, the last field instead holds the length in units of 8 bytes.
 _DTYPE_SHIFT = 32
 _DTYPE_MASK = 0xFF
@@ -24,39 +24,29 @@ def default_blocks(dimension: int) -> int:
     return min(MAX_BLOCKS, max(1, dimension // _MIN_BLOCK_NUMEL))
 
 
-def with_block(word: int, block: int) -> int:
-    """Add the block index to the SLOT word if the message is int8, because its length depends on the block."""
-    is_int8 = word >> _DTYPE_SHIFT & _DTYPE_MASK == _WIRE_DTYPES.index(torch.int8)
-    return word | block << _BLOCK_SHIFT if is_int8 else word
+def with_block(descriptor: int, block: int) -> int:
+    """Add the block index to an int8 message's slot descriptor, because the message length depends on the block."""
+    is_int8 = descriptor >> _DTYPE_SHIFT & _DTYPE_MASK == _WIRE_DTYPES.index(torch.int8)
+    return descriptor | block << _BLOCK_SHIFT if is_int8 else descriptor
 
 
-def with_length(word: int, nbytes: int) -> int:
-    """Add a raw byte message's length to its SLOT word, so that remote hosts do not download the whole slot."""
-    return word | -(-nbytes // 8) << _BLOCK_SHIFT
+def with_length(descriptor: int, nbytes: int) -> int:
+    """Add a byte message's length to its slot descriptor, so that remote hosts do not download the whole buffer."""
+    return descriptor | -(-nbytes // 8) << _BLOCK_SHIFT
 
 
 @dataclass(frozen=True)
 class VectorSpec:
-    """Describes a job's flat weight vector and each worker's message buffers.
+    """Describes a job's flat weight vector and each worker's message buffers."""
 
-    Attributes:
-        dimension: number of elements in the vector (D).
-        slots: number of message buffers per worker. Each holds one block until the receiver has read it.
-        fingerprint: hash that identifies the model; see `gosgd.gossip.weights.flat_parameters.FlatParameters`.
-        wire_dtype: dtype of the weights in messages. Defaults to `dtype`.
-        blocks: number of blocks that the vector is split into for sending.
-        buffers: number of trailing elements that are module buffers, which int8 messages do not quantize.
-        slot_bytes: slot size for variable-length byte messages, or 0 if messages are weight blocks.
-    """
-
-    dimension: int
+    dimension: int  # number of elements in the vector (D)
     dtype: torch.dtype = torch.float32
-    slots: int = 0
-    fingerprint: int = 0
-    wire_dtype: torch.dtype | None = None
-    blocks: int = 1
-    buffers: int = 0
-    slot_bytes: int = 0
+    slots: int = 0  # message buffers per worker; each holds one block until the receiver has read it
+    fingerprint: int = 0  # hash that identifies the model
+    wire_dtype: torch.dtype | None = None  # dtype of the weights in messages; defaults to `dtype`
+    blocks: int = 1  # number of blocks that the vector is split into for sending
+    buffers: int = 0  # number of trailing elements that are module buffers, which int8 messages do not quantize
+    slot_bytes: int = 0  # buffer size for variable-length byte messages, or 0 if messages are weight blocks
 
     @property
     def slot_size(self) -> int:
@@ -86,19 +76,19 @@ class VectorSpec:
         return self.dimension * min(self.dtype.itemsize, (self.wire_dtype or self.dtype).itemsize)
 
     def encode(self, slot: int, exact: bool) -> int:
-        """Pack a slot index and the wire dtype into a SLOT word. `exact` disables quantization."""
-        quantized = not exact and self.wire_dtype is not None and self.wire_dtype.itemsize < self.dtype.itemsize
-        return slot | _WIRE_DTYPES.index(self.wire_dtype) << _DTYPE_SHIFT if quantized else slot
+        """Pack a buffer index and the wire dtype into a 64-bit slot descriptor. `exact` disables quantization."""
+        is_quantized = not exact and self.wire_dtype is not None and self.wire_dtype.itemsize < self.dtype.itemsize
+        return slot | _WIRE_DTYPES.index(self.wire_dtype) << _DTYPE_SHIFT if is_quantized else slot
 
-    def decode(self, slot: Tensor, word: int) -> Tensor:
-        """View a slot as the message that a SLOT word describes: shape [block_size], or the packed bytes for int8.
+    def decode(self, slot: Tensor, descriptor: int) -> Tensor:
+        """View a buffer in the format given by its slot descriptor: shape [block_size], or packed bytes for int8.
 
         Raises:
             ValueError: the format is unknown, which means that the sender runs a different gosgd version.
         """
         if self.slot_bytes:
-            return slot[: 8 * (word >> _BLOCK_SHIFT)]
-        dtype_index = word >> _DTYPE_SHIFT & _DTYPE_MASK
+            return slot[: 8 * (descriptor >> _BLOCK_SHIFT)]
+        dtype_index = descriptor >> _DTYPE_SHIFT & _DTYPE_MASK
         if dtype_index >= len(_WIRE_DTYPES):
             raise ValueError(f"got a message in format {dtype_index}, expected 0 to {len(_WIRE_DTYPES) - 1}")
         dtype = _WIRE_DTYPES[dtype_index] or self.dtype
@@ -106,7 +96,7 @@ class VectorSpec:
             raise ValueError(
                 f"got a message with dtype {dtype}, expected at most {self.dtype.itemsize} bytes per element"
             )
-        block = word >> _BLOCK_SHIFT
+        block = descriptor >> _BLOCK_SHIFT
         if block >= self.blocks:
             raise ValueError(f"got a message with block {block}, expected 0 to {self.blocks - 1}")
         if dtype != torch.int8:

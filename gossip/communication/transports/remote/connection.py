@@ -29,18 +29,13 @@ class Connection:
 
     A failed connection stays open until its pending read ends, because a read cannot be cancelled and could still write
     to its destination.
-
-    Attributes:
-        name: the remote agent's name, or empty while disconnected.
-        usable: whether the connection is open and has not failed.
-        changed_at: time of the last connection attempt or failure.
     """
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
-        self.name = ""
-        self.usable = False
-        self.changed_at = self._retry_at = 0.0
+        self.name = ""  # the remote agent's name, or empty while disconnected
+        self.usable = False  # whether the connection is open and has not failed
+        self.changed_at = self._retry_at = 0.0  # `changed_at` is the time of the last attempt or failure
         self._read: tuple[Any, Callable[[], None]] | None = None
 
     def open(self, metadata: bytes, now: float) -> bool:
@@ -70,10 +65,10 @@ class Connection:
         """Close a failed connection once its pending read ends or times out. Returns whether it is now closed."""
         if self.name and not self.usable:
             try:
-                finished = self._read is None or self._agent.finished(self._read[0])
+                read_finished = self._read is None or self._agent.finished(self._read[0])
             except LinkError:
-                finished = True
-            if finished or now - self.changed_at > _FAILED_READ_TIMEOUT_S:
+                read_finished = True
+            if read_finished or now - self.changed_at > _FAILED_READ_TIMEOUT_S:
                 self.close()
                 self._retry_at = max(self._retry_at, now + _RETRY_S[0])
         return not self.name
@@ -93,8 +88,8 @@ class Connection:
         """Send a message. Raises `LinkError` if the connection has failed."""
         self._agent.send(self.name, message)
 
-    def read(self, destination: Tensor, address: int, size: int, done: Callable[[], None], device: int) -> None:
-        """Start an asynchronous read of `size` bytes of the peer's memory. `idle` calls `done` on completion.
+    def read(self, destination: Tensor, address: int, size: int, on_done: Callable[[], None], device: int) -> None:
+        """Start an asynchronous read of `size` bytes of the peer's memory. `idle` calls `on_done` on completion.
 
         Args:
             device: index of the remote GPU that `address` points into, or `HOST_DEVICE_INDEX` for host memory.
@@ -103,11 +98,11 @@ class Connection:
 
         def read_next_chunk() -> None:
             self.read(
-                destination.view(torch.uint8)[chunk_bytes:], address + chunk_bytes, size - chunk_bytes, done, device
+                destination.view(torch.uint8)[chunk_bytes:], address + chunk_bytes, size - chunk_bytes, on_done, device
             )
 
         handle = self._agent.read(self.name, destination, address, chunk_bytes, device)
-        self._read = handle, done if chunk_bytes == size else read_next_chunk
+        self._read = handle, on_done if chunk_bytes == size else read_next_chunk
 
     @property
     def reading(self) -> bool:
@@ -121,7 +116,7 @@ class Connection:
             LinkError: the read has failed.
         """
         if self._read is not None and self._agent.finished(self._read[0]):
-            (handle, done), self._read = self._read, None
+            (handle, on_done), self._read = self._read, None
             self._agent.release(handle)
-            done()
+            on_done()
         return self._read is None

@@ -45,7 +45,7 @@ class FinalModelSharing:
         self._arrived = threading.Event()
 
     def request(self) -> None:
-        """Ask for the final model. Call this before leaving the queue."""
+        """Signal that this worker wants the final model. Call this before it stops exchanging messages."""
         self._status.set_final_model(FinalModel.WANTED)
 
     def share(self, is_last: bool, timeout_s: float) -> bool:
@@ -60,14 +60,14 @@ class FinalModelSharing:
         self._status.become_gone()
         if self._status.final_model != FinalModel.WANTED:
             return False
-        held = self._wait(timeout_s)
-        if not held:
+        has_model = self._wait(timeout_s)
+        if not has_model:
             self._status.set_final_model(FinalModel.NOT_WANTED)
-        return held
+        return has_model
 
     def _wait(self, timeout_s: float) -> bool:
         transport = self._transport
-        progress = None
+        last_progress = None
         deadline = 0.0
         while not self._interrupted() and not self._held_on_this_host():
             if self._arrived.is_set():
@@ -75,22 +75,22 @@ class FinalModelSharing:
                 self._weights.copy_(self._copy)
                 return self._offer_final_model()
             peers = self._live_peers()
-            offered = any(status.final_model == FinalModel.HELD for status in peers.values())
-            waiting = {
+            model_available = any(status.final_model == FinalModel.HELD for status in peers.values())
+            waiting_peers = {
                 worker_id: status for worker_id, status in peers.items() if status.final_model == FinalModel.WANTED
             }
-            busy = [(peer.state, peer.process_steps, peer.held_mass) for peer in peers.values() if not peer.gone]
-            if (busy, offered) != progress:
-                progress = busy, offered
-                deadline = time.monotonic() + 2 * timeout_s  # the last worker may itself wait for `timeout_s`
-            overdue = time.monotonic() > deadline
-            if offered:
-                lower_ranked = [
-                    peer for peer in waiting if peer < transport.me and transport.same_host(peer, transport.me)
+            peer_states = [(peer.state, peer.process_steps, peer.held_mass) for peer in peers.values() if not peer.gone]
+            if (peer_states, model_available) != last_progress:
+                last_progress = peer_states, model_available
+                deadline = time.monotonic() + 2 * timeout_s  # doubled, as the last worker may wait `timeout_s` too
+            timed_out = time.monotonic() > deadline
+            if model_available:
+                lower_ranked_peers = [
+                    peer for peer in waiting_peers if peer < transport.me and transport.same_host(peer, transport.me)
                 ]
-                if overdue or not lower_ranked:
+                if timed_out or not lower_ranked_peers:
                     self._fetch()
-            elif overdue or (not busy and self._has_most_mass(waiting)):
+            elif timed_out or (not peer_states and self._has_most_mass(waiting_peers)):
                 _log.warning(
                     "worker %d: this worker's own weights become the final model, because the worker that was to"
                     " produce the final model has failed",
@@ -110,9 +110,9 @@ class FinalModelSharing:
         directory = self._transport.directory.path
         return (directory / _FINAL_MODEL_MARKER).exists() or not directory.exists()
 
-    def _has_most_mass(self, waiting: dict[WorkerId, WorkerStatus]) -> bool:
+    def _has_most_mass(self, waiting_peers: dict[WorkerId, WorkerStatus]) -> bool:
         priority = -self._status.held_mass, self._transport.me
-        return all(priority < (-status.held_mass, worker_id) for worker_id, status in waiting.items())
+        return all(priority < (-status.held_mass, worker_id) for worker_id, status in waiting_peers.items())
 
     def _fetch(self) -> None:
         if self._copy is None:
@@ -122,7 +122,7 @@ class FinalModelSharing:
     def _offer_final_model(self, own: bool = False) -> bool:
         """Serve the weights as the final model. Returns whether this worker is the first on its host to do so."""
         if self._requested_by_other_host():
-            if own or self._copy is None:  # a pending read may still write to the old buffer
+            if own or self._copy is None:  # allocate a new buffer, as a download may still write the old one
                 self._copy = page_aligned_tensor(len(self._weights), dtype=self._weights.dtype).copy_(self._weights)
             self._transport.offer_vector(self._copy, final=True)
         self._status.set_job_phase(JobPhase.OVER)

@@ -19,7 +19,7 @@ from gosgd.utils.errors import UserError
 _JOIN_S = 20.0
 """Timeout for the first response from a remote peer when a worker joins from a new host."""
 _SLOW_STEP_S = 0.25
-"""A bootstrap peer with steps slower than this allocates extra slots, to send all weight blocks after one step."""
+"""If steps take longer than this, allocate enough buffers to send all weight blocks to a joining worker at once."""
 _INITIAL_HOST_MARKER = "founded"
 """Marker file in the shared-memory directory of a host that has run one of the job's initial workers."""
 
@@ -57,8 +57,8 @@ class MultiHostJoinPolicy(JoinPolicy):
             return
         remotes = transport.remotes()
         self._peer_responded = any(remote.serial for remote in remotes) or self._status.state >= State.ACTIVE
-        waited = time.monotonic() - max((remote.heard_at for remote in remotes), default=math.inf)
-        if not self._peer_responded and waited > _JOIN_S and not (history.steps or self.may_begin_with_own_weights()):
+        waited_s = time.monotonic() - max((remote.heard_at for remote in remotes), default=math.inf)
+        if not self._peer_responded and waited_s > _JOIN_S and not (history.steps or self.may_begin_with_own_weights()):
             ranks = sorted(remote.member.rank for remote in remotes)
             raise UserError(
                 f"got no answer from workers {ranks} within {_JOIN_S:.0f} s; the hosts must be able to connect to each"
@@ -68,8 +68,8 @@ class MultiHostJoinPolicy(JoinPolicy):
 
     def awaits_members(self) -> bool:
         now = time.monotonic()
-        silent = [remote for remote in self._transport.remotes() if not (remote.serial or remote.ended)]
-        return any(now - remote.heard_at < ABSENCE_TIMEOUT_S for remote in silent)
+        silent_peers = [remote for remote in self._transport.remotes() if not (remote.serial or remote.ended)]
+        return any(now - remote.heard_at < ABSENCE_TIMEOUT_S for remote in silent_peers)
 
     def may_begin_with_own_weights(self) -> bool:
         """Return False on a host that joined late, because unreachable hosts may still be training."""
@@ -89,31 +89,31 @@ class MultiHostJoinPolicy(JoinPolicy):
             transport.offer_vector(weights)
         transport.cancel_fetch()
 
-    def fetch_initial(self, place: Callable[[], Tensor], arrived: Callable[[], None]) -> None:
+    def fetch_initial(self, place: Callable[[], Tensor], on_complete: Callable[[], None]) -> None:
         """Download the job's initial weights, if this worker is the lowest live rank on its host."""
         transport = self._transport
         worker_id = transport.me
-        lower_ranked = (
+        lower_ranked_peers = (
             member for member in transport.members() if member < worker_id and transport.same_host(member, worker_id)
         )
-        if not self._initial_requested and all(map(transport.dead, lower_ranked)):
+        if not self._initial_requested and all(map(transport.dead, lower_ranked_peers)):
             self._initial_requested = True
-            transport.fetch_vector(place(), arrived)
+            transport.fetch_vector(place(), on_complete)
 
     def _update_bootstrap(self, now: float) -> None:
-        """In the network thread, update our bootstrap peer, and add slots if a joining worker has chosen us."""
+        """Choose the peer to get weights from, and add message buffers if a joining worker wants our weights."""
         transport = self._transport
         remotes = transport.remotes()
         self._bootstrap_selector.update(remotes, now)
-        steps, stepped_at = self._last_step
+        steps, last_step_time = self._last_step
         if steps != self._status.process_steps:
             self._last_step = self._status.process_steps, now
-        elif now - stepped_at > _SLOW_STEP_S and transport.blocks > 1:
-            needed = transport.blocks + 2  # two slots remain for the messages to other peers
-            selected_us = (
+        elif now - last_step_time > _SLOW_STEP_S and transport.blocks > 1:
+            required_slots = transport.blocks + 2  # two slots remain for the messages to other peers
+            requests_our_weights = (
                 remote.status.bootstrap_peer == transport.me.rank
                 for remote in remotes
                 if remote.reachable and not remote.ended
             )
-            if transport.slots() < needed and any(selected_us):
-                transport.grow_to(needed, "a worker joins on another host")
+            if transport.slots() < required_slots and any(requests_our_weights):
+                transport.grow_to(required_slots, "a worker joins on another host")

@@ -38,7 +38,7 @@ class LocalHost:
         return {worker_id: members.status_of(worker_id) for worker_id in peers}
 
     def ended(self) -> dict[WorkerId, ControlBlock]:
-        """Return the control blocks of exited local workers. Only the lowest live rank on a host reports any."""
+        """Return exited local workers' control blocks. Empty unless this is the lowest live rank, to report once."""
         if any(worker_id < self._worker_id for worker_id in self.living()):
             return {}
         members = self._members
@@ -47,8 +47,8 @@ class LocalHost:
     def save_history(self) -> None:
         """Record the local workers' status in the job history, and save the history."""
         for worker_id in self._members.all_members():
-            ended = self._members.dead(worker_id)  # check first, so that an exited worker's status is final
-            self.history.record(worker_id, self._members.status_of(worker_id), ended)
+            has_exited = self._members.dead(worker_id)  # check first, so that an exited worker's status is final
+            self.history.record(worker_id, self._members.status_of(worker_id), has_exited)
         self.history.save(self._directory)
 
     def save_address(self, address: WorkerAddress) -> None:

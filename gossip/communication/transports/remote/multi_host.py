@@ -88,15 +88,15 @@ class MultiHost(SharedMemory):
         self.reads_remote_publications = True
         self._metadata = b""
         codec = Codec(hosts.key)
-        words = self._words[self.me]
-        self._header = torch.frombuffer(words, dtype=torch.int64)
+        control_words = self._words[self.me]
+        self._header = torch.frombuffer(control_words, dtype=torch.int64)
         try:
             self._local_host = LocalHost(directory, self.me, spec.blocks)
             self._history = self._local_host.history
             self._agent = Agent(f"{codec.tag.hex()}/{self.me.rank}.{self.me.generation}", ipc.device if ipc else None)
             self._buffers = self._allocate_buffers(self._agent, max(1, buffers or spec.slots))
             mailboxes = MailboxLayout(self.capacity, spec.blocks)
-            self._fetcher = WeightFetcher(self.me, self._agent, words, mailboxes, spec, self._buffers)
+            self._fetcher = WeightFetcher(self.me, self._agent, control_words, mailboxes, spec, self._buffers)
             self._network = NetworkThread(
                 codec, self._fetcher, self.address, self._local_host, self._run_poll_callbacks
             )
@@ -156,17 +156,19 @@ class MultiHost(SharedMemory):
             LinkError: registration failed before the network thread started. Later failures are only logged.
         """
         assert self._agent is not None
-        host = {index: self._register(f"slot {index}", slot) for index, slot in enumerate(self._host.own())}
+        host_slots = {index: self._register(f"slot {index}", slot) for index, slot in enumerate(self._host.own())}
         gpu = {} if self._gpu is None else dict(enumerate(self._gpu.own()))
-        slots = host | {index | ON_GPU: self._register(f"GPU slot {index}", slot) for index, slot in gpu.items()}
-        words = self._register("words", self._header)
-        published = self._register("snapshots", self._published)
-        initial = self._register("weights", self._initial)
-        final = self._register("final model", self._final)
+        slots = host_slots | {index | ON_GPU: self._register(f"GPU slot {index}", slot) for index, slot in gpu.items()}
+        control_ptr = self._register("words", self._header)
+        published_ptr = self._register("snapshots", self._published)
+        initial_ptr = self._register("weights", self._initial)
+        final_ptr = self._register("final model", self._final)
         if not self._metadata:
             self._metadata = self._agent.metadata()
         device = self._buffers[0].get_device()
-        return WorkerAddress(self.me, self._metadata, words, slots, published, initial, device, final=final)
+        return WorkerAddress(
+            self.me, self._metadata, control_ptr, slots, published_ptr, initial_ptr, device, final=final_ptr
+        )
 
     def _register(self, name: str, memory: Tensor | None) -> int:
         """Register a tensor with NIXL once and return its address, or 0 if it is None or cannot be registered."""
@@ -194,8 +196,8 @@ class MultiHost(SharedMemory):
         return self._registered[name]
 
     def _run_poll_callbacks(self, now: float) -> None:
-        for task in self.poll_callbacks:
-            task(now)
+        for callback in self.poll_callbacks:
+            callback(now)
 
     def grow_to(self, slots: int, reason: str) -> None:
         """Allocate slots in the background until there are `slots` in total. Thread-safe."""
@@ -230,10 +232,10 @@ class MultiHost(SharedMemory):
         )
 
     def members_of(self, rank: int, count: int) -> list[WorkerId]:
-        remote = [
+        remote_ids = [
             peer.member for peer in self.remotes() if peer.member.rank == rank and peer.serial and not peer.forgotten
         ]
-        return sorted(member for member in {*super().members_of(rank, count), *remote} if member.generation < count)
+        return sorted(member for member in {*super().members_of(rank, count), *remote_ids} if member.generation < count)
 
     def all_words(self) -> list[ControlBlock]:
         """Return the control blocks of all tracked workers. Remote blocks are as recent as their last update."""
@@ -242,12 +244,11 @@ class MultiHost(SharedMemory):
     def _update_history(self) -> JobHistory:
         """Record the local workers' current steps in the history. The network thread records remote workers."""
         super().generations()
-        for members in self._workers_by_rank.values():
-            for worker_id in members:
+        for worker_ids in self._workers_by_rank.values():
+            for worker_id in worker_ids:
                 self._history.record(worker_id, self.status_of(worker_id))
-        if (
-            self.me.rank not in self._workers_by_rank or self._workers_by_rank[self.me.rank][-1] != self.me
-        ):  # not visible yet
+        # Until this worker is visible to its peers, the loop above does not include it.
+        if self.me.rank not in self._workers_by_rank or self._workers_by_rank[self.me.rank][-1] != self.me:
             self._history.record(self.me, self.status)
         return self._history
 
@@ -277,7 +278,7 @@ class MultiHost(SharedMemory):
         return word if self._registered.get(name) else None
 
     def slot(self, member: WorkerId, word: int) -> Tensor:
-        """Return the message that a SLOT word refers to. A remote message is in a local receive buffer."""
+        """Return the message for the slot descriptor `word`. A remote message is in a local receive buffer."""
         if self._remote(member) is None:
             return super().slot(member, word)
         return self.spec.decode(self._buffers[word & SLOT_INDEX], word)
@@ -308,8 +309,8 @@ class MultiHost(SharedMemory):
         remote = self._remote(member)
         if remote is None:
             return super().reachable(member)
-        gone = remote.acknowledgements_known and remote.status.gone
-        return remote.reachable or remote.ended or gone
+        has_left = remote.acknowledgements_known and remote.status.gone
+        return remote.reachable or remote.ended or has_left
 
     def readable(self, member: WorkerId) -> bool:
         """Remote messages are always readable, because they become visible only after they have been downloaded.
@@ -358,8 +359,8 @@ class MultiHost(SharedMemory):
         return member in self._words if remote is None else remote.complete
 
     def ranks_with_unknown_words(self) -> set[int]:
-        known = {member for member in self.all_members() if self.words_known(member)}
-        return self._update_history().ranks_with_other_workers(known)
+        known_workers = {member for member in self.all_members() if self.words_known(member)}
+        return self._update_history().ranks_with_other_workers(known_workers)
 
     def link_throughput(self) -> float | None:
         return self._fetcher.throughput
@@ -379,23 +380,24 @@ class MultiHost(SharedMemory):
                 remote.forgotten = True
         self._update_history()
         local_workers = self.workers_with_file(worker_id.rank, "lock")
-        for old in local_workers:
-            if old >= worker_id or self.directory.glob(f"{old.rank}-{old.generation}.*-*"):
+        for old_id in local_workers:
+            if old_id >= worker_id or self.directory.glob(f"{old_id.rank}-{old_id.generation}.*-*"):
                 continue  # remaining slot files may still hold unread messages
             if self.words[control_block.PUBLISHED] >= self.blocks:  # keep at least one snapshot for recovery
-                self.file(old, "published").unlink(missing_ok=True)
-            if old != local_workers[-1] and not self.file(old, "published").exists():  # peers still look up the newest
-                for kind in ("words", "lock"):
-                    self.file(old, kind).unlink(missing_ok=True)
+                self.file(old_id, "published").unlink(missing_ok=True)
+            # Keep the files of the rank's newest local process, because local peers still open them.
+            if old_id != local_workers[-1] and not self.file(old_id, "published").exists():
+                for suffix in ("words", "lock"):
+                    self.file(old_id, suffix).unlink(missing_ok=True)
 
     def publication(self, member: WorkerId, create: bool = False) -> Tensor:
         """Like `Transport.publication`, but returns a local replica for a remote worker."""
         remote = self._remote(member)
         if remote is None:
-            ring = super().publication(member, create)
+            ring_buffer = super().publication(member, create)
             if create:
-                self._published = ring
-            return ring
+                self._published = ring_buffer
+            return ring_buffer
         self._fetcher.watching = self.reads_remote_publications and self.evaluated_here(member)
         if remote.snapshots is None:
             raise FileNotFoundError(f"no snapshot of worker {member.rank} has arrived yet")
@@ -408,13 +410,12 @@ class MultiHost(SharedMemory):
         else:
             self._initial = weights
 
-    def fetch_vector(self, weights: Tensor, arrived: Callable[[], None], final: bool = False) -> None:
-        """Download the initial or final weights from any host. The network thread calls `arrived` on completion."""
+    def fetch_vector(self, weights: Tensor, on_complete: Callable[[], None], final: bool = False) -> None:
+        """Download the initial or final weights from any host. The network thread calls `on_complete` on completion."""
         self._fetcher.wants_final = final
-        self._fetcher.wanted = weights, arrived
+        self._fetcher.wanted = weights, on_complete
 
     def cancel_fetch(self) -> None:
-        """Cancel a pending `fetch_vector` request."""
         self._fetcher.wanted = None
 
     def close(self) -> None:

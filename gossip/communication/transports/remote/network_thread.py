@@ -53,7 +53,7 @@ _UPDATE_S, _TRAINING_UPDATE_S = 1.0, 0.25
 _UPDATE_COST_S = 0.002
 """The status update interval grows by this much per peer, which bounds the overhead in large jobs."""
 _MIN_POLL_S, _MAX_POLL_S, _IDLE_FRACTION = 0.002, 0.01, 1 / 8
-"""Polling interval: its minimum, its maximum, and its size as a fraction of the time since the last message."""
+"""The polling interval is this fraction of the time since the last message, clamped to this minimum and maximum."""
 _BYTES_PER_ROUND = 32 << 10
 """Target bytes received per poll. Each poll interrupts the training thread, so slow links are polled less often."""
 _URGENT_FIELDS = (
@@ -70,19 +70,14 @@ _HISTORY_S = 1.0
 """Interval at which the job history is saved and gossiped to a random peer."""
 _FINAL_ACK_TIMEOUT_S = 1.0
 _MAX_AUDITORS = 8
-"""Number of peers that get an exiting worker's complete control block. The lowest surviving rank audits the mass."""
-_FINAL_SERIAL = 1 << 63
+"""Number of lowest-ranked peers that get an exiting worker's whole control block, to check mass conservation."""
+_FINAL_SERIAL = 1 << 63  # sequence number of a worker's final update, which supersedes all others
 
 
 def pause_between_rounds(quiet_s: float, throughput: float | None) -> float:
-    """Return how long the network thread sleeps between polls.
-
-    Args:
-        quiet_s: time since the last message, or 0 while a vector is being read.
-        throughput: bytes per second of recent reads, if there were any.
-    """
-    shortest = _MIN_POLL_S if throughput is None else max(_MIN_POLL_S, _BYTES_PER_ROUND / throughput)
-    return min(_MAX_POLL_S, max(shortest, quiet_s * _IDLE_FRACTION))
+    """Return the sleep time between polls, given the link's idle time and recent throughput in bytes per second."""
+    min_interval_s = _MIN_POLL_S if throughput is None else max(_MIN_POLL_S, _BYTES_PER_ROUND / throughput)
+    return min(_MAX_POLL_S, max(min_interval_s, quiet_s * _IDLE_FRACTION))
 
 
 @cache
@@ -91,8 +86,8 @@ def _urgent_fields_getter(rank: int, mailboxes: MailboxLayout) -> Callable[[Cont
     peer_mailboxes = [mailboxes.of(rank, block) for block in range(mailboxes.blocks)]
     indices = [*_URGENT_FIELDS, *map(control_block.announcement_index, peer_mailboxes)]
     indices += [control_block.acknowledgement_index(mailboxes.total, mailbox) for mailbox in peer_mailboxes]
-    read: Callable[[ControlBlock], tuple[int, ...]] = itemgetter(*indices)
-    return read
+    getter: Callable[[ControlBlock], tuple[int, ...]] = itemgetter(*indices)
+    return getter
 
 
 class NetworkThread(threading.Thread):
@@ -115,14 +110,14 @@ class NetworkThread(threading.Thread):
         fetcher: WeightFetcher,
         address: Callable[[], WorkerAddress],
         host: LocalHost,
-        after_messages: Callable[[float], None],
+        on_poll: Callable[[float], None],
     ) -> None:
         super().__init__(name="gosgd-network", daemon=True)
         self._codec = codec
         self._fetcher = fetcher
         self._current_address = address
         self._host = host
-        self._after_messages = after_messages
+        self._after_messages = on_poll
         self._history = host.history
         self._worker_id = fetcher.me
         self._agent = fetcher.agent
@@ -156,18 +151,18 @@ class NetworkThread(threading.Thread):
 
     def run(self) -> None:
         self._agent.bind_thread()
-        pause, reported = 0.0, ""
-        while not self._stopping.wait(pause):
+        interval_s, last_error = 0.0, ""
+        while not self._stopping.wait(interval_s):
             try:
-                busy = self._exchange(time.monotonic())
+                is_transferring = self._exchange(time.monotonic())
             except Exception as error:
-                pause = _ERROR_BACKOFF_S
-                if repr(error) != reported:
-                    reported = repr(error)
+                interval_s = _ERROR_BACKOFF_S
+                if repr(error) != last_error:
+                    last_error = repr(error)
                     _log.exception("worker %d: exchange with other hosts failed; retrying", self._worker_id.rank)
             else:
-                quiet = 0.0 if busy else time.monotonic() - self._active_at
-                pause = pause_between_rounds(quiet, self._fetcher.throughput)
+                idle_s = 0.0 if is_transferring else time.monotonic() - self._active_at
+                interval_s = pause_between_rounds(idle_s, self._fetcher.throughput)
         try:
             self._send_final_state()
             self._host.save_history()
@@ -193,7 +188,7 @@ class NetworkThread(threading.Thread):
         address = self._current_address()
         if self._address is None or replace(address, edition=self._address.edition) != self._address:
             self._address = replace(address, edition=self._address.edition + 1 if self._address else 1)
-        busy = False
+        is_transferring = False
         for remote in list(self.members.values()):
             if remote.ended:
                 remote.connection.close_when_idle(now)
@@ -205,11 +200,11 @@ class NetworkThread(threading.Thread):
                     remote.unread = remote.unread and remote.may_read(
                         self._worker_id, self._control_block, self._mailboxes
                     )
-                    busy |= self._fetcher.fetch(remote) or remote.unread
-                    busy |= bool(address.final) and remote.status.final_model == FinalModel.WANTED
+                    is_transferring |= self._fetcher.fetch(remote) or remote.unread
+                    is_transferring |= bool(address.final) and remote.status.final_model == FinalModel.WANTED
             except LinkError as error:
                 self._disconnect(remote, now, str(error))
-        return busy
+        return is_transferring
 
     def _ensure_connected(self, remote: RemotePeer, now: float) -> bool:
         """Reconnect if necessary, mark a silent peer as unreachable, and return whether the connection is open.
@@ -221,13 +216,13 @@ class NetworkThread(threading.Thread):
         if not connection.usable:
             remote.answer = True
             return remote.address is not None and connection.open(remote.address.metadata, now)
-        silent = now - max(remote.heard_at, connection.changed_at)
-        limit = max(SILENCE_S, 4 * _UPDATE_COST_S * len(self.members))
-        if silent > limit:
-            self._mark_unreachable(remote, f"silent for {silent:.0f} s")
-        timeout_s = _RECONNECT_S if remote.heard_at > connection.changed_at else limit
-        if silent > max(timeout_s, _RECONNECT_FRACTION * (now - remote.heard_at)) and not connection.reading:
-            raise LinkError(f"silent for {silent:.0f} s")
+        silent_s = now - max(remote.heard_at, connection.changed_at)
+        silence_limit_s = max(SILENCE_S, 4 * _UPDATE_COST_S * len(self.members))
+        if silent_s > silence_limit_s:
+            self._mark_unreachable(remote, f"silent for {silent_s:.0f} s")
+        timeout_s = _RECONNECT_S if remote.heard_at > connection.changed_at else silence_limit_s
+        if silent_s > max(timeout_s, _RECONNECT_FRACTION * (now - remote.heard_at)) and not connection.reading:
+            raise LinkError(f"silent for {silent_s:.0f} s")
         return True
 
     def _mark_unreachable(self, remote: RemotePeer, reason: str) -> None:
@@ -246,12 +241,12 @@ class NetworkThread(threading.Thread):
         remote.reachable = False
 
     def _first_response_overdue(self, remote: RemotePeer) -> bool:
-        """Return whether a peer's first response is overdue. A peer whose steps have stalled is presumed lost."""
+        """Return whether a peer has not responded in time. False if it has stopped taking steps, as it may be dead."""
         steps = self._history.steps_of(remote.member)
         if remote.steps_at_discovery is None:
             remote.steps_at_discovery = steps
-        alive = steps is None or steps != remote.steps_at_discovery
-        return alive and time.monotonic() - remote.heard_at > _FIRST_RESPONSE_TIMEOUT_S
+        seems_alive = steps is None or steps != remote.steps_at_discovery
+        return seems_alive and time.monotonic() - remote.heard_at > _FIRST_RESPONSE_TIMEOUT_S
 
     def _disconnect(self, remote: RemotePeer, now: float, reason: str) -> None:
         self._mark_unreachable(remote, reason)
@@ -262,9 +257,9 @@ class NetworkThread(threading.Thread):
     def _drop_ended(self, now: float) -> None:
         """Disconnect from exited workers, and forget them once the training thread no longer needs them."""
         for worker_id, remote in [*self.members.items()]:
-            replaced = self.generations[worker_id.rank] > worker_id.generation + 1
+            was_replaced = self.generations[worker_id.rank] > worker_id.generation + 1
             # Keep a reachable peer connected, because its final acknowledgements may still arrive.
-            if not remote.ended and self._history.has_ended(worker_id) and (replaced or not remote.reachable):
+            if not remote.ended and self._history.has_ended(worker_id) and (was_replaced or not remote.reachable):
                 remote.ended = True
                 remote.connection.fail(now)
             if remote.ended and (remote.forgotten or not remote.serial) and not remote.connection.name:
@@ -278,7 +273,7 @@ class NetworkThread(threading.Thread):
         """Send the job history to a worker whose rank was reassigned, so that it exits and its host can rejoin."""
         remote = self.members.get(address.member)
         if address.member in self._replaced or (remote is not None and remote.connection.name):
-            return  # the peer keeps resending its address until it gets a response
+            return  # safe to skip for now, because the peer resends its address until it gets a response
         connection = Connection(self._agent)
         self._replaced[address.member] = connection, now
         with contextlib.suppress(LinkError):
@@ -310,7 +305,7 @@ class NetworkThread(threading.Thread):
             if isinstance(content, StateUpdate):
                 remote = self._apply(content, now)
             elif isinstance(content, HistoryUpdate):
-                if not self._history.has_ended(content.sender):  # a replaced worker's last steps were discarded
+                if not self._history.has_ended(content.sender):  # ignore replaced workers, whose steps no longer count
                     self._history.merge(content.record)
             elif isinstance(content, NoteUpdate):
                 remote = self.members.get(content.member)
@@ -332,9 +327,9 @@ class NetworkThread(threading.Thread):
             remote = self.members[address.member] = RemotePeer(address.member, Connection(self._agent), address)
             self._host.save_address(address)
         if remote.address is not None and address.edition > remote.address.edition:
-            changed = address.metadata != remote.address.metadata
+            metadata_changed = address.metadata != remote.address.metadata
             remote.address = address
-            if changed and remote.connection.usable:
+            if metadata_changed and remote.connection.usable:
                 try:
                     self._agent.connect(address.metadata)  # refreshes the peer's registered memory regions
                 except LinkError as error:
@@ -372,32 +367,35 @@ class NetworkThread(threading.Thread):
         """
         assert self._address is not None
         control_words = self._control_block
-        current = (*_urgent_fields_getter(remote.member.rank, self._mailboxes)(control_words), self._address.edition)
-        remote.unread |= current != remote.last_sent
-        pause = max(_UPDATE_S, _UPDATE_COST_S * len(self.members))
+        urgent_values = (
+            *_urgent_fields_getter(remote.member.rank, self._mailboxes)(control_words),
+            self._address.edition,
+        )
+        remote.unread |= urgent_values != remote.last_sent
+        interval_s = max(_UPDATE_S, _UPDATE_COST_S * len(self.members))
         if remote.reachable and WorkerStatus(control_words).state in (State.JOINING, State.ACTIVE, State.LEAVING):
-            pause = max(_TRAINING_UPDATE_S, pause / 4)
+            interval_s = max(_TRAINING_UPDATE_S, interval_s / 4)
         note = self.note
         needs_update = remote.answer or note.edition != remote.note_sent
-        if needs_update or current != remote.last_sent or now > remote.updated_at + pause:
-            if not remote.reachable or current[-1:] != remote.last_sent[-1:]:
+        if needs_update or urgent_values != remote.last_sent or now > remote.updated_at + interval_s:
+            if not remote.reachable or urgent_values[-1:] != remote.last_sent[-1:]:
                 remote.connection.send(self._codec.encode_address(self._address))
-                for worker_id, last in self._reported.items():
-                    self._send(remote, self._last_state(remote, worker_id, last, complete=False))
+                for worker_id, final_words in self._reported.items():
+                    self._send(remote, self._last_state(remote, worker_id, final_words, complete=False))
                 remote.connection.send(self._history_message())
             if note.edition and (needs_update or not remote.reachable):
                 remote.connection.send(self._codec.encode_note(note))
                 remote.note_sent = note.edition
-            remote.last_sent, remote.answer, remote.updated_at = current, False, now
+            remote.last_sent, remote.answer, remote.updated_at = urgent_values, False, now
             self._send(remote, self._state_for(remote))
 
     def _state_for(self, remote: RemotePeer) -> StateUpdate:
         self._serial += 1
         control_words = control_words_for_peer(remote.member.rank, self._control_block, self._mailboxes)
-        # The final summary's mass audit needs the complete control block while this worker awaits the final model.
-        gone = control_words[control_block.STATE] == State.GONE
+        # Send the whole control block before exiting, because peers need it for the final mass conservation check.
+        has_left = control_words[control_block.STATE] == State.GONE
         has_final_model = control_words[control_block.FINAL_MODEL] == FinalModel.HELD
-        complete = has_final_model or (gone and remote in self._auditors())
+        complete = has_final_model or (has_left and remote in self._auditors())
         if complete:
             control_words = self._nonzero_words(self._control_block) | control_words
         return StateUpdate(self._worker_id, self._serial, remote.serial, False, complete, control_words)
@@ -435,32 +433,32 @@ class NetworkThread(threading.Thread):
         return [remote for remote in [*self.members.values()] if remote.reachable and not remote.ended]
 
     def _broadcast_final_state(self, worker_id: WorkerId, control_words: ControlBlock) -> None:
-        """Broadcast a local worker's final state. The peers that may audit the mass get its whole control block."""
+        """Broadcast a local worker's final state. The lowest-ranked peers get its whole control block."""
         auditors = self._auditors()
         for remote in self._reachable_peers():
             update = self._last_state(remote, worker_id, control_words, complete=remote in auditors)
             self._try_to_send(remote, self._codec.encode_update(update))
 
     def _report_exited_workers(self) -> None:
-        ended = self._host.ended()
-        for worker_id, control_words in ended.items():
+        exited_workers = self._host.ended()
+        for worker_id, control_words in exited_workers.items():
             if worker_id not in self._reported:
                 self._broadcast_final_state(worker_id, control_words)
-        self._reported = ended
+        self._reported = exited_workers
 
     def _send_final_state(self) -> None:
         """Send this worker's final state, and wait briefly for the peers to confirm it."""
-        expected = {}
+        sent_serials = {}
         for remote in self._reachable_peers():
             if self.note.edition != remote.note_sent:
                 self._try_to_send(remote, self._codec.encode_note(self.note))
             update = self._state_for(remote)
             self._try_to_send(remote, self._codec.encode_update(update))
-            expected[remote] = update.serial
+            sent_serials[remote] = update.serial
         self._broadcast_final_state(self._worker_id, self._control_block)
         deadline = time.monotonic() + _FINAL_ACK_TIMEOUT_S
         while time.monotonic() < deadline and any(
-            remote.reachable and remote.confirmed < serial for remote, serial in expected.items()
+            remote.reachable and remote.confirmed < serial for remote, serial in sent_serials.items()
         ):
             self._receive(time.monotonic())
             time.sleep(_MIN_POLL_S)

@@ -1,4 +1,4 @@
-"""Wrapper around a NIXL agent, which sends notifications and performs one-sided reads of remote memory.
+"""Wrapper around NIXL, NVIDIA's transfer library, which sends notifications and reads remote memory directly.
 
 NIXL runs over UCX (TCP or RDMA), which reads its environment variables when the first agent is created. The defaults
 below are tuned for unreliable connections, and never override variables set by the user.
@@ -98,8 +98,8 @@ class Agent:
 
     def __init__(self, name: str, device: torch.device | None = None) -> None:
         self._device = device
-        for variable, value in _DEFAULTS.items():
-            os.environ.setdefault(variable, value)
+        for env_name, value in _DEFAULTS.items():
+            os.environ.setdefault(env_name, value)
         api = _api()
         self.bind_thread()
         # NIXL's own progress thread never sleeps and would take a core from training.
@@ -146,27 +146,25 @@ class Agent:
         Args:
             device: index of the remote GPU that `address` points into, or `HOST_DEVICE_INDEX` for host memory.
         """
-        local = self._describe(destination.data_ptr(), size, destination.get_device())
-        remote = self._describe(address, size, device)
-        handle = self._call("initialize_xfer", "READ", local, remote, name, b"")
+        local_region = self._describe(destination.data_ptr(), size, destination.get_device())
+        remote_region = self._describe(address, size, device)
+        handle = self._call("initialize_xfer", "READ", local_region, remote_region, name, b"")
         self._call("transfer", handle)
         return handle
 
     def _describe(self, address: int, size: int, device: int) -> Any:
-        kind = "DRAM" if device == HOST_DEVICE_INDEX else "VRAM"
-        return self._call("get_xfer_descs", [(address, size, max(0, device))], kind)
+        memory_type = "DRAM" if device == HOST_DEVICE_INDEX else "VRAM"
+        return self._call("get_xfer_descs", [(address, size, max(0, device))], memory_type)
 
     def finished(self, handle: Any) -> bool:
-        """Return whether a transfer has completed."""
         state = self._call("check_xfer_state", handle)
         if state not in ("PROC", "DONE"):
             raise LinkError(f"a read ended as {state}")
         return bool(state == "DONE")
 
     def release(self, handle: Any) -> None:
-        """Release a transfer handle returned by `read`."""
         self._call("release_xfer_handle", handle)
 
     def close(self) -> None:
-        """Destroy the agent and its threads."""
+        """Drop the reference to the NIXL agent, which destroys it and its threads."""
         self._agent = None

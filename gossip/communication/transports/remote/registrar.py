@@ -23,13 +23,7 @@ class Registrar(threading.Thread):
     """Publishes this worker's address, and polls the store until it has found an address for every other rank.
 
     Two workers connect as soon as either finds the other, and then no longer need the store. In an elastic job polling
-    never stops, because two ranks may be reassigned at the same time.
-
-    Args:
-        add_member: called with each discovered address.
-
-    Attributes:
-        ended: set this event to stop the thread.
+    never stops, because two ranks may be reassigned at the same time. `add_member` is called with each new address.
     """
 
     def __init__(
@@ -39,20 +33,20 @@ class Registrar(threading.Thread):
         self._hosts, self._address, self._add_member = hosts, address, add_member
         self._missing = set(range(capacity)) - {address.member.rank}
         self._known_generations: dict[int, int] = {}
-        self.ended = threading.Event()
+        self.ended = threading.Event()  # set this event to stop the thread
 
     def run(self) -> None:
         """Poll for addresses until the thread is stopped or the store becomes unreachable."""
         hosts = Hosts(clone_store(self._hosts.store), self._hosts.key, self._hosts.prefix, (), ())
         rank = self._address.member.rank
-        pause = _FIRST_PAUSE_S
+        interval_s = _FIRST_PAUSE_S
         try:
             hosts.put(f"member/{rank}", self._address.to_record())
-            while not self.ended.wait(pause):
+            while not self.ended.wait(interval_s):
                 for peer_rank in sorted(self._missing):
                     self._discover_peer(hosts, peer_rank)
-                pause = min(1.2 * pause, _MAX_PAUSE_S) if self._missing else _IDLE_PAUSE_S
-                hosts.has("directory")  # raises if the store is lost
+                interval_s = min(1.2 * interval_s, _MAX_PAUSE_S) if self._missing else _IDLE_PAUSE_S
+                hosts.has("directory")  # connectivity check: raises if the store is unreachable
         except (DistError, RuntimeError) as error:
             if not self.ended.is_set():
                 _log.warning(
@@ -79,10 +73,8 @@ class Registrar(threading.Thread):
                 error,
             )
         else:
-            if (
-                address.member.generation < generation_count - 1
-            ):  # stale address: the restarted worker is still starting up
-                return
+            if address.member.generation < generation_count - 1:
+                return  # the restarted worker has not published its new address yet
             self._add_member(address)
         self._known_generations[rank] = generation_count
         if not self._hosts.elastic:
@@ -92,8 +84,8 @@ class Registrar(threading.Thread):
 def clone_store(store: Store) -> Store:
     """Open a separate store connection if possible, so that a slow response does not block other threads."""
     try:
-        copy: Store = store.clone()  # type: ignore[attr-defined, unused-ignore]
+        cloned_store: Store = store.clone()  # type: ignore[attr-defined, unused-ignore]
     except (AttributeError, NotImplementedError, RuntimeError):
         return store
-    copy.set_timeout(timedelta(seconds=30))
-    return copy
+    cloned_store.set_timeout(timedelta(seconds=30))
+    return cloned_store

@@ -33,58 +33,33 @@ class RemoteControlBlock(dict[int, int]):
 
 @dataclass(eq=False)
 class RemotePeer:
-    """State of a remote peer. The network thread updates it, and the training thread reads it.
-
-    Attributes:
-        address: None if the peer exited before its address arrived.
-        words: the replica of the peer's control block that is visible to the training thread.
-        reachable: whether messages have recently arrived over the current connection.
-        heard_at: time of the peer's last message.
-        ended: whether the peer has definitely exited.
-        acknowledgements_known: whether the peer's final acknowledgements have arrived.
-        complete: whether the peer's complete final control block has arrived.
-        discarded: whether the peer's messages are no longer needed.
-        forgotten: whether the training thread has stopped referring to the peer.
-        steps_at_discovery: the peer's step count in the job history shortly after discovery.
-        announcements: announcements of messages that have not been downloaded yet, by weight block.
-        published: number of weight blocks that the peer has published.
-        fetched: sequence number of the last published block that was downloaded.
-        snapshots: local buffer for the peer's published weights.
-        serial: sequence number of the latest update from the peer, or 0 before the first update.
-        confirmed: sequence number of our latest update that the peer has confirmed.
-        answer: whether the peer needs an update immediately.
-        updated_at: time of our last update to the peer.
-        last_sent: values of the urgent fields in our last update to the peer.
-        unread: whether the peer may still have to read a message from this worker.
-        note, note_version: the peer's latest membership message and its version.
-        note_sent: version of our last membership message to the peer.
-    """
+    """State of a remote peer. The network thread updates it, and the training thread reads it."""
 
     member: WorkerId
     connection: Connection
-    address: WorkerAddress | None = None
-    words: RemoteControlBlock = field(default_factory=RemoteControlBlock)
-    reachable: bool = False
-    heard_at: float = field(default_factory=time.monotonic)
-    ended: bool = False
-    acknowledgements_known: bool = False
-    complete: bool = False
-    discarded: bool = False
-    forgotten: bool = False
+    address: WorkerAddress | None = None  # None if the peer exited before its address arrived
+    words: RemoteControlBlock = field(default_factory=RemoteControlBlock)  # local replica of the peer's state
+    reachable: bool = False  # whether messages have recently arrived over the current connection
+    heard_at: float = field(default_factory=time.monotonic)  # time of the peer's last message
+    ended: bool = False  # whether the peer has definitely exited
+    acknowledgements_known: bool = False  # whether the peer's final acknowledgements have arrived
+    complete: bool = False  # whether the peer's complete final control block has arrived
+    discarded: bool = False  # whether the peer's messages are no longer needed
+    forgotten: bool = False  # whether the training thread has stopped referring to the peer
     steps_at_discovery: int | None = None
-    announcements: dict[int, dict[int, int]] = field(default_factory=dict)
-    published: int = 0
-    fetched: int = 0
-    snapshots: Tensor | None = None
-    serial: int = 0
-    confirmed: int = 0
-    answer: bool = False
-    updated_at: float = 0.0
-    last_sent: tuple[int, ...] = ()
-    unread: bool = False
-    note: str = ""
+    announcements: dict[int, dict[int, int]] = field(default_factory=dict)  # messages to download, by weight block
+    published: int = 0  # number of weight blocks that the peer has published
+    fetched: int = 0  # sequence number of the last published block that was downloaded
+    snapshots: Tensor | None = None  # local buffer for the peer's published weights
+    serial: int = 0  # sequence number of the latest update from the peer, or 0 before the first update
+    confirmed: int = 0  # sequence number of our latest update that the peer has confirmed
+    answer: bool = False  # whether the peer needs a status update immediately
+    updated_at: float = 0.0  # time of our last status update to the peer
+    last_sent: tuple[int, ...] = ()  # fields of our last update whose changes trigger a new update
+    unread: bool = False  # whether the peer may still have to read a message from this worker
+    note: str = ""  # the peer's latest membership message
     note_version: int = 0
-    note_sent: int = 0
+    note_sent: int = 0  # version of our last membership message to the peer
 
     @property
     def status(self) -> WorkerStatus:
@@ -100,8 +75,8 @@ class RemotePeer:
             return False
         self.serial = update.serial
         self.confirmed = max(self.confirmed, update.confirmed)
-        first = control_block.announcement_index(mailboxes.of(me.rank, 0))
-        inbox_indices = range(first, first + mailboxes.blocks * control_block.ANNOUNCEMENT_SIZE)
+        inbox_start = control_block.announcement_index(mailboxes.of(me.rank, 0))
+        inbox_indices = range(inbox_start, inbox_start + mailboxes.blocks * control_block.ANNOUNCEMENT_SIZE)
         for index in sorted(update.words, reverse=True):
             if index == control_block.STATE:
                 self.acknowledgements_known |= update.ended or update.words[index] == State.GONE
@@ -111,14 +86,14 @@ class RemotePeer:
             indices = inbox_indices[block * control_block.ANNOUNCEMENT_SIZE :][: control_block.ANNOUNCEMENT_SIZE]
             word = update.words.get(indices[0], 0)  # missing if the peer's model has fewer blocks (rejected later)
             announcement = Announcement.decode(word)
-            addressed = announcement.sequence > 0 and announcement.generation == me.generation
-            if addressed and not announcement.taken_back:
+            is_for_us = announcement.sequence > 0 and announcement.generation == me.generation
+            if is_for_us and not announcement.taken_back:
                 if word != self.words[indices[0]]:
                     self.announcements[block] = {index: update.words[index] for index in indices}
-            elif addressed and block in self.announcements:  # applied when the pending download completes
+            elif is_for_us and block in self.announcements:  # reclaimed mid-download; takes effect afterwards
                 self.announcements[block][indices[0]] = word
-            elif addressed or update.complete:
-                # The mass audit also needs reclaimed messages, and messages to this rank's previous processes.
+            elif is_for_us or update.complete:
+                # Copy the metadata even of messages that we will not download, for the mass conservation check.
                 self.words.update({index: update.words.get(index, 0) for index in reversed(indices)})
         self.published = max(self.published, update.words[control_block.PUBLISHED])
         self.complete = self.complete or update.complete

@@ -28,11 +28,15 @@ class BootstrapPeerSelector:
     """
 
     def __init__(
-        self, me: WorkerId, status: OwnStatus, neighbors: Callable[[], Mapping[WorkerId, WorkerStatus]], nbytes: int
+        self,
+        me: WorkerId,
+        status: OwnStatus,
+        get_local_peers: Callable[[], Mapping[WorkerId, WorkerStatus]],
+        nbytes: int,
     ) -> None:
         self._worker_id = me
         self._status = status
-        self._neighbors = neighbors
+        self._neighbors = get_local_peers
         self._copy_s = nbytes / _MIN_BYTES_PER_S
         self._joining_since: float | None = None
         self._bootstrap_peer: RemotePeer | None = None

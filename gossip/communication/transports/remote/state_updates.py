@@ -26,28 +26,17 @@ _MAX_WORDS = 1 << 22
 
 @dataclass(frozen=True)
 class WorkerAddress:
-    """Everything needed to connect to a worker and read its memory. Pointers refer to the worker's address space.
-
-    Attributes:
-        metadata: NIXL agent metadata.
-        words: pointer to the control block.
-        slots: pointer to each message buffer, by slot index. The index has the ON_GPU flag for GPU memory.
-        published: pointer to the published weights, or 0.
-        initial: pointer to the job's initial weights, or 0 if they are not offered.
-        device: GPU index, or `HOST_DEVICE_INDEX` if the slots are in host memory.
-        edition: version number, incremented whenever a field changes. The highest version wins.
-        final: pointer to the final model, or 0 if it is not offered.
-    """
+    """Everything needed to connect to a worker and read its memory. Pointers refer to the worker's address space."""
 
     member: WorkerId
-    metadata: bytes
-    words: int
-    slots: Mapping[int, int] = field(default_factory=dict)
-    published: int = 0
-    initial: int = 0
-    device: int = HOST_DEVICE_INDEX
-    edition: int = 0
-    final: int = 0
+    metadata: bytes  # NIXL agent metadata
+    words: int  # pointer to the control block
+    slots: Mapping[int, int] = field(default_factory=dict)  # buffer index (with `ON_GPU` flag) -> pointer
+    published: int = 0  # pointer to the published weights, or 0
+    initial: int = 0  # pointer to the job's initial weights, or 0 if they are not offered
+    device: int = HOST_DEVICE_INDEX  # index of the GPU that holds the message buffers, if any
+    edition: int = 0  # version number, incremented whenever a field changes
+    final: int = 0  # pointer to the final model, or 0 if it is not offered
 
     def to_record(self) -> dict[str, Any]:
         """Return the address as a JSON-serializable dict."""
@@ -68,22 +57,14 @@ class WorkerAddress:
 
 
 class StateUpdate(NamedTuple):
-    """A full or partial copy of a worker's control block, sent to a remote peer.
-
-    Attributes:
-        serial: sequence number, which increases with every update.
-        confirmed: sequence number of the last update received in the opposite direction.
-        ended: whether the worker has exited, which makes this its final update.
-        complete: whether the update covers the whole control block.
-        words: control block values by index.
-    """
+    """A full or partial copy of a worker's control block, sent to a remote peer."""
 
     member: WorkerId
-    serial: int
-    confirmed: int
-    ended: bool
-    complete: bool
-    words: Mapping[int, int]
+    serial: int  # sequence number, which increases with every update
+    confirmed: int  # sequence number of the last update received in the opposite direction
+    ended: bool  # whether the worker has exited, which makes this its final update
+    complete: bool  # whether the update covers the whole control block
+    words: Mapping[int, int]  # control block values by index
 
 
 class HistoryUpdate(NamedTuple):
@@ -97,7 +78,7 @@ class NoteUpdate(NamedTuple):
     """A worker's membership message (see `Transport.post_note`). The highest `edition` supersedes the rest."""
 
     member: WorkerId
-    edition: int
+    edition: int  # version number
     text: str
 
 
@@ -107,16 +88,16 @@ def control_words_for_peer(rank: int, words: ControlBlock, mailboxes: MailboxLay
     Reading in ascending order gives a consistent copy: each word is read before the data that it points to, and that
     data does not change until the peer has responded.
     """
-    first = mailboxes.of(rank, 0)
-    parts = (
+    first_mailbox = mailboxes.of(rank, 0)
+    index_ranges = (
         (0, control_block.HEADER_SIZE),
-        (control_block.announcement_index(first), mailboxes.blocks * control_block.ANNOUNCEMENT_SIZE),
+        (control_block.announcement_index(first_mailbox), mailboxes.blocks * control_block.ANNOUNCEMENT_SIZE),
         (
-            control_block.acknowledgement_index(mailboxes.total, first),
+            control_block.acknowledgement_index(mailboxes.total, first_mailbox),
             mailboxes.blocks * control_block.ACKNOWLEDGEMENT_SIZE,
         ),
     )
-    return {index: words[index] for start, length in parts for index in range(start, start + length)}
+    return {index: words[index] for start, length in index_ranges for index in range(start, start + length)}
 
 
 class Codec:
@@ -124,7 +105,7 @@ class Codec:
 
     def __init__(self, key: bytes) -> None:
         self._key = key
-        self.tag = sign(key, "tag", None)[:_TAG_BYTES]
+        self.tag = sign(key, "tag", None)[:_TAG_BYTES]  # message prefix that identifies the job
 
     def encode_address(self, address: WorkerAddress) -> bytes:
         """Addresses are signed, because they determine which memory the receiver reads."""
@@ -139,9 +120,9 @@ class Codec:
         return self.tag + _NOTE + sign(self._key, "note", update)
 
     def encode_update(self, update: StateUpdate) -> bytes:
-        worker_id, *flags, words = update
-        numbers = struct.pack(f"<{2 * len(words)}Q", *words, *words.values())
-        return self.tag + _UPDATE + _HEADER.pack(*worker_id, *flags, len(words)) + zlib.compress(numbers, 1)
+        worker_id, *fields, words = update
+        payload = struct.pack(f"<{2 * len(words)}Q", *words, *words.values())
+        return self.tag + _UPDATE + _HEADER.pack(*worker_id, *fields, len(words)) + zlib.compress(payload, 1)
 
     def decode(self, message: bytes) -> WorkerAddress | HistoryUpdate | NoteUpdate | StateUpdate:
         """Decode a control message. Raises `ValueError` if it is malformed or belongs to another job."""
@@ -158,9 +139,11 @@ class Codec:
             raise ValueError("got a message of another job")
         try:
             rank, generation, serial, confirmed, ended, complete, count = _HEADER.unpack_from(content)
-            size = struct.calcsize(f"<{2 * min(count, _MAX_WORDS)}Q")
-            numbers = struct.unpack(f"<{2 * count}Q", zlib.decompressobj().decompress(content[_HEADER.size :], size))
+            max_bytes = struct.calcsize(f"<{2 * min(count, _MAX_WORDS)}Q")
+            payload = struct.unpack(
+                f"<{2 * count}Q", zlib.decompressobj().decompress(content[_HEADER.size :], max_bytes)
+            )
         except (struct.error, zlib.error) as error:
             raise ValueError(f"cannot decode a status message from a worker on another host: {error}") from None
-        words = dict(zip(numbers[:count], numbers[count:], strict=True))
+        words = dict(zip(payload[:count], payload[count:], strict=True))
         return StateUpdate(WorkerId(rank, generation), serial, confirmed, ended, complete, words)

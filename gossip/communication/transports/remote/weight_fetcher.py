@@ -30,12 +30,6 @@ class WeightFetcher:
 
     Args:
         buffers: receive buffers for one message each, already registered with `agent`.
-
-    Attributes:
-        throughput: median bytes per second of recent messages, or None before the first message.
-        watching: whether to download published weights.
-        wanted: pending request for the job's initial weights, as (destination, completion callback).
-        wants_final: whether the pending request is for the final model instead.
     """
 
     def __init__(
@@ -58,10 +52,10 @@ class WeightFetcher:
         self._registered: Tensor | None = None
         self._source: RemotePeer | None = None
         self._throughputs: deque[float] = deque(maxlen=_THROUGHPUT_WINDOW)
-        self.throughput: float | None = None
+        self.throughput: float | None = None  # median bytes per second of recent messages
         self.watching = False
-        self.wants_final = False
-        self.wanted: tuple[Tensor, Callable[[], None]] | None = None
+        self.wants_final = False  # whether the pending request is for the final model, not the initial weights
+        self.wanted: tuple[Tensor, Callable[[], None]] | None = None  # (destination, completion callback)
 
     def fetch(self, remote: RemotePeer) -> bool:
         """Start the next pending download from a reachable peer. Returns whether a read is in progress.
@@ -74,53 +68,54 @@ class WeightFetcher:
             for block in [*remote.announcements]:
                 if self._fetch_message(remote, block, address.slots, address.device):
                     return True
-            wanted = self.wanted
-            offered = address.final if self.wants_final else address.initial
-            if wanted is not None and offered:
+            request = self.wanted
+            weights_ptr = address.final if self.wants_final else address.initial
+            if request is not None and weights_ptr:
                 source = self._source  # several peers may offer the same weights, so read from only one
                 if source is None or source.ended or not (source.reachable and source.connection.reading):
                     self._source = remote
-                    self._fetch_full_weights(remote, offered, *wanted)
+                    self._fetch_full_weights(remote, weights_ptr, *request)
             elif self.watching and address.published and remote.published > remote.fetched:
                 self._fetch_snapshot(remote, address.published, address.words)
         return remote.connection.reading
 
-    def _fetch_message(self, remote: RemotePeer, block: int, slots: Mapping[int, int], device: int) -> bool:
+    def _fetch_message(self, remote: RemotePeer, block: int, slot_pointers: Mapping[int, int], device: int) -> bool:
         """Start downloading a message. Returns False if its address is unknown or no receive buffer is free."""
-        words, mailbox = remote.announcements[block], self.mailboxes.of(self.me.rank, block)
-        sequence = control_block.unpack_sequence(words[control_block.announcement_index(mailbox)])
+        announcement, mailbox = remote.announcements[block], self.mailboxes.of(self.me.rank, block)
+        sequence = control_block.unpack_sequence(announcement[control_block.announcement_index(mailbox)])
         slot_word_index = control_block.details_index(mailbox, sequence) + control_block.SLOT
-        slot = words[slot_word_index]
-        address = slots.get(slot & (SLOT_INDEX | ON_GPU), 0)  # a new slot's address may not have arrived yet
-        buffer = self._buffer_for((remote, block)) if address else None
-        if buffer is None:
+        slot_word = announcement[slot_word_index]
+        # The address of a newly allocated send buffer may not have arrived yet.
+        address = slot_pointers.get(slot_word & (SLOT_INDEX | ON_GPU), 0)
+        buffer_index = self._buffer_for((remote, block)) if address else None
+        if buffer_index is None:
             return False
 
         start_time = time.monotonic()
 
         def on_complete() -> None:
-            seconds = time.monotonic() - start_time
-            words[control_block.announcement_index(mailbox) + control_block.TRANSFER_NS] = round(seconds * 1e9)
-            self._throughputs.append(vector.nbytes / seconds)
+            elapsed_s = time.monotonic() - start_time
+            announcement[control_block.announcement_index(mailbox) + control_block.TRANSFER_NS] = round(elapsed_s * 1e9)
+            self._throughputs.append(vector.nbytes / elapsed_s)
             self.throughput = median(self._throughputs)
-            words[slot_word_index] = buffer | slot & ~SLOT_INDEX
-            for index in sorted(words, reverse=True):
-                remote.words[index] = words[index]
+            announcement[slot_word_index] = buffer_index | slot_word & ~SLOT_INDEX
+            for index in sorted(announcement, reverse=True):
+                remote.words[index] = announcement[index]
             del remote.announcements[block]
 
-        vector = self._spec.decode(self._buffers[buffer], slot)
+        vector = self._spec.decode(self._buffers[buffer_index], slot_word)
         remote.connection.read(
-            vector, address, vector.nbytes, on_complete, device if slot & ON_GPU else HOST_DEVICE_INDEX
+            vector, address, vector.nbytes, on_complete, device if slot_word & ON_GPU else HOST_DEVICE_INDEX
         )
         return True
 
     def _buffer_for(self, message: tuple[RemotePeer, int]) -> int | None:
         if message in self._buffer_owners:
             return self._buffer_owners.index(message)
-        free = (
+        free_indices = (
             index for index, owner in enumerate(self._buffer_owners) if owner is None or self._is_buffer_free(*owner)
         )
-        index = next(free, None)
+        index = next(free_indices, None)
         if index is not None:
             self._buffer_owners[index] = message
         return index
@@ -139,20 +134,20 @@ class WeightFetcher:
         return vector is self._registered
 
     def _fetch_full_weights(
-        self, remote: RemotePeer, address: int, vector: Tensor, arrived: Callable[[], None]
+        self, remote: RemotePeer, address: int, vector: Tensor, callback: Callable[[], None]
     ) -> None:
         if vector is not self._registered:
             self.agent.register(vector)
             self._registered = vector
 
-        def finish() -> None:
+        def on_complete() -> None:
             if self.wanted is not None:  # another host may have been faster
                 self.wanted = None
-                arrived()
+                callback()
 
-        remote.connection.read(vector, address, vector.nbytes, finish, HOST_DEVICE_INDEX)
+        remote.connection.read(vector, address, vector.nbytes, on_complete, HOST_DEVICE_INDEX)
 
-    def _fetch_snapshot(self, remote: RemotePeer, published: int, words: int) -> None:
+    def _fetch_snapshot(self, remote: RemotePeer, snapshots_ptr: int, header_ptr: int) -> None:
         """Read the next published block, then the header, which shows whether the block was overwritten meanwhile."""
         snapshots, header = self._snapshot_buffers(remote)
         ring_size, local_sequence = len(snapshots), remote.words[control_block.PUBLISHED] + 1
@@ -161,7 +156,7 @@ class WeightFetcher:
         remote.words[control_block.PUBLISHING] = local_sequence
 
         def read_header() -> None:
-            remote.connection.read(header, words, header.nbytes, on_complete, HOST_DEVICE_INDEX)
+            remote.connection.read(header, header_ptr, header.nbytes, on_complete, HOST_DEVICE_INDEX)
 
         def on_complete() -> None:
             header_values = header.tolist()
@@ -177,7 +172,11 @@ class WeightFetcher:
                 remote.published = max(remote.published, header_values[control_block.PUBLISHED])
 
         remote.connection.read(
-            block, published + remote_sequence % ring_size * block.nbytes, block.nbytes, read_header, HOST_DEVICE_INDEX
+            block,
+            snapshots_ptr + remote_sequence % ring_size * block.nbytes,
+            block.nbytes,
+            read_header,
+            HOST_DEVICE_INDEX,
         )
 
     def _snapshot_buffers(self, remote: RemotePeer) -> tuple[Tensor, Tensor]:
