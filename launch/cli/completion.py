@@ -52,17 +52,17 @@ def completion_script(parser: ArgumentParser, shell: str) -> str:
 
     for action in _walk_actions(parser):
         metavar = action.metavar if isinstance(action.metavar, str) else ""
-        if function := _COMPLETION_FUNCTIONS.get(metavar):
-            action.complete = {shell: f"({function})" if shell == "fish" else function}  # type: ignore[attr-defined]
+        if completion_function := _COMPLETION_FUNCTIONS.get(metavar):
+            action.complete = {shell: f"({completion_function})" if shell == "fish" else completion_function}  # type: ignore[attr-defined]
         elif metavar in ("DIR", "RUN_DIR"):
             action.complete = shtab.DIRECTORY  # type: ignore[attr-defined]
         elif metavar.startswith("FILE"):
             action.complete = shtab.FILE  # type: ignore[attr-defined]
-    keys = " ".join(f"{path}=" for path in sorted({*key_paths(RunConfig)}))
-    template = Path(__file__).with_suffix(f".{shell}")
-    preamble: Any = {shell: fill_template(template, recipes=" ".join(recipes()), keys=keys)}
-    text = str(shtab.complete(parser, shell, preamble=preamble))
-    return f"{text}\ncomplete -o bashdefault -F _gosgd gosgd\n" if shell == "bash" else text
+    config_keys = " ".join(f"{path}=" for path in sorted({*key_paths(RunConfig)}))
+    template_path = Path(__file__).with_suffix(f".{shell}")
+    preamble: Any = {shell: fill_template(template_path, recipes=" ".join(recipes()), keys=config_keys)}
+    script_text = str(shtab.complete(parser, shell, preamble=preamble))
+    return f"{script_text}\ncomplete -o bashdefault -F _gosgd gosgd\n" if shell == "bash" else script_text
 
 
 def _walk_actions(parser: ArgumentParser) -> Iterator[Action]:

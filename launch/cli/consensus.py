@@ -17,14 +17,14 @@ from gosgd.launch.argument_parser import add_option_with_default
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    names = "gosgd, gosgd_uniform, gosgd_adaptive, easgd_async, pairwise or package.module:Class"
-    schedules = "a graph such as ring, a .npy or .csv file, or package.module:function"
+    method_examples = "gosgd, gosgd_uniform, gosgd_adaptive, easgd_async, pairwise or package.module:Class"
+    topology_examples = "a graph such as ring, a .npy or .csv file, or package.module:function"
     add_option_with_default(
         parser,
         "--methods",
         "gosgd,persyn",
         "NAMES",
-        f"comma-separated methods to compare, such as {names}, or topologies: {schedules}",
+        f"comma-separated methods to compare, such as {method_examples}, or topologies: {topology_examples}",
     )
     parser.add_argument(
         "--option",

@@ -64,15 +64,15 @@ def run(args: Namespace) -> int:
     from gosgd.trainers.evaluation.trained_model import TrainedModel
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
-    file = None if args.json in (None, "-") else Path(args.json)
-    if file is not None and (file.is_dir() or not file.parent.is_dir()):
-        raise UserError(f"--json: got {file}, expected a file in a folder that exists, or - for standard output")
+    json_path = None if args.json in (None, "-") else Path(args.json)
+    if json_path is not None and (json_path.is_dir() or not json_path.parent.is_dir()):
+        raise UserError(f"--json: got {json_path}, expected a file in a folder that exists, or - for standard output")
     if args.confusion is not None:
         check_writable(args.confusion)
     add_working_directory_to_path()
     with contextlib.redirect_stdout(sys.stderr):  # keep prints from user code out of the JSON output
-        trained = TrainedModel(RunDirectory(args.run_dir), args.best, args.worker)
-        result = evaluate_final_model(trained, args.overrides)
+        trained_model = TrainedModel(RunDirectory(args.run_dir), args.best, args.worker)
+        result = evaluate_final_model(trained_model, args.overrides)
     if args.confusion is not None:
         if result.confusion is None:
             raise UserError(
@@ -85,25 +85,25 @@ def run(args: Namespace) -> int:
     for warning in result.warnings:
         print_message(f"warning: {one_line(warning)}")
 
-    summary = trained.stored_metrics()
+    stored_metrics = trained_model.stored_metrics()
     rows = [["", f"{result.samples:,} samples", "when selected" if args.best else "the run's summary"]]
     for name, value in result.metrics.items():
-        rows.append([name, number(value, metric_format(name)), number(summary.get(name), metric_format(name))])
-    terminal = sys.stderr if args.json == "-" else sys.stdout
-    print(table(rows), file=terminal)
+        rows.append([name, number(value, metric_format(name)), number(stored_metrics.get(name), metric_format(name))])
+    table_stream = sys.stderr if args.json == "-" else sys.stdout
+    print(table(rows), file=table_stream)
     if result.confusion is not None:
-        classes = class_table(result.confusion)
-        print(f"\n{classes.caption}\n{table(classes.rows)}", file=terminal)
+        per_class_table = class_table(result.confusion)
+        print(f"\n{per_class_table.caption}\n{table(per_class_table.rows)}", file=table_stream)
     if args.json == "-":
         print(to_json(result.metrics))
-    elif file is not None:
-        with remove_on_write_error(file):
-            file.write_text(to_json(result.metrics) + "\n")
+    elif json_path is not None:
+        with remove_on_write_error(json_path):
+            json_path.write_text(to_json(result.metrics) + "\n")
     return DONE
 
 
 def _confusion_rows(matrix: ConfusionMatrix) -> Iterator[Row]:
     yield ["class", "samples", "accuracy", *(f"predicted_{name}" for name in matrix.classes)]
     for true_label, name in enumerate(matrix.classes):
-        counts = [matrix.counts[true_label, predicted] for predicted in range(len(matrix.classes))]
+        counts = [matrix.counts[true_label, predicted_label] for predicted_label in range(len(matrix.classes))]
         yield [name, sum(counts), counts[true_label] / sum(counts) if any(counts) else None, *counts]

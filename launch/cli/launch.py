@@ -18,65 +18,73 @@ from gosgd.launch.cli.slurm_options import add_slurm_options
 
 
 class _TargetParser(Parser):
-    """Treats the arguments after `--` as script arguments if a script or module precedes the `--`."""
+    """Parser for `gosgd launch TARGET` that forwards the arguments after `--` to the user's training script, if any."""
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         argv, script_arguments = list(args), []
         if "--" in argv:
-            end = argv.index("--")
-            if any(arg == "-m" or (arg.endswith(".py") and "=" not in arg) for arg in argv[:end]):
-                argv, script_arguments = argv[:end], argv[end + 1 :]
-        parsed, rest = super().parse_known_args(argv, namespace)
-        parsed.script_arguments = script_arguments
-        return parsed, rest
+            separator_index = argv.index("--")
+            if any(arg == "-m" or (arg.endswith(".py") and "=" not in arg) for arg in argv[:separator_index]):
+                argv, script_arguments = argv[:separator_index], argv[separator_index + 1 :]
+        parsed_args, unknown_args = super().parse_known_args(argv, namespace)
+        parsed_args.script_arguments = script_arguments
+        return parsed_args, unknown_args
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    targets = parser.add_subparsers(
+    subparsers = parser.add_subparsers(
         dest="target", required=True, metavar="slurm|kubernetes", parser_class=_TargetParser
     )
-    for name, file, node, add_options in (
+    for name, output_description, node_term, add_options in (
         ("slurm", "an sbatch script for SLURM", "node", _add_slurm_arguments),
         ("kubernetes", "a Kubernetes manifest", "pod", _add_kubernetes_arguments),
     ):
-        options = targets.add_parser(name, help=f"write {file}", description=f"Write {file}.")
-        options.add_argument("config", metavar="CONFIG|SCRIPT", help="a YAML file, a recipe, or a script (.py)")
-        options.add_argument(
+        subparser = subparsers.add_parser(
+            name, help=f"write {output_description}", description=f"Write {output_description}."
+        )
+        subparser.add_argument("config", metavar="CONFIG|SCRIPT", help="a YAML file, a recipe, or a script (.py)")
+        subparser.add_argument(
             "overrides", nargs="*", default=[], metavar="key=value", help="override a configuration key in CONFIG"
         )
-        options.add_argument("--nodes", type=int, required=True, metavar="N", help=f"number of {node}s")
-        per_node = options.add_mutually_exclusive_group(required=True)
-        per_node.add_argument(
-            "--gpus-per-node", type=int, metavar="G", help=f"GPUs per {node}; one worker runs on each GPU"
+        subparser.add_argument("--nodes", type=int, required=True, metavar="N", help=f"number of {node_term}s")
+        per_node_group = subparser.add_mutually_exclusive_group(required=True)
+        per_node_group.add_argument(
+            "--gpus-per-node", type=int, metavar="G", help=f"GPUs per {node_term}; one worker runs on each GPU"
         )
-        per_node.add_argument(
-            "--workers-per-node", type=int, metavar="W", help=f"workers per {node}, for training on CPUs"
+        per_node_group.add_argument(
+            "--workers-per-node", type=int, metavar="W", help=f"workers per {node_term}, for training on CPUs"
         )
-        options.add_argument("--elastic", action="store_true", help=f"let {node}s join and leave the running job")
-        add_options(options)
-        _add_script_arguments(options)
-        options.set_defaults(parser=options)
+        subparser.add_argument(
+            "--elastic", action="store_true", help=f"let {node_term}s join and leave the running job"
+        )
+        add_options(subparser)
+        _add_script_arguments(subparser)
+        subparser.set_defaults(parser=subparser)
 
 
 def _add_script_arguments(parser: ArgumentParser) -> None:
     group = parser.add_argument_group(
         "options for a training script, as in gosgd run (put the script's own arguments after --)"
     )
-    add = group.add_argument
-    add("-m", dest="is_module", action="store_true", help="run SCRIPT as a module, like python -m")
-    add("--run-dir", dest="dir", metavar="DIR", help="run directory (default: runs/NAME)")
+    add_option = group.add_argument
+    add_option("-m", dest="is_module", action="store_true", help="run SCRIPT as a module, like python -m")
+    add_option("--run-dir", dest="dir", metavar="DIR", help="run directory (default: runs/NAME)")
     add_script_options(group)
-    add("--restarts", type=int, metavar="N", help="maximum consecutive restarts of a failed worker")
-    add("--max-workers", type=int, metavar="N", help="maximum number of workers, including those that join later")
-    add(
+    add_option("--restarts", type=int, metavar="N", help="maximum consecutive restarts of a failed worker")
+    add_option(
+        "--max-workers", type=int, metavar="N", help="maximum number of workers, including those that join later"
+    )
+    add_option(
         "--grace",
         dest="grace_s",
         type=duration,
         metavar="T",
         help="time that workers get to save a checkpoint after SIGTERM or Ctrl-C",
     )
-    add("--checkpoint-every", dest="checkpoint_every_s", type=duration, metavar="T", help="time between checkpoints")
-    add("--log-every", type=int, metavar="N", help="logging interval for metrics, in steps")
+    add_option(
+        "--checkpoint-every", dest="checkpoint_every_s", type=duration, metavar="T", help="time between checkpoints"
+    )
+    add_option("--log-every", type=int, metavar="N", help="logging interval for metrics, in steps")
 
 
 def _add_slurm_arguments(parser: ArgumentParser) -> None:

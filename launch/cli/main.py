@@ -35,9 +35,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         atexit.register(gc.freeze)  # skips the slow garbage collection of torch's objects at exit
     restore_standard_streams()
     try:
-        code = _run(arguments)
+        exit_status = _run(arguments)
     except SystemExit as end:
-        code = exit_code(end)
+        exit_status = exit_code(end)
     try:
         sys.stdout.flush()
     except BrokenPipeError:  # stdout was piped to a program that has exited, such as `head`
@@ -46,7 +46,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _discard_output()
         print_message(f"standard output: {error.strerror}")
         return FAILED
-    return code
+    return exit_status
 
 
 def _run(arguments: Sequence[str] | None) -> int:
@@ -60,7 +60,7 @@ def _run(arguments: Sequence[str] | None) -> int:
         print_message("interrupted")
         return 128 + signal.SIGINT
     except BrokenPipeError as error:
-        if not _is_stdout_closed():  # the broken pipe belongs to user code
+        if not _is_stdout_closed():  # some other pipe broke, such as one in user code, so it is a real error
             return report(error)
         _discard_output()
         return DONE

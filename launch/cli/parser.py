@@ -45,16 +45,16 @@ COMMANDS = {
 
 
 class _GroupedHelp(WideHelpFormatter):
-    """Lists the commands by purpose. Only the formatting changes, so Sphinx and shtab see ordinary subparsers."""
+    """Groups the subcommands into sections in `--help`, without changing the parser's structure."""
 
     def add_argument(self, action: Action) -> None:
         if not isinstance(action, _SubParsersAction):
             super().add_argument(action)
             return
-        entries = {entry.dest: entry for entry in action._get_subactions()}
+        actions_by_command = {subaction.dest: subaction for subaction in action._get_subactions()}
         for title, modules in COMMANDS.items():
             self.start_section(title)
-            self.add_arguments([entries[_command_name(module)] for module in modules])
+            self.add_arguments([actions_by_command[_command_name(module)] for module in modules])
             self.end_section()
 
 
@@ -78,27 +78,27 @@ def parser() -> Parser:
         "Exit codes: 0 done, 1 failed, 2 invalid input, 128 + N ended by signal N."
     )
     root_parser.add_argument("--version", action="version", version=f"gosgd {__version__}")
-    parsers = root_parser.add_subparsers(title="commands", dest="command", required=True, metavar="command")
+    subparsers = root_parser.add_subparsers(title="commands", dest="command", required=True, metavar="command")
     for module in chain.from_iterable(COMMANDS.values()):
         first_paragraph, _, epilog = str(module.__doc__).partition("\n\n")
         summary = first_paragraph.partition(": ")[2]
-        command = parsers.add_parser(
+        subparser = subparsers.add_parser(
             _command_name(module),
             help=summary.rstrip("."),
             description=f"{summary[0].upper()}{summary[1:]}",
             epilog=epilog.rstrip(),
         )
-        command.set_defaults(function=module.run, parser=command, whole=root_parser)
-        module.add_arguments(command)
+        subparser.set_defaults(function=module.run, parser=subparser, whole=root_parser)
+        module.add_arguments(subparser)
     return root_parser
 
 
 def parse(arguments: Sequence[str] | None) -> Namespace:
     """Parse a command line; exits if it is invalid."""
-    args, rest = parser().parse_known_args(arguments)
+    args, unknown_args = parser().parse_known_args(arguments)
     # argparse does not accept positional arguments after an option: `gosgd train digits --workers 4 run.dir=here`.
-    if hasattr(args, "overrides") and all("=" in arg and not arg.startswith("-") for arg in rest):
-        args.overrides += rest
-    elif rest:
-        args.parser.unknown(rest)
+    if hasattr(args, "overrides") and all("=" in arg and not arg.startswith("-") for arg in unknown_args):
+        args.overrides += unknown_args
+    elif unknown_args:
+        args.parser.unknown(unknown_args)
     return args

@@ -62,8 +62,8 @@ def run(args: Namespace) -> int:
     add_working_directory_to_path()
     stdout = sys.stdout
     with contextlib.redirect_stdout(sys.stderr):  # keep prints from user code out of the CSV output
-        trained = TrainedModel(RunDirectory(args.run_dir), args.best, args.worker)
-        prediction = Prediction(trained, [*overrides, *args.overrides], args.probabilities)
+        trained_model = TrainedModel(RunDirectory(args.run_dir), args.best, args.worker)
+        prediction = Prediction(trained_model, [*overrides, *args.overrides], args.probabilities)
         if args.out in (None, Path("-")):
             write_rows(stdout, prediction.rows(paths))
         else:
@@ -74,13 +74,13 @@ def run(args: Namespace) -> int:
     return DONE
 
 
-def _check_paths(inputs: list[Path], out: Path | None) -> None:
-    if not inputs:
+def _check_paths(input_paths: list[Path], output_path: Path | None) -> None:
+    if not input_paths:
         raise UserError("got no INPUT, expected a table, images or a folder to predict on; pass its path after RUN_DIR")
-    for path in inputs:
+    for path in input_paths:
         if not path.exists():
             raise UserError(f"found no file or folder {path} (in {Path.cwd()}), expected a table, images or a folder")
-        if out is not None and out.exists() and out.samefile(path):
-            raise UserError(f"--out: got {out}, which is the input; expected another file")
-    if out is not None:
-        check_writable(out)
+        if output_path is not None and output_path.exists() and output_path.samefile(path):
+            raise UserError(f"--out: got {output_path}, which is the input; expected another file")
+    if output_path is not None:
+        check_writable(output_path)

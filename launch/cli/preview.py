@@ -64,18 +64,18 @@ def run(args: Namespace) -> int:
         raise UserError(f"--samples: got {args.samples}, expected 1 or more")
     use_color = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
     with contextlib.redirect_stdout(sys.stderr):  # keep prints from user code out of the JSON output
-        loaded = read(args.config, args.overrides, args.workers)
-        with locate_errors(loaded, "data"):
-            data = _load_data(loaded.config, args.all)
-            coding = choose_codec(args.tokenizer, _find_tokenizer(loaded.config, data), data.bytes_per_token == 1)
-            result = preview(data, args.samples, coding.decode, use_color)
-            shards = describe_shards(loaded.config, data)
+        loaded_config = read(args.config, args.overrides, args.workers)
+        with locate_errors(loaded_config, "data"):
+            data = _load_data(loaded_config.config, args.all)
+            codec = choose_codec(args.tokenizer, _find_tokenizer(loaded_config.config, data), data.bytes_per_token == 1)
+            result = preview(data, args.samples, codec.decode, use_color)
+            shard_table = describe_shards(loaded_config.config, data)
     if args.json:
         print(json.dumps([dataclasses.asdict(sample) for sample in result.samples], indent=2), flush=True)
     else:
         print(result.page, end="\n\n", flush=True)
-    if shards is not None:
-        print(shards, end="\n\n", file=sys.stderr if args.json else sys.stdout, flush=True)
+    if shard_table is not None:
+        print(shard_table, end="\n\n", file=sys.stderr if args.json else sys.stdout, flush=True)
     if data.summary is not None:
         print(f"data: {one_line(data.summary)}", file=sys.stderr if args.json else sys.stdout, flush=True)
     for warning in [*data.warnings, *check_images(data, args.all)]:
@@ -91,11 +91,11 @@ def _load_data(run: RunConfig, read_all: bool) -> Data:
     config = run.data
     if isinstance(config, TextConfig) and config.name == "text" and not read_all and config.partition is None:
         return text_preview(config)
-    # With a partition, keep `in_memory`: preloading drops corrupt images, which changes the data shards.
+    # With `data.partition`, keep `in_memory` as in training: it drops corrupt images, which changes each worker's data.
     disabled_options = ("normalize", "in_memory") if config.partition is None else ("normalize",)
-    changes = {name: False for name in disabled_options if name in type(config).model_fields}
-    train = run.train.model_copy(update={"keep_encoding": False})  # a saved encoding would normalize the values
-    return load_run_data(run.model_copy(update={"data": config.model_copy(update=changes), "train": train}))
+    overrides = {name: False for name in disabled_options if name in type(config).model_fields}
+    train_cfg = run.train.model_copy(update={"keep_encoding": False})  # do not reuse saved normalization
+    return load_run_data(run.model_copy(update={"data": config.model_copy(update=overrides), "train": train_cfg}))
 
 
 def _find_tokenizer(run: RunConfig, data: Data) -> Tokenizer | None:
@@ -103,7 +103,7 @@ def _find_tokenizer(run: RunConfig, data: Data) -> Tokenizer | None:
     from gosgd.trainers.hub.tokenizer import load_tokenizer
     from gosgd.trainers.models.pretrained import PretrainedConfig
 
-    has_unknown_ids = data.task == "language_model" and data.tokenizer is None and data.bytes_per_token != 1
-    if has_unknown_ids and isinstance(run.model, PretrainedConfig):
+    needs_tokenizer = data.task == "language_model" and data.tokenizer is None and data.bytes_per_token != 1
+    if needs_tokenizer and isinstance(run.model, PretrainedConfig):
         return load_tokenizer(run.model.path, run.model.trust_remote_code)
     return data.tokenizer

@@ -20,21 +20,21 @@ from gosgd.utils.errors import UserError
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    actions = parser.add_subparsers(dest="action", required=True, metavar="list|copy")
-    actions.add_parser(
+    subparsers = parser.add_subparsers(dest="action", required=True, metavar="list|copy")
+    subparsers.add_parser(
         "list",
         help="list all recipes with a short description",
         description="List all recipes with a short description.",
         epilog="example:\n  gosgd recipes list",
     )
-    copy = actions.add_parser(
+    copy_parser = subparsers.add_parser(
         "copy",
         help="copy a recipe to edit it",
         description="Copy a recipe to edit it.",
         epilog="examples:\n  gosgd recipes copy digits\n  gosgd recipes copy cifar10 jobs/mine.yaml",
     )
-    copy.add_argument("name", metavar="RECIPE", help="a name that `gosgd recipes list` prints")
-    copy.add_argument(
+    copy_parser.add_argument("name", metavar="RECIPE", help="a name that `gosgd recipes list` prints")
+    copy_parser.add_argument(
         "destination",
         nargs="?",
         metavar="FILE|DIR",
@@ -44,8 +44,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     if args.action == "list":
-        files = {name: recipe_path(name) for name in recipes()} | bundled_sweeps()
-        print(table([(name, _first_sentence(file.read_text())) for name, file in files.items()], left=2))
+        recipe_files = {name: recipe_path(name) for name in recipes()} | bundled_sweeps()
+        print(table([(name, _first_sentence(file.read_text())) for name, file in recipe_files.items()], left=2))
         return 0
     source = bundled_sweeps().get(args.name) or recipe_path(args.name)
     target = Path(args.destination or f"{args.name}.yaml")

@@ -20,7 +20,7 @@ from gosgd.utils.atomic_files import to_json
 from gosgd.utils.errors import UserError
 
 TOLERANCE = 1e-5
-"""Maximum relative difference between the replayed and the recorded weights that float32 rounding explains."""
+"""Maximum relative difference allowed between replayed and recorded weights, to account for float32 rounding."""
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -51,33 +51,33 @@ def run(args: Namespace) -> int:
 
     add_working_directory_to_path()
     path = args.run_dir
-    exchange = load_config(RunDirectory(path)).exchange
-    if isinstance(exchange, MatrixConfig) and exchange.update_rule() is not None:
+    exchange_config = load_config(RunDirectory(path)).exchange
+    if isinstance(exchange_config, MatrixConfig) and exchange_config.update_rule() is not None:
         raise UserError(f"{path}: a run with an update rule cannot be replayed; record a run without exchange.rule")
-    if custom := custom_class(METHODS.get(exchange.method)):
+    if custom_cls := custom_class(METHODS.get(exchange_config.method)):
         print_message(
-            f"warning: the code of {custom.__name__} is not run. The replay applies the recorded exchanges, and"
+            f"warning: the code of {custom_cls.__name__} is not run. The replay applies the recorded exchanges, and"
             " may mistake any other weight change made by that class for a local update"
         )
-    replayed = replay(RunDirectory(path))
-    if not replayed.deviations:
+    replay_result = replay(RunDirectory(path))
+    if not replay_result.deviations:
         raise UserError(
             f"{path}: no worker of this run ended normally, so there are no final weights to compare the replay"
             " with; expected a finished run"
         )
-    largest = float(np.max([worker.relative for worker in replayed.deviations]))  # unlike `max`, propagates NaN
+    max_error = float(np.max([worker.relative for worker in replay_result.deviations]))  # np.max keeps NaN
     results: dict[str, Any] = {
-        "moves": dict(replayed.moves),
-        "workers": [dataclasses.asdict(worker) for worker in replayed.deviations],
-        "largest_relative": largest,
+        "moves": dict(replay_result.moves),
+        "workers": [dataclasses.asdict(worker) for worker in replay_result.deviations],
+        "largest_relative": max_error,
         "tolerance": TOLERANCE,
     }
     print(to_json(results, indent=2) if args.json else format_results(results))
-    if math.isnan(largest):
+    if math.isnan(max_error):
         raise RunFailedError(f"{path}: the replay cannot be compared with the run, because the weights contain NaN")
-    if largest > TOLERANCE:
+    if max_error > TOLERANCE:
         raise RunFailedError(
-            f"{path}: the replayed weights differ from the run's final weights by {largest:.1e} (relative), more than"
+            f"{path}: the replayed weights differ from the run's final weights by {max_error:.1e} (relative), more than"
             f" {TOLERANCE:g}: the run did not do what its trace says"
         )
     return DONE
@@ -91,5 +91,5 @@ def format_results(results: dict[str, Any]) -> str:
     rows += [
         [worker["member"], f"{worker['largest']:.2e}", f"{worker['relative']:.1e}"] for worker in results["workers"]
     ]
-    largest = f"largest relative deviation {results['largest_relative']:.1e}, tolerance {results['tolerance']:g}"
-    return f"replayed {op_counts}\n{table(rows)}\n{largest}"
+    summary_line = f"largest relative deviation {results['largest_relative']:.1e}, tolerance {results['tolerance']:g}"
+    return f"replayed {op_counts}\n{table(rows)}\n{summary_line}"

@@ -85,13 +85,13 @@ def run(args: Namespace) -> int:
     if args.workers is not None and args.workers < 1:
         raise UserError(f"got --workers {args.workers}, expected 1 or more")
     if is_child_of_torchrun():
-        workers = int(os.environ["WORLD_SIZE"])
-        if target != LaunchTarget() or args.workers not in (None, workers):
+        world_size = int(os.environ["WORLD_SIZE"])
+        if target != LaunchTarget() or args.workers not in (None, world_size):
             raise UserError(
-                f"--join, --listen and --workers cannot be used under torchrun, which started {workers} workers"
+                f"--join, --listen and --workers cannot be used under torchrun, which started {world_size} workers"
                 " already; remove them"
             )
-        args.workers = workers
+        args.workers = world_size
         target = LaunchTarget(torchrun=True)
     elif torchrun_options.need_torchrun:
         return torchrun_options.start_torchrun(args.workers, args.grace, _command_under_torchrun(args))

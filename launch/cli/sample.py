@@ -72,41 +72,48 @@ def run(args: Namespace) -> int:
     _check_options(args)
     add_working_directory_to_path()
     folder = ModelFolder(args.run_dir, args.trust_remote_code)
-    loaded = folder.load()
-    inputs = loaded.inputs
-    is_chat = _is_chat(args, loaded)
+    text_model = folder.load()
+    input_spec = text_model.inputs
+    is_chat = _is_chat(args, text_model)
     stop_token_ids: list[int] = []
     stop_strings: list[str] = []
-    if args.tokenizer is None and loaded.tokenizer is not None:
-        coding = TokenCodec(
-            partial(prompt_ids, loaded.tokenizer, is_chat=is_chat),
-            partial(loaded.tokenizer.decode, skip_special_tokens=True),
+    if args.tokenizer is None and text_model.tokenizer is not None:
+        codec = TokenCodec(
+            partial(prompt_ids, text_model.tokenizer, is_chat=is_chat),
+            partial(text_model.tokenizer.decode, skip_special_tokens=True),
         )
-        markers = stop_markers(loaded.tokenizer)
-        special_tokens = [marker for marker in markers if marker in added_tokens(loaded.tokenizer)]
+        end_markers = stop_markers(text_model.tokenizer)
+        special_tokens = [marker for marker in end_markers if marker in added_tokens(text_model.tokenizer)]
         stop_token_ids = [
-            *eos_token_ids(loaded.tokenizer, loaded.model),
-            *loaded.tokenizer.convert_tokens_to_ids(special_tokens),
+            *eos_token_ids(text_model.tokenizer, text_model.model),
+            *text_model.tokenizer.convert_tokens_to_ids(special_tokens),
         ]
-        stop_strings = [marker for marker in markers if is_chat and marker not in special_tokens]
+        stop_strings = [marker for marker in end_markers if is_chat and marker not in special_tokens]
     else:
-        coding = choose_codec(args.tokenizer, None, inputs.is_bytes)
-    tokens = coding.encode(args.prompt)
-    max_token_id = inputs.classes - 1 if inputs.classes else math.inf
+        codec = choose_codec(args.tokenizer, None, input_spec.is_bytes)
+    tokens = codec.encode(args.prompt)
+    max_token_id = input_spec.classes - 1 if input_spec.classes else math.inf
     if not tokens or min(tokens) < 0 or max(tokens) > max_token_id:
         raise UserError(f"TEXT: got token ids {tokens[:5]}, expected at least one, each from 0 to {max_token_id}")
     if folder.run is None or folder.run.run.device != "cpu":
-        move_to_gpu(loaded.model)
-    options = args.length, inputs.context, args.temperature, args.seed, inputs.classes or None, stop_token_ids
+        move_to_gpu(text_model.model)
+    sampling_args = (
+        args.length,
+        input_spec.context,
+        args.temperature,
+        args.seed,
+        input_spec.classes or None,
+        stop_token_ids,
+    )
 
     def is_complete(new_tokens: list[int]) -> bool:
-        return any(marker in coding.decode(new_tokens) for marker in stop_strings)
+        return any(marker in codec.decode(new_tokens) for marker in stop_strings)
 
-    # Some GPU kernels support only half precision.
-    device = next(loaded.model.parameters()).device
-    with Precision(inputs.precision, device).forward() if device.type != "cpu" else contextlib.nullcontext():
-        new_tokens = generate(loaded.model, tokens, *options, is_complete)
-    text = coding.decode(new_tokens if is_chat else [*tokens, *new_tokens])
+    # On a GPU, generate in the training precision, because some kernels support only half precision.
+    device = next(text_model.model.parameters()).device
+    with Precision(input_spec.precision, device).forward() if device.type != "cpu" else contextlib.nullcontext():
+        new_tokens = generate(text_model.model, tokens, *sampling_args, is_complete)
+    text = codec.decode(new_tokens if is_chat else [*tokens, *new_tokens])
     for marker in stop_strings:
         text = text.partition(marker)[0]
     print(text)
@@ -122,16 +129,16 @@ def _check_options(args: Namespace) -> None:
         raise UserError(f"--temperature: got {args.temperature}, expected 0 or more")
 
 
-def _is_chat(args: Namespace, loaded: TextModel) -> bool:
+def _is_chat(args: Namespace, text_model: TextModel) -> bool:
     """Return whether to treat the prompt as a chat message rather than as plain text."""
-    if args.text_as == "message" and getattr(loaded.tokenizer, "chat_template", None) is None:
+    if args.text_as == "message" and getattr(text_model.tokenizer, "chat_template", None) is None:
         raise UserError(
             "`--as message` needs a chat template, which this model does not have; use --as beginning to continue TEXT"
             " as plain text"
         )
-    if args.text_as is None and loaded.is_guessed and loaded.inputs.is_chat:
+    if args.text_as is None and text_model.is_guessed and text_model.inputs.is_chat:
         print_message(
             "TEXT is taken as a chat message, because the tokenizer has a chat template; to continue it as plain text,"
             " pass `--as beginning`"
         )
-    return loaded.inputs.is_chat if args.text_as is None else bool(args.text_as == "message")
+    return text_model.inputs.is_chat if args.text_as is None else bool(args.text_as == "message")

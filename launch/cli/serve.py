@@ -23,7 +23,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    """Run a `TCPStore` server until interrupted. Clients encrypt the records, so this host needs no job secret."""
+    """Run a `TCPStore` server until interrupted. It only stores encrypted values, so it needs no encryption key."""
     from gosgd.launch.rendezvous.address import Address
     from gosgd.launch.rendezvous.tcp_store import serve
     from gosgd.launch.supervisor.interruption import Interruption

@@ -24,34 +24,36 @@ from gosgd.utils.errors import UserError
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add = parser.add_argument
-    add("config", metavar="CONFIG", help="a YAML file, which may list variants, or the name of a recipe")
-    add(
+    add_option = parser.add_argument
+    add_option("config", metavar="CONFIG", help="a YAML file, which may list variants, or the name of a recipe")
+    add_option(
         "overrides",
         nargs="*",
         default=[],
         metavar="key=a,b",
         help="a configuration key and the values to sweep: a,b,c or range(start,stop,step)",
     )
-    add(
+    add_option(
         "--out",
         type=Path,
         metavar="DIR",
         help="output directory for the runs and the report (default: runs/CONFIG-sweep)",
     )
-    add("--workers", metavar="N", help="workers per run; short for run.workers=N")
-    add("--parallel", type=int, metavar="N", help="at most N runs at a time (default: as many as fit)")
-    add("--gpus-per-run", type=int, metavar="G", help="at most G GPUs for a run (default: one for each worker)")
-    add("--ignore-changed-files", action="store_true", help="reuse finished runs even if your code or data has changed")
+    add_option("--workers", metavar="N", help="workers per run; short for run.workers=N")
+    add_option("--parallel", type=int, metavar="N", help="at most N runs at a time (default: as many as fit)")
+    add_option("--gpus-per-run", type=int, metavar="G", help="at most G GPUs for a run (default: one for each worker)")
+    add_option(
+        "--ignore-changed-files", action="store_true", help="reuse finished runs even if your code or data has changed"
+    )
     add_target_option(parser)
-    add("--dry-run", action="store_true", help="check and list the runs without starting them")
-    slurm = parser.add_argument_group("SLURM options (runs use CPUs unless --gpus-per-run is given)")
-    slurm.add_argument(
+    add_option("--dry-run", action="store_true", help="check and list the runs without starting them")
+    slurm_group = parser.add_argument_group("SLURM options (runs use CPUs unless --gpus-per-run is given)")
+    slurm_group.add_argument(
         "--slurm",
         action="store_true",
         help="write a job array script, slurm.sh, to the --out directory instead of training",
     )
-    add_slurm_options(slurm)
+    add_slurm_options(slurm_group)
 
 
 def run(args: Namespace) -> int:
@@ -78,14 +80,18 @@ def _write_slurm_array(args: Namespace) -> int:
     from gosgd.launch.sweep.folder import SweepEntry, SweepFolder
     from gosgd.launch.sweep.runs import JOBS_DIR
 
-    def check(entries: Sequence[SweepEntry]) -> list[CheckedRun]:
+    def validate_runs(entries: Sequence[SweepEntry]) -> list[CheckedRun]:
         slurm.check_options(args, max(entry.loaded.config.run.grace_s for entry in entries), "run.grace_s")
         return check_runs(entries, args.gpus_per_run or 0, on_this_host=False)
 
-    def write(destination: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> None:
-        task = ["-m", attempt.__name__, str(destination.path.absolute())]
+    def write_job_array(sweep_folder: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> None:
+        task_argv = ["-m", attempt.__name__, str(sweep_folder.path.absolute())]
         script = write_array(
-            args, destination.path, destination.path / JOBS_DIR, task, {run.name: needs for run, needs in runs}
+            args,
+            sweep_folder.path,
+            sweep_folder.path / JOBS_DIR,
+            task_argv,
+            {run.name: resources for run, resources in runs},
         )
         print(script)
         if args.submit:
@@ -93,4 +99,4 @@ def _write_slurm_array(args: Namespace) -> int:
 
     folder, combinations = command.plan(args)
     reject_control_characters("--out", folder.path)
-    return command.run_sweep(folder, combinations, check, write, args.dry_run)
+    return command.run_sweep(folder, combinations, validate_runs, write_job_array, args.dry_run)

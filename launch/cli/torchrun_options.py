@@ -23,7 +23,7 @@ _TRANSLATED_OPTIONS = ("nproc_per_node", "max_restarts", "shutdown_timeout", "mo
 _NODE_OPTIONS = ("nnodes", "standalone", "master_addr", "master_port", "role")
 """Options that are forwarded to torchrun if torchrun is used, and handled by gosgd otherwise."""
 _NEED_TORCHRUN = ("numa_binding", "virtual_local_rank")
-"""Options that require torchrun even on one node. Each worker gets the CPUs and GPUs of one torchrun child process."""
+"""Options that only torchrun implements, so the job must start under torchrun even on a single node."""
 _ONLY_WITH_TORCHRUN = (
     "node_rank",
     "rdzv_backend",
@@ -53,7 +53,7 @@ _ALIASES = {"redirects": ["-r"], "tee": ["-t"], "nnodes": ["--nnode"], "nproc_pe
 """torchrun's short flags and commonly used abbreviations."""
 _ENV_VAR_BY_OPTION = {"master_addr": "MASTER_ADDR", "master_port": "MASTER_PORT", "role": "ROLE_NAME"}
 _SUPERVISOR_EXIT_S = 5
-"""Seconds that the supervisor needs to exit after its workers have exited."""
+"""Added to torchrun's shutdown timeout, so that the launcher has time to exit after its workers."""
 
 
 def add_torchrun_options(parser: ArgumentParser) -> None:
@@ -76,9 +76,6 @@ def _flag(name: str) -> str:
 class TorchrunOptions:
     """The torchrun options given on the command line or in environment variables such as PET_NNODES.
 
-    Attributes:
-        need_torchrun: whether the job has to start under torchrun.
-
     Raises:
         UserError: a value is invalid, or the options conflict with each other, `--listen` or `--join`.
     """
@@ -91,7 +88,7 @@ class TorchrunOptions:
         if is_child_of_torchrun():
             for name in self._values.keys() - {"module"}:
                 raise UserError(f"{_flag(name)} is an option of torchrun; move it before `-m gosgd`")
-        elif not joins_or_listens and args.workers is None:  # a cluster may set PET_* for every command
+        elif not joins_or_listens and args.workers is None:  # explicit gosgd options disable torchrun's PET_* variables
             self._values = _options_from_env() | self._values
         is_multi_node = self._max_nodes() > 1
         self.need_torchrun = is_multi_node or any(name in self._values for name in _NEED_TORCHRUN)
@@ -115,10 +112,10 @@ class TorchrunOptions:
 
     def _max_nodes(self) -> int:
         text = self._values.get("nnodes", "1")
-        counts = [int(count) for count in text.split(":")] if re.fullmatch(r"\d+(:\d+)?", text) else [0]
-        if not 1 <= counts[0] <= counts[-1]:
+        node_counts = [int(count) for count in text.split(":")] if re.fullmatch(r"\d+(:\d+)?", text) else [0]
+        if not 1 <= node_counts[0] <= node_counts[-1]:
             raise UserError(f"--nnodes: got {text!r}, expected a number of 1 or more, or MIN:MAX")
-        return counts[-1]
+        return node_counts[-1]
 
     def _int_option(self, name: str, highest: float = math.inf) -> int | None:
         text = self._values.get(name)
@@ -140,15 +137,17 @@ class TorchrunOptions:
             args.workers = 1  # torchrun's default
         if (restarts := self._int_option("max_restarts")) is not None:
             args.restarts = restarts
-        if (seconds := self._int_option("shutdown_timeout")) is not None:
-            args.grace = float(seconds)
+        if (timeout_s := self._int_option("shutdown_timeout")) is not None:
+            args.grace = float(timeout_s)
         args.is_module = args.is_module or "module" in values
         if "no_python" in values and "run_path" not in values and args.script:
             args.script[0] = _find_python_script(args.script[0])
-        ignored = _IGNORED_OPTIONS if self.need_torchrun else (*_ONLY_WITH_TORCHRUN, *_IGNORED_OPTIONS)
-        if names := [name for name in ignored if name in values]:
-            logs = "; the logs of all workers are in the run directory" if set(names) & set(_LOGGING_OPTIONS) else ""
-            print_message(f"these torchrun options have no effect here: {', '.join(map(_flag, names))}{logs}")
+        ignored_options = _IGNORED_OPTIONS if self.need_torchrun else (*_ONLY_WITH_TORCHRUN, *_IGNORED_OPTIONS)
+        if names := [name for name in ignored_options if name in values]:
+            logs_hint = (
+                "; the logs of all workers are in the run directory" if set(names) & set(_LOGGING_OPTIONS) else ""
+            )
+            print_message(f"these torchrun options have no effect here: {', '.join(map(_flag, names))}{logs_hint}")
 
     def variables(self) -> dict[str, str]:
         """Return the environment variables to set for the script. Port 0 is omitted, so that a free port is chosen."""
@@ -173,13 +172,13 @@ class TorchrunOptions:
         for name, value in self._values.items():
             if name in (*_FORWARDED_OPTIONS, "max_restarts"):
                 argv.append(_flag(name) if name in _BOOLEAN_OPTIONS else f"{_flag(name)}={value}")
-        for name in ("no_python", "run_path", "shutdown_timeout", *_IGNORED_OPTIONS):  # not meant for `-m gosgd`
+        for name in ("no_python", "run_path", "shutdown_timeout", *_IGNORED_OPTIONS):  # hide these from torchrun
             os.environ.pop(f"PET_{name.upper()}", None)
         os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(grace_s) + _SUPERVISOR_EXIT_S))
         try:
-            options = run.parse_args([*argv, "-m", "gosgd", *command])  # type: ignore[no-untyped-call]
-            with report_missing_nodes(options):
-                run.run(options)  # type: ignore[no-untyped-call]
+            torchrun_args = run.parse_args([*argv, "-m", "gosgd", *command])  # type: ignore[no-untyped-call]
+            with report_missing_nodes(torchrun_args):
+                run.run(torchrun_args)  # type: ignore[no-untyped-call]
         except ChildFailedError as error:  # the child process has already printed its error
             return max(FAILED, *(failure.exitcode for failure in error.failures.values()))
         except SignalException as error:
@@ -197,22 +196,22 @@ def _options_from_env() -> dict[str, str]:
     return {name: value for name, value in values.items() if value and not (name in _BOOLEAN_OPTIONS and value == "0")}
 
 
-def _workers_per_node(processes: str, group_size: int) -> int:
-    """Convert `--nproc-per-node` to a worker count, where each worker has `group_size` processes."""
-    if processes.isdecimal():
-        count = int(processes)
+def _workers_per_node(nproc_per_node: str, group_size: int) -> int:
+    """Convert `--nproc-per-node` to a worker num_processes, where each worker has `group_size` processes."""
+    if nproc_per_node.isdecimal():
+        num_processes = int(nproc_per_node)
     else:
         from torch.distributed.run import determine_local_world_size
 
         try:
-            count = determine_local_world_size(processes)
+            num_processes = determine_local_world_size(nproc_per_node)
         except ValueError:
             expected = "a number, auto or cpu; gpu and xpu need such a device on this host"
-            raise UserError(f"--nproc-per-node: got {processes!r}, expected {expected}") from None
-    if count < 1 or count % group_size:
-        expected = "1 or more" if count < 1 else f"a multiple of --group-size {group_size}"
-        raise UserError(f"--nproc-per-node: got {count}, expected {expected}")
-    return count // group_size
+            raise UserError(f"--nproc-per-node: got {nproc_per_node!r}, expected {expected}") from None
+    if num_processes < 1 or num_processes % group_size:
+        expected = "1 or more" if num_processes < 1 else f"a multiple of --group-size {group_size}"
+        raise UserError(f"--nproc-per-node: got {num_processes}, expected {expected}")
+    return num_processes // group_size
 
 
 def _find_python_script(command: str) -> str:

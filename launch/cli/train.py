@@ -83,12 +83,12 @@ def run(args: Namespace) -> int:
             )
         args.workers = int(os.environ["WORLD_SIZE"])
         target = LaunchTarget(torchrun=True)
-    background = None
+    detach_callback = None
     if args.detach and not target.torchrun:
         from gosgd.launch.supervisor.detach import DetachCallback
 
-        background = DetachCallback()  # this forks, so it must happen before the fork server starts
-    return launch(lambda: _job_definition(args, target, background), target)
+        detach_callback = DetachCallback()  # this forks, so it must happen before the fork server starts
+    return launch(lambda: _job_definition(args, target, detach_callback), target)
 
 
 def _check_options_with_address(args: Namespace) -> None:
@@ -126,11 +126,11 @@ def _print_config_or_plan(args: Namespace, target: LaunchTarget) -> int:
     from gosgd.launch.jobs.yaml_plan import YamlPlan
     from gosgd.launch.rendezvous.same_host import plan_on_this_host
 
-    definition = _job_definition(args, target)
+    job_definition = _job_definition(args, target)
     if args.print_config and args.join is None:
-        print(dump(definition.read().config), end="")
+        print(dump(job_definition.read().config), end="")
         return 0
-    plan, _ = plan_on_this_host(definition, target.running_in)
+    plan, _ = plan_on_this_host(job_definition, target.running_in)
     assert isinstance(plan, YamlPlan)
     print(dump(plan.run) if args.print_config else f"{plan.describe()}\n", end="")
     return 0

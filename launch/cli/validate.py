@@ -32,13 +32,13 @@ def run(args: Namespace) -> int:
     from gosgd.launch.jobs.validation import validate
 
     try:
-        loaded = read(args.config, args.overrides, args.workers)
+        loaded_config = read(args.config, args.overrides, args.workers)
     except ConfigError as error:
         if len(error.problems) == 1:
             raise
         for problem in error.problems:
             print_message(problem)
         return INVALID_INPUT
-    validate(loaded, args.skip_data)
-    print(f"{loaded.path}: valid")
+    validate(loaded_config, args.skip_data)
+    print(f"{loaded_config.path}: valid")
     return 0

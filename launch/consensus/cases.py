@@ -47,29 +47,23 @@ class PairwiseConfig(MethodConfig):
 
 @dataclass(frozen=True)
 class Case:
-    """An exchange method at one communication rate.
+    """An exchange method at one communication rate, as compared by `gosgd consensus`."""
 
-    Attributes:
-        method: the method's name on the command line.
-        live: registered method to run on real worker processes; None if the method can only be simulated.
-        rho: communication rate; None if the method has no adjustable rate.
-        messages: model copies sent per worker and step; None if `code` is set.
-        code: name of an update rule or class that cannot be simulated and must run on real workers; otherwise empty.
-    """
-
-    method: str
-    live: str | None
-    rho: float | None
+    method: str  # name given on the command line
+    live: str | None  # registry name for running on real processes; None if the method can only be simulated
+    rho: float | None  # communication rate; None if the method has no adjustable rate
     config: MethodConfig
-    messages: float | None
-    code: str = ""
+    messages: float | None  # model copies sent per worker and step; None for custom code
+    code: str = ""  # name of a custom class that cannot be simulated and must run on real processes
 
     def note(self) -> str:
         """Return a footnote on how a custom method or rule was measured, or "" for a built-in method."""
         if self.code:
             return f"{self.code} was executed on real worker processes, in one run with a learning rate of 1"
-        if self.live and (custom := custom_class(METHODS.get(self.live))):
-            return f"level and theory follow the schedule that {custom.__name__} declares; only --real runs its code"
+        if self.live and (custom_cls := custom_class(METHODS.get(self.live))):
+            return (
+                f"level and theory follow the schedule that {custom_cls.__name__} declares; only --real runs its code"
+            )
         return ""
 
     def method_traits(self) -> MethodTraits:
@@ -80,17 +74,17 @@ class Case:
 def build_cases(args: argparse.Namespace) -> list[Case]:
     """Build the cases from `--methods`, `--option`, `--rhos` and `--alpha`. Raise `UserError` for invalid values."""
     names = _split_list(args.methods, "--methods", "gosgd,persyn")
-    rates = {item: _parse_rate(item) for item in _split_list(args.rhos, "--rhos", "0.01,0.1,0.4")}
-    selected = _apply_options({name: _resolve_variant(name) for name in names}, args.option, args.workers)
+    rates = {rate_text: _parse_rate(rate_text) for rate_text in _split_list(args.rhos, "--rhos", "0.01,0.1,0.4")}
+    methods = _apply_options({name: _resolve_variant(name) for name in names}, args.option, args.workers)
     all_cases = []
-    for name, variant in selected.items():
+    for name, variant in methods.items():
         alpha_option = {"alpha": args.alpha} if "alpha" in variant.config.model_fields else {}
-        # The simulator does not model the `compensate` option, so disable it to keep real workers comparable.
+        # The simulator has no model of GoSGD's `compensate` option, so turn it off for the real workers too.
         no_compensation = {"compensate": False} if "compensate" in variant.config.model_fields else {}
-        for item, rho in rates.items() if variant.config.at_rate(1.0) else [("", None)]:
-            automatic = variant.config.automatic() if item == AUTO else {}
+        for rate_text, rho in rates.items() if variant.config.at_rate(1.0) else [("", None)]:
+            auto_options = variant.config.automatic() if rate_text == AUTO else {}
             try:
-                config = variant.at(rho or 0.0, **alpha_option, **no_compensation, **automatic).with_seed(args.seed)
+                config = variant.at(rho or 0.0, **alpha_option, **no_compensation, **auto_options).with_seed(args.seed)
             except ZeroDivisionError:
                 raise UserError(
                     f"got --rhos {rho:g} for a method that communicates every round(1/rho) steps ({name}),"
@@ -98,8 +92,8 @@ def build_cases(args: argparse.Namespace) -> list[Case]:
                 ) from None
             config.check(args.workers)
             code = describe_unmodelled_code(METHODS.get(variant.method), config) if variant.method else ""
-            sent = None if code else messages(config.exchanges(args.workers), args.workers)
-            all_cases.append(Case(name, variant.method, rho, config, sent, code))
+            message_rate = None if code else messages(config.exchanges(args.workers), args.workers)
+            all_cases.append(Case(name, variant.method, rho, config, message_rate, code))
     if args.alpha is not None and not any("alpha" in type(case.config).model_fields for case in all_cases):
         raise UserError(
             f"--alpha {args.alpha:g} applies only to easgd, but --methods has {', '.join(names)}; add easgd or remove"
@@ -109,9 +103,9 @@ def build_cases(args: argparse.Namespace) -> list[Case]:
 
 
 def _resolve_variant(name: str) -> Variant:
-    known = {**variants(), "pairwise": Variant(None, PairwiseConfig, {})}
-    if name in known:
-        return known[name]
+    built_ins = {**variants(), "pairwise": Variant(None, PairwiseConfig, {})}
+    if name in built_ins:
+        return built_ins[name]
     if is_rule_spec(name):
         raise UserError(
             f"--methods: {name} is an update rule; give gosgd or a topology such as ring in --methods, and add --option"
@@ -122,33 +116,35 @@ def _resolve_variant(name: str) -> Variant:
     if ":" in name:
         return Variant(name, METHODS.get(name).Options, {})
     raise UserError(
-        f"--methods: got unknown method {name!r}, expected some of {', '.join([*known, *GRAPHS])}, a .npy or .csv file"
-        f" or package.module:name{suggestion(name, [*known, *GRAPHS])}"
+        f"--methods: got unknown method {name!r}, expected some of {', '.join([*built_ins, *GRAPHS])}, a .npy or .csv"
+        f" file or package.module:name{suggestion(name, [*built_ins, *GRAPHS])}"
     )
 
 
-def _apply_options(selected: dict[str, Variant], options: list[str], workers: int) -> dict[str, Variant]:
-    """Pass each `KEY=VALUE` to the topology functions that accept it. `rule` and `overlap_steps` create variants."""
-    schedules = {
-        name: sources.find(name, workers) for name, variant in selected.items() if variant.config is MatrixConfig
+def _apply_options(methods: dict[str, Variant], options: list[str], workers: int) -> dict[str, Variant]:
+    """Apply each `--option KEY=VALUE`. A method is repeated for every value of `rule` or `overlap_steps`."""
+    topologies = {
+        name: sources.find(name, workers) for name, variant in methods.items() if variant.config is MatrixConfig
     }
     swept_values: dict[str, list[Any]] = {"rule": [], "overlap_steps": []}
     for option in options:
-        key, equals, text = option.partition("=")
-        if not equals or key in ("method", "schedule", "tau", "trace"):
+        key, separator, text = option.partition("=")
+        if not separator or key in ("method", "schedule", "tau", "trace"):
             raise UserError(
                 f"--option: got {option}, expected KEY=VALUE with a key other than method, schedule, trace or tau"
                 " (--rhos sets tau)"
             )
         value = parse(text, lambda _: "--option", (key,)).data
-        accepting_variants = [name for name, topology in schedules.items() if sources.takes_option(topology, key)]
-        is_option = key in swept_values and any(key in variant.config.model_fields for variant in selected.values())
-        if is_option and (not accepting_variants or is_rule_spec(value)):
+        accepting_variants = [name for name, topology in topologies.items() if sources.takes_option(topology, key)]
+        is_method_option = key in swept_values and any(
+            key in variant.config.model_fields for variant in methods.values()
+        )
+        if is_method_option and (not accepting_variants or is_rule_spec(value)):
             swept_values[key].append(value)
             continue
         if not accepting_variants and key in swept_values:
             raise UserError(
-                f"--option {key}: got --methods {','.join(selected)}, expected {'gosgd' if key == 'rule' else 'persyn'}"
+                f"--option {key}: got --methods {','.join(methods)}, expected {'gosgd' if key == 'rule' else 'persyn'}"
                 " or a topology such as ring; add one of them, or remove the option"
             )
         if not accepting_variants:
@@ -158,35 +154,35 @@ def _apply_options(selected: dict[str, Variant], options: list[str], workers: in
                 " 'rule={name: module:Class, option: value}'"
             )
         for name in accepting_variants:
-            selected[name] = selected[name]._replace(options={**selected[name].options, key: value})
+            methods[name] = methods[name]._replace(options={**methods[name].options, key: value})
     for key, values in swept_values.items():
-        selected = _expand_variants(selected, key, values)
-    return selected
+        methods = _expand_variants(methods, key, values)
+    return methods
 
 
-def _expand_variants(selected: dict[str, Variant], key: str, values: list[Any]) -> dict[str, Variant]:
-    """Expand each variant that accepts the option `key` into one variant per value."""
-    combined = {}
-    for name, variant in selected.items():
+def _expand_variants(methods: dict[str, Variant], key: str, values: list[Any]) -> dict[str, Variant]:
+    """Replace each method that accepts the option `key` with one copy per value."""
+    expanded_methods = {}
+    for name, variant in methods.items():
         applicable_values = [
-            value for value in values if value is None or name in _variants_accepting(selected, key, value)
+            value for value in values if value is None or name in _variants_accepting(methods, key, value)
         ]
         for value in applicable_values or [None]:
             if value is None:
-                combined[name] = variant
+                expanded_methods[name] = variant
             else:
                 label = _rule_label(value) if key == "rule" else f"{key}={value}"
-                combined[f"{name}+{label}"] = variant._replace(options={**variant.options, key: value})
-    return combined
+                expanded_methods[f"{name}+{label}"] = variant._replace(options={**variant.options, key: value})
+    return expanded_methods
 
 
-def _variants_accepting(selected: dict[str, Variant], key: str, value: Any) -> list[str]:
-    """Return the variants that accept `key`. An update rule prefers gosgd if it has a merge hook, else topologies."""
-    names = [name for name, variant in selected.items() if key in variant.config.model_fields]
+def _variants_accepting(methods: dict[str, Variant], key: str, value: Any) -> list[str]:
+    """Return the methods that accept `key`. A rule with a merge hook goes to GoSGD, any other rule to topologies."""
+    method_names = [name for name, variant in methods.items() if key in variant.config.model_fields]
     if key != "rule":
-        return names
+        return method_names
     preferred_config = GoSGDConfig if has_merge_hook(value) else MatrixConfig
-    return [name for name in names if selected[name].config is preferred_config] or names
+    return [name for name in method_names if methods[name].config is preferred_config] or method_names
 
 
 def _rule_label(rule: Any) -> str:
@@ -202,14 +198,14 @@ def _split_list(text: str, option: str, example: str) -> list[str]:
     return list(dict.fromkeys(items))
 
 
-def _parse_rate(item: str) -> float:
+def _parse_rate(rate_text: str) -> float:
     """Parse one entry of `--rhos`. `auto` maps to the initial rate of `rho: auto`."""
-    if item == AUTO:
+    if rate_text == AUTO:
         return INITIAL_RHO
     try:
-        rate = float(item)
+        rate = float(rate_text)
     except ValueError:
         rate = math.nan
     if not 0 <= rate <= 1:
-        raise UserError(f"--rhos: got {item}, expected numbers from 0 to 1 such as 0.01,0.1,0.4, or auto")
+        raise UserError(f"--rhos: got {rate_text}, expected numbers from 0 to 1 such as 0.01,0.1,0.4, or auto")
     return rate

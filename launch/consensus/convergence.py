@@ -21,19 +21,19 @@ def has_converged(curve: Curve, settings: ConsensusSimConfig) -> bool:
     steps = curve.steps[second_half]
     errors = (curve.mean if curve.theory is None else curve.theory)[second_half]
     period = (settings.workers if settings.clock == "tick" else 1) / (curve.case.rho or 1)
-    periods = int(settings.steps / 4 / period)
-    if periods == 0:
+    num_periods = int(settings.steps / 4 / period)
+    if num_periods == 0:
         return False
-    # The error is a sawtooth, so compare whole periods. The Hann window also smooths out a periodic topology.
-    length = max(1, round(periods * period / (steps[1] - steps[0])))
-    window = np.hanning(length + 1)[:-1] if min(periods, length) > 1 else None
-    change = np.average(errors[-length:], weights=window) - np.average(errors[:length], weights=window)
-    # All repeats and the theoretical curve share one random topology sequence, so estimate its noise over time.
-    smoothing = np.hanning(min(length, round(4 * period)) + 2)[1:-1]
-    noise = _detrended_std(np.convolve(errors, smoothing / smoothing.sum(), "valid"))
+    # The error drops at each exchange, so average over whole periods. The Hann window smooths longer cycles.
+    window_size = max(1, round(num_periods * period / (steps[1] - steps[0])))
+    window = np.hanning(window_size + 1)[:-1] if min(num_periods, window_size) > 1 else None
+    error_drift = np.average(errors[-window_size:], weights=window) - np.average(errors[:window_size], weights=window)
+    # Noise from a random topology is the same in all repeats, so estimate it from the variation over time.
+    kernel = np.hanning(min(window_size, round(4 * period)) + 2)[1:-1]
+    noise_std = _detrended_std(np.convolve(errors, kernel / kernel.sum(), "valid"))
     if curve.theory is None:
-        noise = max(noise, _detrended_std(errors) if curve.sem is None else curve.sem[second_half].mean())
-    return bool(abs(change) <= max(_TOLERANCE * errors.mean(), 2 * noise))
+        noise_std = max(noise_std, _detrended_std(errors) if curve.sem is None else curve.sem[second_half].mean())
+    return bool(abs(error_drift) <= max(_TOLERANCE * errors.mean(), 2 * noise_std))
 
 
 def _detrended_std(values: NDArray[np.float64]) -> float:

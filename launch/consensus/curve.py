@@ -13,28 +13,17 @@ from gosgd.launch.consensus.cases import Case
 
 @dataclass(frozen=True)
 class Curve:
-    """Consensus error of one case over time.
-
-    Attributes:
-        steps: [T], the steps at which the error was measured.
-        mean: [T], consensus error, mean over the repeats.
-        sem: [T], standard error of the mean; None with a single repeat.
-        theory: [T], exact expectation; None if it is unknown.
-        level: mean error over the last half of the steps.
-        level_sem: standard error of `level`; None with a single repeat.
-        messages: model copies sent per local step; None if real workers ran a method that does not count them.
-        effective: effective number of workers, 1 / sum(push-sum weight^2), over the last half of the steps.
-    """
+    """Consensus error of one method over time. The arrays have one entry per measured step."""
 
     case: Case
     steps: NDArray[np.int64]
-    mean: NDArray[np.float64]
-    sem: NDArray[np.float64] | None
-    theory: NDArray[np.float64] | None
-    level: float
-    level_sem: float | None
-    messages: float | None
-    effective: float
+    mean: NDArray[np.float64]  # consensus error, averaged over the repeated simulations
+    sem: NDArray[np.float64] | None  # standard error of the mean; None with a single repeat
+    theory: NDArray[np.float64] | None  # theoretical expected error; None if it is unknown
+    level: float  # steady-state error: the mean over the second half of the run
+    level_sem: float | None  # standard error of `level`; None with a single repeat
+    messages: float | None  # model copies sent per local step; None if the method does not count them
+    effective: float  # effective worker count, 1 / sum(push-sum weight^2), over the second half of the run
 
     @property
     def reported_messages(self) -> float | None:

@@ -54,7 +54,7 @@ class LiveWorker:
         self._wrapped = self._exchange.wrap(self._model)
         self._generator = np.random.default_rng([settings.seed, self._rank])
         self._optimizer: torch.optim.SGD | None = None
-        if case.code:  # custom code may modify the gradient in an optimizer hook
+        if case.code:  # custom code may rely on optimizer hooks, so it needs a real optimizer
             self._optimizer = torch.optim.SGD(self._model.parameters(), lr=1.0)
             self._exchange.overlap(self._optimizer)
         self._exchange.start()
@@ -83,13 +83,13 @@ class LiveWorker:
     def close(self) -> float | None:
         """Close the exchange and return the number of messages sent, or None if the method does not count them."""
         stats = self._exchange.stats()
-        sent = stats.get("sent")
+        messages_sent = stats.get("sent")
         if self._optimizer is not None and (sent_bytes := stats.get("sent_bytes")) is not None:
-            # GoSGD also sends the padding of its flat vector.
+            # A full GoSGD message includes the alignment padding of the flat parameter vector.
             full_vector = self._exchange.flat.vector if self._exchange.kind.has_mass else self._model.weight
-            sent = sent_bytes / full_vector.nbytes  # a compressed message counts as a fraction of a model copy
+            messages_sent = sent_bytes / full_vector.nbytes  # a compressed message counts as a fraction of a model copy
         self._exchange.close()
-        return sent
+        return messages_sent
 
 
 def check_supported(cases: Sequence[Case], settings: ConsensusSimConfig, reason: str = "--real") -> None:
@@ -123,19 +123,19 @@ def measure(cases: Sequence[Case], settings: ConsensusSimConfig) -> list[Curve]:
 
 
 def _measure(pool: WorkerPool, case: Case, settings: ConsensusSimConfig) -> Curve:
-    directory = ShmDirectory.create(settings.workers, settings.workers)
+    shm_dir = ShmDirectory.create(settings.workers, settings.workers)
     try:
-        case.method_traits().serve_in_this_process(directory)
-        pool.call("build", case, directory)
+        case.method_traits().serve_in_this_process(shm_dir)
+        pool.call("build", case, shm_dir)
         measurements = [_error_and_effective_workers(pool.call("step", step)) for step in range(settings.steps)]
-        sent = pool.call("close")
+        messages_sent = pool.call("close")
     finally:
-        directory.remove()
+        shm_dir.remove()
     steps: NDArray[np.int64] = np.arange(1, settings.steps + 1)
     errors, effective_workers = np.array(measurements).T
     second_half = slice(settings.steps // 2, None)
     local_steps = settings.steps * (settings.workers - 1) + math.ceil(settings.steps / settings.slow)
-    messages = None if None in sent else sum(sent) / local_steps
+    messages_per_step = None if None in messages_sent else sum(messages_sent) / local_steps
     return Curve(
         case,
         steps,
@@ -144,14 +144,14 @@ def _measure(pool: WorkerPool, case: Case, settings: ConsensusSimConfig) -> Curv
         None,
         errors[second_half].mean(),
         None,
-        messages,
+        messages_per_step,
         effective_workers[second_half].mean(),
     )
 
 
 def _error_and_effective_workers(worker_states: list[tuple[bytes, float]]) -> tuple[float, float]:
     """Return the consensus error and the effective worker count. Without push-sum mass, workers count equally."""
-    w = np.stack([np.frombuffer(weights, np.float32) for weights, _ in worker_states]).astype(np.float64)
+    all_weights = np.stack([np.frombuffer(weights, np.float32) for weights, _ in worker_states]).astype(np.float64)
     masses = np.array([mass for _, mass in worker_states], np.float64)
     effective_workers = masses.sum() ** 2 / (masses**2).sum() if masses.any() else len(worker_states)
-    return float(((w - w.mean(0)) ** 2).sum()), float(effective_workers)
+    return float(((all_weights - all_weights.mean(0)) ** 2).sum()), float(effective_workers)

@@ -23,21 +23,23 @@ def describe_experiment(settings: ConsensusSimConfig) -> str:
 
 
 def convergence_warning(curves: list[Curve], settings: ConsensusSimConfig) -> str | None:
-    """Return a warning about curves that have not converged. Skip methods that never communicate, as they cannot."""
-    cases = [curve.case for curve in curves if curve.reported_messages != 0 and not has_converged(curve, settings)]
-    if not cases:
+    """Return a warning that lists the methods whose error has not converged, except those that never communicate."""
+    unconverged_cases = [
+        curve.case for curve in curves if curve.reported_messages != 0 and not has_converged(curve, settings)
+    ]
+    if not unconverged_cases:
         return None
-    names = [f"{case.method} (rho {_format_rate(case)})" if case.rho else case.method for case in cases]
+    names = [f"{case.method} (rho {_format_rate(case)})" if case.rho else case.method for case in unconverged_cases]
     return (
         f"the level has not converged in {settings.steps:,} steps for {', '.join(names)}; try --steps"
         f" {5 * settings.steps}, with a smaller --dim to save time"
     )
 
 
-def results_as_dict(curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig) -> dict[str, Any]:
+def results_as_dict(curves: list[Curve], live_curves: list[Curve], settings: ConsensusSimConfig) -> dict[str, Any]:
     return {
         "runs": [_curve_as_dict(curve, settings, 1 if curve.case.code else settings.repeats) for curve in curves],
-        **({"live": [_curve_as_dict(curve, settings, 1) for curve in live]} if live else {}),
+        **({"live": [_curve_as_dict(curve, settings, 1) for curve in live_curves]} if live_curves else {}),
     }
 
 
@@ -78,12 +80,12 @@ def _format_significant(value: float, digits: int = 4) -> str:
     return format(float(f"{value:.{digits}g}"), "g")
 
 
-def format_results(curves: list[Curve], live: list[Curve], settings: ConsensusSimConfig) -> str:
+def format_results(curves: list[Curve], live_curves: list[Curve], settings: ConsensusSimConfig) -> str:
     """Format the results as a table. Errors are normalized by the parameter count and the update variance."""
     scale = settings.dimension * settings.variance
-    live_by_case = {id(curve.case): curve for curve in live}
+    live_by_case = {id(curve.case): curve for curve in live_curves}
     header = ["method", "rho", "messages", "level", "+-", "theory", "effective workers"]
-    rows = [[*header, *(["live level", "messages", "effective workers"] if live else [])]]
+    rows = [[*header, *(["live level", "messages", "effective workers"] if live_curves else [])]]
     for curve in curves:
         second_half = curve.steps >= second_half_start(settings)
         rows.append(
@@ -97,19 +99,19 @@ def format_results(curves: list[Curve], live: list[Curve], settings: ConsensusSi
                 f"{curve.effective:.2f}",
             ]
         )
-        if live:
+        if live_curves:
             live_curve = live_by_case[id(curve.case)]
-            sent = "-" if live_curve.messages is None else f"{live_curve.messages:.4g}"
-            rows[-1] += [_format_significant(live_curve.level / scale), sent, f"{live_curve.effective:.2f}"]
-    marks = ["", *("" if has_converged(curve, settings) else "  not converged" for curve in curves)]
-    unit = "steps per worker" if settings.clock == "round" else "steps of one random worker each"
-    runs = 1 if all(curve.case.code for curve in curves) else settings.repeats
+            messages_cell = "-" if live_curve.messages is None else f"{live_curve.messages:.4g}"
+            rows[-1] += [_format_significant(live_curve.level / scale), messages_cell, f"{live_curve.effective:.2f}"]
+    row_suffixes = ["", *("" if has_converged(curve, settings) else "  not converged" for curve in curves)]
+    step_unit = "steps per worker" if settings.clock == "round" else "steps of one random worker each"
+    num_runs = 1 if all(curve.case.code for curve in curves) else settings.repeats
     lines = [
         describe_experiment(settings),
         f"{settings.dimension:,} parameters, random updates of variance {settings.variance:g}, {settings.steps:,}"
-        f" {unit}, {'one run' if runs == 1 else f'mean of {runs} runs'}",
+        f" {step_unit}, {'one run' if num_runs == 1 else f'mean of {num_runs} runs'}",
         "",
-        *(line + mark for line, mark in zip(table(rows).splitlines(), marks, strict=True)),
+        *(line + suffix for line, suffix in zip(table(rows).splitlines(), row_suffixes, strict=True)),
         "",
         f"level: mean error from step {second_half_start(settings):,} on, divided by parameters x variance",
         "messages: model copies sent per worker and step",
@@ -117,8 +119,8 @@ def format_results(curves: list[Curve], live: list[Curve], settings: ConsensusSi
     assumptions = {(curve.case.method, curve.case.config.assumption()) for curve in curves}
     assumptions |= {(curve.case.method, curve.case.note()) for curve in curves}
     lines += [f"{method}: {assumption}" for method, assumption in sorted(assumptions) if assumption]
-    if live:
+    if live_curves:
         lines.append(f"live: one run on {settings.workers} real worker processes")
-    notes = {curve.case.method: curve.case.config.live_difference for curve in live}
+    notes = {curve.case.method: curve.case.config.live_difference for curve in live_curves}
     lines += [f"{method}: {note}" for method, note in notes.items() if note]
     return "\n".join(lines)

@@ -55,26 +55,28 @@ def run(args: argparse.Namespace) -> int:
         option_warnings = case.config.option_warnings() if isinstance(case.config, MatrixConfig) else []
         for warning in [*option_warnings, *case.config.warnings(settings.workers)]:
             print_message(f"warning: {warning}")
-    simulated = iter(_simulate([case for case in selected_cases if not case.code], settings))
-    measured = live_workers.measure(live_cases, settings) if live_cases else []
-    custom_code_curves = (curve for curve in measured if curve.case.code)
-    curves = [next(custom_code_curves if case.code else simulated) for case in selected_cases]
-    live = measured if args.real else []
-    print(format_results(curves, live, settings), file=sys.stderr if args.json == "-" else sys.stdout, flush=True)
-    if unconverged := convergence_warning(curves, settings):
-        print_message(f"warning: {unconverged}")
+    simulated_curves = iter(_simulate([case for case in selected_cases if not case.code], settings))
+    measured_curves = live_workers.measure(live_cases, settings) if live_cases else []
+    custom_code_curves = (curve for curve in measured_curves if curve.case.code)
+    curves = [next(custom_code_curves if case.code else simulated_curves) for case in selected_cases]
+    live_curves = measured_curves if args.real else []
+    print(
+        format_results(curves, live_curves, settings), file=sys.stderr if args.json == "-" else sys.stdout, flush=True
+    )
+    if convergence_message := convergence_warning(curves, settings):
+        print_message(f"warning: {convergence_message}")
     if args.json is not None:
-        text = json.dumps(results_as_dict(curves, live, settings), allow_nan=False)
+        json_text = json.dumps(results_as_dict(curves, live_curves, settings), allow_nan=False)
         if args.json == "-":
-            print(text)
+            print(json_text)
         else:
             with remove_on_write_error(Path(args.json)):
-                Path(args.json).write_text(text + "\n")
+                Path(args.json).write_text(json_text + "\n")
     if args.plot is not None:
         from gosgd.launch.consensus.plot import draw
 
         with remove_on_write_error(Path(args.plot)):
-            draw(Path(args.plot), curves, live, settings)
+            draw(Path(args.plot), curves, live_curves, settings)
     return DONE
 
 
@@ -100,15 +102,15 @@ def _config_from_args(args: argparse.Namespace) -> ConsensusSimConfig:
     )
 
 
-def _check_memory(settings: ConsensusSimConfig, methods: int) -> None:
+def _check_memory(settings: ConsensusSimConfig, num_methods: int) -> None:
     # Count the float32 buffers for the random updates, the error measurement, and each method's weights and messages.
-    needed = 4 * settings.repeats * settings.workers * settings.dimension * (3 + 2 * methods)
-    ram_size = available_memory()
-    if needed > 0.8 * ram_size:
+    required_bytes = 4 * settings.repeats * settings.workers * settings.dimension * (3 + 2 * num_methods)
+    ram_bytes = available_memory()
+    if required_bytes > 0.8 * ram_bytes:
         raise UserError(
-            f"the simulation needs {size(needed)} for {settings.repeats} repeats of {settings.workers} workers with"
-            f" {settings.dimension} weights each, which is more than 80% of the available RAM ({size(ram_size)}); lower"
-            " --repeats or --dim"
+            f"the simulation needs {size(required_bytes)} for {settings.repeats} repeats of {settings.workers} workers"
+            f" with {settings.dimension} weights each, which is more than 80% of the available RAM ({size(ram_bytes)});"
+            " lower --repeats or --dim"
         )
 
 
@@ -131,16 +133,16 @@ def _simulate(selected_cases: list[Case], settings: ConsensusSimConfig) -> list[
     results = compare([case.config for case in selected_cases], settings, measurement_steps)
     curves = []
     for case, result in zip(selected_cases, results, strict=True):
-        exact = None
+        theory = None
         if settings.slow == 1:
-            exact = expected_error.expected(
+            theory = expected_error.expected(
                 case.config, settings.workers, settings.dimension, settings.steps, settings.clock, settings.variance
             )
-            exact = None if exact is None else exact[result.steps - 1]
+            theory = None if theory is None else theory[result.steps - 1]
         level, level_sem = result.level(second_half_start(settings))
         curves.append(
             Curve(
-                case, result.steps, result.mean, result.sem, exact, level, level_sem, result.messages, result.effective
+                case, result.steps, result.mean, result.sem, theory, level, level_sem, result.messages, result.effective
             )
         )
     return curves

@@ -19,7 +19,6 @@ TIME_LABEL = "seconds of training"
 SIMULATED_TIME_LABEL = "simulated seconds"
 _FIGURE_WIDTH = 11
 _COLUMN_WIDTH = 3.25
-"""Width in inches of one column of a two-column paper."""
 _LOG_SCALE_MIN_RATIO = 20
 """An axis is logarithmic if the ratio of its largest to its smallest positive value exceeds this."""
 _LEGEND_ROWS = 11
@@ -44,13 +43,12 @@ def wrap_label(text: str, width: int) -> str:
 
 
 def add_side_legend(axis: Axes) -> None:
-    """Place the legend to the right of the subplot."""
     if labels := axis.get_legend_handles_labels()[1]:
         axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.02), ncols=-(-len(labels) // _LEGEND_ROWS))
 
 
 def mark_failures(axis: Axes, run: RunData, color: str = "#c0392b") -> None:
-    """Draw a vertical line at each failure."""
+    """Draw a vertical line at the time of each worker failure."""
     for event in run.events:
         if event["event"] == "failure":
             axis.axvline(run.seconds([event])[0], color=color, alpha=0.35, linewidth=1, zorder=0)
@@ -64,26 +62,26 @@ def set_y_scale(axis: Axes, name: str, values: Iterable[Any]) -> None:
         axis.yaxis.set_major_formatter("{x:g}")
 
 
-def use_log_scale(axis: Axes, direction: str, values: Iterable[Any]) -> bool:
+def use_log_scale(axis: Axes, axis_name: str, values: Iterable[Any]) -> bool:
     """Make the x- or y-axis logarithmic if the values span a wide range. Return whether the scale was changed.
 
     If the values include 0, the scale is symlog, so that no curve disappears.
     """
     all_values = np.concatenate([[], *values])
-    positive = all_values[all_values > 0]
-    if not len(positive) or (all_values < 0).any() or positive.max() <= _LOG_SCALE_MIN_RATIO * positive.min():
+    positives = all_values[all_values > 0]
+    if not len(positives) or (all_values < 0).any() or positives.max() <= _LOG_SCALE_MIN_RATIO * positives.min():
         return False
-    set_scale, ticks = (axis.set_xscale, axis.xaxis) if direction == "x" else (axis.set_yscale, axis.yaxis)
-    highest = 2 * positive.max()
+    set_scale, scaled_axis = (axis.set_xscale, axis.xaxis) if axis_name == "x" else (axis.set_yscale, axis.yaxis)
+    upper_limit = 2 * positives.max()
     if (all_values == 0).any():
-        powers = 10 ** np.arange(np.floor(np.log10(positive.min())), np.log10(highest))
-        set_scale("symlog", linthresh=powers[0], linscale=len(powers) / 5)
-        ticks.set_ticks([0, *powers[:: -(-len(powers) // _MAX_TICKS)]])
-        ticks.set_ticks([], minor=True)
-        lowest = -0.3 * powers[0]
+        powers_of_ten = 10 ** np.arange(np.floor(np.log10(positives.min())), np.log10(upper_limit))
+        set_scale("symlog", linthresh=powers_of_ten[0], linscale=len(powers_of_ten) / 5)
+        scaled_axis.set_ticks([0, *powers_of_ten[:: -(-len(powers_of_ten) // _MAX_TICKS)]])
+        scaled_axis.set_ticks([], minor=True)
+        lower_limit = -0.3 * powers_of_ten[0]
     else:
         set_scale("log")
-        ticks.set_minor_formatter(NullFormatter())
-        lowest = positive.min() / 2
-    axis.set(**{f"{direction}lim": (lowest, highest)})
+        scaled_axis.set_minor_formatter(NullFormatter())
+        lower_limit = positives.min() / 2
+    axis.set(**{f"{axis_name}lim": (lower_limit, upper_limit)})
     return True

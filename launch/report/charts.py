@@ -45,8 +45,6 @@ _CHARTS: dict[str, Callable[[Sequence[SeedGroup]], Iterable[Figure]]] = {
 
 
 class RenderedFigure(NamedTuple):
-    """A figure rendered as PNG and PDF."""
-
     png: bytes
     pdf: bytes
 
@@ -71,25 +69,25 @@ def render_charts(runs: Sequence[RunData]) -> Iterator[tuple[str, list[RenderedF
 
 def paper_figures(groups: Sequence[SeedGroup]) -> dict[str, bytes]:
     """Render each comparison subplot as a separate PDF for use in a paper, keyed by file name."""
-    files = {}
-    counts: Counter[str] = Counter()
+    pdfs = {}
+    name_counts: Counter[str] = Counter()
     with matplotlib.rc_context(_PAPER_STYLE):
         for title, figure in group_charts.single_panels(groups):
             name = re.sub(r"\W+", "-", title)
-            counts[name] += 1
-            number = f"-{counts[name]}" if counts[name] > 1 else ""
-            (files[f"{name}{number}.pdf"],) = _render(figure, _PAPER_STYLE, "pdf")
-    return files
+            name_counts[name] += 1
+            suffix = f"-{name_counts[name]}" if name_counts[name] > 1 else ""
+            (pdfs[f"{name}{suffix}.pdf"],) = _render(figure, _PAPER_STYLE, "pdf")
+    return pdfs
 
 
 def _render(figure: Figure, style: Any, *formats: str) -> list[bytes]:
-    files = {name: io.BytesIO() for name in formats}
+    buffers = {file_format: io.BytesIO() for file_format in formats}
     with matplotlib.rc_context(style), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing")  # the HTML table still shows the label correctly
         # Layout dominates the rendering time, so compute it once and disable the layout engine for `savefig`.
         figure.get_layout_engine().execute(figure)
         with matplotlib.rc_context({"figure.constrained_layout.use": False, "figure.autolayout": False}):
             figure.set_layout_engine(None)
-            for name, file in files.items():
-                figure.savefig(file, format=name, dpi=_DPI if name == "png" else 2 * _DPI)
-    return [file.getvalue() for file in files.values()]
+            for file_format, buffer in buffers.items():
+                figure.savefig(buffer, format=file_format, dpi=_DPI if file_format == "png" else 2 * _DPI)
+    return [buffer.getvalue() for buffer in buffers.values()]

@@ -13,27 +13,23 @@ _MAX_CLASSES = 20
 
 
 class ClassTable(NamedTuple):
-    """A table of per-class results. The first row is the header.
-
-    Attributes:
-        shares: the row-normalized confusion matrix; empty if the table omits the matrix.
-    """
+    """A table of per-class results. The first row is the header."""
 
     caption: str
     rows: list[list[str]]
-    shares: list[list[float]]
+    shares: list[list[float]]  # row-normalized confusion matrix; empty if the table omits the matrix
 
 
 def sum_confusion_matrices(matrices: Sequence[ConfusionMatrix | None]) -> ConfusionMatrix | None:
     """Sum the confusion matrices of several runs. Return None if a matrix is missing or the classes differ."""
-    available = [matrix for matrix in matrices if matrix is not None]
+    valid_matrices = [matrix for matrix in matrices if matrix is not None]
     if (
-        not available
-        or len(available) < len(matrices)
-        or any(matrix.classes != available[0].classes for matrix in available)
+        not valid_matrices
+        or len(valid_matrices) < len(matrices)
+        or any(matrix.classes != valid_matrices[0].classes for matrix in valid_matrices)
     ):
         return None
-    return ConfusionMatrix(available[0].classes, sum((matrix.counts for matrix in available), Counter()))
+    return ConfusionMatrix(valid_matrices[0].classes, sum((matrix.counts for matrix in valid_matrices), Counter()))
 
 
 def class_table(matrix: ConfusionMatrix) -> ClassTable:
@@ -41,24 +37,24 @@ def class_table(matrix: ConfusionMatrix) -> ClassTable:
     names = [clip(one_line(name), 30) for name in matrix.classes]
     labels = range(len(names))
     predictions: list[Counter[int]] = [Counter() for _ in labels]
-    for (true, predicted), count in matrix.counts.items():
-        predictions[true][predicted] = count
-    samples = [row.total() for row in predictions]
-    accuracies = {label: predictions[label][label] / samples[label] for label in labels if samples[label]}
+    for (target, pred_label), count in matrix.counts.items():
+        predictions[target][pred_label] = count
+    totals = [row.total() for row in predictions]
+    accuracies = {label: predictions[label][label] / totals[label] for label in labels if totals[label]}
     header = ["class", "samples", "accuracy"]
-    rows = [[names[i], f"{samples[i]:,}", f"{accuracies[i]:.2%}" if samples[i] else "-"] for i in labels]
+    rows = [[names[i], f"{totals[i]:,}", f"{accuracies[i]:.2%}" if totals[i] else "-"] for i in labels]
 
     if len(names) <= _MAX_CLASSES:
-        rows = [[*rows[true], *(f"{predictions[true][other]:,}" for other in labels)] for true in labels]
-        fractions = [[predictions[true][other] / max(1, samples[true]) for other in labels] for true in labels]
+        rows = [[*rows[target], *(f"{predictions[target][pred]:,}" for pred in labels)] for target in labels]
+        fractions = [[predictions[target][pred] / max(1, totals[target]) for pred in labels] for target in labels]
         caption = "Per-class accuracy and confusion matrix (rows: true class, columns: predicted class)"
         return ClassTable(caption, [header + names, *rows], fractions)
-    worst = sorted(accuracies, key=accuracies.__getitem__)[:_MAX_CLASSES]
-    for true in worst:
-        mistakes = (f"{names[other]} ({count:,})" for other, count in predictions[true].most_common() if other != true)
-        rows[true].append(next(mistakes, "-"))
+    worst_classes = sorted(accuracies, key=accuracies.__getitem__)[:_MAX_CLASSES]
+    for target in worst_classes:
+        mistakes = (f"{names[pred]} ({count:,})" for pred, count in predictions[target].most_common() if pred != target)
+        rows[target].append(next(mistakes, "-"))
     caption = (
-        f"The {len(worst)} of {len(names):,} classes with the lowest accuracy (gosgd evaluate --confusion writes the"
-        " whole confusion matrix)"
+        f"The {len(worst_classes)} of {len(names):,} classes with the lowest accuracy (gosgd evaluate --confusion"
+        " writes the whole confusion matrix)"
     )
-    return ClassTable(caption, [[*header, "most often predicted as"], *(rows[true] for true in worst)], [])
+    return ClassTable(caption, [[*header, "most often predicted as"], *(rows[target] for target in worst_classes)], [])

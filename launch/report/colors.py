@@ -1,4 +1,4 @@
-"""Assigns each seed group a colour, used consistently in the report's tables and plots."""
+"""Assigns each group of runs a colour, used consistently in the report's tables and plots."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _GOLDEN_RATIO = 0.618034
 
 def group_color(number: int) -> str:
     """Return the colour for a group index as `#rrggbb`. After ten groups, the hues repeat in other shades."""
-    cycle, index = divmod(number, PALETTE_SIZE)
+    palette_cycle, index = divmod(number, PALETTE_SIZE)
     hue, lightness, saturation = colorsys.rgb_to_hls(*(channel / 255 for channel in bytes.fromhex(_PALETTE[index])))
-    lightness += 0.36 * ((0.5 + cycle * _GOLDEN_RATIO) % 1 - 0.5)
+    lightness += 0.36 * ((0.5 + palette_cycle * _GOLDEN_RATIO) % 1 - 0.5)
     return "#" + bytes(round(255 * channel) for channel in colorsys.hls_to_rgb(hue, lightness, saturation)).hex()

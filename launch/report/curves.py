@@ -33,19 +33,19 @@ class ErrorBand(NamedTuple):
 
 def lines_by_step(run: RunData, lines: Sequence[MetricsLine]) -> dict[int, MetricsLine]:
     """Index metrics records by global step, in order. If a restart repeated a step, keep the last record."""
-    # Simulated runs keep the first record: a duplicate comes from a straggler that evaluates late with method `none`.
-    ordered = reversed(lines) if run.is_simulated else lines
-    return dict(sorted({global_step(line): line for line in ordered}.items()))
+    # In a simulated run, a repeated step is a straggler's late evaluation, so keep the first record instead.
+    ordered_lines = reversed(lines) if run.is_simulated else lines
+    return dict(sorted({global_step(line): line for line in ordered_lines}.items()))
 
 
 def metric_curve(run: RunData, lines: Sequence[MetricsLine], key: str) -> Curve | None:
     """Return the curve of the metric `key`, or None if the records have no finite value for it."""
-    by_step = lines_by_step(run, [line for line in lines if key in line])
-    records = list(by_step.values())
+    records_by_step = lines_by_step(run, [line for line in lines if key in line])
+    records = list(records_by_step.values())
     values = np.array([line[key] for line in records], float)
     if not np.isfinite(values).any():
         return None
-    steps = np.array(list(by_step), float)
+    steps = np.array(list(records_by_step), float)
     return Curve(steps, np.array(run.seconds(records)), cumulative_sent_bytes(run, steps), values)
 
 
@@ -57,20 +57,20 @@ def evaluation_curve(run: RunData, key: str) -> Curve | None:
 def worker_curve(run: RunData, key: str) -> Curve | None:
     """Return the curve of a training metric, averaged over the workers in bins of `run.log_every` global steps."""
     log_every = run.config.get("run.log_every", 1)
-    intervals = defaultdict(list)
+    lines_by_interval = defaultdict(list)
     for line in run.worker_lines:
         if key in line:
-            intervals[-(-global_step(line) // log_every)].append(line)
+            lines_by_interval[-(-global_step(line) // log_every)].append(line)
     time_key = SIMULATED_TIME_KEY if run.is_simulated else "time"
-    means = [
+    mean_records = [
         {
             "step": fmean(map(global_step, lines)),
             time_key: fmean(line[time_key] for line in lines),
             key: fmean(np.nan if line[key] is None else line[key] for line in lines),
         }
-        for lines in intervals.values()
+        for lines in lines_by_interval.values()
     ]
-    return metric_curve(run, means, key)
+    return metric_curve(run, mean_records, key)
 
 
 def cost_to_target(run: RunData) -> tuple[float, float | None] | None:
@@ -78,19 +78,19 @@ def cost_to_target(run: RunData) -> tuple[float, float | None] | None:
     evaluation = None if run.target is None else run.target.first_reaching(run.all_evaluations)
     if evaluation is None:
         return None
-    (sent,) = cumulative_sent_bytes(run, np.array([evaluation["step"]], float))
-    return max(0.0, *run.seconds([evaluation])), None if run.sent_bytes is None else float(sent)
+    (sent_bytes,) = cumulative_sent_bytes(run, np.array([evaluation["step"]], float))
+    return max(0.0, *run.seconds([evaluation])), None if run.sent_bytes is None else float(sent_bytes)
 
 
 def cumulative_sent_bytes(run: RunData, steps: Array) -> Array:
     """Return the cumulative bytes sent per worker at the given global steps, interpolated between logged steps."""
     if run.sent_bytes is None:
         return np.full_like(steps, np.nan)
-    total = np.zeros_like(steps)
+    total_bytes = np.zeros_like(steps)
     for lines in run.workers.values():
-        logged_steps = np.maximum.accumulate([0, *map(global_step, lines)])  # a restart may go back to a checkpoint
-        total += np.interp(steps, logged_steps, np.cumsum([0, *(line["new_sent_bytes"] for line in lines)]))
-    return total / len(run.workers)
+        logged_steps = np.maximum.accumulate([0, *map(global_step, lines)])  # steps can go back after a restart
+        total_bytes += np.interp(steps, logged_steps, np.cumsum([0, *(line["new_sent_bytes"] for line in lines)]))
+    return total_bytes / len(run.workers)
 
 
 def average_curves(curves: Sequence[Curve], are_complete: bool) -> ErrorBand:
@@ -106,9 +106,9 @@ def average_curves(curves: Sequence[Curve], are_complete: bool) -> ErrorBand:
     if are_complete:
         steps = steps[:-1]
     steps = steps[steps >= max(curve.steps[0] for curve in curves)]
-    aligned = []
+    aligned_curves = []
     for curve in curves:
         curve_steps = np.append(steps, curve.steps[-1]) if are_complete else steps
-        aligned.append([np.interp(curve_steps, curve.steps, quantity) for quantity in curve])
-    stacked = np.array(aligned)  # [runs, fields of Curve, n]
-    return ErrorBand(Curve(*stacked.mean(0)), stacked[:, -1].std(0, ddof=1))
+        aligned_curves.append([np.interp(curve_steps, curve.steps, series) for series in curve])
+    stacked_curves = np.array(aligned_curves)  # [runs, fields of Curve, n]
+    return ErrorBand(Curve(*stacked_curves.mean(0)), stacked_curves[:, -1].std(0, ddof=1))

@@ -24,13 +24,13 @@ def changed_files(runs: Sequence[RunData]) -> dict[str, list[str]]:
 
 def with_file_versions(runs: Sequence[RunData]) -> list[RunData]:
     """Add a label such as `model.py v2` to each run's configuration, so that versions are grouped separately."""
-    changed = changed_files(runs)
+    digests_by_file = changed_files(runs)
 
-    def version(run: RunData, name: str) -> str:
-        numbers = [changed[name].index(digest) + 1 for digest in run.files[name].split(DIGEST_SEPARATOR)]
-        return f"{name} {' then '.join(f'v{number}' for number in numbers)}"
+    def version_label(run: RunData, name: str) -> str:
+        versions = [digests_by_file[name].index(digest) + 1 for digest in run.files[name].split(DIGEST_SEPARATOR)]
+        return f"{name} {' then '.join(f'v{number}' for number in versions)}"
 
-    labels = [", ".join(version(run, name) for name in changed if name in run.files) for run in runs]
+    labels = [", ".join(version_label(run, name) for name in digests_by_file if name in run.files) for run in runs]
     return [
         replace(run, config=run.config | {FILE_VERSIONS_KEY: label}) if label else run
         for run, label in zip(runs, labels, strict=True)

@@ -1,4 +1,4 @@
-"""Plots that compare seed groups: final metrics, and learning curves with error bands."""
+"""Plots that compare configurations, each averaged over its seeds: final metrics and learning curves."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ class _Column(NamedTuple):
 
 def _x_axis_columns(groups: Sequence[SeedGroup]) -> list[_Column]:
     """Return one column per x-axis: steps, time, then bytes. Simulated and wall-clock time get separate columns."""
-    all_groups = {group.number for group in groups}
-    simulated = {group.number for group in groups if group.is_simulated}
+    all_ids = {group.number for group in groups}
+    simulated_ids = {group.number for group in groups if group.is_simulated}
     columns = [
-        _Column("steps", axes.STEPS_LABEL, all_groups),
-        _Column("seconds", axes.SIMULATED_TIME_LABEL, simulated),
-        _Column("seconds", "wall-clock seconds" if simulated else axes.TIME_LABEL, all_groups - simulated),
-        _Column("sent_bytes", "bytes sent per worker", all_groups),
+        _Column("steps", axes.STEPS_LABEL, all_ids),
+        _Column("seconds", axes.SIMULATED_TIME_LABEL, simulated_ids),
+        _Column("seconds", "wall-clock seconds" if simulated_ids else axes.TIME_LABEL, all_ids - simulated_ids),
+        _Column("sent_bytes", "bytes sent per worker", all_ids),
     ]
     return [column for column in columns if column.groups]
 
@@ -66,12 +66,10 @@ def plot_final_results(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
 
 
 def plot_consensus_model(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
-    """Plot the consensus model's metrics on held-out data."""
     return _draw_figures(groups, _held_out_rows(groups, "", tables.CONSENSUS_MODEL))
 
 
 def plot_local_models(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
-    """Plot the held-out metrics averaged over the workers' local models."""
     return _draw_figures(groups, _held_out_rows(groups, LOCAL_PREFIX, tables.LOCAL_MODELS))
 
 
@@ -98,17 +96,17 @@ def plot_training_metrics(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
 
 
 def plot_consensus_error(groups: Sequence[SeedGroup]) -> Iterator[Figure]:
-    """Draw the consensus error at the evaluations, without the 0 before the first step."""
+    """Plot the consensus error at each evaluation, except at step 0, where it is always 0."""
     return _draw_figures(groups, _error_rows(groups))
 
 
 def single_panels(groups: Sequence[SeedGroup]) -> Iterator[tuple[str, Figure]]:
-    """Yield each comparison subplot as a titled figure for a paper. With over ten groups, titles repeat."""
-    for result in _final_columns(groups):
+    """Yield (title, figure) for each subplot, sized for a paper. A subplot with over ten curves is split up."""
+    for metric_column in _final_columns(groups):
         labels, height = _group_ticks(groups, 20)
         figure, axis = axes.single_panel(height)
-        _draw_final(axis, groups, labels, result)
-        yield f"final {result.title}", figure
+        _draw_final(axis, groups, labels, metric_column)
+        yield f"final {metric_column.title}", figure
     rows = _loss_rows(groups)
     for shown_groups in _chunk_groups(groups, rows[:1]):
         figure, axis = axes.single_panel(2.4)
@@ -137,17 +135,17 @@ def _final_columns(groups: Sequence[SeedGroup]) -> list[tables.Column]:
 def _group_ticks(groups: Sequence[SeedGroup], width: int) -> tuple[list[str], float]:
     """Return the groups' y-axis tick labels and the subplot height in inches that they need."""
     labels = [axes.wrap_label(_legend_label(group), width) for group in groups]
-    lines = 1 + max(label.count("\n") for label in labels)
-    return labels, 0.6 + (0.08 + 0.16 * lines) * len(groups)
+    num_lines = 1 + max(label.count("\n") for label in labels)
+    return labels, 0.6 + (0.08 + 0.16 * num_lines) * len(groups)
 
 
 def _draw_final(axis: Axes, groups: Sequence[SeedGroup], labels: Sequence[str], column: tables.Column) -> None:
     values = [tables.metric_values(group, column.key) for group in groups]
     for group, run_values in zip(groups, values, strict=True):
-        mean, std, count = tables.statistic(group, column.key)
-        if count:
+        mean, std, num_runs = tables.statistic(group, column.key)
+        if num_runs:
             color = group_color(group.number)
-            axis.plot(run_values, [group.number] * count, "o", color=color, alpha=0.35, markersize=4)
+            axis.plot(run_values, [group.number] * num_runs, "o", color=color, alpha=0.35, markersize=4)
             axis.errorbar(mean, group.number, xerr=std, marker="D", markersize=5, capsize=3, color=color)
     axis.set_xlabel(_wrap_title(column.title))
     axis.locator_params("x", nbins=4)
@@ -170,11 +168,11 @@ def _draw_losses(axis: Axes, rows: Sequence[_Row], shown_groups: Sequence[SeedGr
     axes.set_y_scale(axis, "loss", [band.mean.values for row in rows for band in row.bands.values()])
 
 
-def _line_style(number: int, points: int = 1) -> dict[str, Any]:
-    marker_stride = 1 + points // _MAX_MARKERS
+def _line_style(group_index: int, num_points: int = 1) -> dict[str, Any]:
+    marker_stride = 1 + num_points // _MAX_MARKERS
     return {
-        "color": group_color(number),
-        "marker": _MARKERS[number % PALETTE_SIZE],
+        "color": group_color(group_index),
+        "marker": _MARKERS[group_index % PALETTE_SIZE],
         "markersize": 2.5,
         "markevery": marker_stride,
     }
@@ -207,11 +205,11 @@ def _error_rows(groups: Sequence[SeedGroup]) -> list[_Row]:
     def get_curve(run: RunData, key: str) -> Curve | None:
         return metric_curve(run, [line for line in run.evaluations if line["step"]], key)
 
-    after = _metric_row(groups, "consensus error: after the exchange", get_curve, "consensus_error_after_exchange")
-    if not any((band.mean.values > 0).any() for band in after.bands.values()):
+    after_row = _metric_row(groups, "consensus error: after the exchange", get_curve, "consensus_error_after_exchange")
+    if not any((band.mean.values > 0).any() for band in after_row.bands.values()):
         return [_metric_row(groups, "consensus error", get_curve, "consensus_error")]
-    # The error before an exchange is dominated by the last local step. Only the error after it compares topologies.
-    return [_metric_row(groups, "consensus error: before the exchange", get_curve, "consensus_error"), after]
+    # Plot both: the error before an exchange mostly reflects the last local step and hides the topology's effect.
+    return [_metric_row(groups, "consensus error: before the exchange", get_curve, "consensus_error"), after_row]
 
 
 def _metric_row(
@@ -220,7 +218,7 @@ def _metric_row(
     bands = {}
     has_results = any(group.finished for group in groups)
     for group in groups:
-        # The values of a diverged run would flatten all other curves.
+        # Leave out diverged runs, whose huge values would squash all other curves.
         runs = [run for run in group.plotted if not (has_results and run.state == "diverged")]
         if curves := [curve for run in runs if (curve := get_curve(run, key)) is not None]:
             bands[group.number] = average_curves(curves, are_complete=bool(group.finished))
@@ -229,7 +227,7 @@ def _metric_row(
 
 
 def _draw_figures(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator[Figure]:
-    """Yield one figure per ten groups, with the remaining groups greyed out."""
+    """Yield figures that each highlight up to ten configurations and show the rest in grey."""
     rows = [row for row in rows if row.bands]
     columns = _columns_with_data(groups, rows)
     for shown_groups in _chunk_groups(groups, rows):
@@ -244,8 +242,8 @@ def _draw_figures(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator
 
 def _chunk_groups(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> Iterator[list[SeedGroup]]:
     """Split the groups that have data into chunks of at most ten, so that colours are unique within a chunk."""
-    with_curves = [group for group in groups if any(group.number in row.bands for row in rows)]
-    for _, shown_groups in itertools.groupby(with_curves, lambda group: group.number // PALETTE_SIZE):
+    groups_with_data = [group for group in groups if any(group.number in row.bands for row in rows)]
+    for _, shown_groups in itertools.groupby(groups_with_data, lambda group: group.number // PALETTE_SIZE):
         yield list(shown_groups)
 
 
@@ -257,8 +255,8 @@ def _columns_with_data(groups: Sequence[SeedGroup], rows: Sequence[_Row]) -> lis
 def _label_column(axis: Axes, column: _Column, rows: Sequence[_Row]) -> None:
     axis.set_xlabel(column.title)
     if column.field == "sent_bytes":
-        sent = [band.mean.sent_bytes for row in rows for band in row.bands.values()]
-        if len(column.groups) == 1 or not axes.use_log_scale(axis, "x", sent):
+        sent_bytes = [band.mean.sent_bytes for row in rows for band in row.bands.values()]
+        if len(column.groups) == 1 or not axes.use_log_scale(axis, "x", sent_bytes):
             axis.locator_params("x", nbins=5)
         axis.xaxis.set_major_formatter(EngFormatter(sep=""))
 
@@ -267,15 +265,15 @@ def _draw_row(panels: Sequence[Axes], columns: Sequence[_Column], row: _Row, sho
     shown_indices = {group.number for group in shown_groups}
     opacity = min(0.18, 0.7 / len(shown_groups))  # bands that overlap must not hide the curves
     for axis, column in zip(panels, columns, strict=True):
-        for number, (mean, deviation) in row.bands.items():
-            if number not in column.groups:
+        for group_index, (mean, deviation) in row.bands.items():
+            if group_index not in column.groups:
                 continue
             x, y = getattr(mean, column.field), mean.values
-            if number not in shown_indices:
+            if group_index not in shown_indices:
                 axis.plot(x, y, color="#dde1e6", linewidth=0.7, zorder=0.5)
                 continue
-            color = group_color(number)
-            axis.plot(x, y, **_line_style(number, len(x)))
+            color = group_color(group_index)
+            axis.plot(x, y, **_line_style(group_index, len(x)))
             if deviation is not None and len(x) == 1:
                 axis.errorbar(x, y, deviation, color=color, capsize=3)
             elif deviation is not None:
@@ -299,16 +297,16 @@ def _draw_workers(panels: Sequence[Axes], columns: Sequence[_Column], run: RunDa
 
 
 def _legend_below(figure: Figure, groups: Sequence[SeedGroup]) -> None:
-    characters = int(figure.get_figwidth() * 72 / (_CHAR_WIDTH_EM * matplotlib.rcParams["legend.fontsize"]))
-    labels = [axes.wrap_label(_legend_label(group), min(60, characters - 8)) for group in groups]
+    max_chars = int(figure.get_figwidth() * 72 / (_CHAR_WIDTH_EM * matplotlib.rcParams["legend.fontsize"]))
+    labels = [axes.wrap_label(_legend_label(group), min(60, max_chars - 8)) for group in groups]
     handles = [Line2D([], [], **_line_style(group.number) | {"markersize": 5}) for group in groups]
-    longest = max(len(line) for label in labels for line in label.split("\n"))
-    columns = min(5, characters // (longest + 8))
-    legend = figure.legend(handles, ["?"] * len(labels), loc="outside lower center", ncols=columns)
+    max_label_length = max(len(line) for label in labels for line in label.split("\n"))
+    ncols = min(5, max_chars // (max_label_length + 8))
+    legend = figure.legend(handles, ["?"] * len(labels), loc="outside lower center", ncols=ncols)
     for text, label in zip(legend.get_texts(), labels, strict=True):
         text.set_text(label)  # matplotlib before 3.10 omits entries whose labels begin with an underscore
-    lines = sum(label.count("\n") + 1 for label in labels)
-    figure.set_figheight(figure.get_figheight() + 0.2 * -(-lines // columns))
+    num_lines = sum(label.count("\n") + 1 for label in labels)
+    figure.set_figheight(figure.get_figheight() + 0.2 * -(-num_lines // ncols))
 
 
 def _legend_label(group: SeedGroup) -> str:

@@ -22,17 +22,11 @@ _VALUE_ONLY_LABEL_KEYS = (*_COMPONENT_NAME_KEYS, "schedule", "variant", "first r
 
 @dataclass(frozen=True)
 class SeedGroup:
-    """Runs with one configuration and different seeds.
+    """Runs with the same configuration and different seeds."""
 
-    Attributes:
-        number: position in the report, from 0, which determines the colour.
-        label: unique name in legends.
-        settings: the configuration values that differ between groups; None for a key that this group lacks.
-    """
-
-    number: int
-    label: str
-    settings: Config
+    number: int  # index in the report, which determines the colour
+    label: str  # unique name shown in legends
+    settings: Config  # configuration values that differ between groups; None for a key that this group lacks
     runs: list[RunData]
 
     @property
@@ -45,20 +39,20 @@ class SeedGroup:
 
     @property
     def plotted(self) -> list[RunData]:
-        """The runs to plot: the finished runs or, if there are none, all runs that have logged metrics."""
+        """The finished runs or, if there are none, all runs that have logged metrics."""
         return self.finished or [run for run in self.runs if run.workers]
 
 
 def group_runs(runs: Sequence[RunData]) -> list[SeedGroup]:
     """Group runs that differ only in their seed, in order of first appearance."""
     runs_by_group: dict[tuple[str, int], list[RunData]] = defaultdict(list)
-    seen: Counter[tuple[str, str]] = Counter()
+    seed_counts: Counter[tuple[str, str]] = Counter()
     for run in runs:
         config_key = format_value([run.variant, sorted(_shared_config(run).items())])
         # A repeated seed starts a new group, because the user is probably comparing a change of code or hardware.
         seed_key = config_key, format_value(run.config.get("seed"))
-        runs_by_group[config_key, seen[seed_key]].append(run)
-        seen[seed_key] += 1
+        runs_by_group[config_key, seed_counts[seed_key]].append(run)
+        seed_counts[seed_key] += 1
     first_runs = [group[0] for group in runs_by_group.values()]
     settings = _distinguishing_settings(first_runs)
     if len(first_runs) == len(runs) and runs[0].planned is None:  # outside a sweep, the user chose the run names
@@ -72,12 +66,12 @@ def group_runs(runs: Sequence[RunData]) -> list[SeedGroup]:
 
 def evaluation_split(groups: Sequence[SeedGroup]) -> str:
     """Return the name of the evaluation split, or `held-out` if the groups used different splits."""
-    first, *others = {group.runs[0].split for group in groups}
-    return "held-out" if others else first
+    first_split, *other_splits = {group.runs[0].split for group in groups}
+    return "held-out" if other_splits else first_split
 
 
 def differing_keys(runs: Sequence[RunData]) -> list[str]:
-    """Return the configuration keys that differ between runs, ignoring keys that a run's component does not have."""
+    """Return the configuration keys that differ between runs. An option that only one method has does not count."""
     configs = list(map(_shared_config, runs))
     keys = dict.fromkeys(key for config in configs for key in config)
     return [key for key in keys if _differs(key, configs)]
@@ -106,16 +100,16 @@ def _differs(key: str, configs: Sequence[Config]) -> bool:
 def _enclosing_components(key: str, config: Config) -> str:
     """Return the `name` and `method` values of the configuration sections that enclose `key`."""
     parts = key.split(".")
-    selectors = [".".join([*parts[:end], name]) for end in range(1, len(parts)) for name in _COMPONENT_NAME_KEYS]
-    return format_value([config.get(selector) for selector in selectors if selector != key])
+    name_keys = [".".join([*parts[:end], name]) for end in range(1, len(parts)) for name in _COMPONENT_NAME_KEYS]
+    return format_value([config.get(name_key) for name_key in name_keys if name_key != key])
 
 
 def _distinguishing_settings(first_runs: Sequence[RunData]) -> list[Config]:
     # Sort component names first, so that a group is labelled by its method rather than by its learning rate.
     keys = sorted(differing_keys(first_runs), key=lambda key: key.rpartition(".")[2] not in _VALUE_ONLY_LABEL_KEYS)
-    # Sort tuned keys last, because a tuned value is a result and makes a poor label.
-    tuned = tuple(f"{key}." for run in first_runs for key in run.tuning.values)
-    keys.sort(key=lambda key: f"{key}.".startswith(tuned))
+    # Sort automatically tuned hyperparameters last: the user did not choose their values, so they make poor labels.
+    tuned_prefixes = tuple(f"{key}." for run in first_runs for key in run.tuning.values)
+    keys.sort(key=lambda key: f"{key}.".startswith(tuned_prefixes))
     settings = [{key: run.config.get(key) for key in keys} for run in first_runs]
     if any(run.variant for run in first_runs):
         settings = [{"variant": run.variant} | values for run, values in zip(first_runs, settings, strict=True)]
@@ -131,21 +125,21 @@ def _labels(first_runs: Sequence[RunData], settings: Sequence[Config]) -> list[s
     leaf_counts = Counter(key.rpartition(".")[2] for key in settings[0])
     labels = []
     for group_settings in settings:
-        parts = []
-        ambiguous = list(settings)
+        label_parts = []
+        similar_groups = list(settings)
         for key, value in group_settings.items():
-            remaining = [other for other in ambiguous if format_value(other[key]) == format_value(value)]
-            if len(remaining) < len(ambiguous):
-                parts.append(_format_setting(key, value, is_ambiguous=leaf_counts[key.rpartition(".")[2]] > 1))
-            ambiguous = remaining
-        labels.append(", ".join(parts))
+            matching_groups = [other for other in similar_groups if format_value(other[key]) == format_value(value)]
+            if len(matching_groups) < len(similar_groups):
+                label_parts.append(_format_setting(key, value, is_ambiguous=leaf_counts[key.rpartition(".")[2]] > 1))
+            similar_groups = matching_groups
+        labels.append(", ".join(label_parts))
     return labels
 
 
 def _format_setting(key: str, value: Any, is_ambiguous: bool) -> str:
-    section, _, leaf = key.rpartition(".")
+    section, _, leaf_key = key.rpartition(".")
     if value is None:
-        return f"no {section.removesuffix('.0') if leaf in _COMPONENT_NAME_KEYS else key}"
-    if leaf in _VALUE_ONLY_LABEL_KEYS:
+        return f"no {section.removesuffix('.0') if leaf_key in _COMPONENT_NAME_KEYS else key}"
+    if leaf_key in _VALUE_ONLY_LABEL_KEYS:
         return format_value(value).removeprefix(f"{stored_objects.MODULE}:")
-    return f"{key if is_ambiguous else leaf}={format_value(value)}"
+    return f"{key if is_ambiguous else leaf_key}={format_value(value)}"

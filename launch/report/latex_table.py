@@ -1,4 +1,4 @@
-"""Formats the comparison of seed groups as a LaTeX table."""
+"""Formats the results table of `gosgd report` as LaTeX."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _GREEK = {
 _ESCAPES = {
     **{letter: rf"$\{name.lower() if letter.islower() else name.title()}$" for letter, name in _GREEK.items()},
     **{character: rf"\{character}" for character in "&%$#_{}"},
-    **{character: f"{{{character}}}" for character in "[]*"},  # at the start of a row, \\ would read them as options
+    **{character: f"{{{character}}}" for character in "[]*"},  # or LaTeX reads them as options of a preceding \\
     **{character: f"${character}$" for character in "<>|"},
     "\\": r"\textbackslash{}",
     "~": r"\textasciitilde{}",
@@ -42,20 +42,20 @@ def latex_table(groups: Sequence[SeedGroup]) -> bytes:
     headings, titles, *rows = tables.summary_rows(groups)
     if len(titles) > _MAX_COLUMNS:
         headings, titles, *rows = tables.summary_rows(groups, metrics=1)
-    spans, rules = [], []
-    first = 1
+    heading_cells, cmidrules = [], []
+    first_column = 1
     for heading, columns in itertools.groupby(headings):
-        count = len(list(columns))
-        spans.append(rf"\multicolumn{{{count}}}{{c}}{{{escape(heading)}}}")
+        span = len(list(columns))
+        heading_cells.append(rf"\multicolumn{{{span}}}{{c}}{{{escape(heading)}}}")
         if heading:
-            rules.append(rf"\cmidrule(lr){{{first}-{first + count - 1}}}")
-        first += count
+            cmidrules.append(rf"\cmidrule(lr){{{first_column}-{first_column + span - 1}}}")
+        first_column += span
     lines = [
         r"% Needs \usepackage{booktabs}. Cells are the mean and the sample standard deviation over the runs.",
         *(f"% {tables.printable(note)}" for note in notes(groups)),
         rf"\begin{{tabular}}{{l{'r' * (len(titles) - 1)}}}",
         r"\toprule",
-        " & ".join(spans) + r" \\ " + " ".join(rules),
+        " & ".join(heading_cells) + r" \\ " + " ".join(cmidrules),
         _format_row(["", *titles[1:]]),
         r"\midrule",
         *map(_format_row, rows),

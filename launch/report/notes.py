@@ -29,18 +29,20 @@ def notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
             )
     yield from _tuning_notes(groups)
     yield from _missing_worker_notes(runs)
-    if monitored := list(dict.fromkeys(run.best["metric"] for run in runs if run.best)):
-        yield f"best model: selected by {' or '.join(monitored)} and saved in best/; other metrics are the last model's"
-    if on_subset := [run.name for run in runs if run.best.get("eval_samples")]:
-        yield f"the best model was evaluated on at most run.eval_samples samples: {name_list(on_subset)}"
-    if stopped := [f"{run.name} at step {run.summary['steps']:,}" for run in runs if run.summary.get("stopped_early")]:
-        yield f"stopped early: {name_list(stopped)}"
-    if changed := list(changed_files(runs)):
+    if monitors := list(dict.fromkeys(run.best["metric"] for run in runs if run.best)):
+        yield f"best model: selected by {' or '.join(monitors)} and saved in best/; other metrics are the last model's"
+    if subset_runs := [run.name for run in runs if run.best.get("eval_samples")]:
+        yield f"the best model was evaluated on at most run.eval_samples samples: {name_list(subset_runs)}"
+    if early_stops := [
+        f"{run.name} at step {run.summary['steps']:,}" for run in runs if run.summary.get("stopped_early")
+    ]:
+        yield f"stopped early: {name_list(early_stops)}"
+    if changed_paths := list(changed_files(runs)):
         grouped_by_version = any(FILE_VERSIONS_KEY in run.config for run in runs)
-        effect = "they are not averaged unless you give" if grouped_by_version else "they are averaged because of"
-        yield f"warning: the runs used different versions of {name_list(changed)}; {effect} --ignore-changed-files"
-    if irreproducible := [run.name for run in runs if run.is_simulated and run.summary.get("deviations")]:
-        yield f"may not be reproducible, because of a failure or a resume: {name_list(irreproducible)}"
+        hint = "they are not averaged unless you give" if grouped_by_version else "they are averaged because of"
+        yield f"warning: the runs used different versions of {name_list(changed_paths)}; {hint} --ignore-changed-files"
+    if irreproducible_runs := [run.name for run in runs if run.is_simulated and run.summary.get("deviations")]:
+        yield f"may not be reproducible, because of a failure or a resume: {name_list(irreproducible_runs)}"
 
 
 def _tuning_notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
@@ -52,13 +54,13 @@ def _tuning_notes(groups: Sequence[SeedGroup]) -> Iterator[str]:
         yield f"tuned on validation data by {criterion}" + (f": {', '.join(names)}" if len(labels) > 1 else "")
     if any(group.runs[0].tuning.edges for group in groups):
         yield f"{GRID_EDGE_MARK} at the edge of the grid; a value beyond it may be better"
-    if planned := groups[0].runs[0].planned:
-        yield from planned.notes
+    if planned_run := groups[0].runs[0].planned:
+        yield from planned_run.notes
 
 
 def _missing_worker_notes(runs: Sequence[RunData]) -> Iterator[str]:
     for key, description in (("eval_local", "local models"), ("pooled_sets", "held-out data")):
-        if partial := [run.name for run in runs if (run.summary.get(key) or {}).get("missing")]:
-            yield f"warning: the final results lack the {description} of some workers: {name_list(partial)}"
-    if gaps := [f"{run.local.incomplete} in {run.name}" for run in runs if run.local.incomplete]:
-        yield f"local models: curves and targets skip the evaluations that lack a worker: {name_list(gaps)}"
+        if incomplete_runs := [run.name for run in runs if (run.summary.get(key) or {}).get("missing")]:
+            yield f"warning: the final results lack the {description} of some workers: {name_list(incomplete_runs)}"
+    if skip_counts := [f"{run.local.incomplete} in {run.name}" for run in runs if run.local.incomplete]:
+        yield f"local models: curves and targets skip the evaluations that lack a worker: {name_list(skip_counts)}"

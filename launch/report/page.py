@@ -28,21 +28,21 @@ if TYPE_CHECKING:
 _FAILURE_CAUSE_FIELDS = (("signal", "signal"), ("exit code", "exit_code"))
 
 
-def write_report(runs: Sequence[RunData], page: Path) -> int:
+def write_report(runs: Sequence[RunData], html_path: Path) -> int:
     """Write the files of `gosgd report`, and print the comparison table.
 
     Raises:
         UserError: the page cannot be written, or matplotlib is missing.
     """
-    if page.suffix != ".html":
-        raise UserError(f"--out: got {page}, expected a name that ends in .html")
-    if not page.parent.is_dir():
-        raise UserError(f"--out: got {page}, whose folder does not exist; create it first")
+    if html_path.suffix != ".html":
+        raise UserError(f"--out: got {html_path}, expected a name that ends in .html")
+    if not html_path.parent.is_dir():
+        raise UserError(f"--out: got {html_path}, whose folder does not exist; create it first")
     load_pyplot("gosgd report")
-    count = _write_files(runs, page, f"{page.stem}-", why_no_plots="")
+    num_plots = _write_files(runs, html_path, f"{html_path.stem}-", why_no_plots="")
     if len(runs) > 1 or runs[0].target is not None:
         print(tables.terminal_table(group_runs(runs)))
-    print(f"{page} (and beside it tables as CSV and LaTeX, {pluralize(count, 'plot')} as PNG and PDF)")
+    print(f"{html_path} (and beside it tables as CSV and LaTeX, {pluralize(num_plots, 'plot')} as PNG and PDF)")
     return DONE
 
 
@@ -62,38 +62,42 @@ def write_comparison(runs: Sequence[RunData], folder: Path, plots: bool = True) 
     return tables.terminal_table(group_runs(runs))
 
 
-def _write_files(runs: Sequence[RunData], page: Path, table_prefix: str, why_no_plots: str) -> int:
+def _write_files(runs: Sequence[RunData], html_path: Path, table_prefix: str, why_no_plots: str) -> int:
     """Write the tables first, because plotting is slow, then the plots and the page. Return the number of plots."""
 
-    def write(name: str, content: bytes) -> None:
+    def write_file(name: str, content: bytes) -> None:
         try:
-            write_no_follow(page.parent / name, content)
+            write_no_follow(html_path.parent / name, content)
         except OSError as error:
-            raise UserError(f"--out: got {page.parent / name}, which cannot be written: {error.strerror}") from None
+            raise UserError(
+                f"--out: got {html_path.parent / name}, which cannot be written: {error.strerror}"
+            ) from None
 
     groups = group_runs(runs)
-    write(f"{table_prefix}runs.csv", tables.runs_csv(runs))
-    write(f"{table_prefix}groups.csv", tables.groups_csv(groups))
-    write(f"{table_prefix}curves.csv", tables.curves_csv(runs))
-    write(f"{table_prefix}table.tex", latex_table(groups))
+    write_file(f"{table_prefix}runs.csv", tables.runs_csv(runs))
+    write_file(f"{table_prefix}groups.csv", tables.groups_csv(groups))
+    write_file(f"{table_prefix}curves.csv", tables.curves_csv(runs))
+    write_file(f"{table_prefix}table.tex", latex_table(groups))
     plots = {}
     if not why_no_plots:
         from gosgd.launch.report.charts import paper_figures, render_charts
 
         plots = dict(render_charts(runs))
         if len(runs) > 1 or runs[0].planned:
-            folder = page.with_name(page.stem + FIGURES_DIR_SUFFIX)
-            if folder.is_symlink() or folder.is_file():  # do not follow a link that another user may have planted
-                raise UserError(f"--out: got {folder}, which is a link or a file; expected a folder for the figures")
-            folder.mkdir(exist_ok=True)
+            figures_dir = html_path.with_name(html_path.stem + FIGURES_DIR_SUFFIX)
+            if figures_dir.is_symlink() or figures_dir.is_file():  # another user may have planted a symlink
+                raise UserError(
+                    f"--out: got {figures_dir}, which is a link or a file; expected a folder for the figures"
+                )
+            figures_dir.mkdir(exist_ok=True)
             for name, content in paper_figures(groups).items():
-                write(f"{folder.name}/{name}", content)
+                write_file(f"{figures_dir.name}/{name}", content)
     for name, figures in plots.items():
-        for number, picture in enumerate(figures, start=1):
-            stem = f"{page.stem}-{name}" if number == 1 else f"{page.stem}-{name}-{number}"
-            write(f"{stem}.png", picture.png)
-            write(f"{stem}.pdf", picture.pdf)
-    write(page.name, render_html(runs, plots.items(), why_no_plots).encode(errors="backslashreplace"))
+        for number, figure in enumerate(figures, start=1):
+            stem = f"{html_path.stem}-{name}" if number == 1 else f"{html_path.stem}-{name}-{number}"
+            write_file(f"{stem}.png", figure.png)
+            write_file(f"{stem}.pdf", figure.pdf)
+    write_file(html_path.name, render_html(runs, plots.items(), why_no_plots).encode(errors="backslashreplace"))
     return sum(map(len, plots.values()))
 
 
@@ -123,9 +127,9 @@ def render_html(
 
 def _summary_line(runs: Sequence[RunData]) -> str:
     methods = dict.fromkeys(run.method for run in runs)
-    workers = dict.fromkeys(run.environment.get("workers", run.config.get("run.workers", 1)) for run in runs)
-    sizes = " or ".join(pluralize(count, "worker") for count in workers)
-    return f"{', '.join(methods)} with {sizes}, {'; '.join(dict.fromkeys(map(_describe_workload, runs)))}"
+    worker_counts = dict.fromkeys(run.environment.get("workers", run.config.get("run.workers", 1)) for run in runs)
+    workers_text = " or ".join(pluralize(count, "worker") for count in worker_counts)
+    return f"{', '.join(methods)} with {workers_text}, {'; '.join(dict.fromkeys(map(_describe_workload, runs)))}"
 
 
 def _describe_workload(run: RunData) -> str:
@@ -135,8 +139,8 @@ def _describe_workload(run: RunData) -> str:
 
 
 def _event_row(run: RunData, event: MetricsLine) -> list[str]:
-    process = f"worker {event['worker']}" if "worker" in event else "server"
+    process_name = f"worker {event['worker']}" if "worker" in event else "server"
     cause = "".join(f"{name} {event[key]}" for name, key in _FAILURE_CAUSE_FIELDS if key in event)
-    kind, attempt = event["event"].replace("_", " "), str(event.get("attempt", ""))
-    when = f"{run.seconds([event])[0]:.1f}{' (simulated)' if run.is_simulated else ''}"
-    return [run.name, when, process, kind, cause, attempt]
+    event_name, attempt = event["event"].replace("_", " "), str(event.get("attempt", ""))
+    time_text = f"{run.seconds([event])[0]:.1f}{' (simulated)' if run.is_simulated else ''}"
+    return [run.name, time_text, process_name, event_name, cause, attempt]

@@ -32,83 +32,51 @@ FIGURES_DIR_SUFFIX = "-figures"
 """Name suffix of the directory next to the HTML page that holds the single-panel figures."""
 _FAULT_EVENTS = ("failure", "restart", "restart_all", "leave")
 _MIN_PAUSE_S = 0.2
-"""A resume takes longer than this, so shorter gaps between metrics records are just logging overhead."""
+"""Minimum gap between logging intervals that counts as downtime before a resume. Shorter gaps are logging overhead."""
 
 
 @dataclass(frozen=True)
 class Tuning:
-    """The hyperparameter values that a sweep's `tune` section selected for a run.
-
-    Attributes:
-        edges: the keys whose value is the smallest or the largest of their grid.
-        criterion: human-readable description of the selection criterion.
-    """
+    """The hyperparameter values that a sweep's grid search selected for a run."""
 
     values: dict[str, Any] = field(default_factory=dict)
-    edges: list[str] = field(default_factory=list)
-    criterion: str = ""
+    edges: list[str] = field(default_factory=list)  # keys whose selected value is the smallest or largest one tried
+    criterion: str = ""  # human-readable description of how the values were selected
 
 
 @dataclass(frozen=True)
 class PlannedRun:
-    """A run of a sweep, whose directory need not exist.
-
-    Attributes:
-        config: the resolved configuration, nested.
-        settings: the value of each swept key.
-        variant: the name that the user has given to these settings.
-        state: why the run has no result, such as `failed`; None to read the state from the run directory.
-        files: the digests of the user's code and data.
-        best_on_test: the test metrics of a best model that was selected on validation data.
-        notes: footnotes that apply to the whole sweep.
-    """
+    """A run that a sweep has planned. Its directory may not exist yet."""
 
     path: Path
-    config: dict[str, Any]
-    settings: dict[str, Any]
-    variant: str | None = None
-    state: str | None = None
-    files: dict[str, str] = field(default_factory=dict)
+    config: dict[str, Any]  # resolved configuration, as nested dictionaries
+    settings: dict[str, Any]  # this run's value of each swept key
+    variant: str | None = None  # name of the run's entry under `variants` in the sweep file
+    state: str | None = None  # why the run has no result, such as `failed`; None to read it from the run directory
+    files: dict[str, str] = field(default_factory=dict)  # digests of the user's code and data files
     tuning: Tuning = field(default_factory=Tuning)
-    best_on_test: MetricsLine = field(default_factory=dict)
-    notes: Sequence[str] = ()
+    best_on_test: MetricsLine = field(default_factory=dict)  # test metrics of the best validation checkpoint
+    notes: Sequence[str] = ()  # report footnotes that apply to the whole sweep
 
 
 @dataclass(frozen=True)
 class RunData:
-    """The parsed contents of a run directory. Timestamps exclude the downtime before each resume.
+    """The parsed contents of a run directory. Timestamps exclude the downtime before each resume."""
 
-    Attributes:
-        name: unique name on the page.
-        config: the resolved configuration, by dotted key.
-        environment: content of env.json.
-        evaluations: evaluation records of the consensus model, sorted by time.
-        workers: the metrics records of each rank.
-        events: worker failures, restarts and departures.
-        summary: results of the final model; empty until the run ends.
-        shards: content of shards.json; empty without `data.partition`.
-        began: Unix time at which training started.
-        planned: the sweep's metadata for this run; None outside a sweep.
-        confusion: confusion matrix of the final model, if it is a classifier.
-        timelines: for each rank of a simulated run, the start and end times of its first steps and messages.
-        target: the metric value for which time-to-target and bytes-to-target are reported.
-        local: evaluation metrics averaged over the workers' local models.
-    """
-
-    name: str
-    config: dict[str, Any]
-    environment: dict[str, Any] = field(default_factory=dict)
-    evaluations: list[MetricsLine] = field(default_factory=list)
-    workers: dict[int, list[MetricsLine]] = field(default_factory=dict)
-    events: list[MetricsLine] = field(default_factory=list)
-    summary: MetricsLine = field(default_factory=dict)
-    shards: dict[str, Any] = field(default_factory=dict)
-    began: float = 0.0
-    planned: PlannedRun | None = None
-    confusion: ConfusionMatrix | None = None
-    timelines: dict[int, dict[str, list[list[float]]]] = field(default_factory=dict)
-    target: Target | None = None
-    local: LocalEvaluations = field(default_factory=LocalEvaluations)
+    name: str  # unique within the report
+    config: dict[str, Any]  # resolved configuration, flattened to dotted keys
+    environment: dict[str, Any] = field(default_factory=dict)  # contents of env.json
+    evaluations: list[MetricsLine] = field(default_factory=list)  # evaluations of the consensus model, sorted by time
+    workers: dict[int, list[MetricsLine]] = field(default_factory=dict)  # logged metrics by rank
+    events: list[MetricsLine] = field(default_factory=list)  # worker failures, restarts and departures
+    summary: MetricsLine = field(default_factory=dict)  # results of the final model; empty until the run ends
+    shards: dict[str, Any] = field(default_factory=dict)  # per-worker data statistics; empty without `data.partition`
+    began: float = 0.0  # Unix time at which training started
+    planned: PlannedRun | None = None  # the sweep's metadata for this run; None outside a sweep
+    confusion: ConfusionMatrix | None = None  # None unless the final model is a classifier
+    timelines: dict[int, dict[str, list[list[float]]]] = field(default_factory=dict)  # simulated activity spans by rank
+    target: Target | None = None  # metric value for which time-to-target and bytes-to-target are reported
+    local: LocalEvaluations = field(default_factory=LocalEvaluations)  # mean metrics of the workers' local models
 
     @property
     def split(self) -> str:
@@ -139,7 +107,6 @@ class RunData:
 
     @property
     def variant(self) -> str | None:
-        """Name of the run's variant in a sweep."""
         return None if self.planned is None else self.planned.variant
 
     @property
@@ -162,8 +129,8 @@ class RunData:
         if self.summary:
             metrics = task_metrics(self.summary)
             return {name: value for name, value in metrics.items() if isinstance(value, int | float | None)}
-        newest = self.evaluations[-1] if self.evaluations else {}
-        return {name.removeprefix("test_"): value for name, value in newest.items() if name.startswith("test_")}
+        last_eval = self.evaluations[-1] if self.evaluations else {}
+        return {name.removeprefix("test_"): value for name, value in last_eval.items() if name.startswith("test_")}
 
     @property
     def best(self) -> MetricsLine:
@@ -178,8 +145,8 @@ class RunData:
     @property
     def sent_bytes(self) -> float | None:
         """Mean bytes sent per worker, summed across resumes; None if any record lacks the count."""
-        counts = [line.get("new_sent_bytes") for line in self.worker_lines]
-        return None if not counts or None in counts else sum(filter(None, counts)) / len(self.workers)
+        byte_counts = [line.get("new_sent_bytes") for line in self.worker_lines]
+        return None if not byte_counts or None in byte_counts else sum(filter(None, byte_counts)) / len(self.workers)
 
     def seconds(self, lines: Iterable[MetricsLine]) -> list[float]:
         """Return each record's time in seconds since training started, using simulated time in a simulated run."""
@@ -193,7 +160,7 @@ def get_metric(line: MetricsLine, key: str) -> Any:
 
 
 def global_step(line: MetricsLine) -> Any:
-    """Return a record's global step, which is stored as `global_step` by workers and as `step` by evaluations."""
+    """Return a record's global step, which is stored as `job_step` by workers and as `step` by evaluations."""
     return line.get("job_step", line["step"])
 
 
@@ -260,11 +227,11 @@ def _unique_names(paths: Sequence[Path]) -> list[str]:
 
 def _read_run(path: Path, name: str) -> RunData:
     directory = RunDirectory(path)
-    version = directory.check_version()
+    format_version = directory.check_version()
     config = flatten(directory.read_config())
     workers = directory.read_worker_metrics()
     environment = {"samples_per_step": 1} | directory.read_environment()
-    if version == 1:
+    if format_version == 1:
         _upgrade_version_1(config, environment, workers)
     run = RunData(
         name=name,
@@ -290,10 +257,10 @@ def _read_run(path: Path, name: str) -> RunData:
     start_time = _start_time([lines[0] for lines in workers.values()], config, environment)
     if "hosts" in environment and run.summary:  # the job may have begun before this host joined it
         start_time = min(start_time, _end_time(workers) - run.summary["seconds"])
-    local = average_local_models(run.evaluations, workers, config, environment, run.summary, run.events)
-    if local.final and f"{LOCAL_PREFIX}loss" not in run.summary:  # run directories before format version 9
-        run.summary.update(local.final)
-    return replace(run, began=start_time, local=local)
+    local_evals = average_local_models(run.evaluations, workers, config, environment, run.summary, run.events)
+    if local_evals.final and f"{LOCAL_PREFIX}loss" not in run.summary:  # older runs lack these metrics in the summary
+        run.summary.update(local_evals.final)
+    return replace(run, began=start_time, local=local_evals)
 
 
 def _apply_simulated_time(run: RunData) -> None:
@@ -317,12 +284,12 @@ def _remove_pauses(run: RunData) -> None:
     lines = run.worker_lines
     if not run.environment.get("job") or not all("seconds" in line for line in lines):
         return
-    restarts = [event["time"] for event in run.events if event["event"].startswith("restart")]
+    restart_times = [event["time"] for event in run.events if event["event"].startswith("restart")]
     intervals = sorted((line["time"] - line["seconds"], line["time"]) for line in lines)
     pauses = []
     trained_until = intervals[0][0]
     for start, end in intervals:
-        if start - trained_until > _MIN_PAUSE_S and not any(trained_until < t < start for t in restarts):
+        if start - trained_until > _MIN_PAUSE_S and not any(trained_until < t < start for t in restart_times):
             pauses.append((trained_until, start))
         trained_until = max(trained_until, end)
     for line in lines + run.evaluations + run.events:
@@ -348,15 +315,15 @@ def _start_time(first_lines: list[MetricsLine], config: dict[str, Any], environm
     if all("seconds" in line for line in first_lines):
         return float(min(line["time"] - line["seconds"] for line in first_lines))
 
-    def start(line: MetricsLine, samples_per_step: float, rate: float | None) -> float:
+    def estimate_start(line: MetricsLine, samples_per_step: float, throughput: float | None) -> float:
         steps = min(line["step"], config.get("run.log_every", 1))
-        return float(line["time"] - (samples_per_step * steps / rate if rate else 0.0))
+        return float(line["time"] - (samples_per_step * steps / throughput if throughput else 0.0))
 
-    samples = environment["samples_per_step"]
-    first = min(first_lines, key=lambda line: line["time"])
-    if "part" not in first.get("exchange", {}):
-        return min(start(line, samples, line.get("samples_per_second")) for line in first_lines)
+    batch_size = environment["samples_per_step"]
+    first_line = min(first_lines, key=lambda line: line["time"])
+    if "part" not in first_line.get("exchange", {}):
+        return min(estimate_start(line, batch_size, line.get("samples_per_second")) for line in first_lines)
     # With load balancing, local batch sizes vary, so use the global batch size and the total throughput.
-    first_step_lines = [line for line in first_lines if line["step"] == first["step"]]
+    first_step_lines = [line for line in first_lines if line["step"] == first_line["step"]]
     global_batch_size = sum(line["exchange"]["part"] for line in first_step_lines)
-    return start(first, global_batch_size, sum(line["samples_per_second"] for line in first_step_lines))
+    return estimate_start(first_line, global_batch_size, sum(line["samples_per_second"] for line in first_step_lines))

@@ -23,7 +23,7 @@ from gosgd.utils.byte_sizes import size
 
 
 class Column(NamedTuple):
-    """A table column: result key, title and formatter. The title's text before a colon is a shared heading."""
+    """A table column. A title such as `best model: step` is split into a shared heading and a subtitle."""
 
     key: str
     title: str
@@ -35,7 +35,7 @@ class Statistic(NamedTuple):
 
     mean: float | None
     std: float | None
-    runs: int
+    runs: int  # number of runs that were averaged
 
 
 CONSENSUS_MODEL, LOCAL_MODELS = "consensus model", "local models"
@@ -79,8 +79,8 @@ def _best_results(run: RunData) -> dict[str, Any]:
 def _target_results(run: RunData) -> dict[str, float | str | None]:
     if run.target is None or not any(run.target.key in line for line in run.all_evaluations):
         return {}
-    seconds, sent = cost_to_target(run) or (_NOT_REACHED, _NOT_REACHED)
-    return {_TIME_TO_TARGET[run.is_simulated].key: seconds, _BYTES_TO_TARGET.key: sent}
+    seconds, sent_bytes = cost_to_target(run) or (_NOT_REACHED, _NOT_REACHED)
+    return {_TIME_TO_TARGET[run.is_simulated].key: seconds, _BYTES_TO_TARGET.key: sent_bytes}
 
 
 def metric_values(group: SeedGroup, key: str) -> list[float]:
@@ -89,8 +89,8 @@ def metric_values(group: SeedGroup, key: str) -> list[float]:
 
 
 def _values_by_run(runs: Sequence[RunData], key: str) -> dict[str, float]:
-    by_run = {run.name: run_results(run).get(key) for run in runs}
-    return {name: value for name, value in by_run.items() if isinstance(value, int | float) and math.isfinite(value)}
+    results = {run.name: run_results(run).get(key) for run in runs}
+    return {name: value for name, value in results.items() if isinstance(value, int | float) and math.isfinite(value)}
 
 
 def statistic(group: SeedGroup, key: str) -> Statistic:
@@ -102,11 +102,11 @@ def statistic(group: SeedGroup, key: str) -> Statistic:
 
 def metric_names(groups: Sequence[SeedGroup], most: int | None = None) -> list[str]:
     """Return the names of the first `most` task metrics (all by default), plus the target metric."""
-    available = dict.fromkeys(name for group in groups for run in group.runs for name in run.figures)
+    all_names = dict.fromkeys(name for group in groups for run in group.runs for name in run.figures)
     names = [
         name
-        for name in available
-        if not (name.startswith(LOCAL_PREFIX) and name.removeprefix(LOCAL_PREFIX) in available)
+        for name in all_names
+        if not (name.startswith(LOCAL_PREFIX) and name.removeprefix(LOCAL_PREFIX) in all_names)
     ]
     target = groups[0].runs[0].target
     return [name for name in names if name in names[:most] or (target and target.metric in (name, LOCAL_PREFIX + name))]
@@ -114,12 +114,12 @@ def metric_names(groups: Sequence[SeedGroup], most: int | None = None) -> list[s
 
 def task_columns(groups: Sequence[SeedGroup], most: int | None = None) -> list[Column]:
     """Return the metric columns of the consensus model, and of the local models if they were evaluated."""
-    available = {name for group in groups for run in group.runs for name in run.figures}
+    all_names = {name for group in groups for run in group.runs for name in run.figures}
     return [
         _metric_column(prefix, name, model, evaluation_split(groups))
         for prefix, model in (("", CONSENSUS_MODEL), (LOCAL_PREFIX, LOCAL_MODELS))
         for name in metric_names(groups, most)
-        if prefix + name in available
+        if prefix + name in all_names
     ]
 
 
@@ -128,7 +128,7 @@ def _metric_column(prefix: str, name: str, model: str, split: str) -> Column:
 
 
 def _best_columns(groups: Sequence[SeedGroup], only_monitored: bool = False) -> list[Column]:
-    """Return the columns for the models that `train.monitor` selected."""
+    """Return the table columns for each run's best checkpoint, as selected by `train.monitor`."""
     best_models = [run.best for group in groups for run in group.runs if run.best]
     names = dict.fromkeys(
         name for best in best_models for name in ([best["metric"]] if only_monitored else best["metrics"])
@@ -162,29 +162,29 @@ def _target_columns(groups: Sequence[SeedGroup]) -> list[Column]:
 def group_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
     """Return the header and a row for each group: its settings, its number of runs and its results."""
     columns = [*_model_columns(groups), *_target_columns(groups), _ERROR_COLUMN, *_time_columns(groups), _BYTES_COLUMN]
-    tuned = _tuned_keys(groups)
-    keys = [key for key in groups[0].settings if key not in tuned]
-    rows = [[*keys, *(f"tuned: {key}" for key in tuned), "runs", *(column.title for column in columns)]]
+    tuned_keys = _tuned_keys(groups)
+    keys = [key for key in groups[0].settings if key not in tuned_keys]
+    rows = [[*keys, *(f"tuned: {key}" for key in tuned_keys), "runs", *(column.title for column in columns)]]
     for group in groups:
         settings = ["-" if group.settings[key] is None else format_value(group.settings[key]) for key in keys]
-        settings += [_tuned_cell(group, key) for key in tuned]
+        settings += [_tuned_cell(group, key) for key in tuned_keys]
         rows.append([*settings, _format_run_count(group), *(_format_mean_std(group, column) for column in columns)])
     return rows
 
 
 def summary_rows(groups: Sequence[SeedGroup], metrics: int = 2) -> list[list[str]]:
     """Return the main results: a row of shared headings, a row of titles, and a row for each group."""
-    simulated = [_SIMULATED_TIME_COLUMN] if any(group.is_simulated for group in groups) else []
-    best = _best_columns(groups, only_monitored=True)
-    columns = [*task_columns(groups, metrics), *best, *(_target_columns(groups) or simulated)]
-    tuned = _tuned_keys(groups)
-    leaf_names = [key.rpartition(".")[2] for key in tuned]
-    names = leaf_names if len(set(leaf_names)) == len(tuned) else tuned
+    time_columns = [_SIMULATED_TIME_COLUMN] if any(group.is_simulated for group in groups) else []
+    best_columns = _best_columns(groups, only_monitored=True)
+    columns = [*task_columns(groups, metrics), *best_columns, *(_target_columns(groups) or time_columns)]
+    tuned_keys = _tuned_keys(groups)
+    leaf_names = [key.rpartition(".")[2] for key in tuned_keys]
+    names = leaf_names if len(set(leaf_names)) == len(tuned_keys) else tuned_keys
     titles = ["mean ± deviation", "runs", *(f"tuned: {name}" for name in names), *(column.title for column in columns)]
     headings, _, subtitles = zip(*(title.rpartition(": ") for title in titles), strict=True)
     rows = [list(headings), list(subtitles)]
     for group in groups:
-        cells = [*(_tuned_cell(group, key) for key in tuned), *(_format_mean_std(group, col) for col in columns)]
+        cells = [*(_tuned_cell(group, key) for key in tuned_keys), *(_format_mean_std(group, col) for col in columns)]
         rows.append([printable(group.label), _format_run_count(group), *cells])
     return rows
 
@@ -206,28 +206,28 @@ def _tuned_cell(group: SeedGroup, key: str) -> str:
 
 
 def _best_groups(groups: Sequence[SeedGroup]) -> Iterator[str]:
-    """Yield lines that report the groups with the best accuracy and loss. Custom metrics have no known direction."""
+    """Yield one line each that names the configuration with the highest accuracy and with the lowest loss."""
     if len({group.runs[0].split for group in groups}) > 1:
         return
-    for word, name, choose in (("highest", "accuracy", max), ("lowest", "loss", min)):
+    for word, name, pick_best in (("highest", "accuracy", max), ("lowest", "loss", min)):
         has_test_metrics = any(metric_values(group, f"best_test_{name}") for group in groups)
         # With `train.monitor`, prefer the best checkpoint, because the final model is usually past its optimum.
-        monitored = {"best_test_": "best model"} if has_test_metrics else {"best_": "best model", "": CONSENSUS_MODEL}
+        main_models = {"best_test_": "best model"} if has_test_metrics else {"best_": "best model", "": CONSENSUS_MODEL}
         winners = []
-        for models in [monitored] if has_test_metrics else [monitored, {LOCAL_PREFIX: LOCAL_MODELS}]:
+        for models in [main_models] if has_test_metrics else [main_models, {LOCAL_PREFIX: LOCAL_MODELS}]:
             if means := [mean for group in groups if (mean := _preferred_model_mean(group, name, models))]:
-                winners.append(choose(means, key=lambda mean: mean[0])[1])
+                winners.append(pick_best(means, key=lambda mean: mean[0])[1])
         if winners:
             yield f"{word} mean {'test' if has_test_metrics else evaluation_split(groups)} {name}: {', '.join(winners)}"
 
 
 def _preferred_model_mean(group: SeedGroup, name: str, models: dict[str, str]) -> tuple[float, str] | None:
-    """Return a metric's mean and a description, using the first key prefix in `models` that has results."""
+    """Return a metric's mean and label for the first model with results. `models` maps key prefixes to model names."""
     for prefix, model in models.items():
-        mean, _, count = statistic(group, prefix + name)
+        mean, _, num_runs = statistic(group, prefix + name)
         if mean is not None:
-            partial = f", {count} of {len(group.runs)} runs" if count < len(group.runs) else ""
-            return mean, f"{group.label} ({mean:{metric_format(name)}}, {model}{partial})"
+            count_note = f", {num_runs} of {len(group.runs)} runs" if num_runs < len(group.runs) else ""
+            return mean, f"{group.label} ({mean:{metric_format(name)}}, {model}{count_note})"
     return None
 
 
@@ -237,9 +237,8 @@ def printable(text: str) -> str:
 
 
 def run_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
-    """Return the header and a row for each run."""
-    costs = [*_target_columns(groups), _THROUGHPUT_COLUMN, *_time_columns(groups), _BYTES_COLUMN]
-    columns = [*_JOB_SIZE_COLUMNS, *_model_columns(groups), *costs, _ERROR_COLUMN, _LOST_MASS_COLUMN]
+    cost_columns = [*_target_columns(groups), _THROUGHPUT_COLUMN, *_time_columns(groups), _BYTES_COLUMN]
+    columns = [*_JOB_SIZE_COLUMNS, *_model_columns(groups), *cost_columns, _ERROR_COLUMN, _LOST_MASS_COLUMN]
     rows = [["run", "method", *(column.title for column in columns), "failures"]]
     for run in (run for group in groups for run in group.runs):
         fields = _latest_metrics(run) | run_results(run)
@@ -248,8 +247,8 @@ def run_rows(groups: Sequence[SeedGroup]) -> list[list[str]]:
         if run.split != evaluation_split(groups):
             name += f" ({run.split})"
         cells = [_format_cell(fields.get(column.key), column) for column in columns]
-        failures = sum(event["event"] == "failure" for event in run.events)
-        rows.append([name, run.method, *cells, str(failures)])
+        num_failures = sum(event["event"] == "failure" for event in run.events)
+        rows.append([name, run.method, *cells, str(num_failures)])
     return rows
 
 
@@ -259,35 +258,35 @@ def _format_cell(value: float | str | None, column: Column) -> str:
 
 def _latest_metrics(run: RunData) -> dict[str, Any]:
     """Return the latest logged values, as a fallback for a run that has no summary yet."""
-    newest = run.evaluations[-1] if run.evaluations else {}
+    last_eval = run.evaluations[-1] if run.evaluations else {}
     return run.figures | {
         "workers": run.environment.get("workers"),
         "steps": max((lines[-1].get("job_step", 0) for lines in run.workers.values()), default=None),
-        "consensus_error": newest.get("consensus_error"),
-        "mass_lost": (newest.get("ledger") or {}).get("lost"),
+        "consensus_error": last_eval.get("consensus_error"),
+        "mass_lost": (last_eval.get("ledger") or {}).get("lost"),
     }
 
 
 def _describe_excluded_runs(group: SeedGroup) -> str:
-    states = Counter(run.state for run in group.runs if run.state != FINISHED)
-    return ", ".join(f"{count} {state}" for state, count in states.items())
+    state_counts = Counter(run.state for run in group.runs if run.state != FINISHED)
+    return ", ".join(f"{num_runs} {state}" for state, num_runs in state_counts.items())
 
 
 def _format_run_count(group: SeedGroup) -> str:
-    excluded = _describe_excluded_runs(group)
-    return f"{len(group.finished)} of {len(group.runs)} ({excluded})" if excluded else str(len(group.runs))
+    excluded_text = _describe_excluded_runs(group)
+    return f"{len(group.finished)} of {len(group.runs)} ({excluded_text})" if excluded_text else str(len(group.runs))
 
 
 def _format_mean_std(group: SeedGroup, column: Column) -> str:
-    mean, std, count = statistic(group, column.key)
-    missed = sum(run_results(run).get(column.key) == _NOT_REACHED for run in group.finished)
+    mean, std, num_runs = statistic(group, column.key)
+    num_not_reached = sum(run_results(run).get(column.key) == _NOT_REACHED for run in group.finished)
     if mean is None:
-        return _NOT_REACHED if missed else "-"
+        return _NOT_REACHED if num_not_reached else "-"
     is_constant_traffic = column.show is size and size(std or 0) == size(0)
     text = column.show(mean) if std is None or is_constant_traffic else f"{column.show(mean)} ± {column.show(std)}"
-    if missed:
-        return f"{text} ({missed} {_NOT_REACHED})"
-    return text if count == len(group.finished) else f"{text} (n = {count})"
+    if num_not_reached:
+        return f"{text} ({num_not_reached} {_NOT_REACHED})"
+    return text if num_runs == len(group.finished) else f"{text} (n = {num_runs})"
 
 
 # ---- CSV export
@@ -295,8 +294,8 @@ def _format_mean_std(group: SeedGroup, column: Column) -> str:
 
 def _identifying_cells(runs: Sequence[RunData]) -> Iterator[dict[str, Any]]:
     """Yield the name, the state and the settings of each run."""
-    swept = dict.fromkeys(key for run in runs if run.planned for key in run.planned.settings)
-    keys = [*(swept or differing_keys(runs)), *(key for run in runs for key in run.tuning.values), "seed"]
+    swept_keys = dict.fromkeys(key for run in runs if run.planned for key in run.planned.settings)
+    keys = [*(swept_keys or differing_keys(runs)), *(key for run in runs for key in run.tuning.values), "seed"]
     has_variants = any(run.variant for run in runs)
     for run in runs:
         fields = run.config | (run.planned.settings if run.planned else {}) | run.tuning.values
@@ -319,16 +318,16 @@ def curves_csv(runs: Sequence[RunData]) -> bytes:
     rows = []
     for run, cells in zip(runs, _identifying_cells(runs), strict=True):
         time_key = SIMULATED_TIME_KEY if run.is_simulated else "seconds"
-        evaluations, local = lines_by_step(run, run.evaluations), lines_by_step(run, run.local.lines)
-        sent = cumulative_sent_bytes(run, np.array(list(evaluations), float)).tolist()
-        for (step, line), sent_bytes in zip(evaluations.items(), sent, strict=True):
+        evaluations, local_evals = lines_by_step(run, run.evaluations), lines_by_step(run, run.local.lines)
+        byte_totals = cumulative_sent_bytes(run, np.array(list(evaluations), float)).tolist()
+        for (step, line), sent_bytes in zip(evaluations.items(), byte_totals, strict=True):
             row = cells | {"step": step, time_key: run.seconds([line])[0]}
             row[_BYTES_COLUMN.key] = None if math.isnan(sent_bytes) else sent_bytes
-            for key, value in (line | local.get(step, {})).items():
+            for key, value in (line | local_evals.get(step, {})).items():
                 if key.startswith(("test_", _ERROR_COLUMN.key)):
                     row.setdefault(key.removeprefix("test_"), value)
-            if step in local:
-                row[f"{time_key}_of_local_models"] = run.seconds([local[step]])[0]
+            if step in local_evals:
+                row[f"{time_key}_of_local_models"] = run.seconds([local_evals[step]])[0]
             rows.append(row)
     return _to_csv(rows, first_keys=("run", "variant", "seed", "step"))
 
@@ -353,8 +352,8 @@ def groups_csv(groups: Sequence[SeedGroup]) -> bytes:
         }
         run = group.runs[0]
         row["held_out"] = run.split
-        if tuned := _tuned_keys(groups):
-            row |= {key: run.tuning.values.get(key, run.config.get(key)) for key in tuned}
+        if tuned_keys := _tuned_keys(groups):
+            row |= {key: run.tuning.values.get(key, run.config.get(key)) for key in tuned_keys}
             row["at_grid_edge"] = " ".join(run.tuning.edges)
         for key, _, _ in columns:
             row[f"{key}_mean"], row[f"{key}_std"], row[f"{key}_count"] = statistic(group, key)
@@ -363,8 +362,8 @@ def groups_csv(groups: Sequence[SeedGroup]) -> bytes:
 
 
 def _to_csv(rows: Sequence[dict[str, Any]], first_keys: Sequence[str] = ()) -> bytes:
-    widest = max([{}, *rows], key=len)  # the order of the columns must not depend on whether the first run has failed
-    keys = dict.fromkeys(key for row in (first_keys, widest, *rows) for key in row)
+    fullest_row = max([{}, *rows], key=len)  # take the column order from the fullest row, as failed runs lack columns
+    keys = dict.fromkeys(key for row in (first_keys, fullest_row, *rows) for key in row)
     buffer = io.StringIO()
     writer = csv.writer(buffer, quoting=csv.QUOTE_NONNUMERIC)
     writer.writerow(map(_csv_cell, keys))

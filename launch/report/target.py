@@ -35,9 +35,9 @@ class Target(NamedTuple):
             value = math.nan
         if match is None or not math.isfinite(value):
             raise UserError(f"--target: got {describe(text)}, expected METRIC=VALUE, such as accuracy=0.9 or loss=0.3")
-        metric, relation = match[1], match[2]
-        if relation != "=":
-            return cls(metric, value, relation == ">=")
+        metric, operator = match[1], match[2]
+        if operator != "=":
+            return cls(metric, value, operator == ">=")
         mode = default_metric_mode(metric.removeprefix(LOCAL_PREFIX))
         if metric.endswith("accuracy") and value > 1:
             raise UserError(f"--target: got {text}, expected an accuracy of at most 1, such as 0.9 or 90%")
@@ -66,8 +66,10 @@ class Target(NamedTuple):
 
     def check(self, evaluations: Iterable[Mapping[str, Any]]) -> None:
         """Raise a `UserError` if evaluations exist but none of them contains the target metric."""
-        known = {key.removeprefix("test_") for line in evaluations for key in line if key.startswith("test_")}
-        if known and self.metric not in known:
-            is_local = self.metric.removeprefix(LOCAL_PREFIX) in known
+        metric_names = {key.removeprefix("test_") for line in evaluations for key in line if key.startswith("test_")}
+        if metric_names and self.metric not in metric_names:
+            is_local = self.metric.removeprefix(LOCAL_PREFIX) in metric_names
             hint = "; train with run.eval_local=true to evaluate the local models" if is_local else ""
-            raise UserError(f"--target: got the metric {self.metric}, expected one of {', '.join(sorted(known))}{hint}")
+            raise UserError(
+                f"--target: got the metric {self.metric}, expected one of {', '.join(sorted(metric_names))}{hint}"
+            )

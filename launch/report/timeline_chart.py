@@ -15,15 +15,15 @@ _COMPUTE_COLOR, _WAIT_COLOR, _SEND_COLOR = "#4c8cbf", "#dde1e6", "#e8871e"
 def draw_timeline(run: RunData, axis: Axes) -> None:
     """Draw one row per worker. Sends get a separate bar, because they can overlap with computation."""
     for index, (rank, activity) in enumerate(run.timelines.items()):
-        last = max(end for spans in activity.values() for _, end in spans)
+        end_time = max(end for spans in activity.values() for _, end in spans)
         bars = [
-            ("waiting", [[0.0, last]], (rank - 0.42, 0.56), _WAIT_COLOR, _WAIT_COLOR),
+            ("waiting", [[0.0, end_time]], (rank - 0.42, 0.56), _WAIT_COLOR, _WAIT_COLOR),
             ("computing", activity["compute"], (rank - 0.42, 0.56), _COMPUTE_COLOR, "white"),
             ("sending", activity["send"], (rank + 0.18, 0.22), _SEND_COLOR, _SEND_COLOR),
         ]
         for label, spans, y_range, color, edge in bars:
-            widths = [(start, end - start) for start, end in spans]
-            axis.broken_barh(widths, y_range, facecolor=color, edgecolor=edge, lw=0.6, label=None if index else label)
+            x_ranges = [(start, end - start) for start, end in spans]
+            axis.broken_barh(x_ranges, y_range, facecolor=color, edgecolor=edge, lw=0.6, label=None if index else label)
     axis.set(
         xlabel=axes.SIMULATED_TIME_LABEL,
         ylabel="worker",
@@ -35,9 +35,9 @@ def draw_timeline(run: RunData, axis: Axes) -> None:
 
 
 def _time_axis_limit(run: RunData) -> float:
-    """Return the x-axis limit: the method-independent compute time of the first steps, extended to show a message."""
+    """Return an x-axis limit that covers the compute time of the first steps and at least one message."""
     timelines = run.timelines.values()
-    recorded = min(activity["compute"][-1][1] for activity in timelines)
-    first_steps = min(sum(end - start for start, end in activity["compute"][:_STEPS_SHOWN]) for activity in timelines)
-    first_message = min((end for activity in timelines for _, end in activity["send"]), default=0.0)
-    return min(recorded, max(first_steps, 1.2 * first_message))
+    recorded_s = min(activity["compute"][-1][1] for activity in timelines)
+    compute_s = min(sum(end - start for start, end in activity["compute"][:_STEPS_SHOWN]) for activity in timelines)
+    first_message_s = min((end for activity in timelines for _, end in activity["send"]), default=0.0)
+    return min(recorded_s, max(compute_s, 1.2 * first_message_s))

@@ -38,15 +38,19 @@ class WorkerChart(NamedTuple):
 
     def figures(self, groups: Sequence[SeedGroup]) -> list[Figure]:
         """Draw one row per run. If there are too many runs, draw only the first run of each group, up to the limit."""
-        by_group = [[run for run in group.runs if self.has_data(run)] for group in groups]
-        runs = [run for group_runs in by_group for run in group_runs]
+        runs_by_group = [[run for run in group.runs if self.has_data(run)] for group in groups]
+        runs = [run for group_runs in runs_by_group for run in group_runs]
         if not runs:
             return []
-        shown = runs if len(runs) <= _MAX_RUNS else [group_runs[0] for group_runs in by_group if group_runs][:_MAX_RUNS]
-        figure, grid = axes.subplot_grid(len(shown), self.columns, 2.7)
-        if len(shown) < len(runs):
-            figure.suptitle(f"{len(shown)} of {len(runs)} runs; gosgd report RUN_DIR shows any other", fontsize=10)
-        for panels, run in zip(grid, shown, strict=True):
+        shown_runs = (
+            runs
+            if len(runs) <= _MAX_RUNS
+            else [group_runs[0] for group_runs in runs_by_group if group_runs][:_MAX_RUNS]
+        )
+        figure, grid = axes.subplot_grid(len(shown_runs), self.columns, 2.7)
+        if len(shown_runs) < len(runs):
+            figure.suptitle(f"{len(shown_runs)} of {len(runs)} runs; gosgd report RUN_DIR shows any other", fontsize=10)
+        for panels, run in zip(grid, shown_runs, strict=True):
             panels[0].set_title(axes.wrap_label(run.name, 100), loc="left")
             self.draw(run, *panels)
             axes.add_side_legend(panels[-1])
@@ -56,13 +60,17 @@ class WorkerChart(NamedTuple):
 def _draw_data_shards(run: RunData, class_ax: Axes, fraction_ax: Axes) -> None:
     shards = run.shards["shards"]
     _draw_classes(class_ax, [shard.get("classes") or [] for shard in shards], run.shards.get("class_names", []))
-    samples = np.array([shard.get("samples") for shard in shards], float)
-    if not np.isnan(samples).any():
+    shard_sizes = np.array([shard.get("samples") for shard in shards], float)
+    if not np.isnan(shard_sizes).any():
         fraction_ax.bar(
-            np.arange(len(shards)) - 0.2, samples / samples.sum(), 0.4, color="#b4bcc6", label="of the samples"
+            np.arange(len(shards)) - 0.2, shard_sizes / shard_sizes.sum(), 0.4, color="#b4bcc6", label="of the samples"
         )
-    if steps := next((line["step_shares"] for line in reversed(run.evaluations) if line.get("step_shares")), None):
-        fraction_ax.bar(np.arange(len(steps)) + 0.2, steps, 0.4, color="#44505f", label="of the steps")
+    if step_fractions := next(
+        (line["step_shares"] for line in reversed(run.evaluations) if line.get("step_shares")), None
+    ):
+        fraction_ax.bar(
+            np.arange(len(step_fractions)) + 0.2, step_fractions, 0.4, color="#44505f", label="of the steps"
+        )
     fraction_ax.set_ylabel("share")
     fraction_ax.yaxis.set_major_formatter(PercentFormatter(1.0))
     for axis in (class_ax, fraction_ax):
@@ -76,10 +84,10 @@ def _draw_classes(axis: Axes, counts: Sequence[Sequence[int]], names: Sequence[s
         axis.text(0.5, 0.5, "The classes of the shards are unknown.", ha="center", transform=axis.transAxes)
         axis.set_axis_off()
         return
-    table = np.full((num_classes, len(counts)), np.nan)
+    count_matrix = np.full((num_classes, len(counts)), np.nan)
     for rank, class_counts in enumerate(counts):
-        table[: len(class_counts), rank] = class_counts
-    image = axis.imshow(table, aspect="auto", cmap="Blues", vmin=0, interpolation="nearest")
+        count_matrix[: len(class_counts), rank] = class_counts
+    image = axis.imshow(count_matrix, aspect="auto", cmap="Blues", vmin=0, interpolation="nearest")
     axis.figure.colorbar(image, label="samples")
     axis.grid(False)
     axis.set_ylabel("class")
@@ -89,14 +97,14 @@ def _draw_classes(axis: Axes, counts: Sequence[Sequence[int]], names: Sequence[s
 
 
 def _draw_local_models(run: RunData, axis: Axes) -> None:
-    name = "accuracy" if _has_metric("test_accuracy")(run) else "loss"
+    metric = "accuracy" if _has_metric("test_accuracy")(run) else "loss"
     for rank, lines in run.workers.items():
-        if curve := metric_curve(run, lines, f"test_{name}"):
+        if curve := metric_curve(run, lines, f"test_{metric}"):
             axis.plot(curve.steps, curve.values, linewidth=1, **_worker_style(run, rank))
-    if curve := evaluation_curve(run, f"test_{name}"):
+    if curve := evaluation_curve(run, f"test_{metric}"):
         axis.plot(curve.steps, curve.values, color="black", linewidth=2.2, label="consensus")
-    axis.set(xlabel=axes.STEPS_LABEL, ylabel=f"{run.split} {name}")
-    axes.set_y_scale(axis, name, [line.get_ydata() for line in axis.get_lines()])
+    axis.set(xlabel=axes.STEPS_LABEL, ylabel=f"{run.split} {metric}")
+    axes.set_y_scale(axis, metric, [line.get_ydata() for line in axis.get_lines()])
 
 
 def _draw_load_balancing(run: RunData, batch_ax: Axes, speed_ax: Axes, wait_ax: Axes) -> None:
@@ -118,17 +126,17 @@ def _draw_load_balancing(run: RunData, batch_ax: Axes, speed_ax: Axes, wait_ax: 
 
 def _draw_batch_sizes(axis: Axes, run: RunData) -> None:
     """Draw the workers' local batch sizes as a stacked area plot. A worker that did not log a step counts as 0."""
-    steps: dict[int, dict[int, MetricsLine]] = defaultdict(dict)
+    by_step: dict[int, dict[int, MetricsLine]] = defaultdict(dict)
     for rank, lines in run.workers.items():
         for line in lines:
             if get_metric(line, "exchange.part") is not None:
-                steps[line["step"]][rank] = line
-    # Use only regular logging steps, because a departing worker logs one extra record on its own.
-    regular = [lines for step, lines in steps.items() if step % run.config.get("run.log_every", 1) == 0]
-    shown = sorted(regular or steps.values(), key=lambda lines: min(run.seconds(lines.values())))
-    times = [0.0, *(min(run.seconds(lines.values())) for lines in shown)]
+                by_step[line["step"]][rank] = line
+    # Skip the extra record that a departing worker logs, because all other workers would count as 0 at that step.
+    regular_steps = [lines for step, lines in by_step.items() if step % run.config.get("run.log_every", 1) == 0]
+    shown_steps = sorted(regular_steps or by_step.values(), key=lambda lines: min(run.seconds(lines.values())))
+    times = [0.0, *(min(run.seconds(lines.values())) for lines in shown_steps)]
     batch_sizes = [
-        [lines[rank]["exchange"]["part"] if rank in lines else 0 for lines in [shown[0], *shown]]
+        [lines[rank]["exchange"]["part"] if rank in lines else 0 for lines in [shown_steps[0], *shown_steps]]
         for rank in run.workers
     ]
     axis.stackplot(
@@ -138,10 +146,10 @@ def _draw_batch_sizes(axis: Axes, run: RunData) -> None:
 
 def _waiting_fraction(before: MetricsLine, after: MetricsLine) -> float:
     """Return the fraction of a logging interval spent waiting for the gradient all-reduce; NaN across a restart."""
-    waited = [get_metric(line, "exchange.waited_s") for line in (before, after)]
-    if None in waited or waited[1] < waited[0] or after["time"] == before["time"]:
+    wait_times = [get_metric(line, "exchange.waited_s") for line in (before, after)]
+    if None in wait_times or wait_times[1] < wait_times[0] or after["time"] == before["time"]:
         return math.nan
-    return float((waited[1] - waited[0]) / (after["time"] - before["time"]))
+    return float((wait_times[1] - wait_times[0]) / (after["time"] - before["time"]))
 
 
 def _draw_mass(run: RunData, axis: Axes) -> None:
@@ -185,8 +193,8 @@ def _draw_faults(run: RunData, axis: Axes) -> None:
         axis.plot(run.seconds(lines), [rank] * len(lines), "|", color="#9aa5b1", markersize=7)
     for kind, (marker, color) in _EVENT_STYLES.items():
         if events := [event for event in run.events if event["event"] == kind]:
-            rows = [event.get("worker", -1) for event in events]
-            axis.plot(run.seconds(events), rows, marker, color=color, markersize=8, label=kind.replace("_", " "))
+            event_ranks = [event.get("worker", -1) for event in events]
+            axis.plot(run.seconds(events), event_ranks, marker, color=color, markersize=8, label=kind.replace("_", " "))
     ranks = sorted({event.get("worker", -1) for event in run.events} | {*run.workers})
     axis.set_yticks(ranks, ["server" if rank < 0 else f"worker {rank}" for rank in ranks])
     axis.set_ylim(max(ranks) + 0.6, min(ranks) - 0.6)
@@ -200,10 +208,10 @@ def _set_time_axis(axis: Axes, run: RunData, label: str) -> None:
 
 def _worker_style(run: RunData, rank: int) -> dict[str, Any]:
     """Return a worker's line colour and legend label. The colours are unique and differ from the group palette."""
-    index, count = list(run.workers).index(rank), len(run.workers)
+    index, num_workers = list(run.workers).index(rank), len(run.workers)
     palette = matplotlib.colormaps["Dark2"]
-    color = palette(index) if count <= palette.N else matplotlib.colormaps["turbo"]((index + 1) / count)
-    in_legend = index % math.ceil(count / _MAX_LABELS) == 0
+    color = palette(index) if num_workers <= palette.N else matplotlib.colormaps["turbo"]((index + 1) / num_workers)
+    in_legend = index % math.ceil(num_workers / _MAX_LABELS) == 0
     return {"color": color, "label": f"worker {rank}" if in_legend else None}
 
 

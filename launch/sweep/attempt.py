@@ -48,7 +48,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _train(run: SweepRun) -> None:
-    sys.argv = ["gosgd", "train", str(run.job_file), "--resume", "auto"]  # env.json records how to repeat the run
+    sys.argv = ["gosgd", "train", str(run.job_file), "--resume", "auto"]  # saved in env.json as the run's command
     try:
         run.record_start()
         launch(
@@ -61,10 +61,10 @@ def _train(run: SweepRun) -> None:
         run.record_failure(reason, diverged=isinstance(error, RunDivergedError))
 
 
-def _append_output_to(log: Path) -> None:
-    with log.open("a") as file:
-        for descriptor in (1, 2):
-            os.dup2(file.fileno(), descriptor)
+def _append_output_to(log_path: Path) -> None:
+    with log_path.open("a") as file:
+        for fd in (1, 2):
+            os.dup2(file.fileno(), fd)
 
 
 if __name__ == "__main__":

@@ -36,38 +36,38 @@ def check_runs(entries: Sequence[SweepEntry], max_gpus: int, on_this_host: bool 
     Raises:
         UserError: a run cannot start.
     """
-    resources: dict[str, Resources] = {}
-    checked: dict[str, CheckedRun] = {}
-    printed: set[str] = set()
+    resource_cache: dict[str, Resources] = {}
+    checked_runs: dict[str, CheckedRun] = {}
+    printed_lines: set[str] = set()
     for entry in entries:
         if entry.run.state().is_final:
             continue
         cache_key = _validation_cache_key(entry.loaded.config)
-        if cache_key not in resources:
+        if cache_key not in resource_cache:
             with prefix_errors_with_run(entry.run.name):
-                resources[cache_key] = _check_run(entry, max_gpus, on_this_host, printed)
-        checked[entry.run.name] = CheckedRun(entry.run, resources[cache_key])
-    return list(checked.values())
+                resource_cache[cache_key] = _check_run(entry, max_gpus, on_this_host, printed_lines)
+        checked_runs[entry.run.name] = CheckedRun(entry.run, resource_cache[cache_key])
+    return list(checked_runs.values())
 
 
 def _validation_cache_key(run: RunConfig) -> str:
-    """Return a cache key for validation. The seed matters only with `data.partition`, where it may empty a shard."""
+    """Return a validation cache key. It ignores the seed, unless a random data split could leave a worker no data."""
     if getattr(run.data, "partition", None) is None:
         run = run.model_copy(update={"seed": 0})
     return config_key(run)
 
 
-def _check_run(entry: SweepEntry, max_gpus: int, on_this_host: bool, printed: set[str]) -> Resources:
+def _check_run(entry: SweepEntry, max_gpus: int, on_this_host: bool, printed_lines: set[str]) -> Resources:
     run = entry.loaded.config
-    gpus = _required_gpus(run, max_gpus)
+    num_gpus = _required_gpus(run, max_gpus)
     import_custom_components(entry.loaded)
-    components = build_components(entry.loaded, accelerators=gpus > 0, stored=stored_config(entry.run.directory))
+    components = build_components(entry.loaded, accelerators=num_gpus > 0, stored=stored_config(entry.run.directory))
     if on_this_host:
-        with _deduplicate_stderr(printed):
+        with _deduplicate_stderr(printed_lines):
             make_plan(entry.loaded, "auto", components=components)
-    workers = run.run.workers
-    cpus = required_cpus(run, workers, gpus, components.data)
-    return Resources(cpus, required_memory(run, components, workers, gpus > 0), gpus)
+    num_workers = run.run.workers
+    num_cpus = required_cpus(run, num_workers, num_gpus, components.data)
+    return Resources(num_cpus, required_memory(run, components, num_workers, num_gpus > 0), num_gpus)
 
 
 def _required_gpus(run: RunConfig, max_gpus: int) -> int:
@@ -76,21 +76,21 @@ def _required_gpus(run: RunConfig, max_gpus: int) -> int:
     processes = run.run.workers * run.train.processes
     if run.run.workers_per_device == "auto":
         return min(processes, max_gpus)
-    gpus = math.ceil(processes / run.run.workers_per_device)
-    if gpus > max_gpus:
+    num_gpus = math.ceil(processes / run.run.workers_per_device)
+    if num_gpus > max_gpus:
         raise UserError(
             f"run.workers_per_device: got {run.run.workers_per_device} for {processes} processes on {max_gpus} GPUs,"
             f" expected at least {math.ceil(processes / max_gpus)} or auto"
         )
-    return gpus
+    return num_gpus
 
 
 @contextlib.contextmanager
-def _deduplicate_stderr(printed: set[str]) -> Iterator[None]:
+def _deduplicate_stderr(printed_lines: set[str]) -> Iterator[None]:
     """Deduplicate stderr lines, because most runs load the same dataset and would print the same summary."""
     with contextlib.redirect_stderr(io.StringIO()) as output:
         yield
     for line in output.getvalue().splitlines():
-        if line not in printed:
-            printed.add(line)
+        if line not in printed_lines:
+            printed_lines.add(line)
             print(line, file=sys.stderr)

@@ -44,33 +44,22 @@ _MAX_NAME_LENGTH = 120
 
 @dataclass(frozen=True)
 class Combination:
-    """The configuration of one run.
+    """The configuration of one run of a sweep."""
 
-    Attributes:
-        name: proposed name of the run directory.
-        settings: the swept keys with their values.
-        target: the target metric from the command line or the sweep file.
-        lacks_eval_every: whether `run.eval_every` is unset, so that the sweep may choose it.
-        tests_best_model: whether to evaluate the best model (see `train.monitor`) on test data after training.
-        search: the `tune` grid search. Until it has finished, `loaded` uses the first candidate's values.
-        alternatives: one configuration per candidate of the grid search.
-        tuning: the result of the grid search.
-    """
-
-    name: str
-    loaded: LoadedConfig[RunConfig]
-    settings: Settings = field(default_factory=dict)
+    name: str  # proposed name of the run directory
+    loaded: LoadedConfig[RunConfig]  # until the grid search ends, this holds the first candidate's values
+    settings: Settings = field(default_factory=dict)  # this run's value of each swept key
     variant: str | None = None
-    target: Target | None = None
-    lacks_eval_every: bool = False
-    tests_best_model: bool = False
-    search: GridSearch | None = None
-    alternatives: Sequence[LoadedConfig[RunConfig]] = ()
-    tuning: Tuning = field(default_factory=Tuning)
+    target: Target | None = None  # metric value for time-to-target, from `--target` or the sweep file
+    lacks_eval_every: bool = False  # `run.eval_every` is unset, so the sweep may choose it
+    tests_best_model: bool = False  # whether to evaluate the best checkpoint on test data after training
+    search: GridSearch | None = None  # hyperparameter search from the sweep file's `tune` section
+    alternatives: Sequence[LoadedConfig[RunConfig]] = ()  # one configuration per grid search candidate
+    tuning: Tuning = field(default_factory=Tuning)  # result of the grid search
 
 
 class Candidate(NamedTuple):
-    """A point of a `tune` grid, with a run on validation data for each tuning seed."""
+    """One set of hyperparameter values in a grid search, with one validation run per seed."""
 
     values: Settings
     trials: list[Combination]
@@ -78,14 +67,14 @@ class Candidate(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class GridSearch:
-    """A grid search for one variant and one combination of swept values, shared by all seeds."""
+    """A hyperparameter search whose result is shared by all runs that differ only in their seed."""
 
     name: str
     candidates: list[Candidate]
 
 
 def combinations(config: str, overrides: Sequence[str], target: Target | None = None) -> list[Combination]:
-    """Return all combinations. As in nested loops, the last key changes fastest.
+    """Return the configuration of every run of the sweep. As in nested loops, the last key changes fastest.
 
     Args:
         config: a YAML file or the name of a recipe.
@@ -98,15 +87,17 @@ def combinations(config: str, overrides: Sequence[str], target: Target | None = 
     add_working_directory_to_path()
     seed_all(0)  # applying an override may import user code that draws random numbers
     file = _SweepFile(config, target)
-    by_key = file.axes() | _parse_axes(overrides)
-    if "run.dir" in by_key:
+    axes_by_key = file.axes() | _parse_axes(overrides)
+    if "run.dir" in axes_by_key:
         raise UserError("run.dir cannot be set in a sweep; use --out DIR, in which each run gets its own directory")
-    variants = file.variants(by_key.pop(_VARIANT, None))
-    axes = sorted(by_key.values(), key=lambda axis: axis.place is None)
-    grids = {variant: file.grid(variant, by_key) for variant in variants}
-    count = sum(math.prod(len(axis.values) for axis in [*axes, *grids[variant]]) for variant in variants)
-    if count > MAX_RUNS:
-        raise UserError(f"got {count:,} combinations, expected at most {MAX_RUNS:,}; sweep over fewer keys or values")
+    variants = file.variants(axes_by_key.pop(_VARIANT, None))
+    axes = sorted(axes_by_key.values(), key=lambda axis: axis.place is None)
+    grids = {variant: file.grid(variant, axes_by_key) for variant in variants}
+    num_runs = sum(math.prod(len(axis.values) for axis in [*axes, *grids[variant]]) for variant in variants)
+    if num_runs > MAX_RUNS:
+        raise UserError(
+            f"got {num_runs:,} combinations, expected at most {MAX_RUNS:,}; sweep over fewer keys or values"
+        )
     runs = [run for variant in variants for run in _variant_combinations(file, variant, axes, grids[variant])]
     _check_distinct(runs)
     return runs
@@ -123,50 +114,49 @@ def _swept_values(point: _GridPoint) -> Settings:
 def _variant_combinations(
     file: _SweepFile, variant: str | None, axes: Sequence[Axis], grid: Sequence[Axis]
 ) -> Iterator[Combination]:
-    tuned = [axis for axis in grid if axis.key != _SEED]
+    tuned_axes = [axis for axis in grid if axis.key != _SEED]
     seeds = _grid_points([axis for axis in grid if axis.key == _SEED])
     searches: dict[str, GridSearch] = {}
     for point in _grid_points(axes):
-        if not tuned:
+        if not tuned_axes:
             yield file.combination(variant, point)
             continue
-        shared = [(axis, value) for axis, value in point if axis.key != _SEED]
-        if repr(shared) not in searches:
+        base_point = [(axis, value) for axis, value in point if axis.key != _SEED]
+        if repr(base_point) not in searches:
             candidates = []
-            for tuned_point in _grid_points(tuned):
+            for tuned_point in _grid_points(tuned_axes):
                 trials = [
-                    file.combination(variant, _merge_tuned_values(shared, tuned_point + seed), is_trial=True)
+                    file.combination(variant, _merge_tuned_values(base_point, tuned_point + seed), is_trial=True)
                     for seed in seeds
                 ]
                 candidates.append(Candidate(_swept_values(tuned_point), trials))
             _check_distinct([trial for candidate in candidates for trial in candidate.trials])
-            searches[repr(shared)] = GridSearch(_run_name(variant, _swept_values(shared)), candidates)
-        tuned_points = _grid_points([axis._replace(swept=False) for axis in tuned])
+            searches[repr(base_point)] = GridSearch(_run_name(variant, _swept_values(base_point)), candidates)
+        tuned_points = _grid_points([axis._replace(swept=False) for axis in tuned_axes])
         runs = [file.combination(variant, _merge_tuned_values(point, tuned_point)) for tuned_point in tuned_points]
-        yield replace(runs[0], search=searches[repr(shared)], alternatives=[run.loaded for run in runs])
+        yield replace(runs[0], search=searches[repr(base_point)], alternatives=[run.loaded for run in runs])
 
 
-def _merge_tuned_values(point: _GridPoint, tuned: _GridPoint) -> _GridPoint:
-    """Merge in the tuned values. Keys nested in a tuned section come last, so that they are not overwritten."""
-    sections = tuple(f"{axis.key}." for axis, _ in tuned)
-    return sorted([*point, *tuned], key=lambda setting: setting[0].key.startswith(sections))
+def _merge_tuned_values(point: _GridPoint, tuned_point: _GridPoint) -> _GridPoint:
+    """Combine swept and tuned overrides. If a whole section is tuned, apply it first so that keys inside it survive."""
+    prefixes = tuple(f"{axis.key}." for axis, _ in tuned_point)
+    return sorted([*point, *tuned_point], key=lambda setting: setting[0].key.startswith(prefixes))
 
 
 def _check_distinct(runs: Sequence[Combination]) -> None:
-    seen: dict[tuple[str, ...], Combination] = {}
+    runs_by_config: dict[tuple[str, ...], Combination] = {}
     for combination in runs:
         configs = tuple(loaded.config.model_dump_json() for loaded in combination.alternatives or [combination.loaded])
-        first = seen.setdefault(configs, combination)
-        if first is not combination:
+        first_run = runs_by_config.setdefault(configs, combination)
+        if first_run is not combination:
             raise UserError(
-                f"got the same configuration for the runs {first.name} and {combination.name}, expected different"
+                f"got the same configuration for the runs {first_run.name} and {combination.name}, expected different"
                 " ones; remove a repeated value, or the setting that overrides their difference"
             )
 
 
 @contextlib.contextmanager
 def prefix_errors_with_run(name: str) -> Iterator[None]:
-    """Prefix the message of any `UserError` with the run's name."""
     try:
         yield
     except UserError as error:
@@ -176,8 +166,8 @@ def prefix_errors_with_run(name: str) -> Iterator[None]:
 def _parse_axes(overrides: Sequence[str]) -> dict[str, Axis]:
     axes: dict[str, Axis] = {}
     for axis in map(parse_axis, overrides):
-        earlier = axes.pop(axis.key, None)
-        if earlier is not None and earlier.swept:
+        previous_axis = axes.pop(axis.key, None)
+        if previous_axis is not None and previous_axis.swept:
             raise UserError(f"got {axis.key} twice, expected all its values in one list: {axis.key}=a,b,c")
         axes[axis.key] = axis
     return axes
@@ -194,23 +184,19 @@ class _SweepFile:
         job_settings = {key: value for key, value in self._document.data.items() if key not in _SWEEP_KEYS}
         for key in job_settings:
             if key.partition(".")[0] not in RunConfig.model_fields:
-                known = [*_SWEEP_KEYS, *RunConfig.model_fields]
-                hint = suggestion(key, known) or f", expected one of {', '.join(known)}"
+                known_keys = [*_SWEEP_KEYS, *RunConfig.model_fields]
+                hint = suggestion(key, known_keys) or f", expected one of {', '.join(known_keys)}"
                 raise ConfigError(f"{self._source_location((key,))}: {key}: got an unknown key{hint}")
         self._apply_overrides(self._job, job_settings, ())
         self._has_tuning = any(self.grid(variant, {}) for variant in self.variants(None))
 
     def axes(self) -> dict[str, Axis]:
         """Return the swept keys and values of the `sweep` section."""
-        lists = self._get_mapping(("sweep",), "a list for each key, as in seed: [0, 1]")
-        return {key: self._axis(("sweep",), key, values, "seed: [0, 1]") for key, values in lists.items()}
+        value_lists = self._get_mapping(("sweep",), "a list for each key, as in seed: [0, 1]")
+        return {key: self._axis(("sweep",), key, values, "seed: [0, 1]") for key, values in value_lists.items()}
 
     def grid(self, variant: str | None, sweep_axes: dict[str, Axis]) -> list[Axis]:
-        """Return a variant's `tune` grid, without the keys that are set on the command line.
-
-        Args:
-            sweep_axes: the axes of the section `sweep` and of the command line.
-        """
+        """Return the hyperparameter grid of a variant's `tune` section, without keys set on the command line."""
         example = "optimizer.lr: [0.03, 0.1]"
         sections: list[KeyPath] = [(_TUNE,)]
         if variant is not None and _TUNE in self._variant(variant):
@@ -244,43 +230,43 @@ class _SweepFile:
         )
         if chosen is None:
             return names if names else [None]
-        requested = [value.strip("'\"") for value in chosen.values]
-        for name in requested:
+        requested_names = [value.strip("'\"") for value in chosen.values]
+        for name in requested_names:
             if name not in names:
                 expected = f"one of {', '.join(names)}" if names else "a file with `variants`"
                 raise ConfigError(f"{_VARIANT}: got {describe(name)}, expected {expected}")
-        return requested
+        return requested_names
 
     def combination(self, variant: str | None, values: _GridPoint, is_trial: bool = False) -> Combination:
         """Build one run's configuration by applying the variant's overrides and then the swept values."""
-        job = _copy(self._job)
+        document = _copy(self._job)
         if variant is not None:
             overrides = {key: value for key, value in self._variant(variant).items() if key != _TUNE}
-            self._apply_overrides(job, overrides, ("variants", variant))
+            self._apply_overrides(document, overrides, ("variants", variant))
         for axis, value in values:
-            _apply_override(job, axis.key, value, axis.place)
+            _apply_override(document, axis.key, value, axis.place)
         settings = _swept_values(values)
         name = _run_name(variant, settings)
         asks_for_validation = any(axis.key == _SPLIT_KEY and "validation" in value for axis, value in values)
-        reports_test = self._has_tuning and not is_trial and not asks_for_validation
+        uses_test_split = self._has_tuning and not is_trial and not asks_for_validation
         with prefix_errors_with_run(name):
-            loaded = validate(self._path, self._text, job, RunConfig)
+            loaded = validate(self._path, self._text, document, RunConfig)
             run = loaded.config
-            tests_best_model = reports_test and run.train.monitor is not None
-            implied = self._overrides_for_target(run, is_trial)
+            tests_best_model = uses_test_split and run.train.monitor is not None
+            implied_overrides = self._overrides_for_target(run, is_trial)
             if is_trial or tests_best_model:  # neither `tune` nor `train.monitor` may select on test data
-                implied[_SPLIT_KEY] = "validation"
-            elif reports_test:
-                implied[_SPLIT_KEY] = "test"
-            for key, value in implied.items():
-                _apply_override(job, key, value, str(self._path))
-                loaded = validate(self._path, self._text, job, RunConfig)
+                implied_overrides[_SPLIT_KEY] = "validation"
+            elif uses_test_split:
+                implied_overrides[_SPLIT_KEY] = "test"
+            for key, value in implied_overrides.items():
+                _apply_override(document, key, value, str(self._path))
+                loaded = validate(self._path, self._text, document, RunConfig)
         lacks_eval_every = "eval_every" not in run.run.model_fields_set
         return Combination(name, loaded, settings, variant, self._target, lacks_eval_every, tests_best_model)
 
     def _overrides_for_target(self, run: RunConfig, is_trial: bool) -> dict[str, str]:
         if self._target is None or not self._target.metric.startswith(LOCAL_PREFIX):
-            # Skip local evaluation in trials: it can cost more than training and does not affect which trial wins.
+            # Tuning trials skip evaluating each worker's model: it is costly and does not affect which trial wins.
             return {"run.eval_local": "null"} if is_trial and run.run.eval_local else {}
         if evaluates_local_models(run):
             return {}
@@ -307,16 +293,16 @@ class _SweepFile:
         except ConfigError as error:
             raise ConfigError(f"{self._source_location(('base',))}: base: {error}") from None
 
-    def _apply_overrides(self, job: Document, overrides: Settings, key_path: KeyPath) -> None:
-        """Merge overrides into `job`, keeping their source lines. Dotted keys work as on the command line."""
+    def _apply_overrides(self, document: Document, overrides: Settings, key_path: KeyPath) -> None:
+        """Merge overrides into `document`, keeping their source lines. Dotted keys work as on the command line."""
         sections = {key: value for key, value in overrides.items() if "." not in key}
-        job.data = merge_settings(job.data, copy.deepcopy(sections))
+        document.data = merge_settings(document.data, copy.deepcopy(sections))
         for path, location in self._document.places.items():
             if path[: len(key_path)] == key_path:
-                job.set_location(path[len(key_path) :], location)
+                document.set_location(path[len(key_path) :], location)
         for key, value in overrides.items():
             if key not in sections:
-                _apply_override(job, key, dump_value(value), self._source_location((*key_path, key)))
+                _apply_override(document, key, dump_value(value), self._source_location((*key_path, key)))
 
     def _get_mapping(self, path: KeyPath, expected: str) -> Settings:
         value = self._document.data
@@ -334,28 +320,28 @@ class _SweepFile:
 
 
 def _copy(document: Document) -> Document:
-    copied = Document(copy.deepcopy(document.data))
+    document_copy = Document(copy.deepcopy(document.data))
     for path, location in document.places.items():
-        copied.set_location(path, location)
-    return copied
+        document_copy.set_location(path, location)
+    return document_copy
 
 
-def _apply_override(job: Document, key: str, value: str, place: str | None) -> None:
+def _apply_override(document: Document, key: str, value: str, place: str | None) -> None:
     """Apply an override, and record its source location for error messages."""
-    before = dict(job.places)
-    override(job, f"{key}={value}", RunConfig)
+    old_locations = dict(document.places)
+    override(document, f"{key}={value}", RunConfig)
     if place is not None:
-        for path, _ in job.places.items() - before.items():
-            job.set_location(path, place)
+        for path, _ in document.places.items() - old_locations.items():
+            document.set_location(path, place)
 
 
 def _run_name(variant: str | None, settings: Settings) -> str:
     """Return a run name such as `persyn_lr-0.1_seed-0`. String values appear without their key."""
     parts = [variant] if variant else []
     for key, value in settings.items():
-        leaves = list(flatten(value).values())
-        if not isinstance(leaves[0], str):
-            leaves.insert(0, key.rpartition(".")[2])
-        parts.append("-".join(map(str, leaves)).replace("e+", "e"))  # 1e+30 must not become 1e-30
-    sanitized = [re.sub(r"[^\w.]+", "-", part, flags=re.ASCII)[:_MAX_NAME_PART_LENGTH].strip("-.") for part in parts]
-    return "_".join(filter(None, sanitized))[:_MAX_NAME_LENGTH] or "base"
+        leaf_values = list(flatten(value).values())
+        if not isinstance(leaf_values[0], str):
+            leaf_values.insert(0, key.rpartition(".")[2])
+        parts.append("-".join(map(str, leaf_values)).replace("e+", "e"))  # 1e+30 must not become 1e-30
+    safe_parts = [re.sub(r"[^\w.]+", "-", part, flags=re.ASCII)[:_MAX_NAME_PART_LENGTH].strip("-.") for part in parts]
+    return "_".join(filter(None, safe_parts))[:_MAX_NAME_LENGTH] or "base"

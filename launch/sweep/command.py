@@ -30,7 +30,7 @@ TrainFn = Callable[[SweepFolder, Sequence[SweepEntry], Sequence[CheckedRun]], in
 def run_locally(args: Namespace) -> int:
     """Run the sweep on this machine, skipping runs that already have a result. Return the exit code."""
     with ForkServer() as fork_server:
-        folder, planned = plan(args)
+        folder, planned_runs = plan(args)
         machine = Machine.here()
         gpus = args.gpus_per_run or len(machine.gpus)
         if gpus > len(machine.gpus):
@@ -38,23 +38,23 @@ def run_locally(args: Namespace) -> int:
                 f"--gpus-per-run: got {gpus}, expected at most {len(machine.gpus)}, the number of GPUs on this machine"
             )
 
-        def train(destination: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> int:
-            print_message(_status_line(destination, entries))
+        def train_fn(sweep_folder: SweepFolder, entries: Sequence[SweepEntry], runs: Sequence[CheckedRun]) -> int:
+            print_message(_status_line(sweep_folder, entries))
             return Scheduler(fork_server, machine, args.parallel).train(runs, len(entries))
 
-        return run_sweep(folder, planned, lambda entries: check_runs(entries, gpus), train, args.dry_run)
+        return run_sweep(folder, planned_runs, lambda entries: check_runs(entries, gpus), train_fn, args.dry_run)
 
 
 def plan(args: Namespace) -> tuple[SweepFolder, list[Combination]]:
     """Return the sweep directory and the run configurations that the command line specifies."""
-    workers = [] if args.workers is None else [f"run.workers={args.workers}"]
+    worker_overrides = [] if args.workers is None else [f"run.workers={args.workers}"]
     target = None if args.target is None else Target.parse(args.target)
-    planned = combinations(args.config, [*args.overrides, *workers], target)
+    planned_runs = combinations(args.config, [*args.overrides, *worker_overrides], target)
     folder = SweepFolder(args.out or Path("runs", f"{Path(args.config).stem}-sweep"))
-    folder.target = planned[0].target
+    folder.target = planned_runs[0].target
     folder.ignore_changed_files = args.ignore_changed_files
     folder.tuning_failures = []
-    return folder, planned
+    return folder, planned_runs
 
 
 def run_sweep(
@@ -66,23 +66,23 @@ def run_sweep(
         entries = tuning_folder.assign(trials, folder.ignore_changed_files)
         if runs := check(entries):  # also validate the final runs now, to fail before tuning starts
             check(folder.assign(planned, ignore_changed_files=True))
-        final_runs = f"{pluralize(len(planned), 'run')} with the selected values"
+        runs_text = f"{pluralize(len(planned), 'run')} with the selected values"
         if dry_run:
             list_runs(tuning_folder, entries)
-            print(f"after these trials: {final_runs}")
+            print(f"after these trials: {runs_text}")
             return DONE
         folder.create()
         with tuning_folder.prepared(entries):
-            interrupted = train(tuning_folder, entries, runs) if runs else 0
-            if interrupted is None:
+            signum = train(tuning_folder, entries, runs) if runs else 0
+            if signum is None:
                 print_message(
-                    f"these are the trials of tune; when they have ended, run the same command again for {final_runs}"
+                    f"these are the trials of tune; when they have ended, run the same command again for {runs_text}"
                 )
                 return DONE
             update_comparison(tuning_folder.path, plots=False)
-            if interrupted:
+            if signum:
                 print_message("run the same command again to continue the sweep")
-                return 128 + interrupted
+                return 128 + signum
             planned, folder.tuning_failures = apply_best_candidates(planned, read_runs([tuning_folder.path]))
         print_message(_status_line(tuning_folder, entries))
         for failure in folder.tuning_failures:
@@ -95,30 +95,29 @@ def run_sweep(
 
 
 def _train_and_compare(
-    folder: SweepFolder, planned: Sequence[Combination], check: CheckFn, train: TrainFn, dry_run: bool
+    folder: SweepFolder, planned_runs: Sequence[Combination], check_fn: CheckFn, train_fn: TrainFn, dry_run: bool
 ) -> int:
-    entries = folder.assign(planned, folder.ignore_changed_files)
-    runs = check(entries)
+    entries = folder.assign(planned_runs, folder.ignore_changed_files)
+    runs = check_fn(entries)
     if dry_run:
         return list_runs(folder, entries)
-    monitored = [entry.run for entry in entries if entry.combination.tests_best_model]
+    runs_to_test = [entry.run for entry in entries if entry.combination.tests_best_model]
     with folder.prepared(entries):
-        interrupted = train(folder, entries, runs) if runs else 0
-        if interrupted is None:
-            if monitored:
+        signum = train_fn(folder, entries, runs) if runs else 0
+        if signum is None:
+            if runs_to_test:
                 print_message(
                     "when the runs have ended, run the same command again to evaluate their best models on test data"
                 )
             return DONE
-        if not interrupted:
-            for run in monitored:
+        if not signum:
+            for run in runs_to_test:
                 evaluate_best_on_test(run)
-        code = compare(folder, entries)
-    return 128 + interrupted if interrupted else code
+        exit_code = compare(folder, entries)
+    return 128 + signum if signum else exit_code
 
 
 def list_runs(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
-    """Print each run with its state."""
     print(table([(entry.run.name, entry.run.state().value) for entry in entries], left=2))
     print(_status_line(folder, entries))
     return DONE
@@ -144,6 +143,6 @@ def compare(folder: SweepFolder, entries: Sequence[SweepEntry]) -> int:
 
 
 def _status_line(folder: SweepFolder, entries: Sequence[SweepEntry]) -> str:
-    counts = Counter(entry.run.state() for entry in entries)
-    states = ", ".join(f"{counts[state]} {state.value}" for state in State if counts[state])
+    state_counts = Counter(entry.run.state() for entry in entries)
+    states = ", ".join(f"{state_counts[state]} {state.value}" for state in State if state_counts[state])
     return f"{pluralize(len(entries), 'run')} in {folder.path}: {states}"

@@ -19,17 +19,17 @@ def update_comparison(path: Path, plots: bool = True) -> str:
 
     Plots take seconds, so they are drawn only when all runs have ended.
     """
-    with file_lock(path / JOBS_DIR / "comparison-lock"):  # tasks of a job array may end at the same time
-        listed = SweepFolder(path).listed_runs()
-        has_ended = not any(entry.run.state() in (State.UNFINISHED, State.PENDING) for entry in listed)
-        return write_comparison(read_runs([path]), path, plots=plots and has_ended)
+    with file_lock(path / JOBS_DIR / "comparison-lock"):  # SLURM array tasks may finish at the same time
+        listed_runs = SweepFolder(path).listed_runs()
+        all_runs_ended = not any(entry.run.state() in (State.UNFINISHED, State.PENDING) for entry in listed_runs)
+        return write_comparison(read_runs([path]), path, plots=plots and all_runs_ended)
 
 
 def read_runs(paths: Sequence[Path], target: Target | None = None, ignore_changed_files: bool = False) -> list[RunData]:
-    """Read runs for `gosgd report`. For a single sweep directory, read its latest planned runs, even failed ones."""
+    """Read runs for `gosgd report`. For a sweep directory, read all runs of its last invocation, even failed ones."""
     if len(paths) == 1 and is_sweep(paths[0]):
         folder = SweepFolder(paths[0])
-        runs = read_sweep_runs([_to_planned_run(listed, folder.tuning_failures) for listed in folder.listed_runs()])
+        runs = read_sweep_runs([_to_planned_run(entry, folder.tuning_failures) for entry in folder.listed_runs()])
         target = target or folder.target
         ignore_changed_files |= folder.ignore_changed_files
     else:  # the glob DIR/* also matches a sweep's jobs/ directory, which holds no runs
@@ -39,17 +39,17 @@ def read_runs(paths: Sequence[Path], target: Target | None = None, ignore_change
     return [replace(run, target=target) for run in runs]
 
 
-def _to_planned_run(listed: ListedRun, failures: Sequence[str]) -> PlannedRun:
-    state = listed.run.state()
+def _to_planned_run(listed_run: ListedRun, failures: Sequence[str]) -> PlannedRun:
+    state = listed_run.run.state()
     state_override = None if state in (State.FINISHED, State.UNFINISHED) else state.value
     return PlannedRun(
-        listed.run.directory.path,
-        listed.config,
-        listed.settings,
-        listed.variant,
+        listed_run.run.directory.path,
+        listed_run.config,
+        listed_run.settings,
+        listed_run.variant,
         state_override,
-        listed.run.files(),
-        listed.tuning,
-        listed.run.best_on_test(),
+        listed_run.run.files(),
+        listed_run.tuning,
+        listed_run.run.best_on_test(),
         [f"warning: {failure}" for failure in failures],
     )

@@ -22,20 +22,20 @@ _EVALUATIONS_PER_RUN = 20
 
 def with_default_eval_interval(combinations: Sequence[Combination]) -> list[Combination]:
     """Set a default `run.eval_every` where it is unset, so that every run has a learning curve."""
-    steps: dict[str, int] = {}
-    updated = []
+    step_counts: dict[str, int] = {}
+    results = []
     for combo in combinations:
         if not combo.lacks_eval_every:
-            updated.append(combo)
+            results.append(combo)
             continue
         run = combo.loaded.config
         cache_key = run.model_dump_json(include={"data": True, "train": True, "run": {"workers"}})
-        if cache_key not in steps:
+        if cache_key not in step_counts:
             with prefix_errors_with_run(combo.name):
-                steps[cache_key] = run.train.steps or _steps_from_epochs(combo.loaded)
-        options = run.run.model_copy(update={"eval_every": max(1, steps[cache_key] // _EVALUATIONS_PER_RUN)})
-        updated.append(replace(combo, loaded=replace(combo.loaded, config=run.model_copy(update={"run": options}))))
-    return updated
+                step_counts[cache_key] = run.train.steps or _steps_from_epochs(combo.loaded)
+        run_options = run.run.model_copy(update={"eval_every": max(1, step_counts[cache_key] // _EVALUATIONS_PER_RUN)})
+        results.append(replace(combo, loaded=replace(combo.loaded, config=run.model_copy(update={"run": run_options}))))
+    return results
 
 
 def _steps_from_epochs(loaded: LoadedConfig[RunConfig]) -> int:

@@ -42,11 +42,11 @@ _RESERVED_NAMES = (_INDEX_FILE, JOBS_DIR, RESOLVED, _TRIALS_DIR, *_REPORT_FILES,
 
 
 class SweepEntry(NamedTuple):
-    """A sweep combination and its assigned run. `loaded` adds the run directory and periodic checkpointing."""
+    """A run configuration of the sweep, together with the run directory assigned to it."""
 
     combination: Combination
     run: SweepRun
-    loaded: LoadedConfig[RunConfig]
+    loaded: LoadedConfig[RunConfig]  # the configuration with `run.dir` and periodic checkpointing filled in
 
 
 class ListedRun(NamedTuple):
@@ -84,16 +84,16 @@ class SweepFolder:
                 f"--out: got {path}, which already contains {conflicts[0]} but is not a sweep directory; expected a new"
                 " directory"
             )
-        stored = read_json_object(self._index)
-        self.target = Target.parse(stored["target"]) if stored.get("target") else None
-        self.ignore_changed_files = bool(stored.get("ignore_changed_files"))
-        self.tuning_failures: list[str] = stored.get("tuning_failures", [])
+        saved_index = read_json_object(self._index)
+        self.target = Target.parse(saved_index["target"]) if saved_index.get("target") else None
+        self.ignore_changed_files = bool(saved_index.get("ignore_changed_files"))
+        self.tuning_failures: list[str] = saved_index.get("tuning_failures", [])
 
     def trials_folder(self) -> SweepFolder:
         """Return the subdirectory for tuning trials, which inherits this sweep's report options."""
-        trials = SweepFolder(self.path / _TRIALS_DIR)
-        trials.target, trials.ignore_changed_files = self.target, self.ignore_changed_files
-        return trials
+        trials_dir = SweepFolder(self.path / _TRIALS_DIR)
+        trials_dir.target, trials_dir.ignore_changed_files = self.target, self.ignore_changed_files
+        return trials_dir
 
     def create(self) -> None:
         """Create the folder, or raise a `UserError` if it belongs to another user."""
@@ -106,13 +106,13 @@ class SweepFolder:
         return [SweepRun(self.path, name) for name in sorted(names)]
 
     def assign(self, combinations: Sequence[Combination], ignore_changed_files: bool = False) -> list[SweepEntry]:
-        """Match each combination to an existing run with the same configuration, or to a new run. Writes no files."""
-        stored = self._runs_by_config()
-        # Sweeps older than format 3 had no default `run.eval_every`. Do not add it, so that their runs still match.
+        """Match each configuration to an identical existing run, or else to a new run. Writes no files."""
+        existing_runs = self._runs_by_config()
+        # Older gosgd versions set no default `run.eval_every`. Omit it if their runs exist, so that they are reused.
         legacy_configs = (
             with_periodic_checkpoints(combo.loaded.config) for combo in combinations if combo.lacks_eval_every
         )
-        if not any(config_key(config) in stored for config in legacy_configs):
+        if not any(config_key(config) in existing_runs for config in legacy_configs):
             combinations = with_default_eval_interval(combinations)
         used_names = {
             *_RESERVED_NAMES,
@@ -120,28 +120,28 @@ class SweepFolder:
             *(path.name for path in self.path.glob("*")),
         }
         entries = []
-        outdated: list[list[str]] = []
+        changed_files: list[list[str]] = []
         for combination in combinations:
             config = with_periodic_checkpoints(combination.loaded.config)
-            candidates = stored.setdefault(config_key(config), [])
+            candidates = existing_runs.setdefault(config_key(config), [])
             digests = file_digests(config, self.path) if candidates else {}
-            usable = [run for run in candidates if not run.changed_files(digests)]
+            reusable_runs = [run for run in candidates if not run.changed_files(digests)]
             if ignore_changed_files:
-                usable += reversed(candidates)
-            if usable:
-                run = max(usable, key=lambda run: (run.state().is_final, run.has_begun))
+                reusable_runs += reversed(candidates)
+            if reusable_runs:
+                run = max(reusable_runs, key=lambda run: (run.state().is_final, run.has_begun))
             else:
                 if candidates:
-                    outdated.append(candidates[-1].changed_files(digests))
+                    changed_files.append(candidates[-1].changed_files(digests))
                 run = SweepRun(self.path, _unique_name(combination.name, used_names))
                 used_names.add(run.name)
                 candidates.append(run)
             config = with_directory(config, str(run.directory.path.absolute()))
             entries.append(SweepEntry(combination, run, dataclasses.replace(combination.loaded, config=config)))
-        if outdated:
+        if changed_files:
             print_message(
-                f"{pluralize(len(outdated), 'run')} must train again after a change of"
-                f" {name_list(sorted(set().union(*outdated)))}; if the change does not affect the results, pass"
+                f"{pluralize(len(changed_files), 'run')} must train again after a change of"
+                f" {name_list(sorted(set().union(*changed_files)))}; if the change does not affect the results, pass"
                 " --ignore-changed-files"
             )
         return entries
@@ -164,8 +164,8 @@ class SweepFolder:
             UserError: another sweep uses the folder, or it belongs to another user.
         """
         self.create()
-        with file_lock(make_private_dir(self.path / JOBS_DIR) / "lock", wait=False) as acquired:
-            if not acquired or any(map(_has_name_conflict, entries)):
+        with file_lock(make_private_dir(self.path / JOBS_DIR) / "lock", wait=False) as lock_acquired:
+            if not lock_acquired or any(map(_has_name_conflict, entries)):
                 raise UserError(
                     f"--out: got {self.path}, which another sweep is using; use a different directory, or wait for"
                     " that sweep to end"
@@ -207,8 +207,8 @@ def is_sweep(path: Path) -> bool:
 
 
 def _unique_name(name: str, used_names: set[str]) -> str:
-    numbered = (f"{name}_v{number}" for number in itertools.count(2))
-    return next(candidate for candidate in itertools.chain([name], numbered) if candidate not in used_names)
+    suffixed_names = (f"{name}_v{number}" for number in itertools.count(2))
+    return next(candidate for candidate in itertools.chain([name], suffixed_names) if candidate not in used_names)
 
 
 def _has_name_conflict(entry: SweepEntry) -> bool:

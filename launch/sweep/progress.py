@@ -48,8 +48,8 @@ class SweepProgress:
     def ended(self, run: SweepRun) -> None:
         """Print a run's result and any worker warnings that have not been shown for another run."""
         self._running.remove(run)
-        for log in sorted(run.directory.logs.glob("worker-*/attempt-*/stderr.log")):
-            for line in self._warnings.select(LogTailer(log).new_lines(), log):
+        for log_path in sorted(run.directory.logs.glob("worker-*/attempt-*/stderr.log")):
+            for line in self._warnings.select(LogTailer(log_path).new_lines(), log_path):
                 self._print(f"{run.name}: {line.removeprefix('gosgd: ')}")
         if run.state() in (State.UNFINISHED, State.PENDING):
             self._print(f"{run.name}: interrupted")
@@ -82,11 +82,11 @@ class SweepProgress:
 
 
 def _format_progress(run: SweepRun) -> str:
-    steps = run.directory.read_environment().get("steps")
-    if not steps:
+    total_steps = run.directory.read_environment().get("steps")
+    if not total_steps:
         return "starting"
     step = max((worker.job_step for worker in recorded_workers(run.directory).values()), default=0)
-    return f"step {min(step, steps):,} of {steps:,}"
+    return f"step {min(step, total_steps):,} of {total_steps:,}"
 
 
 def _format_result(run: SweepRun) -> str:

@@ -37,21 +37,15 @@ class State(Enum):
 
 
 class SweepRun:
-    """The files of a run in the folder of a sweep.
-
-    Attributes:
-        job_file: the configuration for `gosgd train`.
-        log: the output of all attempts.
-        lock: lock file that is held while the run trains.
-    """
+    """The files of one run in a sweep directory."""
 
     def __init__(self, folder: Path, name: str) -> None:
         self.folder = folder
         self.name = name
         self.directory = RunDirectory(folder / name)
-        self.job_file = folder / JOBS_DIR / f"{name}.yaml"
-        self.log = folder / JOBS_DIR / f"{name}.log"
-        self.lock = folder / JOBS_DIR / f"{name}.lock"
+        self.job_file = folder / JOBS_DIR / f"{name}.yaml"  # configuration passed to `gosgd train`
+        self.log = folder / JOBS_DIR / f"{name}.log"  # output of all attempts
+        self.lock = folder / JOBS_DIR / f"{name}.lock"  # locked while the run trains
         self._record_file = folder / JOBS_DIR / f"{name}.json"
 
     @property
@@ -73,14 +67,14 @@ class SweepRun:
             return False
         if not self.job_file.is_file():
             return self.directory.job_number() > 0
-        planned, stored = (
+        planned_key, stored_key = (
             config_key(load(path, [], RunConfig).config) for path in (self.job_file, self.directory.resolved)
         )
         # Also compare with `config()`, which fills in legacy defaults for keys that older versions did not store.
-        return planned != stored and planned != config_key(self.config())
+        return planned_key != stored_key and planned_key != config_key(self.config())
 
     def state(self) -> State:
-        """Read the state from the summary, or else from the record of the last attempt."""
+        """Read the run's state from its summary file, or else from the failure that its last attempt recorded."""
         summary = self.directory.summary_of_last_job()
         if summary.get("interrupted") is False:
             return State.DIVERGED if summary.get("diverged") else State.FINISHED
@@ -98,7 +92,7 @@ class SweepRun:
         return failure if failure.get("job") == self.directory.job_number() else {}
 
     def files(self) -> dict[str, str]:
-        """Return the digests of the user files used for training. Sweep format 1 stored them in jobs/NAME.json."""
+        """Return the digests of the code and data files used for training. Older sweeps keep them in jobs/NAME.json."""
         if not self._has_trained():
             return {}
         return merge_digests(read_json_object(self._record_file).get("files", {}), recorded_digests(self.directory))
@@ -142,16 +136,16 @@ def write_text(path: Path, text: str) -> None:
 @contextlib.contextmanager
 def file_lock(path: Path, wait: bool = True) -> Iterator[bool]:
     """Hold a file lock that forked children do not inherit. Without `wait`, yield False if it is already held."""
-    descriptor = open_to_append(path)
+    fd = open_to_append(path)
     try:
-        yield _lock(descriptor, wait)
+        yield _lock(fd, wait)
     finally:
-        os.close(descriptor)
+        os.close(fd)
 
 
-def _lock(descriptor: int, wait: bool) -> bool:
+def _lock(fd: int, wait: bool) -> bool:
     try:
-        fcntl.lockf(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.lockf(fd, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:  # proceed if the file system does not support locks; each run warns about that
         return not isinstance(error, BlockingIOError | PermissionError)
     return True

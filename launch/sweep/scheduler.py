@@ -27,24 +27,19 @@ _VISIBLE_DEVICES_ENV = "CUDA_VISIBLE_DEVICES"
 
 
 class Machine(NamedTuple):
-    """The hardware resources available to a sweep.
-
-    Attributes:
-        gpus: device identifiers, as used in CUDA_VISIBLE_DEVICES.
-        divisible: whether the devices can be partitioned among runs; False for non-CUDA accelerators.
-    """
+    """The hardware resources available to a sweep."""
 
     cpus: int
-    memory: int
-    gpus: Sequence[str] = ()
-    divisible: bool = True
+    memory: int  # bytes
+    gpus: Sequence[str] = ()  # device identifiers, as used in CUDA_VISIBLE_DEVICES
+    divisible: bool = True  # False for non-CUDA accelerators, which cannot be split among runs
 
     @classmethod
     def here(cls) -> Machine:
         """Detect this machine's resources. This initializes CUDA, so start the fork server first."""
         accelerators = find_accelerators()
-        visible = os.environ.get(_VISIBLE_DEVICES_ENV) if accelerators.kind == "cuda" else None
-        gpus = [visible.split(",")[index].strip() if visible else str(index) for index in accelerators.names]
+        visible_ids = os.environ.get(_VISIBLE_DEVICES_ENV) if accelerators.kind == "cuda" else None
+        gpus = [visible_ids.split(",")[index].strip() if visible_ids else str(index) for index in accelerators.names]
         return cls(usable_processors(), free_memory(), gpus, divisible=accelerators.kind in ("cpu", "cuda"))
 
     def has_room_for(self, runs: Sequence[Resources]) -> bool:
@@ -58,10 +53,10 @@ class Machine(NamedTuple):
 
     def cpus_per_run(self, needs: Resources, max_runs: int) -> int:
         """Return the CPUs per run when the machine is filled with up to `max_runs` runs with these requirements."""
-        runs = 1
-        while runs < max_runs and self.has_room_for([needs] * (runs + 1)):
-            runs += 1
-        return self.cpus // runs
+        num_runs = 1
+        while num_runs < max_runs and self.has_room_for([needs] * (num_runs + 1)):
+            num_runs += 1
+        return self.cpus // num_runs
 
 
 class _ActiveRun(NamedTuple):
@@ -84,7 +79,7 @@ class Scheduler:
         self._parallel = parallel
         self._running: dict[int, _ActiveRun] = {}
         if machine.gpus:
-            fork_server.close()  # GPU drivers are not fork-safe
+            fork_server.close()  # start runs without forking, because GPU drivers are not fork-safe
 
     def train(self, runs: Sequence[CheckedRun], total: int) -> int:
         """Train each run, without retries. Return the number of the interrupting signal, or 0.
@@ -92,13 +87,13 @@ class Scheduler:
         Args:
             total: number of runs in the sweep, including those that have a result.
         """
-        waiting = deque(runs)
+        pending_runs = deque(runs)
         max_runs = min(len(runs), self._parallel or len(runs))
         with Interruption() as interruption, SweepProgress(total - len(runs), total) as progress:
             try:
-                while (waiting or self._running) and not interruption.signal:
-                    while waiting and self._can_start(waiting[0].needs):
-                        self._start(waiting.popleft(), max_runs, progress)
+                while (pending_runs or self._running) and not interruption.signal:
+                    while pending_runs and self._can_start(pending_runs[0].needs):
+                        self._start(pending_runs.popleft(), max_runs, progress)
                     time.sleep(_POLL_S)
                     self._reap_finished(progress, interruption)
                     progress.update()
@@ -109,13 +104,13 @@ class Scheduler:
     def _can_start(self, needs: Resources) -> bool:
         if not self._fork_server.ready or len(self._running) == self._parallel:
             return False
-        in_use = [running.needs for running in self._running.values()]
-        return not in_use or self._machine.has_room_for([*in_use, needs])
+        used_resources = [active_run.needs for active_run in self._running.values()]
+        return not used_resources or self._machine.has_room_for([*used_resources, needs])
 
-    def _start(self, checked: CheckedRun, max_runs: int, progress: SweepProgress) -> None:
-        run, needs = checked
-        used = {gpu for running in self._running.values() for gpu in running.gpus}
-        gpus = [gpu for gpu in self._machine.gpus if gpu not in used][: needs.gpus]
+    def _start(self, checked_run: CheckedRun, max_runs: int, progress: SweepProgress) -> None:
+        run, needs = checked_run
+        used_gpus = {gpu for active_run in self._running.values() for gpu in active_run.gpus}
+        gpus = [gpu for gpu in self._machine.gpus if gpu not in used_gpus][: needs.gpus]
         environment = {_VISIBLE_DEVICES_ENV: ",".join(gpus)} if gpus else {}
         environment[CPUS] = str(self._machine.cpus_per_run(needs, max_runs))
         arguments = [str(run.folder.absolute()), run.name, str(os.getpid())]
@@ -130,18 +125,18 @@ class Scheduler:
             if not has_ended:
                 continue
             run = self._running.pop(pid).run
-            code = os.waitstatus_to_exitcode(status)
-            was_stopped = interruption.signal or code == os.EX_TEMPFAIL
+            exit_code = os.waitstatus_to_exitcode(status)
+            was_stopped = interruption.signal or exit_code == os.EX_TEMPFAIL
             if not was_stopped and run.state() in (State.UNFINISHED, State.PENDING):
-                run.record_failure(f"its launcher {describe_exit(code)}")
+                run.record_failure(f"its launcher {describe_exit(exit_code)}")
             progress.ended(run)
 
     def _stop(self, progress: SweepProgress, interruption: Interruption) -> None:
-        """Shut down the active runs gracefully. A second signal is also forwarded, and kills their workers."""
-        last_forwarded = None
+        """Send SIGTERM to the active runs and wait. A second Ctrl-C sends it again, which kills their workers."""
+        forwarded_repeat = None
         while self._running:
-            if last_forwarded != interruption.repeated:
-                last_forwarded = interruption.repeated
+            if forwarded_repeat != interruption.repeated:
+                forwarded_repeat = interruption.repeated
                 for pid in self._running:
                     os.kill(pid, signal.SIGTERM)
                     os.kill(pid, signal.SIGCONT)  # a suspended process cannot handle SIGTERM

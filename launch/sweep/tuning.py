@@ -1,4 +1,4 @@
-"""Selects the best candidate of each tuned variant from its trials on validation data."""
+"""Selects the best hyperparameters of each grid search in a sweep, from trial runs on validation data."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gosgd.launch.sweep.combinations import Candidate, Combination, GridSearch
 
 
 class TuningResult(NamedTuple):
-    """The final runs with their tuned values, and a message for each variant that could not be tuned."""
+    """The run configurations with their selected hyperparameters, and a message for each grid search that failed."""
 
     combinations: list[Combination]
     failures: list[str]
@@ -46,7 +46,7 @@ def tuning_trials(combinations: Sequence[Combination]) -> list[Combination]:
 
 
 def apply_best_candidates(combinations: Sequence[Combination], results: Sequence[RunData]) -> TuningResult:
-    """Apply the best hyperparameters from the tuning trials to each tuned combination.
+    """Give each run configuration the hyperparameters that won its grid search, if it has one.
 
     Args:
         results: one result per trial, in the order of `tuning_trials(combinations)`.
@@ -54,61 +54,63 @@ def apply_best_candidates(combinations: Sequence[Combination], results: Sequence
     Raises:
         UserError: no trial has evaluated the metric of the target.
     """
-    remaining = iter(results)
-    chosen: dict[GridSearch, tuple[int, Tuning]] = {}
+    result_iter = iter(results)
+    winners: dict[GridSearch, tuple[int, Tuning]] = {}
     failures = []
     for search in dict.fromkeys(combo.search for combo in combinations if combo.search):
-        runs = [[next(remaining) for _ in candidate.trials] for candidate in search.candidates]
-        finished = {index: trials for index, trials in enumerate(runs) if all(run.state == FINISHED for run in trials)}
+        runs = [[next(result_iter) for _ in candidate.trials] for candidate in search.candidates]
+        finished_trials = {
+            index: trials for index, trials in enumerate(runs) if all(run.state == FINISHED for run in trials)
+        }
         # A crashed trial might have been the best, so it blocks the selection. A diverged trial does not.
-        if missing := [run.name for trials in runs for run in trials if run.state not in (FINISHED, "diverged")]:
-            failures.append(f"{search.name} is left out, because its trial {missing[0]} has no result")
-        elif not finished:
+        if failed_names := [run.name for trials in runs for run in trials if run.state not in (FINISHED, "diverged")]:
+            failures.append(f"{search.name} is left out, because its trial {failed_names[0]} has no result")
+        elif not finished_trials:
             failures.append(f"{search.name} is left out, because all its settings diverged; change its tune grid")
         else:
-            chosen[search] = _best_candidate(search.candidates, finished)
-    selected = []
+            winners[search] = _best_candidate(search.candidates, finished_trials)
+    final_runs = []
     for combo in combinations:
         if combo.search is None:
-            selected.append(combo)
-        elif combo.search in chosen:
-            index, tuning = chosen[combo.search]
-            selected.append(replace(combo, loaded=combo.alternatives[index], tuning=tuning))
-    return TuningResult(selected, failures)
+            final_runs.append(combo)
+        elif combo.search in winners:
+            index, tuning = winners[combo.search]
+            final_runs.append(replace(combo, loaded=combo.alternatives[index], tuning=tuning))
+    return TuningResult(final_runs, failures)
 
 
-def _best_candidate(candidates: Sequence[Candidate], finished: dict[int, list[RunData]]) -> tuple[int, Tuning]:
+def _best_candidate(candidates: Sequence[Candidate], finished_trials: dict[int, list[RunData]]) -> tuple[int, Tuning]:
     """Select the best candidate by time to target, then by the metric, then by the loss, then by grid order."""
-    first = min(finished)
-    example = finished[first][0]
-    monitor = candidates[first].trials[0].loaded.config.train.monitor
-    loss = _Metric("loss", is_maximized=False)
-    if target := example.target:
-        target.check(line for runs in finished.values() for run in runs for line in run.all_evaluations)
+    first_index = min(finished_trials)
+    first_run = finished_trials[first_index][0]
+    monitor = candidates[first_index].trials[0].loaded.config.train.monitor
+    loss_metric = _Metric("loss", is_maximized=False)
+    if target := first_run.target:
+        target.check(line for runs in finished_trials.values() for run in runs for line in run.all_evaluations)
         metric = _Metric(target.metric, target.is_maximized)
     elif monitor:
         metric = _Metric(monitor.metric, monitor.direction == "max", is_monitored=True)
     else:
-        metric = _Metric("accuracy", is_maximized=True) if "accuracy" in example.figures else loss
+        metric = _Metric("accuracy", is_maximized=True) if "accuracy" in first_run.figures else loss_metric
 
     def sort_key(index: int) -> tuple[float, ...]:
-        runs = finished[index]
-        times = [cost[0] for run in runs if (cost := cost_to_target(run))]
-        # Rounding errors of the simulated clock must not break a tie.
-        return -len(times), round(sum(times), 9), metric.cost(runs), loss.cost(runs)
+        runs = finished_trials[index]
+        times_to_target = [cost[0] for run in runs if (cost := cost_to_target(run))]
+        # Round the time, so that floating-point noise does not decide between equally fast candidates.
+        return -len(times_to_target), round(sum(times_to_target), 9), metric.cost(runs), loss_metric.cost(runs)
 
-    best = min(finished, key=sort_key)
+    best_index = min(finished_trials, key=sort_key)
     criterion = str(metric)
-    if any(map(cost_to_target, finished[best])):
+    if any(map(cost_to_target, finished_trials[best_index])):
         criterion = "the time to the target"
     elif target:
         criterion += ", because no trial reached the target"
-    values = candidates[best].values
-    edges = [key for key in values if _is_at_grid_edge(values[key], [other.values[key] for other in candidates])]
-    return best, Tuning(values, edges, criterion)
+    values = candidates[best_index].values
+    edge_keys = [key for key in values if _is_at_grid_edge(values[key], [other.values[key] for other in candidates])]
+    return best_index, Tuning(values, edge_keys, criterion)
 
 
 def _is_at_grid_edge(value: Any, grid: Sequence[Any]) -> bool:
     """Return whether `value` is the minimum or maximum of a numeric grid. Zero is a natural limit, not an edge."""
-    numbers = {item for item in grid if type(item) in (int, float)}
-    return len(numbers) > 1 and value != 0 and value in (min(numbers), max(numbers))
+    numeric_values = {item for item in grid if type(item) in (int, float)}
+    return len(numeric_values) > 1 and value != 0 and value in (min(numeric_values), max(numeric_values))

@@ -17,18 +17,12 @@ _TOKEN = re.compile(r"""(?<!\w)'[^']*'|(?<!\w)"(?:\\.|[^"\\])*"|\\,|.""", re.DOT
 
 
 class Axis(NamedTuple):
-    """One dimension of the sweep grid: a configuration key and its values.
-
-    Attributes:
-        values: the values as YAML strings.
-        swept: False for a plain override, which all runs share.
-        place: file and line, or None for the command line.
-    """
+    """One dimension of the sweep grid: a configuration key and its values."""
 
     key: str
-    values: list[str]
-    swept: bool = True
-    place: str | None = None
+    values: list[str]  # as YAML strings
+    swept: bool = True  # False for a plain override, which all runs share
+    place: str | None = None  # source file and line, or None for the command line
 
 
 def parse_axis(argument: str) -> Axis:
@@ -38,20 +32,20 @@ def parse_axis(argument: str) -> Axis:
         ConfigError: the key or a value is missing, or a function is invalid.
     """
     location = f"override {clip(argument, 80)!r}"
-    key, equals, text = argument.partition("=")
+    key, separator, text = argument.partition("=")
     key = key.strip().lstrip("+")  # accept Hydra's `+key=value` syntax for adding a key
-    if not equals or not key:
+    if not separator or not key:
         raise ConfigError(f"{location}: expected KEY=VALUES without spaces, such as a.b.c=first,second")
     values = _split_values(text)
-    function = _FUNCTION_PATTERN.fullmatch(text.strip())
-    if function is None and len(values) == 1:
+    call = _FUNCTION_PATTERN.fullmatch(text.strip())
+    if call is None and len(values) == 1:
         return Axis(key, values, swept=False)
-    if function is not None:
-        values = _split_values(function[2])
-        if function[1] == "range":
+    if call is not None:
+        values = _split_values(call[2])
+        if call[1] == "range":
             values = _expand_range(values, location)
-        elif function[1] != "choice":
-            raise ConfigError(f"{location}: got {function[1]}(), expected a,b or choice(a,b) or range(start,stop,step)")
+        elif call[1] != "choice":
+            raise ConfigError(f"{location}: got {call[1]}(), expected a,b or choice(a,b) or range(start,stop,step)")
     if not all(values):
         raise ConfigError(f"{location}: got an empty value, expected one on each side of a comma; write null for none")
     return Axis(key, values)
@@ -59,13 +53,13 @@ def parse_axis(argument: str) -> Axis:
 
 def _split_values(text: str) -> list[str]:
     values = [""]
-    depth = 0
+    bracket_depth = 0
     for token in _TOKEN.findall(text):
         if token in ("[", "{"):
-            depth += 1
+            bracket_depth += 1
         elif token in ("]", "}"):
-            depth -= 1
-        if token == "," and depth == 0:
+            bracket_depth -= 1
+        if token == "," and bracket_depth == 0:
             values.append("")
         else:
             values[-1] += "," if token == "\\," else token
@@ -79,10 +73,10 @@ def _expand_range(arguments: list[str], location: str) -> list[str]:
     if len(arguments) == 1:
         arguments = ["0", *arguments]
     start, stop, step = map(Decimal, [*arguments, "1"][:3])
-    count = max(0, math.ceil((stop - start) / step)) if step else 0
-    if not 1 <= count <= MAX_RUNS:
+    num_values = max(0, math.ceil((stop - start) / step)) if step else 0
+    if not 1 <= num_values <= MAX_RUNS:
         raise ConfigError(
-            f"{location}: got {count:,} values from range(start,stop,step), expected 1 to {MAX_RUNS:,}; change the"
+            f"{location}: got {num_values:,} values from range(start,stop,step), expected 1 to {MAX_RUNS:,}; change the"
             " range (as in Python, it excludes stop)"
         )
-    return [format(start + index * step, "f") for index in range(count)]
+    return [format(start + index * step, "f") for index in range(num_values)]

@@ -24,7 +24,7 @@ def estimate_costs(
     """Return the `cluster` section of `gosgd explain --json`. `exchange` is None for a method with custom code."""
     workers = run.run.workers
     cluster = SimulatedCluster(options, workers, run.train.processes)
-    times = StepTimes(options.model_copy(update={"jitter": 0.0}), workers, run.seed)
+    step_times = StepTimes(options.model_copy(update={"jitter": 0.0}), workers, run.seed)
     model_bytes = options.model_bytes or (flat and flat.vector.nbytes)
     notes = []
     if not model_bytes:
@@ -33,14 +33,14 @@ def estimate_costs(
         notes.append("the time is unknown, because the timing model does not cover train.shard")
     elif run.simulate is None and options.bandwidth is None and cluster.nodes > 1:
         notes.append("the time needs --bandwidth and --step-time, or a simulate section")
-    has_time = not notes
-    ddp = predict(run, FullySyncConfig(), options, flat)
+    knows_step_time = not notes
+    ddp_cost = predict(run, FullySyncConfig(), options, flat)
 
-    def row(prediction: Prediction) -> dict[str, float | None]:
+    def to_row(prediction: Prediction) -> dict[str, float | None]:
         return {
             "inter_node_bytes": prediction.node_bytes if model_bytes else None,
-            "relative_bytes": prediction.node_bytes / ddp.node_bytes if ddp.node_bytes else None,
-            "step_s": prediction.step_s if has_time else None,
+            "relative_bytes": prediction.node_bytes / ddp_cost.node_bytes if ddp_cost.node_bytes else None,
+            "step_s": prediction.step_s if knows_step_time else None,
         }
 
     job_prediction = None
@@ -48,15 +48,15 @@ def estimate_costs(
         job_prediction = None if exchange is None else predict(run, exchange, options, flat)
     except UserError as error:
         notes.append(f"no prediction for this job: {error}")
-    if job_prediction is not None and job_prediction.skipped and has_time:
+    if job_prediction is not None and job_prediction.skipped and knows_step_time:
         notes.append(f"the links are saturated: GoSGD skips {job_prediction.skipped:.0%} of its messages between nodes")
     return {
         "nodes": cluster.nodes,
         "gpus_per_node": cluster.workers_per_node * cluster.processes,
         "model_bytes": model_bytes,
-        "compute_s": statistics.mean(times.of(rank, 0) for rank in range(workers)),
-        "this": dict.fromkeys(row(ddp)) if job_prediction is None else row(job_prediction),
-        "ddp": row(ddp),
+        "compute_s": statistics.mean(step_times.of(rank, 0) for rank in range(workers)),
+        "this": dict.fromkeys(to_row(ddp_cost)) if job_prediction is None else to_row(job_prediction),
+        "ddp": to_row(ddp_cost),
         "notes": notes,
     }
 

@@ -31,7 +31,7 @@ from gosgd.utils.atomic_files import to_json, write_atomically
 from gosgd.utils.errors import UserError
 
 ANALYSES = ("scores", "modes", "binary", "information")
-EDM_GROUPS = 8
+EDM_GROUPS = 8  # number of groups of units between which the EDM decorrelation score measures covariance
 SAMPLES_PER_LAYER = 5_000
 """Number of activation samples to collect per layer. Each spatial position of a convolution counts as a sample."""
 BIMODAL_THRESHOLD = 2.0
@@ -56,53 +56,53 @@ def run(args: Namespace) -> int:
     add_working_directory_to_path()
     torch.manual_seed(0)
     directory = RunDirectory(args.run_dir)
-    finished = load_completed_run(directory)
-    if not finished.task.has_classes:
+    trained_run = load_completed_run(directory)
+    if not trained_run.task.has_classes:
         raise UserError(f"{directory.path}: only classification runs can be analyzed, but this run has no classes")
-    if not finished.data.shape:
+    if not trained_run.data.shape:
         raise UserError(
             f"{directory.path}: cannot analyze samples with several inputs, expected one input tensor per sample"
         )
-    torch.set_num_threads(finished.run.train.threads)
-    layers = selected_layers(finished.model, args.layers)
-    batches = list(first_batches(finished.data.test_batches(args.samples), args.samples))
-    folder = directory.path / "analysis"
-    folder.mkdir(exist_ok=True)
+    torch.set_num_threads(trained_run.run.train.threads)
+    layers = selected_layers(trained_run.model, args.layers)
+    batches = list(first_batches(trained_run.data.test_batches(args.samples), args.samples))
+    out_dir = directory.path / "analysis"
+    out_dir.mkdir(exist_ok=True)
     results: Metrics = {
-        "run": finished.run.name,
-        "steps": finished.steps,
+        "run": trained_run.run.name,
+        "steps": trained_run.steps,
         "samples": sum(len(y) for _, y in batches),
-        "accuracy": evaluate(finished.task, finished.model, batches)["accuracy"],
+        "accuracy": evaluate(trained_run.task, trained_run.model, batches)["accuracy"],
         "layers": {},
     }
     if {"scores", "modes"} & set(analyses):
-        values = collect(finished.model, layers, batches, SAMPLES_PER_LAYER)
-        if (z := projected_inputs(finished.model, batches)) is not None:
-            values["Z"] = z
-        results["layers"] = {name: layer_metrics(activations) for name, activations in values.items()}
+        layer_outputs = collect(trained_run.model, layers, batches, SAMPLES_PER_LAYER)
+        if (projected_features := projected_inputs(trained_run.model, batches)) is not None:
+            layer_outputs["Z"] = projected_features
+        results["layers"] = {name: layer_metrics(activations) for name, activations in layer_outputs.items()}
         if "modes" in analyses:
-            picture = BytesIO()
-            plot_modes(dict(reversed(values.items())), picture, f"{finished.run.name}: ")
-            write_no_follow(folder / "modes.png", picture.getvalue())
+            png_buffer = BytesIO()
+            plot_modes(dict(reversed(layer_outputs.items())), png_buffer, f"{trained_run.run.name}: ")
+            write_no_follow(out_dir / "modes.png", png_buffer.getvalue())
     if "binary" in analyses:
-        results["binary"] = binary_accuracies(finished, batches, args.steps)
+        results["binary"] = binary_accuracies(trained_run, batches, args.steps)
     if "information" in analyses:
-        plane = information_plane(finished, directory, layers, batches, args.steps)
+        plane = information_plane(trained_run, directory, layers, batches, args.steps)
         results["information"] = [point._asdict() for point in plane.points]
-        picture = BytesIO()
-        plot_plane(plane.points, picture, finished.data.classes)
-        write_no_follow(folder / "information.png", picture.getvalue())
+        png_buffer = BytesIO()
+        plot_plane(plane.points, png_buffer, trained_run.data.classes)
+        write_no_follow(out_dir / "information.png", png_buffer.getvalue())
     text = to_json(results, indent=2) + "\n"
-    write_atomically(folder / "analysis.json", lambda path: path.write_text(text))
-    print(text if args.json else format_results(results, folder), end="")
+    write_atomically(out_dir / "analysis.json", lambda path: path.write_text(text))
+    print(text if args.json else format_results(results, out_dir), end="")
     return DONE
 
 
 def selected_analyses(names: str | None) -> list[str]:
     """Parse `--only` into the names of the analyses to run."""
     analyses = list(ANALYSES) if names is None else [name.strip() for name in names.split(",")]
-    if unknown := [name for name in analyses if name not in ANALYSES]:
-        raise UserError(f"--only: got {unknown[0]!r}, expected some of {','.join(ANALYSES)}")
+    if unknown_names := [name for name in analyses if name not in ANALYSES]:
+        raise UserError(f"--only: got {unknown_names[0]!r}, expected some of {','.join(ANALYSES)}")
     return analyses
 
 
@@ -123,7 +123,7 @@ def first_batches(batches: Iterator[Batch] | Any, samples: int) -> Iterator[Batc
 
 
 def projected_inputs(model: nn.Module, batches: Sequence[Batch]) -> Tensor | None:
-    """Return REVE's Z, the classifier's inputs projected onto its row space; None if the classifier is not linear."""
+    """Return the classifier's inputs projected onto the row space of its weights; None if it is not `nn.Linear`."""
     layers = linear_layers(model)
     name = next(reversed(layers), "")
     head = layers.get(name)
@@ -135,16 +135,16 @@ def projected_inputs(model: nn.Module, batches: Sequence[Batch]) -> Tensor | Non
 
 
 def layer_metrics(values: Tensor) -> Metrics:
-    """Compute the decorrelation scores (VECA, EDM) and the bimodality of one layer's activations [N, D]."""
-    groups = min(EDM_GROUPS, values.shape[1])
+    """Measure how correlated and how bimodal the units of one layer are, from its activations [samples, units]."""
+    num_groups = min(EDM_GROUPS, values.shape[1])
     non_constant = values[:, values.std(0) > 0]
     separation = fit_modes(non_constant).separation if non_constant.shape[1] else torch.zeros(1)
     return {
         "units": values.shape[1],
         "constant_units": values.shape[1] - non_constant.shape[1],
         "veca": float(veca(values.double())),
-        "edm": float(edm_loss(group_means(values.double(), groups))) if groups > 1 else None,
-        "edm_groups": groups,
+        "edm": float(edm_loss(group_means(values.double(), num_groups))) if num_groups > 1 else None,
+        "edm_groups": num_groups,
         "separation_median": float(separation.median()),
         "share_apart": float((separation > BIMODAL_THRESHOLD).double().mean()),
     }
@@ -158,30 +158,30 @@ def binary_accuracies(finished: CompletedRun, batches: Sequence[Batch], steps: i
         print_message(f"binary activations are not analyzed: {error}")
         return []
     names = [name for name, layer_calls in calls.items() if len({output.shape[1] for _, output in layer_calls}) == 1]
-    if shared := sorted(calls.keys() - names):
+    if shared_relus := sorted(calls.keys() - names):
         print_message(
-            f"cannot binarize the activation {', '.join(shared)}: layers of different widths use the same ReLU module,"
-            " so the analysis skips it; give each layer its own nn.ReLU"
+            f"cannot binarize the activation {', '.join(shared_relus)}: layers of different widths use the same ReLU"
+            " module, so the analysis skips it; give each layer its own nn.ReLU"
         )
     rows = []
     for name in names:
-        stream = finished.data.batches(rank=0, world_size=1, seed=finished.run.seed)
-        calibration_batches = list(islice(stream, max(2, min(steps, 2000 // finished.data.batch_size))))
+        train_batches = finished.data.batches(rank=0, world_size=1, seed=finished.run.seed)
+        calibration_batches = list(islice(train_batches, max(2, min(steps, 2000 // finished.data.batch_size))))
         binary_model, parameters = binarize(finished.model, name, calibration_batches)
         row = {"layer": name, "accuracy_at_once": evaluate(finished.task, binary_model, batches)["accuracy"]}
         if parameters:
-            fine_tune(binary_model, parameters, islice(stream, steps))
+            fine_tune(binary_model, parameters, islice(train_batches, steps))
         rows.append(
             row | {"accuracy": evaluate(finished.task, binary_model, batches)["accuracy"], "tuned_steps": steps}
         )
-        stream.close()
+        train_batches.close()
     return rows
 
 
 def information_plane(
     finished: CompletedRun, directory: RunDirectory, layers: Layers, batches: Sequence[Batch], steps: int
 ) -> InformationPlane:
-    """The information plane of the initial weights, the existing checkpoints and the final model."""
+    """Estimate each layer's mutual information with input and label at initialization, each checkpoint and the end."""
     x, y = (torch.cat(part) for part in zip(*batches, strict=True))
     model = copy.deepcopy(finished.model)
     copied_layers = {name: model.get_submodule(name) for name in layers}
@@ -196,24 +196,24 @@ def information_plane(
 
 def format_results(found: Metrics, folder: Path) -> str:
     accuracy = f"{found['accuracy']:.2%} on {found['samples']} held-out samples"
-    parts = [f"{found['run']}: {found['steps']} steps, accuracy {accuracy}"]
+    sections = [f"{found['run']}: {found['steps']} steps, accuracy {accuracy}"]
     if found["layers"]:
         rows = [["layer", "units", "VECA", "EDM", "separation", "apart"]]
         for name, row in found["layers"].items():
-            measures = [number(row["edm"], ".3g"), f"{row['separation_median']:.2f}", f"{row['share_apart']:.0%}"]
-            rows.append([name, str(row["units"]), f"{row['veca']:.3g}", *measures])
-        separation = (
+            cells = [number(row["edm"], ".3g"), f"{row['separation_median']:.2f}", f"{row['share_apart']:.0%}"]
+            rows.append([name, str(row["units"]), f"{row['veca']:.3g}", *cells])
+        legend = (
             "separation: distance between a unit's two modes in standard deviations (median over units); apart: units"
             " with a separation above 2"
         )
-        parts.append(f"{table(rows)}\n{separation}")
+        sections.append(f"{table(rows)}\n{legend}")
     if found.get("binary"):
         rows = [["binary in place of", "at once", "tuned"]]
         rows += [[row["layer"], f"{row['accuracy_at_once']:.2%}", f"{row['accuracy']:.2%}"] for row in found["binary"]]
-        parts.append(table(rows))
+        sections.append(table(rows))
     if found.get("information"):
         rows = [["layer", "step", "I(X;T)", "I(T;Y)"]]
         for row in found["information"]:
             rows.append([row["layer"], str(row["step"]), f"{row['about_input']:.2f}", f"{row['about_label']:.2f}"])
-        parts.append(f"{table(rows)}\nnats, lower bounds")
-    return "\n\n".join([*parts, f"written to {folder}\n"])
+        sections.append(f"{table(rows)}\nnats, lower bounds")
+    return "\n\n".join([*sections, f"written to {folder}\n"])

@@ -30,15 +30,10 @@ _IMAGES_CHECKED = 10_000
 
 @dataclass
 class Sample:
-    """An entry of `gosgd preview --json`.
+    """An entry of `gosgd preview --json`."""
 
-    Attributes:
-        text: the model's input, as text.
-        trained: the training targets: the spans of `text` that are included in the loss, or a class label.
-    """
-
-    text: str
-    trained: list[str]
+    text: str  # the model's input
+    trained: list[str]  # training targets: the spans of `text` included in the loss, or a class label
 
 
 class Preview(NamedTuple):
@@ -48,16 +43,16 @@ class Preview(NamedTuple):
     page: str
 
 
-def preview(data: Data, count: int, decode: Callable[[list[int]], str], coloured: bool) -> Preview:
+def preview(data: Data, count: int, decode: Callable[[list[int]], str], use_color: bool) -> Preview:
     """Preview the first `count` training samples or, for an image dataset, the sample count of each class.
 
     Args:
         decode: converts token IDs to text.
-        coloured: whether to use ANSI colours.
+        use_color: whether to use ANSI colours.
     """
     if data.task == "language_model":
         return _preview_sequences(
-            list(data.first_samples(count)), decode, _COLORED_LOSS_MARKERS if coloured else _LOSS_MARKERS
+            list(data.first_samples(count)), decode, _COLORED_LOSS_MARKERS if use_color else _LOSS_MARKERS
         )
     if data.feature_names:
         return _preview_table(data, count)
@@ -67,28 +62,28 @@ def preview(data: Data, count: int, decode: Callable[[list[int]], str], coloured
 
 
 def check_images(data: Data, check_all: bool) -> list[str]:
-    """Decode the image files and return a warning for each unreadable file. Training checks only a few at startup."""
+    """Decode all image files, or an evenly spaced subset, and return a warning for each unreadable file."""
     splits = data.image_files() if isinstance(data, MapStyleData) else []
-    total = sum(map(len, splits))
-    stride = 1 if check_all else -(-total // _IMAGES_CHECKED)
+    num_images = sum(map(len, splits))
+    stride = 1 if check_all else -(-num_images // _IMAGES_CHECKED)
     problems = [error for files in splits for error in files.find_unreadable(range(0, len(files), stride)).values()]
-    warnings = [f"checked only 1 in {stride} of the {total:,} images; --all checks each"] if stride > 1 else []
+    warnings = [f"checked only 1 in {stride} of the {num_images:,} images; --all checks each"] if stride > 1 else []
     return warnings + [f"{problem}; training skips it or uses a grey image, so remove it" for problem in problems]
 
 
-def _preview_sequences(batches: list[Batch], decode: Callable[[list[int]], str], marks: tuple[str, str]) -> Preview:
+def _preview_sequences(batches: list[Batch], decode: Callable[[list[int]], str], markers: tuple[str, str]) -> Preview:
     samples = []
     paragraphs = [f"The tokens between {_LOSS_MARKERS[0]} and {_LOSS_MARKERS[1]} count in the loss."]
     for number, batch in enumerate(batches, 1):
         ids, loss_mask = _tokens_and_loss_mask(batch)
         spans = _loss_spans(ids, loss_mask, decode)
-        samples.append(Sample("".join(text for text, _ in spans), [text for text, trained in spans if trained]))
-        marked = "".join(
-            _escape_control_chars(text).join(marks) if trained else _escape_control_chars(text)
-            for text, trained in spans
+        samples.append(Sample("".join(text for text, _ in spans), [text for text, in_loss in spans if in_loss]))
+        marked_text = "".join(
+            _escape_control_chars(text).join(markers) if in_loss else _escape_control_chars(text)
+            for text, in_loss in spans
         )
         paragraphs.append(
-            f"--- sample {number}: {pluralize(len(ids), 'token')}, {sum(loss_mask):,} in the loss\n{marked}"
+            f"--- sample {number}: {pluralize(len(ids), 'token')}, {sum(loss_mask):,} in the loss\n{marked_text}"
         )
     return Preview(samples, "\n\n".join(paragraphs))
 
@@ -115,13 +110,13 @@ def _loss_spans(ids: list[int], loss_mask: list[bool], decode: Callable[[list[in
     """
     text = decode(ids)
     spans = []
-    tokens = 0
+    num_tokens = 0
     start = 0
-    for trained, group in groupby(loss_mask):
-        tokens += len(list(group))
-        common = os.path.commonprefix([text, decode(ids[:tokens])])  # noqa: RUF071 (compares text, not paths)
-        end = max(start, len(common))
-        spans.append((text[start:end], trained))
+    for in_loss, group in groupby(loss_mask):
+        num_tokens += len(list(group))
+        prefix = os.path.commonprefix([text, decode(ids[:num_tokens])])  # noqa: RUF071 (compares text, not paths)
+        end = max(start, len(prefix))
+        spans.append((text[start:end], in_loss))
         start = end
     return spans
 
@@ -141,8 +136,8 @@ def _preview_table(data: Data, count: int) -> Preview:
         samples.append(Sample(", ".join(map(": ".join, zip(data.feature_names, values, strict=True))), [name]))
         columns.append([f"sample {number}", *values, clip(one_line(name), 40)])
     rows = [list(row) for row in zip(*columns, strict=True)]
-    if (hidden := len(data.feature_names) - _FEATURES_SHOWN) > 0:
-        rows[1 + _FEATURES_SHOWN : -1] = [[f"({hidden:,} more; see --json)", *[""] * len(samples)]]
+    if (num_hidden := len(data.feature_names) - _FEATURES_SHOWN) > 0:
+        rows[1 + _FEATURES_SHOWN : -1] = [[f"({num_hidden:,} more; see --json)", *[""] * len(samples)]]
     return Preview(samples, f"{table(rows)}\n\nThe values are those before data.normalize.")
 
 
@@ -150,14 +145,16 @@ def _format_number(value: np.generic) -> str:
     return str(value).removesuffix(".0")  # NumPy prints only the significant digits of a float32
 
 
-def _preview_image_classes(data: Data, training: list[int], held_out: list[int]) -> Preview:
+def _preview_image_classes(data: Data, train_counts: list[int], eval_counts: list[int]) -> Preview:
     shape = " x ".join(map(str, data.shape))
     samples = []
     rows = [["class", "number", "training", "held out"]]
-    for number in range(data.classes):
-        name = data.class_names[number] if data.class_names else str(number)
-        samples.append(Sample(f"{training[number]} training and {held_out[number]} held-out images of {shape}", [name]))
-        rows.append([one_line(name), str(number), f"{training[number]:,}", f"{held_out[number]:,}"])
+    for label in range(data.classes):
+        name = data.class_names[label] if data.class_names else str(label)
+        samples.append(
+            Sample(f"{train_counts[label]} training and {eval_counts[label]} held-out images of {shape}", [name])
+        )
+        rows.append([one_line(name), str(label), f"{train_counts[label]:,}", f"{eval_counts[label]:,}"])
     return Preview(samples, f"{table(rows)}\n\nThe model gets images of {shape} (channels x height x width).")
 
 
@@ -178,8 +175,8 @@ def _describe_tensors(tensors: Tensor | tuple[Tensor, ...] | dict[str, Tensor]) 
         return "; ".join(f"{name} {_describe_tensors(tensor)}" for name, tensor in tensors.items())
     if isinstance(tensors, tuple):
         return "; ".join(map(_describe_tensors, tensors))
-    first = tensors.flatten()[:_VALUES_SHOWN].tolist()
-    values = [str(value) if isinstance(value, int) else f"{value:.4g}" for value in first]
+    first_values = tensors.flatten()[:_VALUES_SHOWN].tolist()
+    values = [str(value) if isinstance(value, int) else f"{value:.4g}" for value in first_values]
     if tensors.numel() > _VALUES_SHOWN:
         values.append("...")
     return f"{str(tensors.dtype).removeprefix('torch.')} {list(tensors.shape[1:])}: {' '.join(values)}"

@@ -25,15 +25,15 @@ _GAP_SOURCE_TEXT = {
 def mixing_stats(exchanges: ExchangeSequence[Mix], workers: int) -> dict[str, Any]:
     """Return the `schedule` section of `gosgd explain --json`."""
     rate = mixing_rate(exchanges)
-    factor = rate.factor if workers > 1 else 0.0
-    count = len(exchanges.moves)
+    contraction = rate.factor if workers > 1 else 0.0
+    num_exchanges = len(exchanges.moves)
     max_in_degrees = [int(np.bincount(op.messages[0]).max(initial=0)) for op in exchanges.moves]
     return {
         "period": exchanges.steps if exchanges.is_periodic else None,
-        "exchanges": count,
+        "exchanges": num_exchanges,
         "searched_steps": exchanges.searched,
-        "gap_per_exchange": 1 - factor,
-        "gap_per_step": 1 - factor ** (max(1, count) / exchanges.steps),
+        "gap_per_exchange": 1 - contraction,
+        "gap_per_step": 1 - contraction ** (max(1, num_exchanges) / exchanges.steps),
         "gap_source": rate.source,
         "exact_after": rate.exact_after,
         "most_peers": max(max_in_degrees, default=0),
@@ -42,13 +42,13 @@ def mixing_stats(exchanges: ExchangeSequence[Mix], workers: int) -> dict[str, An
 
 
 def format_stats(stats: dict[str, Any]) -> list[str]:
-    exchanges, searched = _pluralize(stats["exchanges"], "exchange"), stats["searched_steps"]
+    exchanges, num_steps = _pluralize(stats["exchanges"], "exchange"), stats["searched_steps"]
     if stats["period"] is None:
         lines = [
-            f"the topology does not repeat in the first {searched:,} steps; all results refer to their {exchanges}"
+            f"the topology does not repeat in the first {num_steps:,} steps; all results refer to their {exchanges}"
         ]
     else:
-        caveat = "" if searched is None else f" (holds for the first {searched:,} steps)"
+        caveat = "" if num_steps is None else f" (holds for the first {num_steps:,} steps)"
         lines = [f"period: {exchanges} in {_pluralize(stats['period'], 'step')}{caveat}"]
     if stats["exact_after"]:
         lines.append(f"exact consensus after {_pluralize(stats['exact_after'], 'exchange')}: the spectral gap is 1")
@@ -72,17 +72,17 @@ def _pluralize(count: int, noun: str) -> str:
 def draw(path: Path, title: str, matrices: Sequence[Matrix]) -> None:
     """Plot the first mixing matrices as graphs, with the workers on a circle around the central weights (row 0)."""
     pyplot = load_pyplot("--plot")
-    shown = matrices[:_MAX_PANELS]
-    columns = min(_PANELS_PER_ROW, len(shown))
-    rows = -(-len(shown) // columns)
-    side = 6.0 if columns == 1 else 3.4
+    shown_matrices = matrices[:_MAX_PANELS]
+    ncols = min(_PANELS_PER_ROW, len(shown_matrices))
+    nrows = -(-len(shown_matrices) // ncols)
+    panel_inches = 6.0 if ncols == 1 else 3.4
     figure, axes = pyplot.subplots(
-        rows, columns, figsize=(side * columns, side * rows + 0.7), squeeze=False, constrained_layout=True
+        nrows, ncols, figsize=(panel_inches * ncols, panel_inches * nrows + 0.7), squeeze=False, constrained_layout=True
     )
     for axis in axes.flat:
         axis.set(xlim=(-1.15, 1.15), ylim=(-1.15, 1.15), aspect="equal")
         axis.set_axis_off()
-    for number, (axis, matrix) in enumerate(zip(axes.flat, shown, strict=False), 1):
+    for number, (axis, matrix) in enumerate(zip(axes.flat, shown_matrices, strict=False), 1):
         _draw_graph(axis, matrix)
         if len(matrices) > 1:
             axis.set_title(f"exchange {number} of {len(matrices):,}", fontsize=10)

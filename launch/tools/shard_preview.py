@@ -26,21 +26,21 @@ def describe_shards(run: RunConfig, data: Data) -> str | None:
         shards = [count_shard_samples(reload_worker_shard(run.data, rank, workers)) for rank in range(workers)]
     else:
         shards = [count_shard_samples(data, shard) for shard in shard_indices(data, partition, workers, run.seed)]
-    classes = max(len(shard.classes or ()) for shard in shards)
-    names = data.class_names if len(data.class_names) == classes else list(map(str, range(classes)))
+    num_classes = max(len(shard.classes or ()) for shard in shards)
+    names = data.class_names if len(data.class_names) == num_classes else list(map(str, range(num_classes)))
     names = [clip(one_line(name), 16) for name in names]
-    rows = [["worker", "samples", *(names if classes <= _MAX_CLASS_COLUMNS else ["classes", "the largest"])]]
+    rows = [["worker", "samples", *(names if num_classes <= _MAX_CLASS_COLUMNS else ["classes", "the largest"])]]
     for rank, shard in enumerate(shards):
         cells = [str(rank), number(shard.samples, ","), *_class_cells(shard.classes or [], names)]
         rows.append(cells + ["-"] * (len(rows[0]) - len(cells)))
-    return f"The shards{', with their samples of each class' if classes else ''}:\n\n{table(rows)}"
+    return f"The shards{', with their samples of each class' if num_classes else ''}:\n\n{table(rows)}"
 
 
 def _class_cells(counts: Sequence[int], names: Sequence[str]) -> list[str]:
     if len(names) <= _MAX_CLASS_COLUMNS or not counts:
         return [f"{count:,}" for count in counts]
-    present = sorted((label for label, count in enumerate(counts) if count), key=lambda label: -counts[label])
+    ranked_labels = sorted((label for label, count in enumerate(counts) if count), key=lambda label: -counts[label])
     return [
-        f"{len(present):,}",
-        "; ".join(f"{names[label]}: {counts[label]:,}" for label in present[:_TOP_CLASSES_SHOWN]),
+        f"{len(ranked_labels):,}",
+        "; ".join(f"{names[label]}: {counts[label]:,}" for label in ranked_labels[:_TOP_CLASSES_SHOWN]),
     ]

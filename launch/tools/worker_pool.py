@@ -21,7 +21,7 @@ from gosgd.launch.process_setup import PR_SET_PDEATHSIG, prctl
 from gosgd.utils.errors import UserError
 
 _GRACE_S = 2.0
-_WORKER_ENV = {"OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1"}  # keep local files from shadowing modules
+_WORKER_ENV = {"OMP_NUM_THREADS": "1", "PYTHONSAFEPATH": "1"}  # SAFEPATH keeps the working directory off sys.path
 
 
 class WorkerPool:
@@ -29,7 +29,7 @@ class WorkerPool:
 
     Args:
         workers: number of processes.
-        make: importable function; each process calls `make(rank, *arguments)` to create its object.
+        make: importable function that each process calls with its rank and `arguments` to create its object.
     """
 
     def __init__(self, workers: int, make: Callable[..., Any], *arguments: Any) -> None:
@@ -37,12 +37,12 @@ class WorkerPool:
         context.set_forkserver_preload(["gosgd.gossip"])
         # Workers inherit the blocked SIGINT, so that Ctrl-C does not interrupt their start.
         resource_tracker.ensure_running()  # this unblocks SIGINT, so it must come first
-        previous = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+        old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             with _temporary_env(_WORKER_ENV):
                 forkserver.ensure_running()
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+            signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
         self._connections: list[Connection] = []
         self.processes: list[Any] = []
         try:
@@ -69,17 +69,17 @@ class WorkerPool:
                 connection.send((name, arguments))
             except OSError:
                 raise RunFailedError(f"worker process {rank} died") from None
-        pending: dict[Any, int] = {connection: rank for rank, connection in enumerate(self._connections)}
+        busy_ranks: dict[Any, int] = {connection: rank for rank, connection in enumerate(self._connections)}
         results: dict[int, Any] = {}
         deadline = time.monotonic() + timeout_s
-        while pending:
-            ready = wait(list(pending), timeout=max(0.0, deadline - time.monotonic()))
-            if not ready:
+        while busy_ranks:
+            ready_conns = wait(list(busy_ranks), timeout=max(0.0, deadline - time.monotonic()))
+            if not ready_conns:
                 raise RunFailedError(
-                    f"the worker processes with ranks {[*pending.values()]} did not answer within {timeout_s:.0f} s"
+                    f"the worker processes with ranks {[*busy_ranks.values()]} did not answer within {timeout_s:.0f} s"
                 )
-            for ready_conn in ready:
-                rank = pending.pop(ready_conn)
+            for ready_conn in ready_conns:
+                rank = busy_ranks.pop(ready_conn)
                 try:
                     succeeded, results[rank] = cast(Connection, ready_conn).recv()
                 except (EOFError, OSError):
@@ -111,12 +111,12 @@ class WorkerPool:
 @contextmanager
 def _temporary_env(variables: Mapping[str, str]) -> Iterator[None]:
     """Temporarily set environment variables, so that child processes inherit them."""
-    previous = {name: os.environ.get(name) for name in variables}
+    old_values = {name: os.environ.get(name) for name in variables}
     os.environ |= variables
     try:
         yield
     finally:
-        for name, value in previous.items():
+        for name, value in old_values.items():
             del os.environ[name]
             if value is not None:
                 os.environ[name] = value
@@ -126,25 +126,25 @@ def _temporary_env(variables: Mapping[str, str]) -> Iterator[None]:
 def sigterm_raises() -> Iterator[None]:
     """Make SIGTERM raise `SystemExit`, so that cleanup code runs as it does after Ctrl-C."""
 
-    def raise_exit(number: int, frame: FrameType | None) -> None:
-        raise SystemExit(128 + number)
+    def raise_exit(signum: int, frame: FrameType | None) -> None:
+        raise SystemExit(128 + signum)
 
-    previous = signal.signal(signal.SIGTERM, raise_exit)
+    old_handler = signal.signal(signal.SIGTERM, raise_exit)
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, previous)
+        signal.signal(signal.SIGTERM, old_handler)
 
 
-def _serve(connection: Connection, make: Callable[..., Any], rank: int, *arguments: Any) -> None:
+def _serve(connection: Connection, factory: Callable[..., Any], rank: int, *arguments: Any) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C by closing the pipe
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     try:
-        instance = make(rank, *arguments)
+        instance = factory(rank, *arguments)
         while True:
-            name, call_args = connection.recv()
-            connection.send((True, getattr(instance, name)(*call_args)))
+            method_name, call_args = connection.recv()
+            connection.send((True, getattr(instance, method_name)(*call_args)))
     except (EOFError, BrokenPipeError):
         pass
     except UserError as error:

@@ -42,29 +42,29 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _run(args: argparse.Namespace, fork_server: ForkServer) -> int:
-    loaded = read(args.config, args.overrides, args.workers)
-    _check_arguments(args, loaded)
-    folder = Path(args.out).expanduser() if args.out else Path("runs") / f"{loaded.config.name}-chaos"
-    if folder.exists() and any(folder.iterdir()):
-        raise UserError(f"--out: got {folder}, which is not empty; expected a new directory")
-    steps = _estimate_steps(loaded, args.duration, fork_server) if args.steps is None else args.steps
+    job_config = read(args.config, args.overrides, args.workers)
+    _check_arguments(args, job_config)
+    out_dir = Path(args.out).expanduser() if args.out else Path("runs") / f"{job_config.config.name}-chaos"
+    if out_dir.exists() and any(out_dir.iterdir()):
+        raise UserError(f"--out: got {out_dir}, which is not empty; expected a new directory")
+    steps = _estimate_steps(job_config, args.duration, fork_server) if args.steps is None else args.steps
     print_message(
         f"running the job twice, first without faults and then with them; each run takes {steps:,} steps per worker"
         f" (about {args.duration:.0f} s)"
     )
-    names = {field.name for field in dataclasses.fields(FaultRates)}
-    rates = FaultRates(**{name: value for name, value in vars(args).items() if name in names})
-    schedule = rates.schedule(loaded.config.run.workers, _FAULT_PHASE_FRACTION * args.duration)
+    rate_fields = {field.name for field in dataclasses.fields(FaultRates)}
+    rates = FaultRates(**{name: value for name, value in vars(args).items() if name in rate_fields})
+    schedule = rates.schedule(job_config.config.run.workers, _FAULT_PHASE_FRACTION * args.duration)
     records = {}
     for name, faults in (("undisturbed", []), ("disturbed", schedule)):
-        plan = make_plan(with_run_overrides(loaded, steps, folder / name), "never")
+        plan = make_plan(with_run_overrides(job_config, steps, out_dir / name), "never")
         injector = FaultInjector(faults, last=bool(faults), seed=args.seed)
         supervisor = Supervisor(plan, fork_server, injector)
-        code = supervisor.run()
+        exit_code = supervisor.run()
         if supervisor.interrupted:  # SIGTERM shuts the job down cleanly, but must also abort the comparison
             return 128 + supervisor.interrupted
-        if code != DONE:
-            return code
+        if exit_code != DONE:
+            return exit_code
         summary = plan.directory.read_summary()
         if summary is None or summary["interrupted"]:
             raise RunFailedError(
@@ -80,18 +80,18 @@ def _run(args: argparse.Namespace, fork_server: ForkServer) -> int:
     if min(record.window() for record in records.values()) < 1:
         raise RunFailedError("a run trained for less than a second, which is too short for a comparison; raise --steps")
     results = compare_runs(records["undisturbed"], records["disturbed"]) | {"rates": dataclasses.asdict(rates)}
-    print(format_results(results, folder))
-    with remove_on_write_error(folder / "chaos.json"):
-        (folder / "chaos.json").write_text(json.dumps(results, indent=1) + "\n")
+    print(format_results(results, out_dir))
+    with remove_on_write_error(out_dir / "chaos.json"):
+        (out_dir / "chaos.json").write_text(json.dumps(results, indent=1) + "\n")
     if importlib.util.find_spec("matplotlib"):
         from gosgd.launch.tools.chaos.plot import draw
 
-        with remove_on_write_error(folder / "chaos.png"):
-            draw(folder / "chaos.png", records["undisturbed"], records["disturbed"], results)
+        with remove_on_write_error(out_dir / "chaos.png"):
+            draw(out_dir / "chaos.png", records["undisturbed"], records["disturbed"], results)
     return DONE if results["ledger_balanced"] is not False else FAILED
 
 
-def _check_arguments(args: argparse.Namespace, loaded: LoadedConfig[RunConfig]) -> None:
+def _check_arguments(args: argparse.Namespace, job_config: LoadedConfig[RunConfig]) -> None:
     if args.duration < 1:
         raise UserError(f"--duration: got {args.duration:g} s, expected at least 1 s")
     if not any((args.kill_every, args.stop_every, args.several_every, args.partition_every)):
@@ -101,7 +101,7 @@ def _check_arguments(args: argparse.Namespace, loaded: LoadedConfig[RunConfig]) 
     for name in ("steps", "several"):
         if (count := getattr(args, name)) is not None and count < 1:
             raise UserError(f"--{name}: got {count}, expected at least 1")
-    workers = loaded.config.run.workers
+    workers = job_config.config.run.workers
     if workers < 2:
         raise UserError(
             f"got {workers} worker, expected at least 2, so that a worker survives each fault; pass --workers 4, for"
@@ -109,9 +109,9 @@ def _check_arguments(args: argparse.Namespace, loaded: LoadedConfig[RunConfig]) 
         )
     if args.several_every and args.several >= workers:
         raise UserError(f"--several: got {args.several}, expected fewer than the {workers} workers")
-    if args.partition_every and not load_method_traits(loaded).survives_any_loss:
+    if args.partition_every and not load_method_traits(job_config).survives_any_loss:
         raise UserError(
-            f"--partition-every: got exchange.method {loaded.config.exchange.method}, expected"
+            f"--partition-every: got exchange.method {job_config.config.exchange.method}, expected"
             f" {METHODS.listed(lambda kind: kind.survives_any_loss)}: no other method supports simulated"
             " network partitions"
         )
@@ -122,9 +122,9 @@ def with_run_overrides(
 ) -> LoadedConfig[RunConfig]:
     """Return the configuration with the given step count, run directory and restart limit (default: unlimited)."""
     run = loaded.config
-    train = run.train.model_copy(update={"steps": steps, "epochs": None})
-    options = run.run.model_copy(update={"dir": str(folder), "restarts": restarts})
-    return dataclasses.replace(loaded, config=run.model_copy(update={"train": train, "run": options}))
+    train_config = run.train.model_copy(update={"steps": steps, "epochs": None})
+    run_options = run.run.model_copy(update={"dir": str(folder), "restarts": restarts})
+    return dataclasses.replace(loaded, config=run.model_copy(update={"train": train_config, "run": run_options}))
 
 
 class _SpeedProbe(FaultInjector):
@@ -143,21 +143,23 @@ class _SpeedProbe(FaultInjector):
             os.kill(os.getpid(), signal.SIGTERM)  # the supervisor handles it and ends the job
 
 
-def _estimate_steps(loaded: LoadedConfig[RunConfig], duration_s: float, fork_server: ForkServer) -> int:
+def _estimate_steps(job_config: LoadedConfig[RunConfig], duration_s: float, fork_server: ForkServer) -> int:
     """Run the job briefly to estimate how many steps a worker takes in `duration_s` without faults."""
     measure_s = min(10.0, max(2.0, 0.1 * duration_s))
     print_message(f"measuring the speed of the job for {measure_s:.0f} s")
     with tempfile.TemporaryDirectory(prefix="gosgd-pace-") as folder:
-        job = with_run_overrides(loaded, _UNLIMITED * 1000, Path(folder) / "run", loaded.config.run.restarts)
-        plan: YamlPlan = make_plan(job, "never")
+        probe_config = with_run_overrides(
+            job_config, _UNLIMITED * 1000, Path(folder) / "run", job_config.config.run.restarts
+        )
+        plan: YamlPlan = make_plan(probe_config, "never")
         probe = _SpeedProbe(measure_s)
         supervisor = Supervisor(plan, fork_server, probe)
-        captured = io.StringIO()
+        stderr_buffer = io.StringIO()
         try:
-            with contextlib.redirect_stderr(captured):
+            with contextlib.redirect_stderr(stderr_buffer):
                 supervisor.run()
         except RunFailedError:
-            sys.stderr.write(captured.getvalue())  # includes the tail of the worker's log, which is about to be deleted
+            sys.stderr.write(stderr_buffer.getvalue())  # show the worker's error before its log is deleted
             raise
     if not probe.rate:
         print_message("interrupted")

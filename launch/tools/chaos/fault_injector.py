@@ -25,39 +25,24 @@ _SNAPSHOT_PERIOD_S = 0.25
 
 
 class ProgressSnapshot(NamedTuple):
-    """A snapshot of the job's progress.
+    """The job's progress at one point in time."""
 
-    Attributes:
-        time: Unix timestamp.
-        steps: local steps summed over all workers. A full restart rolls this back to the step at which they resume.
-        up: number of workers that are not dead, rejoining or suspended.
-        finished: number of workers that have completed all their steps.
-    """
-
-    time: float
-    steps: int
-    up: int
-    finished: int
+    time: float  # Unix timestamp
+    steps: int  # summed over all workers; decreases when the whole job restarts from a checkpoint
+    up: int  # workers that are not dead, rejoining or suspended
+    finished: int  # number of workers that have completed all their steps
 
 
 @dataclass
 class WorkerRestart:
-    """Recovery timeline of a killed worker. Times are Unix timestamps, or None until the event happens.
-
-    Attributes:
-        killed: when the worker was killed.
-        generation: restart count that the replacement process will have.
-        joined: when the replacement process joined the job.
-        first_step: when the replacement process took its first step.
-        killed_again: whether the replacement process was killed before its first step.
-    """
+    """Recovery timeline of a killed worker. Times are Unix timestamps, or None until the event happens."""
 
     rank: int
-    killed: float
-    generation: int
-    joined: float | None = None
-    first_step: float | None = None
-    killed_again: bool = False
+    killed: float  # when the worker was killed
+    generation: int  # restart count that the replacement process will have
+    joined: float | None = None  # when the replacement process joined the job
+    first_step: float | None = None  # when the replacement process took its first step
+    killed_again: bool = False  # whether the replacement process was killed before its first step
 
 
 class FaultInjector(SupervisorCallback):
@@ -68,13 +53,6 @@ class FaultInjector(SupervisorCallback):
         prompt: start the schedule as soon as the first worker has joined.
         last: also kill a random worker as soon as any worker finishes training.
         seed: random seed for choosing that worker.
-
-    Attributes:
-        began: Unix time at which the schedule started.
-        events: injected faults with their times and workers.
-        snapshots: states of the job, several per second.
-        recoveries: the recovery timeline of each killed worker.
-        down: (rank, start, end) of each interval in which a worker was dead, rejoining or suspended.
     """
 
     def __init__(self, schedule: Sequence[Fault], prompt: bool = False, last: bool = False, seed: int = 0) -> None:
@@ -82,15 +60,15 @@ class FaultInjector(SupervisorCallback):
         self._start_on_first_join = prompt
         self._kill_at_end = last
         self._generator = random.Random(seed)
-        self.began: float | None = None
-        self.events: list[dict[str, Any]] = []
+        self.began: float | None = None  # Unix time at which the fault schedule started
+        self.events: list[dict[str, Any]] = []  # injected faults, with their times and workers
         self.snapshots: list[ProgressSnapshot] = []
         self.recoveries: list[WorkerRestart] = []
-        self.down: list[tuple[int, float, float]] = []
+        self.down: list[tuple[int, float, float]] = []  # (rank, start, end) of each worker outage
         self._down_since: dict[int, float] = {}
-        self._suspended: dict[int, tuple[int, float]] = {}
-        self._pending_second_kills: dict[int, float] = {}
-        self._sides: memoryview | None = None
+        self._suspended: dict[int, tuple[int, float]] = {}  # rank -> (PID, time at which to resume it)
+        self._pending_second_kills: dict[int, float] = {}  # rank -> seconds from its restart until it is killed again
+        self._sides: memoryview | None = None  # each rank's side (0 or 1) of the simulated network partition
         self._partition_ends: float | None = None
         self._view: JobView | None = None
 
@@ -136,8 +114,8 @@ class FaultInjector(SupervisorCallback):
         victims: list[int] = []
         if fault.kind == "partition":
             assert self._sides is not None
-            for isolated in fault.victims:
-                self._sides[isolated] = 1
+            for isolated_rank in fault.victims:
+                self._sides[isolated_rank] = 1
             self._partition_ends = now + fault.for_s
             victims += fault.victims
         for preferred_rank in fault.victims if fault.kind != "partition" else ():
@@ -156,8 +134,8 @@ class FaultInjector(SupervisorCallback):
                     recovery.killed_again = recovery.killed_again or (
                         recovery.rank == rank and recovery.first_step is None
                     )
-                killed = view.newest(rank)
-                self.recoveries.append(WorkerRestart(rank, now, 0 if killed is None else killed.generation + 1))
+                victim_id = view.newest(rank)
+                self.recoveries.append(WorkerRestart(rank, now, 0 if victim_id is None else victim_id.generation + 1))
             if fault.kind == "kill_again":
                 self._pending_second_kills[rank] = fault.for_s
         if victims:
@@ -172,8 +150,8 @@ class FaultInjector(SupervisorCallback):
         return candidates[0] if candidates else None
 
     def _end_faults(self, now: float, everything: bool = False) -> None:
-        for rank, (pid, until) in [*self._suspended.items()]:
-            if everything or now >= until:
+        for rank, (pid, resume_time) in [*self._suspended.items()]:
+            if everything or now >= resume_time:
                 del self._suspended[rank]
                 self._signal(pid, signal.SIGCONT)
                 self._end_downtime(rank, now)
@@ -203,8 +181,8 @@ class FaultInjector(SupervisorCallback):
             steps = view.position()
             if self.snapshots and len(view.members()) < len(workers):  # during a full restart, some ranks are missing
                 steps = self.snapshots[-1].steps
-            finished = sum(view.status(worker_id).finished for worker_id in view.members())
-            self.snapshots.append(ProgressSnapshot(now, steps, len(workers) - len(self._down_since), finished))
+            num_finished = sum(view.status(worker_id).finished for worker_id in view.members())
+            self.snapshots.append(ProgressSnapshot(now, steps, len(workers) - len(self._down_since), num_finished))
 
     def _update_recovery(self, recovery: WorkerRestart, view: JobView, worker: WorkerProcess, now: float) -> None:
         worker_id = view.newest(recovery.rank)

@@ -30,44 +30,38 @@ class Fault(NamedTuple):
 
 @dataclass(frozen=True)
 class FaultRates:
-    """Intervals between faults of each kind (0 disables the kind) and fault durations, in seconds.
-
-    Attributes:
-        again: probability that a killed worker is killed a second time while it rejoins.
-        several: number of workers that are killed at once every `several_every` seconds.
-        partition_share: fraction of the workers that a network partition isolates.
-    """
+    """Intervals between faults of each kind (0 disables the kind) and fault durations, in seconds."""
 
     kill_every: float = 0.0
     stop_every: float = 0.0
     stop_for: float = 5.0
     partition_every: float = 0.0
     partition_for: float = 5.0
-    several_every: float = 0.0
-    several: int = 2
-    again: float = 0.1
-    partition_share: float = 0.5
+    several_every: float = 0.0  # interval between faults that kill several workers at once
+    several: int = 2  # number of workers killed at once
+    again: float = 0.1  # probability that a killed worker is killed a second time while it rejoins
+    partition_share: float = 0.5  # fraction of the workers that a network partition isolates
     seed: int = 0
 
     def schedule(self, workers: int, duration_s: float) -> list[Fault]:
         """Return the faults sorted by time. Each time is randomly jittered by up to 30% of its interval."""
-        generator = random.Random(repr((self.seed, workers, duration_s)))
+        rng = random.Random(repr((self.seed, workers, duration_s)))
         faults: list[Fault] = []
 
         def fault_times(interval: float) -> list[float]:
-            count = int(duration_s / interval + 0.5) if interval else 0
-            return [(index + 0.5 + generator.uniform(-_JITTER, _JITTER)) * interval for index in range(count)]
+            num_faults = int(duration_s / interval + 0.5) if interval else 0
+            return [(index + 0.5 + rng.uniform(-_JITTER, _JITTER)) * interval for index in range(num_faults)]
 
         for at_s in fault_times(self.kill_every):
-            victim, kill_again = (generator.randrange(workers),), generator.random() < self.again
-            delay = generator.uniform(0, _WORKER_STARTUP_S)
+            victim, kill_again = (rng.randrange(workers),), rng.random() < self.again
+            delay = rng.uniform(0, _WORKER_STARTUP_S)
             faults.append(Fault(at_s, "kill_again", victim, delay) if kill_again else Fault(at_s, "kill", victim))
         for at_s in fault_times(self.stop_every):
-            faults.append(Fault(at_s, "stop", (generator.randrange(workers),), self.stop_for))
+            faults.append(Fault(at_s, "stop", (rng.randrange(workers),), self.stop_for))
         for at_s in fault_times(self.several_every):
-            lost = generator.sample(range(workers), min(self.several, workers - 1))
-            faults.append(Fault(at_s, "kill_several", tuple(sorted(lost))))
+            killed_ranks = rng.sample(range(workers), min(self.several, workers - 1))
+            faults.append(Fault(at_s, "kill_several", tuple(sorted(killed_ranks))))
         for at_s in fault_times(self.partition_every):
-            isolated = generator.sample(range(workers), max(1, min(workers - 1, round(self.partition_share * workers))))
-            faults.append(Fault(at_s, "partition", tuple(sorted(isolated)), self.partition_for))
+            isolated_ranks = rng.sample(range(workers), max(1, min(workers - 1, round(self.partition_share * workers))))
+            faults.append(Fault(at_s, "partition", tuple(sorted(isolated_ranks)), self.partition_for))
         return sorted(fault for fault in faults if fault.at_s <= duration_s)

@@ -27,11 +27,11 @@ def draw(path: Path, undisturbed: JobRecord, disturbed: JobRecord, found: dict[s
     )
     for record, color, name in ((undisturbed, "tab:gray", "undisturbed"), (disturbed, "tab:blue", "under faults")):
         throughput_ax.plot(*_binned_throughput(record), color=color, label=name, linewidth=1.4, drawstyle="steps-post")
-    seen: set[str] = set()
+    labelled_kinds: set[str] = set()
     for event in disturbed.events:
         if (kind := event["event"]) in _COLORS:
-            label = None if kind in seen else kind.replace("_", " ")
-            seen.add(kind)
+            label = None if kind in labelled_kinds else kind.replace("_", " ")
+            labelled_kinds.add(kind)
             throughput_ax.axvline(
                 event["time"] - disturbed.began, color=_COLORS[kind], alpha=0.5, linewidth=0.9, label=label
             )
@@ -58,7 +58,7 @@ def draw(path: Path, undisturbed: JobRecord, disturbed: JobRecord, found: dict[s
 
 
 def _binned_throughput(record: JobRecord) -> tuple[list[float], list[float]]:
-    end = record.snapshots[-1].time - record.began
-    width = end / _BINS
-    steps = [record.steps_within(width * number) for number in range(_BINS + 1)]
-    return [width * number for number in range(_BINS)], [(after - before) / width for before, after in pairwise(steps)]
+    duration_s = record.snapshots[-1].time - record.began
+    bin_s = duration_s / _BINS
+    steps = [record.steps_within(bin_s * index) for index in range(_BINS + 1)]
+    return [bin_s * index for index in range(_BINS)], [(after - before) / bin_s for before, after in pairwise(steps)]

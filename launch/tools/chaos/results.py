@@ -20,24 +20,16 @@ _MARGIN_S = 0.5
 
 @dataclass(frozen=True)
 class JobRecord:
-    """Measurements of one job, collected from the fault injector and the run directory.
-
-    Attributes:
-        began: Unix time at which every worker had taken its first step.
-        snapshots, events, recoveries, down: see `FaultInjector`.
-        waits: (rank, start, end, longest exchange in ms) for each logging interval.
-        ledgers: whether the push-sum mass was conserved, per evaluation; empty for methods without mass.
-        summary: the run's final results.
-    """
+    """Measurements of one job, collected from the fault injector and the run directory."""
 
     workers: int
-    began: float
+    began: float  # Unix time at which every worker had taken its first step
     snapshots: list[ProgressSnapshot]
     events: list[dict[str, Any]]
     recoveries: list[WorkerRestart]
-    down: list[tuple[int, float, float]]
-    waits: list[tuple[int, float, float, float]]
-    ledgers: list[bool]
+    down: list[tuple[int, float, float]]  # (rank, start, end) of each worker outage
+    waits: list[tuple[int, float, float, float]]  # (rank, start, end, longest exchange in ms) per logging interval
+    ledgers: list[bool]  # per evaluation, whether the push-sum weights were conserved; empty for other methods
     summary: dict[str, Any]
 
     @classmethod
@@ -46,37 +38,37 @@ class JobRecord:
         assert summary is not None and start_time is not None
         waits = []
         for worker in range(workers):
-            before = start_time
+            interval_start = start_time
             for line in read_lines(directory.path / "workers" / str(worker) / "metrics.jsonl"):
-                waits.append((worker, before, line["time"], line["exchange"]["longest_ms"]))
-                before = line["time"]
-        ledgers = [line["ledger"]["balanced"] for line in read_lines(directory.metrics) if line.get("ledger")]
-        observed = (injector.snapshots, injector.events, injector.recoveries, injector.down)
-        return cls(workers, start_time, *observed, waits, ledgers, summary)
+                waits.append((worker, interval_start, line["time"], line["exchange"]["longest_ms"]))
+                interval_start = line["time"]
+        mass_checks = [line["ledger"]["balanced"] for line in read_lines(directory.metrics) if line.get("ledger")]
+        injector_records = (injector.snapshots, injector.events, injector.recoveries, injector.down)
+        return cls(workers, start_time, *injector_records, waits, mass_checks, summary)
 
     def window(self) -> float:
         """Return the seconds from the start of training until the first worker finished."""
-        ended = [snapshot.time for snapshot in self.snapshots if snapshot.finished] or [self.snapshots[-1].time]
-        return ended[0] - self.began
+        end_times = [snapshot.time for snapshot in self.snapshots if snapshot.finished] or [self.snapshots[-1].time]
+        return end_times[0] - self.began
 
     def steps_within(self, seconds: float) -> float:
         """Local steps of all workers in the first `seconds`, interpolated between snapshots."""
         return self._steps_at(self.began + seconds) - self._steps_at(self.began)
 
-    def _steps_at(self, when: float) -> float:
-        earlier = [snapshot for snapshot in self.snapshots if snapshot.time <= when]
-        later = [snapshot for snapshot in self.snapshots if snapshot.time > when]
-        if not earlier:
+    def _steps_at(self, timestamp: float) -> float:
+        earlier_snapshots = [snapshot for snapshot in self.snapshots if snapshot.time <= timestamp]
+        later_snapshots = [snapshot for snapshot in self.snapshots if snapshot.time > timestamp]
+        if not earlier_snapshots:
             return float(self.snapshots[0].steps)
-        if not later:
-            return float(earlier[-1].steps)
-        a, b = earlier[-1], later[0]
-        return a.steps + (b.steps - a.steps) * (when - a.time) / (b.time - a.time)
+        if not later_snapshots:
+            return float(earlier_snapshots[-1].steps)
+        left, right = earlier_snapshots[-1], later_snapshots[0]
+        return left.steps + (right.steps - left.steps) * (timestamp - left.time) / (right.time - left.time)
 
     def downtime(self, seconds: float) -> float:
         """Return the workers' total downtime (dead, rejoining or suspended) within the first `seconds`."""
         end = self.began + seconds
-        return sum(max(0.0, min(to, end) - max(at, self.began)) for _, at, to in self.down)
+        return sum(max(0.0, min(down_end, end) - max(down_start, self.began)) for _, down_start, down_end in self.down)
 
     def longest_pause(self) -> float:
         """Return the longest time in seconds in which no worker took a step, at the resolution of the snapshots."""
@@ -84,20 +76,22 @@ class JobRecord:
             snapshot for snapshot in self.snapshots if self.began <= snapshot.time <= self.began + self.window()
         ]
         pauses = [
-            [snapshot.time for snapshot in same] for _, same in groupby(snapshots, key=lambda snapshot: snapshot.steps)
+            [snapshot.time for snapshot in group]
+            for _, group in groupby(snapshots, key=lambda snapshot: snapshot.steps)
         ]
         return max((times[-1] - times[0] for times in pauses), default=0.0)
 
     def longest_wait(self) -> float:
         """Return the longest exchange time in ms, ignoring intervals in which the worker itself was down."""
-        healthy = [
-            wait
-            for worker, since, until, wait in self.waits
+        healthy_waits_ms = [
+            wait_ms
+            for worker, since, until, wait_ms in self.waits
             if not any(
-                rank == worker and since - _MARGIN_S <= up and down <= until + _MARGIN_S for rank, down, up in self.down
+                rank == worker and since - _MARGIN_S <= up_at and down_at <= until + _MARGIN_S
+                for rank, down_at, up_at in self.down
             )
         ]
-        return max(healthy, default=0.0)
+        return max(healthy_waits_ms, default=0.0)
 
 
 def compare_runs(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]:
@@ -108,10 +102,10 @@ def compare_runs(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]
     """
     seconds = min(undisturbed.window(), disturbed.window())
     steps, baseline_steps = disturbed.steps_within(seconds), undisturbed.steps_within(seconds)
-    down = disturbed.downtime(seconds)
+    downtime_s = disturbed.downtime(seconds)
     relative_throughput = steps / max(baseline_steps, 1e-9)
     restarts = [restart for restart in disturbed.recoveries if not restart.killed_again]
-    ledgers = disturbed.ledgers
+    mass_checks = disturbed.ledgers
     return {
         "workers": disturbed.workers,
         "seconds": seconds,
@@ -120,8 +114,8 @@ def compare_runs(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]
         "steps": steps,
         "steps_undisturbed": baseline_steps,
         "kept": relative_throughput,
-        "downtime_s": down,
-        "kept_without_downtime": relative_throughput / (1 - down / (disturbed.workers * seconds)),
+        "downtime_s": downtime_s,
+        "kept_without_downtime": relative_throughput / (1 - downtime_s / (disturbed.workers * seconds)),
         "longest_wait_ms": disturbed.longest_wait(),
         "longest_wait_undisturbed_ms": undisturbed.longest_wait(),
         "longest_pause_s": disturbed.longest_pause(),
@@ -135,8 +129,8 @@ def compare_runs(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]
             if restart.first_step is not None and restart.joined is not None
         ),
         "not_recovered": sum(restart.first_step is None for restart in restarts),
-        "ledger_audits": len(ledgers),
-        "ledger_balanced": all(ledgers) if ledgers else None,
+        "ledger_audits": len(mass_checks),
+        "ledger_balanced": all(mass_checks) if mass_checks else None,
         "mass_total": disturbed.summary["mass_total"],
         "mass_lost": disturbed.summary["mass_lost"],
         "figures": task_metrics(disturbed.summary),
@@ -148,8 +142,8 @@ def compare_runs(undisturbed: JobRecord, disturbed: JobRecord) -> dict[str, Any]
 
 
 def _median_and_max(values: Iterable[float]) -> dict[str, float] | None:
-    ordered: Sequence[float] = sorted(values)
-    return {"median": statistics.median(ordered), "max": ordered[-1]} if ordered else None
+    sorted_values: Sequence[float] = sorted(values)
+    return {"median": statistics.median(sorted_values), "max": sorted_values[-1]} if sorted_values else None
 
 
 def format_results(found: dict[str, Any], folder: Path) -> str:
@@ -157,20 +151,20 @@ def format_results(found: dict[str, Any], folder: Path) -> str:
     def format_times(seconds: dict[str, float] | None) -> str:
         return "-" if seconds is None else f"median {seconds['median']:.2f} s, longest {seconds['max']:.2f} s"
 
-    mass = None
+    mass_text = None
     if found["mass_total"] is not None:
-        balanced = "NOT ALL" if found["ledger_balanced"] is False else "all"
-        mass = (
+        quantifier = "NOT ALL" if found["ledger_balanced"] is False else "all"
+        mass_text = (
             f"{found['mass_total']:.6f}, {found['mass_lost']:.6f} of it lost with killed workers; conserved in"
-            f" {balanced} of {found['ledger_audits']} audits"
+            f" {quantifier} of {found['ledger_audits']} audits"
         )
-    faults = ", ".join(f"{count} x {kind}" for kind, count in sorted(found["faults"].items()))
+    faults_text = ", ".join(f"{count} x {kind}" for kind, count in sorted(found["faults"].items()))
     waits = found["longest_wait_ms"], found["longest_wait_undisturbed_ms"]
     pauses = found["longest_pause_s"], found["longest_pause_undisturbed_s"]
-    pairs = {name: (value, found["figures_undisturbed"][name]) for name, value in found["figures"].items()}
+    metric_pairs = {name: (value, found["figures_undisturbed"][name]) for name, value in found["figures"].items()}
     rows = [
         ("workers", str(found["workers"])),
-        ("faults", f"{faults}; {found['killed']} processes killed"),
+        ("faults", f"{faults_text}; {found['killed']} processes killed"),
         ("compared over", f"{found['seconds']:.0f} s"),
         ("steps kept", f"{found['kept']:.2%} of {found['steps_undisturbed']:,.0f}"),
         ("  without downtime", f"{found['kept_without_downtime']:.2%} ({found['downtime_s']:.0f} worker-seconds)"),
@@ -179,10 +173,10 @@ def format_results(found: dict[str, Any], folder: Path) -> str:
         ("recovery", f"{format_times(found['recovery_s'])} from a kill to the worker's next step"),
         ("  after joining", format_times(found["up_to_training_s"])),
         ("not recovered", f"{found['not_recovered']} (killed at the end)"),
-        *([("mass", mass)] if mass else []),
+        *([("mass", mass_text)] if mass_text else []),
         *(
             (name.replace("_", " "), ", undisturbed ".join(number(value, metric_format(name)) for value in pair))
-            for name, pair in pairs.items()
+            for name, pair in metric_pairs.items()
         ),
         ("files", str(folder)),
     ]

@@ -30,7 +30,6 @@ from gosgd.utils.usable_processors import usable_processors
 
 _OPTIONAL_PACKAGES = ("scikit-learn", "matplotlib", "pillow", "scipy", "nixl")
 _DOCKER_DEFAULT_SHM_BYTES = 64 * 2**20
-"""Default size of /dev/shm in Docker."""
 _MIN_REGULAR_UID = 1000
 """Lower UIDs belong to root and system services, whose shared memory systemd does not delete at logout."""
 _BUSCTL_TIMEOUT_S = 5.0
@@ -84,23 +83,23 @@ def versions() -> Iterator[CheckResult]:
     yield CheckResult("gosgd", __version__)
     yield CheckResult("python", f"{platform.python_version()} ({platform.python_implementation()})")
     for line in importlib.metadata.requires("gosgd") or []:
-        required = Requirement(line)
-        if required.marker is None or required.marker.evaluate({"extra": ""}):
-            yield _check_version(required)
+        requirement = Requirement(line)
+        if requirement.marker is None or requirement.marker.evaluate({"extra": ""}):
+            yield _check_version(requirement)
     for name in _OPTIONAL_PACKAGES:
-        installed = installed_version(name)
-        yield CheckResult(name, installed or "not installed (optional)")
+        version = installed_version(name)
+        yield CheckResult(name, version or "not installed (optional)")
 
 
 def _check_version(required: Requirement) -> CheckResult:
-    installed = installed_version(required.name)
-    if installed is None:
+    version = installed_version(required.name)
+    if version is None:
         return CheckResult(required.name, "not installed", True, f"pip install '{required}'")
-    if not required.specifier.contains(installed, prereleases=True):
+    if not required.specifier.contains(version, prereleases=True):
         return CheckResult(
-            required.name, f"{installed}, expected {required.specifier}", True, f"pip install '{required}'"
+            required.name, f"{version}, expected {required.specifier}", True, f"pip install '{required}'"
         )
-    return CheckResult(required.name, installed)
+    return CheckResult(required.name, version)
 
 
 def machine() -> Iterator[CheckResult]:
@@ -115,44 +114,44 @@ def machine() -> Iterator[CheckResult]:
         yield CheckResult("memory fence", f"{platform.machine()}: in order")
     except ValueError as error:
         yield CheckResult("memory fence", str(error), True, "install libatomic1 (Debian) or libatomic (Fedora)")
-    settings = [f"{name}={os.environ[name]}" for name in _REPORTED_ENV_VARS if name in os.environ]
-    settings += ["GOSGD_SECRET is set"] if "GOSGD_SECRET" in os.environ else []
-    yield CheckResult("settings", ", ".join(settings) or "none in the environment")
+    env_settings = [f"{name}={os.environ[name]}" for name in _REPORTED_ENV_VARS if name in os.environ]
+    env_settings += ["GOSGD_SECRET is set"] if "GOSGD_SECRET" in os.environ else []
+    yield CheckResult("settings", ", ".join(env_settings) or "none in the environment")
 
 
 def devices() -> Iterator[CheckResult]:
     """Report the GPUs, their peer-to-peer access and the available communication backends."""
-    count = torch.cuda.device_count() if torch.cuda.is_available() else 0
+    num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
     if torch.version.cuda is None:
         yield CheckResult("CUDA", "not in this build of torch: workers train on the CPU")
-    elif not count:
+    elif not num_gpus:
         has_driver = Path("/proc/driver/nvidia/version").exists() and os.environ.get("CUDA_VISIBLE_DEVICES") != ""
         advice = "a driver is installed: is it too old for this torch, or has the container no access to the device?"
         yield CheckResult("CUDA", f"{torch.version.cuda}, no device found", has_driver, advice if has_driver else "")
     else:
-        yield CheckResult("CUDA", f"{torch.version.cuda}, {count} device{'s' * (count > 1)}")
-    for index in range(count):
+        yield CheckResult("CUDA", f"{torch.version.cuda}, {num_gpus} device{'s' * (num_gpus > 1)}")
+    for index in range(num_gpus):
         props = torch.cuda.get_device_properties(index)
         free, total = torch.cuda.mem_get_info(index)
         description = f"{props.name}, capability {props.major}.{props.minor}, {size(free)} of {size(total)} free"
         yield CheckResult(f"device {index}", description)
-    if count > 1:
+    if num_gpus > 1:
         no_p2p_pairs = [
             f"{src}-{dst}"
-            for src in range(count)
-            for dst in range(count)
+            for src in range(num_gpus)
+            for dst in range(num_gpus)
             if src != dst and not torch.cuda.can_device_access_peer(src, dst)
         ]
         yield CheckResult(
             "peer access", f"not between {', '.join(no_p2p_pairs)}" if no_p2p_pairs else "between all devices"
         )
-    gloo = dist.is_available() and dist.is_gloo_available()
-    yield CheckResult("gloo", "in this build of torch" if gloo else "not in this build of torch", not gloo)
+    has_gloo = dist.is_available() and dist.is_gloo_available()
+    yield CheckResult("gloo", "in this build of torch" if has_gloo else "not in this build of torch", not has_gloo)
     if dist.is_nccl_available():
         version = torch.cuda.nccl.version()  # type: ignore[no-untyped-call]
         yield CheckResult("NCCL", ".".join(map(str, version)))
     else:
-        yield CheckResult("NCCL", "not in this build of torch", count > 0, "install torch for CUDA" * (count > 0))
+        yield CheckResult("NCCL", "not in this build of torch", num_gpus > 0, "install torch for CUDA" * (num_gpus > 0))
     yield _check_rdma()
 
 
@@ -190,20 +189,20 @@ def shared_memory() -> Iterator[CheckResult]:
             "logout", "systemd deletes the files of running jobs when your last login here ends", False, advice
         )
     user_dirs = [path for path in shm_root.glob(f"{PREFIX}*") if path.is_dir() and path.stat().st_uid == os.getuid()]
-    running = sum(map(in_use, user_dirs))
-    yield CheckResult("jobs", f"{running} running, {len(user_dirs) - running} left by killed processes")
+    num_running = sum(map(in_use, user_dirs))
+    yield CheckResult("jobs", f"{num_running} running, {len(user_dirs) - num_running} left by killed processes")
 
 
 def _removed_at_logout(shm_root: Path) -> bool:
     """Whether systemd deletes this user's files in shared memory at the end of the last login session."""
     if shm_root != Path("/dev/shm") or os.getuid() < _MIN_REGULAR_UID:
         return False
-    manager = ("org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager")
+    logind_address = ("org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager")
     # These errors occur without systemd, or in a container whose user has no passwd entry.
     with contextlib.suppress(KeyError, OSError, subprocess.SubprocessError):
         if Path(f"/var/lib/systemd/linger/{getpass.getuser()}").exists():
             return False
-        command = ["busctl", "get-property", *manager, "RemoveIPC"]
+        command = ["busctl", "get-property", *logind_address, "RemoveIPC"]
         result = subprocess.run(command, capture_output=True, text=True, timeout=_BUSCTL_TIMEOUT_S)
         return result.stdout.strip() == "b true"
     return False
@@ -217,7 +216,7 @@ def _file_system_type(shm_root: Path) -> str:
         return "unknown"
     path = shm_root.resolve()
     parent_mounts = [
-        (len(point), fs_type) for point, fs_type in mounts if path == Path(point) or Path(point) in path.parents
+        (len(mount), fs_type) for mount, fs_type in mounts if path == Path(mount) or Path(mount) in path.parents
     ]
     return max(parent_mounts)[1] if parent_mounts else "unknown"
 

@@ -66,8 +66,8 @@ class ExchangeTester:
     """One of the two test processes. Each method runs one test and returns a description of the result."""
 
     def __init__(self, rank: int, directories: Sequence[ShmDirectory]) -> None:
-        for stream in (1, 2):  # silence the output of native libraries
-            os.dup2(os.open(os.devnull, os.O_WRONLY), stream)
+        for fd in (1, 2):  # silence the output of native libraries
+            os.dup2(os.open(os.devnull, os.O_WRONLY), fd)
         self.jobs = [Job(rank, WORKERS, rank, directory, supervised=True) for directory in directories]
 
     def gossip(self) -> str:
@@ -78,30 +78,30 @@ class ExchangeTester:
                 parameter.zero_()
         exchange = gossip.build("gosgd", model, job=self.jobs[0], rho=1.0, compensate=False)
         exchange.start()
-        vector, times = exchange.flat.vector, []
+        vector, exchange_times = exchange.flat.vector, []
         for _ in range(_STEPS):
             vector.add_(1.0)
             start_time = time.perf_counter()
             exchange.step()
-            times.append(time.perf_counter() - start_time)
+            exchange_times.append(time.perf_counter() - start_time)
             if vector.min() != vector.max():
                 raise RuntimeError("a message was corrupted")
             time.sleep(_PAUSE_S)
         is_last_worker = exchange.leave()
-        ledger = audit(exchange.transport, WORKERS) if is_last_worker else None
-        received = int(exchange.stats()["received"] or 0)
+        mass_audit = audit(exchange.transport, WORKERS) if is_last_worker else None
+        num_received = int(exchange.stats()["received"] or 0)
         exchange.release(is_last_worker)
-        if ledger is not None and (ledger.total != TOTAL or ledger.lost):
+        if mass_audit is not None and (mass_audit.total != TOTAL or mass_audit.lost):
             raise RuntimeError(
-                f"the push-sum weights add up to {ledger.total / TOTAL:g}, of which {ledger.lost / TOTAL:g} was lost;"
-                " expected a sum of 1 with nothing lost"
+                f"the push-sum weights add up to {mass_audit.total / TOTAL:g}, of which {mass_audit.lost / TOTAL:g} was"
+                " lost; expected a sum of 1 with nothing lost"
             )
-        if not received:
+        if not num_received:
             raise RuntimeError(f"a test worker received no gossip message in {_STEPS} steps")
         return (
-            f"through shared memory: {received} messages of {size(vector.numel() * vector.element_size())} in {_STEPS}"
-            f" steps ({vector.device.type}), all intact, mass balanced, median exchange"
-            f" {1e6 * statistics.median(times):.0f} us"
+            f"through shared memory: {num_received} messages of {size(vector.numel() * vector.element_size())} in"
+            f" {_STEPS} steps ({vector.device.type}), all intact, mass balanced, median exchange"
+            f" {1e6 * statistics.median(exchange_times):.0f} us"
         )
 
     def collective(self) -> str:
@@ -140,13 +140,13 @@ class ExchangeTester:
             return f"between hosts: nixl is not installed (optional), {install_command('cluster')}"
         rank, store = self.jobs[0].rank, self.jobs[0].store("nixl")
         agent = Agent(f"doctor-{rank}")
-        local, received = torch.full((_NIXL_NUMEL,), float(rank)), torch.full((_NIXL_NUMEL,), -1.0)
-        agent.register(local, received)
-        store.set(f"address/{rank}", str(local.data_ptr()))
+        send_buffer, recv_buffer = torch.full((_NIXL_NUMEL,), float(rank)), torch.full((_NIXL_NUMEL,), -1.0)
+        agent.register(send_buffer, recv_buffer)
+        store.set(f"address/{rank}", str(send_buffer.data_ptr()))
         store.set(f"metadata/{rank}", agent.metadata().hex())
-        name = agent.connect(bytes.fromhex(store.get(f"metadata/{1 - rank}").decode()))
+        peer_name = agent.connect(bytes.fromhex(store.get(f"metadata/{1 - rank}").decode()))
         start_time = time.perf_counter()
-        handle: Any = agent.read(name, received, int(store.get(f"address/{1 - rank}")), 4 * _NIXL_NUMEL)
+        handle: Any = agent.read(peer_name, recv_buffer, int(store.get(f"address/{1 - rank}")), 4 * _NIXL_NUMEL)
         while not agent.finished(handle):
             time.sleep(0)
         seconds = time.perf_counter() - start_time
@@ -154,6 +154,6 @@ class ExchangeTester:
         store.set(f"done/{rank}", "")
         while not store.check([f"done/{1 - rank}"]):
             agent.messages()  # keep polling, or UCX makes no progress on the peer's read
-        if not bool((received == 1 - rank).all()):
+        if not bool((recv_buffer == 1 - rank).all()):
             raise RuntimeError("the test tensor was corrupted in the transfer over NIXL")
         return f"between hosts: read {size(4 * _NIXL_NUMEL)} over NIXL (UCX) in {1e3 * seconds:.1f} ms"

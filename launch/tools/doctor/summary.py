@@ -21,13 +21,13 @@ def run(timeout_s: float, as_json: bool) -> int:
         section: [check._replace(value=anonymize(check.value), advice=anonymize(check.advice)) for check in checks]
         for section, checks in check_everything(timeout_s).items()
     }
-    broken = any(check.broken for checks in findings.values() for check in checks)
+    has_problems = any(check.broken for checks in findings.values() for check in checks)
     if as_json:
         rows = [{"section": section, **check._asdict()} for section, checks in findings.items() for check in checks]
-        print(json.dumps({"in_order": not broken, "findings": rows}, indent=2))
+        print(json.dumps({"in_order": not has_problems, "findings": rows}, indent=2))
     else:
         print(format_findings(findings))
-    return FAILED if broken else DONE
+    return FAILED if has_problems else DONE
 
 
 def format_findings(findings: Mapping[str, Sequence[CheckResult]]) -> str:
@@ -39,8 +39,8 @@ def format_findings(findings: Mapping[str, Sequence[CheckResult]]) -> str:
             if check.advice:
                 lines.append(f"  {'':<{_NAME_COLUMN_WIDTH}} -> {check.advice}")
         lines.append("")
-    broken = [f"{section}: {check.name}" for section, checks in findings.items() for check in checks if check.broken]
-    return "\n".join([*lines, f"broken: {', '.join(broken)}" if broken else "no problems found"])
+    failed = [f"{section}: {check.name}" for section, checks in findings.items() for check in checks if check.broken]
+    return "\n".join([*lines, f"broken: {', '.join(failed)}" if failed else "no problems found"])
 
 
 def anonymize(text: str) -> str:

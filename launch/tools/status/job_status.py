@@ -13,77 +13,48 @@ JobState = Literal["waiting", "starting", "running", "ending", "silent", "finish
 
 
 class WorkerRow(BaseModel):
-    """Status of a worker's latest process.
-
-    Attributes:
-        state: see docs/reference/status.md.
-        steps: the worker's local step count, or the global step if the workers split a global batch.
-        mass: the worker's push-sum weight, as a fraction of the total.
-        messages_per_second: rate of outgoing messages.
-        last_sign_s: seconds since the worker last took a step, sent a message or changed state.
-        part: local batch size in the last step, if the workers split a global batch.
-    """
+    """Status of a worker's latest process."""
 
     rank: int
-    state: str
-    steps: int
+    state: str  # the possible values are listed in docs/reference/status.md
+    steps: int  # local step count, or the global step if the workers split a global batch
     steps_per_second: float | None = None
-    mass: float | None = None
-    messages_per_second: float | None = None
-    last_sign_s: float | None = None
-    part: int | None = None
+    mass: float | None = None  # push-sum weight, as a fraction of the total
+    messages_per_second: float | None = None  # outgoing messages only
+    last_sign_s: float | None = None  # seconds since the worker last took a step, sent a message or changed state
+    part: int | None = None  # local batch size in the last step, if the workers split a global batch
 
 
 class RankRow(BaseModel):
-    """The current activity and source location of a rank's main thread. A worker may have several ranks.
-
-    Attributes:
-        activity: see docs/reference/status.md.
-        operation: the operation that the rank is blocked in.
-        place, text: `file:line` and source text of the innermost user frame, in the rank or its DataLoader worker.
-    """
+    """The current activity and source location of a rank's main thread. A multi-GPU worker has several ranks."""
 
     rank: int
-    activity: str
-    operation: str | None = None
-    place: str | None = None
-    text: str | None = None
+    activity: str  # the possible values are listed in docs/reference/status.md
+    operation: str | None = None  # the operation that the rank is blocked in
+    place: str | None = None  # `file:line` of the innermost user frame, in the rank or its DataLoader worker
+    text: str | None = None  # source code of that line
 
 
 class Host(BaseModel):
-    """A host and its workers.
+    """A host and its workers."""
 
-    Attributes:
-        name: host name; None for workers that are known only from their metrics files.
-        last_sign_s: seconds since the host's last heartbeat.
-    """
-
-    name: str | None
+    name: str | None  # None for workers that are known only from their metrics files
     state: Literal["running", "silent", "ended", "unknown"]
-    last_sign_s: float | None = None
+    last_sign_s: float | None = None  # seconds since the host's last heartbeat
     workers: list[WorkerRow] = []
 
 
 class JobStatus(BaseModel):
-    """A snapshot of a job's state and progress.
+    """A snapshot of a job's state and progress."""
 
-    Attributes:
-        job: the job's run directory or rendezvous address.
-        detail: explains how the job ended, or why information is missing.
-        steps: steps summed over all workers.
-        total_steps: the value of `steps` at which the job ends.
-        founders: number of initial workers.
-        states: per-rank diagnostics from the supervisors, from which `ranks` is computed.
-    """
-
-    job: str
+    job: str  # run directory or rendezvous address
     state: JobState
-    detail: str | None = None
-    steps: int | None = None
-    total_steps: int | None = None
-    founders: int | None = None
+    detail: str | None = None  # explains how the job ended, or why information is missing
+    steps: int | None = None  # summed over all workers
+    total_steps: int | None = None  # value of `steps` at which the job ends
+    founders: int | None = None  # number of workers that the job started with
     hosts: list[Host] = []
-    states: list[RankState] = Field(default=[], exclude=True)
+    states: list[RankState] = Field(default=[], exclude=True)  # raw per-rank diagnostics, exported as `ranks`
 
     @computed_field  # type: ignore[prop-decorator]
     @property
@@ -100,10 +71,10 @@ class JobStatus(BaseModel):
     def steps_per_second(self) -> float | None:
         """Rate at which `steps` grows. A synchronous step counts once per initial worker, even after resizing."""
         rates = [worker.steps_per_second for host in self.hosts for worker in host.workers]
-        known = [rate for rate in rates if rate is not None]
-        if known and self.founders and self.divides_batches:
-            return self.founders * max(known)
-        return sum(known) if known else None
+        known_rates = [rate for rate in rates if rate is not None]
+        if known_rates and self.founders and self.divides_batches:
+            return self.founders * max(known_rates)
+        return sum(known_rates) if known_rates else None
 
     @computed_field  # type: ignore[prop-decorator]
     @property
@@ -126,17 +97,19 @@ def _rank_row(state: RankState) -> RankRow:
 def clear_stale_batch_sizes(status: JobStatus) -> None:
     """Set the local batch size of stalled workers to 0, because the other workers have taken over their samples."""
     workers = [worker for host in status.hosts for worker in host.workers if worker.part]
-    step = min((worker.steps for worker in workers if worker.steps_per_second), default=0)
+    min_active_step = min((worker.steps for worker in workers if worker.steps_per_second), default=0)
     for worker in workers:
-        if not worker.steps_per_second and worker.steps < step:
+        if not worker.steps_per_second and worker.steps < min_active_step:
             worker.part = 0
 
 
 def running_host(name: str, before: HostStatus | None, after: HostStatus) -> Host:
     """Compute a host's status and rates from two heartbeats. Both use that host's clock, so clock skew is harmless."""
-    earlier = {(worker.rank, worker.generation): worker for worker in before.workers} if before else {}
+    old_by_id = {(worker.rank, worker.generation): worker for worker in before.workers} if before else {}
     seconds = after.time - before.time if before else 0.0
-    workers = [_worker_row(earlier.get((worker.rank, worker.generation)), worker, seconds) for worker in after.workers]
+    workers = [
+        _worker_row(old_by_id.get((worker.rank, worker.generation)), worker, seconds) for worker in after.workers
+    ]
     if not any(worker.mass for worker in workers):  # the method does not use push-sum weights
         for worker in workers:
             worker.mass = None
@@ -153,6 +126,6 @@ def _worker_row(before: WorkerStatus | None, after: WorkerStatus, seconds: float
         return worker
     worker.steps_per_second = (after.steps - before.steps) / seconds
     if after.part is None:
-        # The message count can decrease, because a channel's counter resets when the peer restarts.
+        # Clamp at 0, because the count of messages sent to a peer resets when that peer restarts.
         worker.messages_per_second = max(0, after.messages - before.messages) / seconds
     return worker

@@ -15,11 +15,11 @@ _HEARTBEAT_TIMEOUT_S = 5.0
 _POLL_S = 0.2
 
 
-def status_of_address(address: Address, over_s: float, secret: str | None = None) -> JobStatus:
+def status_of_address(address: Address, window_s: float, secret: str | None = None) -> JobStatus:
     """Read the hosts' heartbeats twice, and derive liveness and throughput from the difference.
 
     Args:
-        over_s: time between the two readings.
+        window_s: time between the two readings.
         secret: the job's secret; by default the current user's.
 
     Raises:
@@ -27,20 +27,20 @@ def status_of_address(address: Address, over_s: float, secret: str | None = None
         StoreLostError: the store does not answer.
     """
     job_address = JobAddress(StoreClient(address), secret)
-    job, host_table, before = job_address.read_hosts()
-    after = before
-    start = time.monotonic()
-    pause = over_s
+    job, host_table, old_beats = job_address.read_hosts()
+    new_beats = old_beats
+    start_time = time.monotonic()
+    sleep_s = window_s
     while host_table.hosts and not host_table.finished:
-        time.sleep(pause)
-        job, host_table, after = job_address.read_hosts()
-        if all(_has_new_heartbeat(before.get(host), after.get(host)) for host in host_table.hosts):
+        time.sleep(sleep_s)
+        job, host_table, new_beats = job_address.read_hosts()
+        if all(_has_new_heartbeat(old_beats.get(host), new_beats.get(host)) for host in host_table.hosts):
             break
-        if time.monotonic() - start > _HEARTBEAT_TIMEOUT_S:
+        if time.monotonic() - start_time > _HEARTBEAT_TIMEOUT_S:
             break
-        pause = _POLL_S
+        sleep_s = _POLL_S
 
-    steps_per_worker = job.steps or max((record.length for record in after.values()), default=0)
+    steps_per_worker = job.steps or max((record.length for record in new_beats.values()), default=0)
     status = JobStatus(
         job=str(address), state="running", total_steps=job.workers * steps_per_worker or None, founders=job.workers
     )
@@ -55,17 +55,17 @@ def status_of_address(address: Address, over_s: float, secret: str | None = None
         return status
     for host in sorted(host_table.hosts, key=host_table.ranks_of):
         name = host_table.hosts[host]
-        if _has_new_heartbeat(before.get(host), after.get(host)):
-            status.hosts.append(running_host(name, before.get(host), after[host]))
-            status.states += after[host].diagnosis.states
+        if _has_new_heartbeat(old_beats.get(host), new_beats.get(host)):
+            status.hosts.append(running_host(name, old_beats.get(host), new_beats[host]))
+            status.states += new_beats[host].diagnosis.states
         else:
-            status.hosts.append(_silent_host(name, after.get(host)))
+            status.hosts.append(_silent_host(name, new_beats.get(host)))
     clear_stale_batch_sizes(status)
-    status.steps = max((record.job_steps for record in after.values()), default=None)
+    status.steps = max((record.job_steps for record in new_beats.values()), default=None)
     if all(host.state == "silent" for host in status.hosts):
         status.state = "silent"
         status.detail = "No host reports to this address: they have crashed, or cannot reach it."
-    elif any(record.ending for record in after.values()):
+    elif any(record.ending for record in new_beats.values()):
         status.state = "ending"
     elif not status.steps:
         status.state = "starting"
@@ -76,11 +76,11 @@ def _has_new_heartbeat(before: HostStatus | None, after: HostStatus | None) -> b
     return after is not None and (before is None or after.beat > before.beat)
 
 
-def _silent_host(name: str, record: HostStatus | None) -> Host:
+def _silent_host(name: str, heartbeat: HostStatus | None) -> Host:
     """Build an unresponsive host's status from its last heartbeat. The reported age is subject to clock skew."""
-    if record is None:
+    if heartbeat is None:
         return Host(name=name, state="silent")
-    age_s = max(_HEARTBEAT_TIMEOUT_S, time.time() - record.time)
+    age_s = max(_HEARTBEAT_TIMEOUT_S, time.time() - heartbeat.time)
     workers = [
         WorkerRow(
             rank=worker.rank,
@@ -90,6 +90,6 @@ def _silent_host(name: str, record: HostStatus | None) -> Host:
             last_sign_s=age_s + worker.quiet_s,
             part=worker.part,
         )
-        for worker in record.workers
+        for worker in heartbeat.workers
     ]
     return Host(name=name, state="silent", last_sign_s=age_s, workers=workers)

@@ -22,11 +22,11 @@ from gosgd.trainers.run_files.run_summary import task_metrics
 from gosgd.utils.errors import UserError
 
 
-def status_of_directory(directory: RunDirectory, over_s: float) -> JobStatus:
+def status_of_directory(directory: RunDirectory, window_s: float) -> JobStatus:
     """Return the status of the most recent job launched in a run directory.
 
     Args:
-        over_s: time over which the rates of a running job are measured.
+        window_s: time over which the rates of a running job are measured.
 
     Raises:
         UserError: this is not a run directory, or a newer gosgd version wrote it.
@@ -36,17 +36,17 @@ def status_of_directory(directory: RunDirectory, over_s: float) -> JobStatus:
             detail = "`gosgd launch` has written its files, and no job has started in this directory."
             return JobStatus(job=str(directory.path), state="waiting", detail=detail)
         raise UserError(f"got {directory.path}, expected the directory of a run (with {directory.resolved.name})")
-    running = directory.running()
+    running_job = directory.running()
     address = directory.read_environment().get("hosts", {}).get("address")
     note = None
-    if address is not None and (running is not None or directory.locked()):
+    if address is not None and (running_job is not None or directory.locked()):
         try:
-            return status_of_address(Address.parse(address, "env.json"), over_s, _stored_secret(directory))
+            return status_of_address(Address.parse(address, "env.json"), window_s, _stored_secret(directory))
         except (StoreLostError, UserError) as error:
             note = f"The other hosts are unknown, because the address {address} cannot be read ({error})."
-    if running is not None:
+    if running_job is not None:
         with contextlib.suppress(FileNotFoundError):  # the job has just ended
-            status = _status_from_shared_memory(directory, running.job, over_s)
+            status = _status_from_shared_memory(directory, running_job.job, window_s)
             status.detail = note
             if directory.running() is not None:
                 return status
@@ -63,12 +63,12 @@ def _stored_secret(directory: RunDirectory) -> str | None:
         return None
 
 
-def _status_from_shared_memory(directory: RunDirectory, job: ShmDirectory, over_s: float) -> JobStatus:
+def _status_from_shared_memory(directory: RunDirectory, job: ShmDirectory, window_s: float) -> JobStatus:
     members = JobMembers(job)
     view = JobView(members, job)
-    watch = WorkerStatusTracker(members, view)
+    tracker = WorkerStatusTracker(members, view)
 
-    def read() -> HostStatus:
+    def read_status() -> HostStatus:
         return HostStatus(
             beat=0,
             time=time.monotonic(),
@@ -77,31 +77,31 @@ def _status_from_shared_memory(directory: RunDirectory, job: ShmDirectory, over_
             job_steps=0,
             given_up=[],
             ending=view.is_ending(),
-            workers=watch.statuses(),
+            workers=tracker.statuses(),
         )
 
     with contextlib.closing(members):
-        before = read()
-        time.sleep(over_s)
-        after = read()
+        before = read_status()
+        time.sleep(window_s)
+        after = read_status()
         steps = _completed_steps(view)
         is_gossip = view.has_begun()
 
     local_host = running_host(socket.gethostname(), before, after)
-    recorded = recorded_workers(directory)
+    records = recorded_workers(directory)
     for worker in local_host.workers:
-        logged = recorded.pop(worker.rank, None)
-        if worker.last_sign_s:  # idle during the measurement; its metrics file may show a longer idle time
-            worker.last_sign_s = max(worker.last_sign_s, logged.worker.last_sign_s or 0.0) if logged else None
+        record = records.pop(worker.rank, None)
+        if worker.last_sign_s:  # the worker was idle while we watched, and its last log entry may be older still
+            worker.last_sign_s = max(worker.last_sign_s, record.worker.last_sign_s or 0.0) if record else None
         if not is_gossip:
             worker.messages_per_second = None
     status = _base_status(directory, "running")
     status.steps = steps
     status.hosts = [local_host]
     status.states = [state for entry in DiagnosisFiles(job).diagnoses().values() for state in entry.states]
-    if recorded:  # the remaining workers run on other torchrun nodes that share the run directory
-        status.hosts.append(Host(name=None, state="unknown", workers=[entry.worker for entry in recorded.values()]))
-        status.steps = max(steps, _recorded_steps(directory, recorded))
+    if records:  # the remaining workers run on other torchrun nodes that share the run directory
+        status.hosts.append(Host(name=None, state="unknown", workers=[entry.worker for entry in records.values()]))
+        status.steps = max(steps, _recorded_steps(directory, records))
     clear_stale_batch_sizes(status)
     if after.ending:
         status.state = "ending"
@@ -114,7 +114,7 @@ def _completed_steps(view: JobView) -> int:
     """Return the steps summed over all workers, including steps taken before a resume."""
     if view.has_begun():
         return view.position()
-    return sum(view.status(worker_id).step for worker_id in view.members())  # no shared step counter
+    return sum(view.status(worker_id).step for worker_id in view.members())  # only gossip jobs share a step counter
 
 
 def _base_status(directory: RunDirectory, state: JobState) -> JobStatus:
@@ -124,17 +124,17 @@ def _base_status(directory: RunDirectory, state: JobState) -> JobStatus:
     return JobStatus(job=str(directory.path), state=state, total_steps=total_steps, founders=environment.get("workers"))
 
 
-def _recorded_steps(directory: RunDirectory, recorded: dict[int, RecordedWorker]) -> int:
-    global_step = max((entry.job_step for entry in recorded.values()), default=0)
+def _recorded_steps(directory: RunDirectory, records: dict[int, RecordedWorker]) -> int:
+    global_step = max((entry.job_step for entry in records.values()), default=0)
     return global_step * int(directory.read_environment().get("workers", 0))
 
 
 def _status_from_files(directory: RunDirectory) -> JobStatus:
     """Build the status from log files, for a job that has ended or that runs under torchrun or on other hosts."""
-    recorded = recorded_workers(directory)
-    workers = [entry.worker for entry in recorded.values()]
+    records = recorded_workers(directory)
+    workers = [entry.worker for entry in records.values()]
     status = _base_status(directory, "failed")
-    status.steps = _recorded_steps(directory, recorded)
+    status.steps = _recorded_steps(directory, records)
     if directory.locked():
         status.state = "running" if workers else "starting"
         status.detail = "The values come from the workers' last logged metrics."
@@ -145,7 +145,7 @@ def _status_from_files(directory: RunDirectory) -> JobStatus:
         worker.state = "ended"
         worker.steps_per_second = None
         worker.messages_per_second = None
-        worker.mass = None  # the last logged mass has since been handed to a peer or lost
+        worker.mass = None  # an exited worker no longer holds any push-sum weight
     status.hosts = [Host(name=None, state="ended", workers=workers)] if workers else []
     _set_outcome(status, directory)
     return status

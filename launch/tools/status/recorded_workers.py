@@ -27,15 +27,15 @@ class RecordedWorker(NamedTuple):
 
 def recorded_workers(directory: RunDirectory) -> dict[int, RecordedWorker]:
     """Return, by rank, the workers that have logged metrics since the run was last started or resumed."""
-    recorded = {}
-    start = _job_start_time(directory)
+    workers_by_rank = {}
+    start_time = _job_start_time(directory)
     for path in directory.path.glob("workers/*/metrics.jsonl"):
-        lines = [line for line in _last_lines(path, start) if "step" in line]
+        lines = [line for line in _last_lines(path, start_time) if "step" in line]
         if lines and path.parent.name.isdecimal():
             rank = int(path.parent.name)
             worker = _worker_row(rank, lines, has_process=path.with_name("pid").exists())
-            recorded[rank] = RecordedWorker(worker, lines[-1].get("job_step", 0))
-    return dict(sorted(recorded.items()))
+            workers_by_rank[rank] = RecordedWorker(worker, lines[-1].get("job_step", 0))
+    return dict(sorted(workers_by_rank.items()))
 
 
 def last_failure(directory: RunDirectory) -> str | None:
@@ -43,37 +43,37 @@ def last_failure(directory: RunDirectory) -> str | None:
     events = _last_lines(directory.path / "events.jsonl", _job_start_time(directory))
     for event in reversed(events):
         if event.get("event") == "failure":
-            process = f"worker {event['worker']}" if "worker" in event else "the server"
+            process_name = f"worker {event['worker']}" if "worker" in event else "the server"
             cause = f"signal {event['signal']}" if "signal" in event else f"exit code {event.get('exit_code')}"
-            return f"{process} ended with {cause}"
+            return f"{process_name} ended with {cause}"
     return None
 
 
 def _worker_row(rank: int, lines: list[dict[str, Any]], has_process: bool) -> WorkerRow:
-    last = lines[-1]
-    exchange = last.get("exchange", {})
-    age_s = max(0.0, time.time() - last["time"])
-    worker = WorkerRow(rank=rank, state="ended", steps=last["step"], mass=exchange.get("mass"), last_sign_s=age_s)
+    last_line = lines[-1]
+    exchange = last_line.get("exchange", {})
+    age_s = max(0.0, time.time() - last_line["time"])
+    worker = WorkerRow(rank=rank, state="ended", steps=last_line["step"], mass=exchange.get("mass"), last_sign_s=age_s)
     worker.part = exchange.get("part")
     if not has_process:
         return worker
-    before = lines[-2] if len(lines) > 1 else last
-    seconds = last["time"] - before["time"]
-    if age_s > max(_MIN_SILENCE_S, _MAX_MISSED_LOG_INTERVALS * seconds):
+    prev_line = lines[-2] if len(lines) > 1 else last_line
+    interval_s = last_line["time"] - prev_line["time"]
+    if age_s > max(_MIN_SILENCE_S, _MAX_MISSED_LOG_INTERVALS * interval_s):
         worker.state = "silent"
         return worker
     worker.state = "active"
     # Skip the rates if the worker joined a new process group, because rejoining advances the step counter.
-    if seconds > 0 and exchange.get("groups") == before.get("exchange", {}).get("groups"):
-        worker.steps_per_second = max(0, last["step"] - before["step"]) / seconds
-        if "sent" in exchange:  # the counter resets after a restart
-            worker.messages_per_second = max(0, exchange["sent"] - before["exchange"]["sent"]) / seconds
+    if interval_s > 0 and exchange.get("groups") == prev_line.get("exchange", {}).get("groups"):
+        worker.steps_per_second = max(0, last_line["step"] - prev_line["step"]) / interval_s
+        if "sent" in exchange:  # clamped at 0 below, because the counter resets after a restart
+            worker.messages_per_second = max(0, exchange["sent"] - prev_line["exchange"]["sent"]) / interval_s
     return worker
 
 
 def _job_start_time(directory: RunDirectory) -> float:
-    started = directory.read_environment().get("started")
-    return datetime.strptime(started, "%Y-%m-%dT%H:%M:%S%z").timestamp() if started else 0.0
+    start_text = directory.read_environment().get("started")
+    return datetime.strptime(start_text, "%Y-%m-%dT%H:%M:%S%z").timestamp() if start_text else 0.0
 
 
 def _last_lines(path: Path, since: float) -> list[dict[str, Any]]:
