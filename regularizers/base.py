@@ -64,7 +64,7 @@ class RegularizerConfig(Config):
 
 
 class CustomRegularizer(Custom):
-    """Options of a user's regularizer. `at` is among them, so that a run stores it."""
+    """Options of a user-defined regularizer. `at` is declared here so that its value is saved with the run."""
 
     earlier_values: ClassVar[Mapping[str, Any]] = RegularizerConfig.earlier_values
 
@@ -106,7 +106,7 @@ class Regularizer(nn.Module):
     needs_classes: ClassVar[bool] = False
     """Whether the targets must be class labels of shape [batch]. Otherwise only their device is used."""
     _is_built_in: ClassVar[bool] = False
-    """Whether `observe` handles half precision, padding and later in-place ops itself, so its input is not copied."""
+    """True if `observe` copes with half precision, padding and in-place ops. Otherwise it gets a float32 copy."""
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
@@ -120,9 +120,9 @@ class Regularizer(nn.Module):
             if defaults[1] != "activation":  # otherwise the default of `Options` applies
                 options.setdefault("at", defaults[1])
         self.options = self.Options.of(**options)
-        self._calls = 0
-        self._flow: ForwardTrace | None = None
-        self._relative_length: Tensor | None = None
+        self._calls = 0  # number of loss computations so far
+        self._flow: ForwardTrace | None = None  # which activation function each layer feeds; None until traced
+        self._relative_length: Tensor | None = None  # loss scale for this micro-batch; see `set_mask`
         # Layout and padding mask of the tensor that is currently being passed to `observe`.
         self._has_units_last = False
         self._token_mask: Tensor | None = None
@@ -157,8 +157,8 @@ class Regularizer(nn.Module):
             return named_layers(model, self.options.layers, find_candidates)
         if not self._follows or self._flow is None:
             return preactivation_layers(model, find_candidates)
-        if activated := activated_layers(model, self._flow):
-            return activated
+        if default_layers := activated_layers(model, self._flow):
+            return default_layers
         layers = preactivation_layers(model, find_candidates)
         self._recorder.warn_once(
             "%s has found no activation function after any layer of %s, so it regularizes all layers before the"
@@ -171,17 +171,19 @@ class Regularizer(nn.Module):
         model, flow = self._recorder.model, self._flow or {}
         self.layers: Layers = self.find(model)
         self._places = {name: choose_hook_points(flow[name], self._follows) for name in self.layers if name in flow}
-        unselected: Layers = {}
+        other_layers: Layers = {}
         if self._follows and flow and self.options.layers is None:
-            unselected = {name: layer for name, layer in adapter_aware_layers(model).items() if name not in self.layers}
-        self._factors = layer_loss_weights([*self.layers, *unselected], self.options.layer_weights)
+            other_layers = {
+                name: layer for name, layer in adapter_aware_layers(model).items() if name not in self.layers
+            }
+        self._factors = layer_loss_weights([*self.layers, *other_layers], self.options.layer_weights)
         for pattern in self.options.layer_weights:
             if not any(fnmatchcase(name, pattern) for name in self.layers):
                 self._recorder.warn_once(
                     "layer_weights: %r matches only layers that are not regularized, so it has no effect", pattern
                 )
-        untraced = {name: layer for name, layer in unselected.items() if name not in flow}
-        self._recorder.watch(self.layers, self._places, untraced, includes_frozen=self._follows)
+        untraced_layers = {name: layer for name, layer in other_layers.items() if name not in flow}
+        self._recorder.watch(self.layers, self._places, untraced_layers, includes_frozen=self._follows)
 
     def _trace_first_batch(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._flow = trace(self._recorder.model, args, kwargs)
@@ -248,7 +250,7 @@ class Regularizer(nn.Module):
         return at_least_float32(tensor, copy=True)
 
     def scale(self, layer: str, output: Tensor, terms: int = 1) -> float:
-        """Return the factor by which `observe` should scale a precomputed gradient: the loss weight, or 1 if that is 0.
+        """Return the expected loss weight (1 if it is 0), by which `observe` can pre-scale a gradient that it computes.
 
         Args:
             output: output of the layer. The gradient has its dtype.
@@ -281,12 +283,12 @@ class Regularizer(nn.Module):
         """
 
     def update(self) -> None:
-        """Update moving averages with the last batch. This is called after `losses`.
+        """Hook for updating moving averages with the last batch, called after `losses`. The default does nothing.
 
         On the CPU the call is omitted if the loss is not finite.
         """
 
-    # ---- Global batches that are split into micro-batches, on one or more workers
+    # ---- Gradient accumulation over micro-batches and workers
 
     @property
     def smallest_batch(self) -> int:
@@ -310,12 +312,12 @@ class Regularizer(nn.Module):
     def collect_over_passes(self) -> list[Tensor]:
         """Defer moving average updates to `end_passes`, and return the accumulators that each micro-batch adds to.
 
-        The caller sets them to 0 before a batch, and sums them over the workers.
+        The caller zeroes them before each batch and sums them over the workers. The default has no accumulators.
         """
         return []
 
     def end_passes(self) -> None:
-        """Finish a global batch. Every worker calls this before its optimizer step, even if it ran no micro-batch."""
+        """Hook that every worker calls before its optimizer step, even if it ran no micro-batch. A no-op by default."""
 
     def forward(self, targets: Tensor) -> Tensor:
         """Return the weighted loss of the last forward pass and release its activations.
@@ -328,35 +330,36 @@ class Regularizer(nn.Module):
         Raises:
             UserError: the model has not run since the last call.
         """
-        seen = self._recorder.collect()
-        length, self._relative_length = self._relative_length, None
-        if not seen:
+        observations = self._recorder.collect()
+        length_scale, self._relative_length = self._relative_length, None
+        if not observations:
             return torch.zeros((), device=targets.device)
         with torch.autocast(targets.device.type, enabled=False):
-            losses = self.losses(seen, targets)
-            if length is not None and self._is_mean_over_tokens:
+            losses = self.losses(observations, targets)
+            if length_scale is not None and self._is_mean_over_tokens:
                 losses = {
-                    name: loss * length if name in self._recorder.masked else loss for name, loss in losses.items()
+                    name: loss * length_scale if name in self._recorder.masked else loss
+                    for name, loss in losses.items()
                 }
-            total = weighted_sum(list(losses.values()), [self._factors[name] for name in losses])
-            if self._finite(losses, total) and self.training:
+            total_loss = weighted_sum(list(losses.values()), [self._factors[name] for name in losses])
+            if self._finite(losses, total_loss) and self.training:
                 self.update()
-            return self.options.weight * total
+            return self.options.weight * total_loss
 
     def _finite(self, found: dict[str, Tensor], total: Tensor) -> bool:
         """Return whether the loss is finite, and warn once if it is not. Return True when the check is skipped."""
         self._calls += 1
         if torch.compiler.is_compiling() or (total.device.type != "cpu" and self._calls % _FINITE_CHECK_INTERVAL != 1):
             return True
-        finite = bool(total.isfinite())
-        if not finite:
+        is_finite = bool(total.isfinite())
+        if not is_finite:
             self._recorder.warn_once(
                 "activations of layer %r are NaN, infinite or too large for %s; lower the learning rate or clip"
                 " gradients",
                 next((name for name, loss in found.items() if not loss.isfinite()), "?"),
                 type(self).__name__,
             )
-        return finite
+        return is_finite
 
     def remove(self) -> None:
         """Remove the hooks from the model."""

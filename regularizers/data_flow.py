@@ -33,9 +33,9 @@ from gosgd.regularizers.layer_selection import (
 
 def _torch_functions_named(*names: str) -> frozenset[Any]:
     """Return the torch functions and tensor methods with these names, including their in-place variants."""
-    forms = [*names, *(f"{name}_" for name in names)]
-    owners = (torch, nn.functional, Tensor)
-    return frozenset(getattr(owner, form) for owner in owners for form in forms if hasattr(owner, form))
+    all_names = [*names, *(f"{name}_" for name in names)]
+    namespaces = (torch, nn.functional, Tensor)
+    return frozenset(getattr(space, attr) for space in namespaces for attr in all_names if hasattr(space, attr))
 
 
 _ACTIVATIONS = _torch_functions_named(
@@ -63,33 +63,22 @@ Event = tuple[Literal["output", "input", "function"], str]
 
 
 class HookPoint(NamedTuple):
-    """The point in the forward pass at which a hook can capture a tensor.
-
-    Attributes:
-        skipped: occurrences of `event` to skip after the layer's call; nonzero with a shared `nn.ReLU`, for example.
-        axis: the feature or channel dimension: 1, or -1 if it is the last of three or more dimensions.
-    """
+    """The point in the forward pass at which a hook can capture a tensor."""
 
     event: Event
-    skipped: int
+    skipped: int  # occurrences of `event` to skip after the layer's call, such as earlier uses of a shared `nn.ReLU`
     shape: tuple[int, ...]
-    axis: int
+    axis: int  # feature dimension: 1, or -1 if it is the last of three or more dimensions
 
 
 @dataclass
 class TracedModuleCall:
-    """One traced call of a module. Only the outputs of linear and convolution layers are tracked downstream.
+    """One traced call of a module. Only the outputs of linear and convolution layers are tracked downstream."""
 
-    Attributes:
-        time: position in the event log at which the call returned.
-        normalized: output of a normalization that follows directly.
-        activated: input of the first activation function that follows.
-    """
-
-    time: int
+    time: int  # index in the tracer's event list at which the call returned
     output: HookPoint
-    normalized: HookPoint | None = None
-    activated: HookPoint | None = None
+    normalized: HookPoint | None = None  # output of a normalization layer that directly follows
+    activated: HookPoint | None = None  # input of the first activation function that follows
 
 
 ForwardTrace = dict[str, list[TracedModuleCall]]
@@ -98,30 +87,23 @@ ForwardTrace = dict[str, list[TracedModuleCall]]
 
 @dataclass(eq=False)
 class _TensorInfo:
-    """Provenance of a tensor in the traced forward pass.
+    """Provenance of a tensor in the traced forward pass."""
 
-    Attributes:
-        source: the layer call that the tensor is attributed to.
-        depth: number of layers on the longest path from the model's input.
-        axis: the feature dimension, if known.
-        place: the earliest hook point at which the tensor is visible.
-        argument: x, if this tensor is an elementwise function of x alone. For example, GPT-2's GELU computes
-            tanh(c (x + 0.044715 x³)), but the pre-activation is x.
-    """
-
-    source: TracedModuleCall | None
-    depth: int
-    axis: int | None
+    source: TracedModuleCall | None  # the layer call that produced the tensor
+    depth: int  # number of layers on the longest path from the model's input
+    axis: int | None  # feature dimension, if known
     is_normalized: bool = False
-    place: HookPoint | None = None
+    place: HookPoint | None = None  # earliest point at which a hook can capture the tensor
+    # If this tensor is an elementwise function of a single tensor x, the provenance of x. This finds the input of a
+    # hand-written activation, such as GPT-2's GELU, which calls tanh(c (x + 0.044715 x³)).
     argument: _TensorInfo | None = None
 
 
 def activation_input(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Tensor | None:
     """Return the input tensor if `function` is an activation function (including a clamp at 0), else None."""
     if function in _CLAMPS:
-        lowest = args[1] if len(args) > 1 else kwargs.get("min")
-        if not isinstance(lowest, (int, float)) or lowest != 0:
+        clamp_min = args[1] if len(args) > 1 else kwargs.get("min")
+        if not isinstance(clamp_min, (int, float)) or clamp_min != 0:
             return None
     elif function not in _ACTIVATIONS:
         return None
@@ -158,18 +140,18 @@ class _Tracer(TorchFunctionMode):
         self._running: list[tuple[str, _TensorInfo | None]] = []
         """Stack of the modules that are currently executing, with their inputs."""
 
-    def _hook_point(self, event: Event, tensor: Tensor, value: _TensorInfo) -> HookPoint:
-        """Return the hook point for `event`. Call this before appending the event to the log."""
-        skipped = self._events[value.source.time :].count(event) if value.source else 0
-        features_last = tensor.dim() > 2 and value.axis == tensor.dim() - 1
-        return HookPoint(event, skipped, tuple(tensor.shape), -1 if features_last else 1)
+    def _hook_point(self, event: Event, tensor: Tensor, info: _TensorInfo) -> HookPoint:
+        """Return the hook point for `event`, which must not have been appended to `_events` yet."""
+        num_to_skip = self._events[info.source.time :].count(event) if info.source else 0
+        features_last = tensor.dim() > 2 and info.axis == tensor.dim() - 1
+        return HookPoint(event, num_to_skip, tuple(tensor.shape), -1 if features_last else 1)
 
     def enter(self, name: str, module: nn.Module, inputs: tuple[Any, ...]) -> None:
-        value = self._values.get(inputs[0]) if inputs and isinstance(inputs[0], Tensor) else None
-        if value is not None and (value.argument or value).place is None:
-            value.place, value.argument = self._hook_point(("input", name), inputs[0], value), None
+        info = self._values.get(inputs[0]) if inputs and isinstance(inputs[0], Tensor) else None
+        if info is not None and (info.argument or info).place is None:
+            info.place, info.argument = self._hook_point(("input", name), inputs[0], info), None
         self._events.append(("input", name))
-        self._running.append((name, value))
+        self._running.append((name, info))
 
     def leave(self, name: str, module: nn.Module, inputs: Any, result: Any) -> None:
         _, input_info = self._running.pop()
@@ -178,60 +160,60 @@ class _Tracer(TorchFunctionMode):
         self._events.append(("output", name))
 
     def _record_output(self, name: str, module: nn.Module, output: Tensor, input_info: _TensorInfo | None) -> None:
-        value = self._values.get(output) or _TensorInfo(None, 0, None)
+        info = self._values.get(output) or _TensorInfo(None, 0, None)
         if name in self._layers:
-            value = _TensorInfo(None, value.depth + 1, 1)
+            info = _TensorInfo(None, info.depth + 1, 1)
         if is_features_last(module, output):
-            value.axis = output.dim() - 1
-        point = self._hook_point(("output", name), output, value)
+            info.axis = output.dim() - 1
+        point = self._hook_point(("output", name), output, info)
         call = TracedModuleCall(len(self._events) + 1, point._replace(skipped=0))
         self.flow.setdefault(name, []).append(call)
         if name in self._layers:
-            value.source = call
-        elif value.source and value.is_normalized and input_info and input_info.place == value.source.output:
-            value.source.normalized = value.source.normalized or point
-        value.place, value.argument = value.place or point, None
-        self._values[output] = value
+            info.source = call
+        elif info.source and info.is_normalized and input_info and input_info.place == info.source.output:
+            info.source.normalized = info.source.normalized or point
+        info.place, info.argument = info.place or point, None
+        self._values[output] = info
 
     def __torch_function__(self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         operands = [tensor for tensor in _tensors((args, kwargs)) if tensor.dim()]
         versions = {id(tensor): tensor._version for tensor in operands if tensor in self._values}
-        if (activated := activation_input(func, args, kwargs)) is not None:
-            self._record_activation(activated)
+        if (preactivation := activation_input(func, args, kwargs)) is not None:
+            self._record_activation(preactivation)
         result = func(*args, **kwargs)
         if versions:
-            name = _op_name(func)
-            stops_tracking = activated is not None or bool(_FEATURE_MIXING_OPS.fullmatch(name))
-            for tensor in _tensors(args[0] if name == "setitem" else result):
+            op_name = _op_name(func)
+            stops_tracking = preactivation is not None or bool(_FEATURE_MIXING_OPS.fullmatch(op_name))
+            for tensor in _tensors(args[0] if op_name == "setitem" else result):
                 if versions.get(id(tensor)) != tensor._version:  # skip operands that were returned unchanged
-                    self._values[tensor] = self._propagate(tensor, name, operands, stops_tracking)
+                    self._values[tensor] = self._propagate(tensor, op_name, operands, stops_tracking)
         return result
 
     def _record_activation(self, tensor: Tensor) -> None:
-        value = self._values.get(tensor)
-        if value is not None and value.source is not None and value.source.activated is None:
+        info = self._values.get(tensor)
+        if info is not None and info.source is not None and info.source.activated is None:
             caller, _ = self._running[-1]
-            value.source.activated = (value.argument or value).place or self._hook_point(
-                ("function", caller), tensor, value
+            info.source.activated = (info.argument or info).place or self._hook_point(
+                ("function", caller), tensor, info
             )
         self._events += [("function", name) for name, _ in self._running]
 
-    def _propagate(self, result: Tensor, name: str, operands: list[Tensor], stops_tracking: bool) -> _TensorInfo:
+    def _propagate(self, result: Tensor, op_name: str, operands: list[Tensor], stops_tracking: bool) -> _TensorInfo:
         """Propagate provenance from an operation's operands to its result."""
-        tracked = [(tensor, self._values[tensor]) for tensor in operands if tensor in self._values]
-        operand, deepest = max(tracked, key=lambda pair: (pair[1].source is not None, pair[1].depth))
-        values = [value for _, value in tracked]
-        derived = _TensorInfo(
-            None, max(value.depth for value in values), _feature_axis_after_op(result, operand, deepest.axis)
+        tracked_inputs = [(tensor, self._values[tensor]) for tensor in operands if tensor in self._values]
+        operand, deepest_info = max(tracked_inputs, key=lambda pair: (pair[1].source is not None, pair[1].depth))
+        infos = [info for _, info in tracked_inputs]
+        result_info = _TensorInfo(
+            None, max(info.depth for info in infos), _feature_axis_after_op(result, operand, deepest_info.axis)
         )
         if stops_tracking or not result.is_floating_point():
-            return derived
-        arguments = {value.argument or value for value in values}
-        if _ELEMENTWISE_OPS.fullmatch(name) and len(arguments) == 1 and len(tracked) == len(operands):
-            derived.argument = arguments.pop()
-        is_normalized = bool(_NORMALIZATION_OPS.fullmatch(name)) or any(value.is_normalized for value in values)
-        return replace(derived, source=deepest.source, is_normalized=is_normalized)
+            return result_info
+        origins = {info.argument or info for info in infos}
+        if _ELEMENTWISE_OPS.fullmatch(op_name) and len(origins) == 1 and len(tracked_inputs) == len(operands):
+            result_info.argument = origins.pop()
+        is_normalized = bool(_NORMALIZATION_OPS.fullmatch(op_name)) or any(info.is_normalized for info in infos)
+        return replace(result_info, source=deepest_info.source, is_normalized=is_normalized)
 
 
 @contextlib.contextmanager
@@ -257,9 +239,9 @@ def trace(model: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any], sampl
     """
     if samples is not None:
         with contextlib.suppress(Exception):  # errors unrelated to the batch size are raised again below
-            flow = trace(model, *tree_map_only(Tensor, lambda tensor: tensor[:samples], (args, kwargs)))
-            if adapter_aware_layers(model).keys() <= flow.keys():
-                return flow
+            forward_trace = trace(model, *tree_map_only(Tensor, lambda tensor: tensor[:samples], (args, kwargs)))
+            if adapter_aware_layers(model).keys() <= forward_trace.keys():
+                return forward_trace
     with _without_side_effects(model):
         return try_without_cpu_autocast(partial(_run_traced, model, args, kwargs))
 

@@ -29,8 +29,8 @@ def mixture_log_density(z: Tensor, alpha: Tensor, high: tuple[Tensor, Tensor], l
     log_weights = functional.logsigmoid(torch.stack([alpha, -alpha]))
     # Combine the small terms that do not depend on z first, to minimize the passes over the large tensor z.
     log_normalizers = log_weights - 0.5 * (2 * math.pi * variance).log()
-    log_modes = torch.addcmul(log_normalizers, _squared_distances(z.unsqueeze(-2), mean), -0.5 / variance)
-    return torch.logaddexp(*log_modes.unbind(-2))
+    mode_log_probs = torch.addcmul(log_normalizers, _squared_distances(z.unsqueeze(-2), mean), -0.5 / variance)
+    return torch.logaddexp(*mode_log_probs.unbind(-2))
 
 
 def _squared_distances(z: Tensor, mean: Tensor) -> Tensor:
@@ -41,10 +41,10 @@ def _squared_distances(z: Tensor, mean: Tensor) -> Tensor:
 
 def _weighted_moments(z: Tensor, weights: Tensor, floor: float) -> tuple[Tensor, Tensor, Tensor]:
     """Sum of the weights, weighted mean and biased variance over the first dimension of z [N, ...]."""
-    total = weights.sum(0).clamp_min(torch.finfo(z.dtype).tiny)
-    mean = (weights * z).sum(0) / total
-    variance = _squared_distances(z, mean).mul_(weights).sum(0) / total
-    return total, mean, variance.clamp_min(floor)
+    total_weight = weights.sum(0).clamp_min(torch.finfo(z.dtype).tiny)
+    mean = (weights * z).sum(0) / total_weight
+    variance = _squared_distances(z, mean).mul_(weights).sum(0) / total_weight
+    return total_weight, mean, variance.clamp_min(floor)
 
 
 def log_density(z: Tensor, mixture: bool = True, floor: float = VARIANCE_FLOOR) -> Tensor:
@@ -60,12 +60,12 @@ def log_density(z: Tensor, mixture: bool = True, floor: float = VARIANCE_FLOOR) 
     Returns:
         Log density of each coordinate, [N, D] (thesis, eq. 5.10).
     """
-    detached = z.detach()
+    z_detached = z.detach()
     if not mixture:
-        variance, mean = torch.var_mean(detached, 0, correction=0)
+        variance, mean = torch.var_mean(z_detached, 0, correction=0)
         return gaussian_log_density(z, mean, variance.clamp_min(floor))
     # sigmoid(−z) is more precise than 1 − sigmoid(z) if the lower mode is almost empty.
-    responsibilities = torch.stack([detached, -detached], 1).sigmoid_()
-    totals, means, variances = _weighted_moments(detached.unsqueeze(1), responsibilities, floor)
-    log_high, log_low = totals.log()
+    responsibilities = torch.stack([z_detached, -z_detached], 1).sigmoid_()
+    mode_weights, means, variances = _weighted_moments(z_detached.unsqueeze(1), responsibilities, floor)
+    log_high, log_low = mode_weights.log()
     return mixture_log_density(z, log_high - log_low, (means[0], variances[0]), (means[1], variances[1]))

@@ -1,4 +1,4 @@
-"""EDM: the covariance between groups of a layer's units, as a score and as a regularizer (Gu et al. 2018)."""
+"""The EDM regularizer (Gu et al. 2018), which penalizes the covariance between groups of a layer's units."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gosgd.utils.errors import UserError
 
 
 class EdmConfig(RegularizerConfig):
-    """Options of `edm`.
+    """Options of `edm`, which decorrelates groups of units.
 
     Attributes:
         groups: number of groups of consecutive units or channels.
@@ -37,7 +37,7 @@ def group_means(activations: Tensor, groups: int) -> Tensor:
         raise UserError(
             f"got {groups} groups for {activations.shape[1]} units, expected at most one group per unit; lower `groups`"
         )
-    means = [part.mean(1) for part in activations.tensor_split(groups, dim=1)]
+    means = [group.mean(1) for group in activations.tensor_split(groups, dim=1)]
     return torch.stack(means, -1).flatten(0, -2)
 
 
@@ -48,8 +48,8 @@ def edm_loss(means: Tensor) -> Tensor:
         means: [K, groups], K >= 2.
     """
     centred = means - means.mean(0)
-    squares = (centred.mT @ centred / (len(means) - 1)).square()
-    return 0.5 * (squares.sum() - squares.diagonal().sum())
+    squared_cov = (centred.mT @ centred / (len(means) - 1)).square()
+    return 0.5 * (squared_cov.sum() - squared_cov.diagonal().sum())
 
 
 @REGULARIZERS.register(EdmConfig)
@@ -78,9 +78,9 @@ class Edm(Regularizer):
             name: layer for name, layer in layers.items() if (output_width(layer) or 0) >= self.options.groups
         }
         if not wide_layers:
-            sizes = ", ".join(f"{name} ({output_width(layer)} units)" for name, layer in layers.items())
+            widths = ", ".join(f"{name} ({output_width(layer)} units)" for name, layer in layers.items())
             raise UserError(
-                f"got groups={self.options.groups}, but every layer has fewer units than that: {sizes}; lower `groups`"
+                f"got groups={self.options.groups}, but every layer has fewer units than that: {widths}; lower `groups`"
             )
         return wide_layers
 
@@ -88,8 +88,8 @@ class Edm(Regularizer):
         """Return the mean activation of each group of units, shape [samples, groups]."""
         if self._token_mask is not None:
             output = self._recorder.padding.select_tokens(output, self._token_mask)
-        units = output.flatten(1, -2).mT if self._has_units_last and output.dim() > 2 else output
-        return group_means(at_least_float32(units), self.options.groups)
+        activations = output.flatten(1, -2).mT if self._has_units_last and output.dim() > 2 else output
+        return group_means(at_least_float32(activations), self.options.groups)
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
         """Loss of each layer over the samples of all its calls.

@@ -36,8 +36,8 @@ class _LossWithGradient(torch.autograd.Function):
             parameter_gradient = parameter_gradient * factor
         if not _matches_scale(factor, ctx.scale):
             # Rescale in float32, because a small factor would lose precision in float16.
-            upcast = gradient.float() if gradient.dtype == torch.float16 else gradient
-            gradient = upcast * (factor if ctx.scale == 1 else factor / ctx.scale)
+            upcast_grad = gradient.float() if gradient.dtype == torch.float16 else gradient
+            gradient = upcast_grad * (factor if ctx.scale == 1 else factor / ctx.scale)
         return gradient.to(ctx.dtype), parameter_gradient, *[None] * 4
 
 

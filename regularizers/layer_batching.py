@@ -13,31 +13,31 @@ from torch import Tensor
 Item = TypeVar("Item")
 
 BUCKET_ELEMENTS = {"cuda": 1 << 24}
-"""Maximum bucket size by device type. CPUs use no buckets, because single layers fit the cache better."""
+"""Maximum elements that are concatenated for one kernel, by device type. On CPUs, single layers cache better."""
 
 
 def is_worth_bucketing(tensor: Tensor) -> bool:
-    """Return whether copying a tensor into a bucket is cheaper than launching kernels for it alone."""
+    """Return whether a tensor is so small that concatenating it with others beats launching separate kernels."""
     return not torch.compiler.is_compiling() and 4 * tensor.numel() <= BUCKET_ELEMENTS.get(tensor.device.type, 0)
 
 
-def make_buckets(items: Iterable[Item], describe: Callable[[Item], tuple[Tensor, Hashable]]) -> list[list[Item]]:
+def make_buckets(items: Iterable[Item], tensor_and_key: Callable[[Item], tuple[Tensor, Hashable]]) -> list[list[Item]]:
     """Group items whose tensors can be concatenated to one matrix [rows, columns] of a bounded size.
 
     Args:
-        describe: maps an item to its tensor [rows, ...] and to an extra key that must match within a bucket.
+        tensor_and_key: maps an item to its tensor [rows, ...] and to an extra key that must match within a bucket.
     """
     all_buckets: list[list[Item]] = []
     open_buckets: dict[Hashable, tuple[list[Item], int]] = {}
     for item in items:
-        tensor, extra_key = describe(item)
+        tensor, extra_key = tensor_and_key(item)
         key = len(tensor), tensor.dtype, tensor.device, extra_key
-        bucket, remaining = open_buckets.get(key, ([], 0))
-        if tensor.numel() > remaining:
-            bucket, remaining = [], BUCKET_ELEMENTS.get(tensor.device.type, 0)
+        bucket, free_numel = open_buckets.get(key, ([], 0))
+        if tensor.numel() > free_numel:
+            bucket, free_numel = [], BUCKET_ELEMENTS.get(tensor.device.type, 0)
             all_buckets.append(bucket)
         bucket.append(item)
-        open_buckets[key] = bucket, remaining - tensor.numel()
+        open_buckets[key] = bucket, free_numel - tensor.numel()
     return all_buckets
 
 
@@ -53,8 +53,8 @@ def copy_columns(matrix: Tensor, targets: list[Tensor]) -> None:
     if matrix.is_cuda and not torch.compiler.is_compiling():
         torch.split_with_sizes_copy(matrix, widths, dim=1, out=targets)
         return
-    for target, part in zip(targets, torch.split(matrix, widths, dim=1), strict=True):
-        target.copy_(part)
+    for target, chunk in zip(targets, torch.split(matrix, widths, dim=1), strict=True):
+        target.copy_(chunk)
 
 
 def device_vector(
@@ -81,10 +81,12 @@ def _cached_vector(
 
 
 @functools.lru_cache(maxsize=32)
-def column_to_neuron_index(neurons: tuple[int, ...], positions: tuple[int, ...], device: torch.device) -> Tensor:
+def column_to_neuron_index(
+    neuron_counts: tuple[int, ...], position_counts: tuple[int, ...], device: torch.device
+) -> Tensor:
     """Map each column to its neuron index, for layers [batch, neurons, positions] concatenated column-wise."""
-    columns = _cached_vector(positions, neurons, torch.int32, torch.device("cpu"))
-    return _upload(torch.repeat_interleave(columns), device)
+    columns_per_neuron = _cached_vector(position_counts, neuron_counts, torch.int32, torch.device("cpu"))
+    return _upload(torch.repeat_interleave(columns_per_neuron), device)
 
 
 def _upload(cpu_tensor: Tensor, device: torch.device) -> Tensor:
@@ -114,7 +116,7 @@ def weighted_sum(losses: Sequence[Tensor], weights: Sequence[float]) -> Tensor:
     if not losses or not all(isinstance(x, Tensor) and not x.dim() and x.device == losses[0].device for x in losses):
         # A custom regularizer may return a mix of CPU and GPU scalars, which can be added but not stacked.
         return sum((weight * x for weight, x in zip(weights, losses, strict=True)), start=torch.zeros((), device="cpu"))
-    stacked = torch.stack(list(losses))
+    stacked_losses = torch.stack(list(losses))
     if any(weight != 1 for weight in weights):
-        stacked = stacked * device_vector(weights, stacked.dtype, stacked.device)
-    return stacked.sum()
+        stacked_losses = stacked_losses * device_vector(weights, stacked_losses.dtype, stacked_losses.device)
+    return stacked_losses.sum()

@@ -35,7 +35,7 @@ class _ActivationInterceptor(TorchFunctionMode):
 
     def __init__(self, report: Callable[[Tensor], None]) -> None:
         super().__init__()
-        self._report = report
+        self._report = report  # called with the input of each activation function
         self._is_active = False
 
     def __torch_function__(self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: Any = None) -> Any:
@@ -77,7 +77,7 @@ class LayerHooks:
         receive: Callable[[str, tuple[Any, ...], Tensor, HookPoint | None], None],
     ) -> None:
         self._places, self._wants, self._receive = places, wants, receive
-        self._calls: dict[str, int] = {}
+        self._calls: dict[str, int] = {}  # index of each layer's next call in this forward pass
         self._waiting: list[tuple[str, tuple[Any, ...], HookPoint, int]] = []
         """Pending captures, as (layer name, inputs, hook point, remaining events to skip)."""
         self.functions_of_model: _ActivationInterceptor | None = None
@@ -117,25 +117,25 @@ class LayerHooks:
             self.functions_of_model = _ActivationInterceptor(lambda tensor: self._on_event(event, tensor))
 
     def _after_layer(self, name: str, inputs: tuple[Any, ...], output: Any) -> None:
-        places, call_index = self._places.get(name, ()), 0
-        if len(places) > 1:
+        hook_points, call_index = self._places.get(name, ()), 0
+        if len(hook_points) > 1:
             call_index = self._calls.get(name, 0)
-            self._calls[name] = min(call_index + 1, len(places) - 1)
+            self._calls[name] = min(call_index + 1, len(hook_points) - 1)
         if not self._wants(name):
             return
-        point = places[call_index] if places else None
-        if not places or (point is not None and point.event == ("output", name)):
+        point = hook_points[call_index] if hook_points else None
+        if not hook_points or (point is not None and point.event == ("output", name)):
             self._deliver(name, inputs, output, point)
         elif point is not None:
             self._waiting = [*self._waiting, (name, inputs, point, point.skipped)]
 
     def _on_event(self, event: Event, result: Any) -> None:
-        waiting, self._waiting = self._waiting, []
-        for name, inputs, point, to_skip in waiting:
+        pending_captures, self._waiting = self._waiting, []
+        for name, inputs, point, events_to_skip in pending_captures:
             if point.event != event:
-                self._waiting.append((name, inputs, point, to_skip))
-            elif to_skip:
-                self._waiting.append((name, inputs, point, to_skip - 1))
+                self._waiting.append((name, inputs, point, events_to_skip))
+            elif events_to_skip:
+                self._waiting.append((name, inputs, point, events_to_skip - 1))
             else:
                 self._deliver(name, inputs, result, point)
 

@@ -29,7 +29,7 @@ def linear_layers(model: nn.Module) -> Layers:
         name: module
         for name, module in model.named_modules()
         if isinstance(module, (nn.Linear, _ConvNd))
-        and not isinstance(module, NonDynamicallyQuantizableLinear)  # nn.MultiheadAttention only reads its weights
+        and not isinstance(module, NonDynamicallyQuantizableLinear)  # nn.MultiheadAttention never calls its out_proj
     }
 
 
@@ -46,13 +46,13 @@ def _is_dense(layer: nn.Module) -> bool:
 def adapter_aware_layers(model: nn.Module) -> Layers:
     """Return the linear and convolution layers, including GPT-2's `Conv1D`. A PEFT wrapper counts as one layer."""
     layers: Layers = {}
-    covered: set[nn.Module] = set()
+    nested_modules: set[nn.Module] = set()
     for name, module in model.named_modules():
-        base = _without_adapter(module)
-        is_called = not isinstance(base, NonDynamicallyQuantizableLinear)
-        if module not in covered and is_called and (_is_dense(base) or isinstance(base, _ConvNd)):
+        base_layer = _without_adapter(module)
+        runs_forward = not isinstance(base_layer, NonDynamicallyQuantizableLinear)
+        if module not in nested_modules and runs_forward and (_is_dense(base_layer) or isinstance(base_layer, _ConvNd)):
             layers[name] = module
-            covered.update(module.modules())
+            nested_modules.update(module.modules())
     return layers
 
 
@@ -91,19 +91,19 @@ def named_layers(
     Raises:
         UserError: a pattern matches no layer.
     """
-    all_modules, known = dict(model.named_modules()), among(model)
+    all_modules, candidates = dict(model.named_modules()), among(model)
     # Globs skip nn.Flatten: in an MLP, `features.*` would match only the flattened input, where a loss has no effect.
-    others = [name for name, module in all_modules.items() if not isinstance(module, nn.Flatten)]
-    selected: set[str] = set()
+    glob_names = [name for name, module in all_modules.items() if not isinstance(module, nn.Flatten)]
+    selected_names: set[str] = set()
     for pattern in patterns:
-        matches = [name for name in known if fnmatchcase(name, pattern)]
+        matches = [name for name in candidates if fnmatchcase(name, pattern)]
         matches = matches or (
-            [pattern] if pattern in all_modules else [name for name in others if fnmatchcase(name, pattern)]
+            [pattern] if pattern in all_modules else [name for name in glob_names if fnmatchcase(name, pattern)]
         )
         if not matches:
-            raise UserError(unmatched_pattern_message(pattern, known))
-        selected.update(matches)
-    return {name: module for name, module in all_modules.items() if name in selected}
+            raise UserError(unmatched_pattern_message(pattern, candidates))
+        selected_names.update(matches)
+    return {name: module for name, module in all_modules.items() if name in selected_names}
 
 
 def unmatched_pattern_message(pattern: str, known: Iterable[str]) -> str:
@@ -123,7 +123,7 @@ def layer_loss_weights(layers: Iterable[str], weights: dict[str, float]) -> dict
         if not any(fnmatchcase(name, pattern) for name in names):
             raise UserError(unmatched_pattern_message(pattern, names))
     return {
-        name: next((factor for pattern, factor in reversed(weights.items()) if fnmatchcase(name, pattern)), 1.0)
+        name: next((weight for pattern, weight in reversed(weights.items()) if fnmatchcase(name, pattern)), 1.0)
         for name in names
     }
 
@@ -136,8 +136,8 @@ def attribute_name(name: str) -> str:
 def output_width(layer: nn.Module) -> int | None:
     """Number of units or channels of a layer's output; None if unknown."""
     for attribute in ("out_features", "out_channels", "num_features", "nf"):
-        if isinstance(count := getattr(layer, attribute, None), int):
-            return count
+        if isinstance(width := getattr(layer, attribute, None), int):
+            return width
     return None
 
 
@@ -178,13 +178,13 @@ def device_and_dtype(layer: nn.Module, model: nn.Module) -> tuple[torch.device, 
 @contextmanager
 def eval_mode(model: nn.Module) -> Iterator[None]:
     """Run the model in eval mode without gradients, then restore each module's training flag."""
-    modes = [(module, module.training) for module in model.modules()]
+    training_flags = [(module, module.training) for module in model.modules()]
     model.eval()
     try:
         with torch.no_grad():
             yield
     finally:
-        for module, training in modes:
+        for module, training in training_flags:
             module.training = training
 
 
@@ -231,7 +231,7 @@ def probe(model: nn.Module, layers: Layers, example_inputs: Tensor) -> dict[str,
     Raises:
         UserError: a layer is not called.
     """
-    recorded: dict[str, list[tuple[Tensor, Tensor]]] = {name: [] for name in layers}
+    calls_by_layer: dict[str, list[tuple[Tensor, Tensor]]] = {name: [] for name in layers}
 
     def make_hook(name: str) -> Any:
         def hook(module: nn.Module, inputs: tuple[Tensor, ...], output: Any) -> None:
@@ -241,25 +241,25 @@ def probe(model: nn.Module, layers: Layers, example_inputs: Tensor) -> dict[str,
                     f"got a {type(output).__name__} from layer {name!r}, expected a tensor; leave this layer out of"
                     " `layers`"
                 )
-            recorded[name].append((inputs[0], tensor.clone()))
+            calls_by_layer[name].append((inputs[0], tensor.clone()))
 
         return hook
 
-    def run() -> None:
-        for calls in recorded.values():
+    def run_forward() -> None:
+        for calls in calls_by_layer.values():
             calls.clear()
         handles = [layer.register_forward_hook(make_hook(name)) for name, layer in layers.items()]
         run_with_hooks(model, example_inputs, handles)
 
-    try_without_cpu_autocast(run)
-    check_layers_called([name for name, calls in recorded.items() if not calls])
-    return recorded
+    try_without_cpu_autocast(run_forward)
+    check_layers_called([name for name, calls in calls_by_layer.items() if not calls])
+    return calls_by_layer
 
 
-def check_layers_called(missed: list[str]) -> None:
+def check_layers_called(uncalled_layers: list[str]) -> None:
     """Raise a `UserError` if the forward pass on `example_inputs` skipped any selected layer."""
-    if missed:
+    if uncalled_layers:
         raise UserError(
-            f"these layers are not called in the forward pass on example_inputs: {', '.join(missed)}; select other"
-            " layers with the option `layers`"
+            f"these layers are not called in the forward pass on example_inputs: {', '.join(uncalled_layers)}; select"
+            " other layers with the option `layers`"
         )

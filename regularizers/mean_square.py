@@ -15,7 +15,7 @@ from gosgd.regularizers.padding import broadcastable_mask
 
 
 class MeanSquareConfig(RegularizerConfig):
-    """Options of `mean_square`."""
+    """Options of `mean_square`, an L2 penalty on pre-activations."""
 
     name: Literal["mean_square"] = "mean_square"
 
@@ -34,14 +34,13 @@ class MeanSquare(Regularizer):
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Any:
         """Return the sum of squares, with a precomputed gradient, and the number of non-padding elements."""
-        count = output.numel()
-        scale = self.scale(layer, output, count) / count  # the loss is this sum divided by `count`
+        numel = output.numel()
+        scale = self.scale(layer, output, numel) / numel  # the loss is this sum divided by `numel`
         y, mask = output.detach(), self._token_mask
         if mask is not None:
             y = torch.where(broadcastable_mask(mask, y), y, 0.0)
-        total = loss_with_gradient(output, at_least_float32(y).square().sum(), y * (2 * scale), scale=scale)
-        return total, count if mask is None else mask.sum().clamp_min(1) * (count // mask.numel())
+        sum_of_squares = loss_with_gradient(output, at_least_float32(y).square().sum(), y * (2 * scale), scale=scale)
+        return sum_of_squares, numel if mask is None else mask.sum().clamp_min(1) * (numel // mask.numel())
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
-        """Mean square of each layer over all its calls."""
         return layer_means(seen)

@@ -83,27 +83,29 @@ class MutualInformation(Regularizer):
                 "mutual_information: got a model with several inputs, expected a model with a single input tensor"
             )
         ((x, logits),) = probe(model, {"": model}, example_inputs)[""]
-        self._classes = logits.shape[1]
-        size = flatten_for_critic(x, MAX_INPUT_RESOLUTION).shape[1] if self.options.toward == "input" else self._classes
+        self._classes = logits.shape[1]  # number of classes
+        x_dim = (
+            flatten_for_critic(x, MAX_INPUT_RESOLUTION).shape[1] if self.options.toward == "input" else self._classes
+        )
         critics: dict[str, Critic] = {}
         self._trainers: dict[str, CriticTrainer] = {}
         for name, layer in self.layers.items():
             device, dtype = device_and_dtype(layer, model)
             with torch.random.fork_rng(devices=[]):
                 torch.manual_seed(0)  # the initial critic is the same in all workers
-                width = flatten_for_critic(
+                feature_dim = flatten_for_critic(
                     torch.zeros(1, *self._places_of(name)[0].shape[1:], device="cpu"), self.options.side
                 ).shape[1]
-                critics[name] = Critic(size, width, self.options.hidden, self.options.rank).to(device, dtype)
+                critics[name] = Critic(x_dim, feature_dim, self.options.hidden, self.options.rank).to(device, dtype)
             self._trainers[name] = CriticTrainer(critics[name], self.options.rate, self.options.critic_lr)
         if self.options.exchange_critic:
             # Register buffers, because parameters would also be handled by DDP and trained by the model's optimizer.
-            exchanged = nn.ModuleDict({attribute_name(name): critic for name, critic in critics.items()})
-            for name, parameter in exchanged.named_parameters():
+            critic_modules = nn.ModuleDict({attribute_name(name): critic for name, critic in critics.items()})
+            for name, parameter in critic_modules.named_parameters():
                 self.register_buffer(attribute_name(name), parameter)
         self._input: Tensor | None = None
-        self._pairs: dict[str, list[tuple[Tensor, Tensor]]] = {}
-        self.estimates: dict[str, Tensor] = {}
+        self._pairs: dict[str, list[tuple[Tensor, Tensor]]] = {}  # (input or label, features) to train the critics on
+        self.estimates: dict[str, Tensor] = {}  # latest mutual information estimate per layer
         self._handles.append(model.register_forward_pre_hook(self._input_hook(model)))
 
     @property
@@ -116,8 +118,8 @@ class MutualInformation(Regularizer):
         layers = super().find(model)
         if self.options.layers is not None:
             return layers
-        last = next(reversed(layers))
-        return {last: layers[last]}
+        last_name = next(reversed(layers))
+        return {last_name: layers[last_name]}
 
     def _input_hook(self, model: nn.Module) -> Any:
         def hook(module: nn.Module, inputs: tuple[Tensor, ...]) -> None:
@@ -130,9 +132,9 @@ class MutualInformation(Regularizer):
         """Return the flattened activations plus Gaussian noise, shape [batch, features]."""
         if self._token_mask is not None:
             output = torch.where(broadcastable_mask(self._token_mask, output), output, 0.0)
-        clean = flatten_for_critic(output.clone(), self.options.side)  # later layers may change `output` in place
-        scale: float = self.options.variance**0.5
-        return clean + scale * torch.randn_like(clean)
+        features = flatten_for_critic(output.clone(), self.options.side)  # later layers may change `output` in place
+        noise_std: float = self.options.variance**0.5
+        return features + noise_std * torch.randn_like(features)
 
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
         """Return each layer's mutual information bound, averaged over calls and negated for `toward: label`.
@@ -176,7 +178,6 @@ class MutualInformation(Regularizer):
                     self._trainers[name].step(x, t)
 
     def get_extra_state(self) -> dict[str, Any]:
-        """State of the critics, their optimizers and moving averages."""
         return {name: trainer.state_dict() for name, trainer in self._trainers.items()}
 
     def set_extra_state(self, state: dict[str, Any]) -> None:

@@ -40,8 +40,8 @@ def update_log_ema(log_average: Tensor, marginal: Tensor, rate: float) -> Tensor
         log_average: logarithm of the previous average, a scalar; -inf before the first batch.
     """
     log_batch_mean = log_mean_exp(marginal.detach())
-    updated = torch.logaddexp(log_average + math.log1p(-rate), log_batch_mean + math.log(rate))
-    return torch.where(log_average.isfinite(), updated, log_batch_mean)
+    new_log_average = torch.logaddexp(log_average + math.log1p(-rate), log_batch_mean + math.log(rate))
+    return torch.where(log_average.isfinite(), new_log_average, log_batch_mean)
 
 
 def corrected_bound(joint: Tensor, marginal: Tensor, log_average: Tensor) -> Tensor:
@@ -53,16 +53,16 @@ def corrected_bound(joint: Tensor, marginal: Tensor, log_average: Tensor) -> Ten
         joint, marginal: see `donsker_varadhan`.
         log_average: logarithm of the moving average of mean exp(marginal), updated with this batch.
     """
-    value = donsker_varadhan(joint, marginal).detach()
+    bound = donsker_varadhan(joint, marginal).detach()
     surrogate = joint.mean() - (marginal - log_average).exp().mean()
-    return value + surrogate - surrogate.detach()
+    return bound + surrogate - surrogate.detach()
 
 
 def split_joint_marginal(scores: Tensor) -> tuple[Tensor, Tensor]:
     """Split a score matrix [K, K] into positive pairs (the diagonal) and negative pairs (all other entries)."""
-    count = len(scores)
+    batch_size = len(scores)
     # After dropping the first element and reshaping to rows of K + 1, the diagonal is the last column.
-    off_diagonal = scores.flatten()[1:].view(count - 1, count + 1)[:, :-1]
+    off_diagonal = scores.flatten()[1:].view(batch_size - 1, batch_size + 1)[:, :-1]
     return scores.diagonal(), off_diagonal.flatten()
 
 
@@ -81,26 +81,26 @@ class Critic(nn.Module):
 
     def __init__(self, inputs: int, features: int, hidden: int = 64, rank: int = 16) -> None:
         super().__init__()
-        self.sides = nn.ModuleList(nn.Linear(size, hidden + rank) for size in (inputs, features))
-        self.tops = nn.ModuleList(nn.Linear(hidden, rank + 1) for _ in range(2))
+        self.sides = nn.ModuleList(nn.Linear(size, hidden + rank) for size in (inputs, features))  # input layers
+        self.tops = nn.ModuleList(nn.Linear(hidden, rank + 1) for _ in range(2))  # output layers for x and t
         self._hidden, self._rank = hidden, rank
 
-    def _embed(self, batch: Tensor, side: int) -> tuple[Tensor, Tensor]:
-        hidden, linear_part = self.sides[side](batch).split([self._hidden, self._rank], 1)
-        nonlinear_part, unary_term = self.tops[side](torch.nn.functional.silu(hidden)).split([self._rank, 1], 1)
+    def _embed(self, batch: Tensor, branch: int) -> tuple[Tensor, Tensor]:
+        hidden, linear_part = self.sides[branch](batch).split([self._hidden, self._rank], 1)
+        nonlinear_part, unary_term = self.tops[branch](torch.nn.functional.silu(hidden)).split([self._rank, 1], 1)
         embedding = linear_part + nonlinear_part
         return embedding, unary_term - 0.5 * embedding.square().sum(1, keepdim=True)
 
     def forward(self, x: Tensor, t: Tensor) -> Tensor:
         """Scores of every x with every t: [K, inputs], [L, features] -> [K, L]."""
-        left, x_term = self._embed(x, 0)
-        right, t_term = self._embed(t, 1)
-        scores: Tensor = left @ right.mT + x_term + t_term.mT
+        x_embedding, x_term = self._embed(x, 0)
+        t_embedding, t_term = self._embed(t, 1)
+        scores: Tensor = x_embedding @ t_embedding.mT + x_term + t_term.mT
         return scores
 
 
 class CriticTrainer:
-    """Trains a critic with Adam, using MINE's moving average to reduce the bias of the gradient.
+    """Trains a mutual information critic with Adam, using a moving average to reduce the bias of the gradient.
 
     Args:
         critic: `critic(x, t)` returns the scores [K, K] of all pairs.
@@ -114,7 +114,7 @@ class CriticTrainer:
 
     @torch.enable_grad()
     def step(self, x: Tensor, t: Tensor) -> Tensor:
-        """Take one step that increases the corrected bound, and return the bound before the step."""
+        """Take one step that maximizes the mutual information bound, and return the bound before the step."""
         joint, marginal = split_joint_marginal(self.critic(x.detach(), t.detach()))
         self.log_average = update_log_ema(self.log_average.to(marginal), marginal, self.rate)
         bound = corrected_bound(joint, marginal, self.log_average)
@@ -162,14 +162,14 @@ def estimate(
         torch.manual_seed(0)
         critic = Critic(x.shape[1], t.shape[1]).to(x)
     trainer = CriticTrainer(critic, lr=lr)
-    best = 0.0
+    best_bound = 0.0
     for step in range(steps):
         for group in trainer.optimizer.param_groups:
             group["lr"] = 0.5 * lr * (1 + math.cos(math.pi * step / steps))
         trainer.step(*sample(batch_size))
         if unseen is not None and (step + 1) % max(1, steps // NUM_VALIDATIONS) == 0:
-            best = max(best, _evaluate_bound(critic, unseen, batch_size))
-    return _evaluate_bound(critic, sample, batch_size) if unseen is None else best
+            best_bound = max(best_bound, _evaluate_bound(critic, unseen, batch_size))
+    return _evaluate_bound(critic, sample, batch_size) if unseen is None else best_bound
 
 
 @torch.no_grad()

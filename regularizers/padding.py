@@ -18,34 +18,30 @@ class PaddingMaskTracker:
     """Captures the `attention_mask` argument of a model and of any Hugging Face submodels.
 
     The most recently passed mask applies, so an encoder and a decoder each use their own mask.
-
-    Attributes:
-        given: fallback mask [batch, seq] for forward passes without an `attention_mask`.
-        has_seen_mask: whether the model has ever received an `attention_mask`.
     """
 
     def __init__(self, model: nn.Module) -> None:
-        self.given: Tensor | None = None
+        self.given: Tensor | None = None  # fallback mask [batch, seq] for forward passes without an `attention_mask`
         self.has_seen_mask = False
         self.handles: list[RemovableHandle] = []
-        self._argument: Tensor | None = None
-        self._is_passed = False
-        self._indexed: tuple[Tensor, tuple[Tensor, ...]] | None = None
+        self._argument: Tensor | None = None  # the most recent `attention_mask` argument
+        self._is_passed = False  # whether this forward pass has received an `attention_mask`
+        self._indexed: tuple[Tensor, tuple[Tensor, ...]] | None = None  # cached (mask, its nonzero indices)
         for module in model.modules():
             if not isinstance(module, torch.jit.ScriptModule):
-                names = (
+                arg_names = (
                     list(inspect.signature(type(module).forward).parameters)[1:] if _has_python_forward(module) else []
                 )
-                if module is model or {MASK_ARGUMENT, "input_ids"} <= set(names):
-                    self._register_hook(module, names, module is model)
+                if module is model or {MASK_ARGUMENT, "input_ids"} <= set(arg_names):
+                    self._register_hook(module, arg_names, module is model)
 
-    def _register_hook(self, module: nn.Module, names: list[str], is_outermost: bool) -> None:
-        position = names.index(MASK_ARGUMENT) if MASK_ARGUMENT in names else None
+    def _register_hook(self, module: nn.Module, arg_names: list[str], is_root: bool) -> None:
+        arg_index = arg_names.index(MASK_ARGUMENT) if MASK_ARGUMENT in arg_names else None
 
         def capture_mask(args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-            if is_outermost:
+            if is_root:
                 self._argument, self._is_passed = None, False
-            mask = args[position] if position is not None and position < len(args) else kwargs.get(MASK_ARGUMENT)
+            mask = args[arg_index] if arg_index is not None and arg_index < len(args) else kwargs.get(MASK_ARGUMENT)
             if mask is None:
                 self._argument = None
             elif isinstance(mask, Tensor) and mask.dim() == 2:  # ignore masks expanded from an earlier 2D mask

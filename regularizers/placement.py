@@ -13,9 +13,9 @@ from gosgd.regularizers.layer_selection import Layers, adapter_aware_layers, is_
 def activated_layers(model: nn.Module, flow: ForwardTrace) -> Layers:
     """Return the layers that feed an activation function, excluding the logits even if a sigmoid follows them."""
     layers = {name: layer for name, layer in adapter_aware_layers(model).items() if name in flow}
-    last = max(layers, key=lambda name: flow[name][-1].time, default=None)
-    if last is not None and is_head(layers[last]) and len(flow[last]) == 1:
-        del layers[last]
+    last_name = max(layers, key=lambda name: flow[name][-1].time, default=None)
+    if last_name is not None and is_head(layers[last_name]) and len(flow[last_name]) == 1:
+        del layers[last_name]
     return {name: layer for name, layer in layers.items() if any(call.activated for call in flow[name])}
 
 
@@ -34,9 +34,9 @@ def choose_hook_points(calls: Sequence[TracedModuleCall], at_activation: bool) -
 
 
 def describe_hook_point(model: nn.Module, layer: str, place: HookPoint) -> str:
-    """Describe a hook point, for example `16 units, the output of bn1 (BatchNorm2d)`."""
+    """Describe a hook point, for example `16 num_units, the output of bn1 (BatchNorm2d)`."""
     kind, name = place.event
-    module = f"{name or 'the model'} ({type(model.get_submodule(name)).__name__})"
-    location = f"the input of an activation function in {module}" if kind == "function" else f"the {kind} of {module}"
-    units = place.shape[place.axis] if len(place.shape) > 1 else 1
-    return f"{units:,} units, {'its own output' if place.event == ('output', layer) else location}"
+    label = f"{name or 'the model'} ({type(model.get_submodule(name)).__name__})"
+    location = f"the input of an activation function in {label}" if kind == "function" else f"the {kind} of {label}"
+    num_units = place.shape[place.axis] if len(place.shape) > 1 else 1
+    return f"{num_units:,} units, {'its own output' if place.event == ('output', layer) else location}"

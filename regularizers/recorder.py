@@ -20,18 +20,13 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 class Observation(NamedTuple):
-    """The activations captured for one call of a layer.
-
-    Attributes:
-        has_units_last: whether `output` is [batch, ..., features] rather than [batch, channels, ...].
-        mask: padding mask [batch, seq]; False marks padding.
-    """
+    """The activations captured for one call of a layer."""
 
     layer: str
     inputs: tuple[Any, ...]
     output: Tensor
-    has_units_last: bool
-    mask: Tensor | None
+    has_units_last: bool  # whether `output` is [batch, ..., features] rather than [batch, channels, ...]
+    mask: Tensor | None  # [batch, seq]; False marks padding
 
 
 class Recorder:
@@ -39,24 +34,23 @@ class Recorder:
 
     Attributes:
         before_first_pass: one-time callback that gets the model's arguments before the first pass with gradients.
-        masked: the layers that had a padding mask in the last forward pass.
     """
 
     def __init__(self, model: nn.Module, observe: Callable[[Observation], Any]) -> None:
         self.model = model
         self.padding = PaddingMaskTracker(model)
         self.before_first_pass: Callable[[tuple[Any, ...], dict[str, Any]], None] | None = None
-        self.masked: set[str] = set()
+        self.masked: set[str] = set()  # layers that had a padding mask in the last forward pass
         self._observe = observe
         self._layers: Layers = {}
-        self._untraced: Layers = {}
-        self._includes_frozen = False
+        self._untraced: Layers = {}  # layers that the traced forward pass did not call
+        self._includes_frozen = False  # whether to also record layers that are in eval mode
         self._hooks = LayerHooks(model, {}, {}, self._wants, self._receive)
-        self._seen: dict[str, list[Any]] = {}
-        self._deferred: list[Observation] = []
-        self._missed: dict[str, None] = {}
+        self._seen: dict[str, list[Any]] = {}  # results of `observe`, by layer name
+        self._deferred: list[Observation] = []  # captured in compiled or checkpointed code, and processed afterwards
+        self._missed: dict[str, None] = {}  # ordered set of the untraced layers that this pass called
         self._has_run = self._has_gradients = False
-        self._warned: set[str] = set()
+        self._warned: set[str] = set()  # warning messages that were already logged
         self._handles = [
             model.register_forward_pre_hook(make_module_hook(model, self._begin), prepend=True, with_kwargs=True),
             model.register_forward_hook(make_module_hook(model, self._end), always_call=True),
@@ -96,17 +90,17 @@ class Recorder:
             return False
         layer = self._layers[name]
         may_be_frozen = self._includes_frozen or isinstance(layer, nn.modules.batchnorm._BatchNorm)
-        is_trained = layer.training or (may_be_frozen and self.model.training)
+        is_training = layer.training or (may_be_frozen and self.model.training)
         if not torch.compiler.is_compiling():
             if _is_in_backward_pass():
                 return False
-            if is_trained and self._has_gradients and _is_in_autograd_function():
+            if is_training and self._has_gradients and _is_in_autograd_function():
                 raise UserError(
                     f"layer {name!r} runs under reentrant checkpointing, where a loss on its output would have no"
                     " gradient; pass use_reentrant=False to checkpoint()"
                 )
         self._has_run = True
-        if not (is_trained and torch.is_grad_enabled()):
+        if not (is_training and torch.is_grad_enabled()):
             return False
         if name in self._untraced:
             self._missed[name] = None
@@ -114,7 +108,7 @@ class Recorder:
 
     def _receive(self, name: str, inputs: tuple[Any, ...], output: Tensor, point: HookPoint | None) -> None:
         features_last = is_features_last(self._layers[name], output) if point is None else point.axis == -1
-        # Defer `observe` in a checkpointed block, whose recomputation must match in saved tensors and RNG use.
+        # Defer `observe` under activation checkpointing, because the recomputation would skip it and so differ.
         if torch.compiler.is_compiling() or self._deferred or _has_saved_tensors_hooks():
             self._deferred.append(Observation(name, inputs, output.clone(), features_last, self.padding.mask))
         else:
@@ -158,22 +152,22 @@ class Recorder:
             )
         while self._deferred:
             self._record(self._deferred.pop(0))
-        if missed := [*self._missed, *self._hooks.unfinished()]:
+        if missed_layers := [*self._missed, *self._hooks.unfinished()]:
             self.warn_once(
                 "these layers are not regularized, because this batch and example_inputs do not take the same path"
                 " through the model: %s; select modules with the options `layers` and `at: layer`",
-                ", ".join(missed),
+                ", ".join(missed_layers),
             )
         if self._seen and self.before_first_pass is not None:
             self.warn_once(
                 "submodules were called instead of the whole model, so the regularizer sees the output of each layer"
                 " before any normalization that follows it; pass example_inputs, or at='layer'"
             )
-        seen, masked = self._seen, self.masked
+        observations, masked_layers = self._seen, self.masked
         self._clear()
         self.padding.reset()
-        self.masked = masked
-        return seen
+        self.masked = masked_layers
+        return observations
 
     def warn_once(self, text: str, *arguments: object) -> None:
         if text not in self._warned:

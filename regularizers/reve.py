@@ -1,6 +1,6 @@
-"""REVE: an upper bound on H(Z) + H(C | Z) as a loss (Blot's thesis, chapter 5, with its equation numbers).
+"""The REVE regularizer (Blot's thesis, chapter 5), which minimizes an upper bound on the entropies H(Z) + H(C | Z).
 
-Z is the part of the representation that the classifier uses.
+Z is the part of the representation that the classifier uses, and C is the class. Equation numbers refer to the thesis.
 """
 
 from __future__ import annotations
@@ -65,11 +65,11 @@ def reve_loss_from_samples(
         targets: class labels, [K].
         pooling: how the model pools its logits over positions.
     """
-    scores = functional.linear(z, weight, bias)
+    logits = functional.linear(z, weight, bias)
     if pooling != "none":
-        scores = max_plus_min(scores) if pooling == "max_plus_min" else scores.mean(-2)
+        logits = max_plus_min(logits) if pooling == "max_plus_min" else logits.mean(-2)
     labels = targets.expand(len(z), -1).flatten()
-    classification_loss = functional.cross_entropy(scores.flatten(0, 1), labels)
+    classification_loss = functional.cross_entropy(logits.flatten(0, 1), labels)
     samples = z.flatten(0, -2)
     return classification_loss - log_density(samples, mixture, floor).sum() / len(samples)
 
@@ -104,7 +104,7 @@ def reve_loss(
 
 
 class ReveConfig(RegularizerConfig):
-    """Options of `reve`.
+    """Options of `reve`, which limits the entropy of the features that the classifier uses.
 
     Attributes:
         layers: name of the classifier, if it is not the model's last linear layer or 1×1 convolution.
@@ -129,11 +129,11 @@ class ReveConfig(RegularizerConfig):
 
 
 class _PerTokenLogits(NamedTuple):
-    """Input h [batch, seq, features], logits [batch, seq, classes] and padding mask of a per-token classifier."""
+    """The tensors of a classifier that is applied to every token."""
 
-    h: Tensor
-    scores: Tensor
-    mask: Tensor | None
+    h: Tensor  # classifier input, [batch, seq, features]
+    scores: Tensor  # logits, [batch, seq, classes]
+    mask: Tensor | None  # [batch, seq]; False marks padding
 
 
 @REGULARIZERS.register(ReveConfig)
@@ -150,19 +150,19 @@ class Reve(Regularizer):
 
     def __init__(self, model: nn.Module, *, example_inputs: Any = None, **options: Any) -> None:
         super().__init__(model, example_inputs=example_inputs, **options)
-        (self._name,) = self.layers
-        self._batches = 0
-        self._last_called: str | None = None
-        self._order_hooks: list[RemovableHandle] = []
+        (self._name,) = self.layers  # name of the classifier layer
+        self._batches = 0  # number of batches seen
+        self._last_called: str | None = None  # name of the most recently called linear layer
+        self._order_hooks: list[RemovableHandle] = []  # used to verify that the classifier is called last
         if self.options.layers is None:
             self._order_hooks = [
                 layer.register_forward_hook(self._order_hook(name, layer))
                 for name, layer in linear_layers(model).items()
             ]
             self._handles += self._order_hooks
-        self._basis: Tensor | None = None  # not a buffer: averaging it across workers would not give a basis
+        self._basis: Tensor | None = None  # classifier's row-space basis; as a buffer, workers would average it
         self._logits: Tensor | None = None
-        self._selects_token: bool | None = None
+        self._selects_token: bool | None = None  # whether the model returns one token's logits; None until known
         self._handles.append(model.register_forward_hook(make_module_hook(model, self._keep_logits)))
 
     @property
@@ -191,16 +191,16 @@ class Reve(Regularizer):
         Raises:
             UserError: the model has no linear layer, or the options contain several layers.
         """
-        named = self.options.layers is not None
-        layers = named_layers(model, self.options.layers or []) if named else linear_layers(model)
+        has_layers_option = self.options.layers is not None
+        layers = named_layers(model, self.options.layers or []) if has_layers_option else linear_layers(model)
         name = next(reversed(layers), None)
         if name is None or not is_head(layers[name]) or getattr(layers[name], "groups", 1) != 1:
-            got = "no linear layer" if name is None else f"{name!r} ({type(layers[name]).__name__})"
+            description = "no linear layer" if name is None else f"{name!r} ({type(layers[name]).__name__})"
             raise UserError(
-                f"got {got} at the end of {type(model).__name__}, expected a linear layer or a 1x1 convolution that"
-                " returns the logits; select that layer for REVE with layers: [NAME]"
+                f"got {description} at the end of {type(model).__name__}, expected a linear layer or a 1x1 convolution"
+                " that returns the logits; select that layer for REVE with layers: [NAME]"
             )
-        if named and len(layers) > 1:
+        if has_layers_option and len(layers) > 1:
             raise UserError(
                 f"REVE applies to a single layer, but got layers {', '.join(layers)}; name only the layer that returns"
                 " the logits"
@@ -220,25 +220,25 @@ class Reve(Regularizer):
         return hook
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> Tensor | _PerTokenLogits:
-        """Input of the classifier, [K, D] or [K, positions, D]."""
-        h = at_least_float32(inputs[0])
+        """Return the classifier's input, [batch, features] or [batch, positions, features]."""
+        features = at_least_float32(inputs[0])
         if not isinstance(self.layers[layer], nn.Linear):
-            return h.flatten(2).mT
-        if h.dim() == 3:
-            return _PerTokenLogits(h, output.detach(), self._token_mask)
-        return h.flatten(1, -2) if h.dim() > 2 else h
+            return features.flatten(2).mT
+        if features.dim() == 3:
+            return _PerTokenLogits(features, output.detach(), self._token_mask)
+        return features.flatten(1, -2) if features.dim() > 2 else features
 
-    def _representation(self, observed: Tensor | _PerTokenLogits) -> Tensor:
+    def _representation(self, observation: Tensor | _PerTokenLogits) -> Tensor:
         """Return the classifier's input, restricted to the token whose logits the model returned, if there is one.
 
         GPT-2 and Llama sequence classifiers compute logits for all tokens, but return only the last token's logits.
         """
-        if isinstance(observed, Tensor):
-            return observed
-        h, scores, mask = observed
-        if self._logits is not None and self._logits.shape == scores[:, 0].shape:
-            matches = (scores == self._logits[:, None]).all(2)
-            if self._selects_token is None and scores.isfinite().all() and not matches.all():
+        if isinstance(observation, Tensor):
+            return observation
+        h, token_logits, mask = observation
+        if self._logits is not None and self._logits.shape == token_logits[:, 0].shape:
+            matches = (token_logits == self._logits[:, None]).all(2)
+            if self._selects_token is None and token_logits.isfinite().all() and not matches.all():
                 self._selects_token = bool(matches.any(1).all())  # checked only once, because it synchronizes
             if self._selects_token is not False:
                 # In half precision, several positions may have equal logits. Take the last one that is not padding.
@@ -275,15 +275,15 @@ class Reve(Regularizer):
     def _loss(self, h: Tensor, targets: Tensor) -> Tensor:
         options, head = self.options, self.layers[self._name]
         weight, bias = _weight_and_bias(head)
-        scale = options.variance**0.5
+        noise_std = options.variance**0.5
         if options.variable == "y":
-            z = h + scale * torch.randn(options.draws, *h.shape, dtype=h.dtype, device=h.device)
+            z = h + noise_std * torch.randn(options.draws, *h.shape, dtype=h.dtype, device=h.device)
         else:
             # Sampling in the row space is equivalent to projecting full noise, but needs fewer random numbers.
             basis = self._row_space(head).to(h)
             coordinates = h @ basis
             noise = torch.randn(options.draws, *coordinates.shape, dtype=h.dtype, device=h.device)
-            z = (coordinates + scale * noise) @ basis.mT
+            z = (coordinates + noise_std * noise) @ basis.mT
         return reve_loss_from_samples(
             z,
             weight.to(h.dtype),

@@ -26,21 +26,21 @@ def row_space(weight: Tensor) -> Tensor:
     Returns:
         [D, min(C, D)], in the dtype of `weight`.
     """
-    classes, features = weight.shape
+    num_classes, num_features = weight.shape
     # Tolerance as in numpy.linalg.matrix_rank, but never with half-precision eps, which could drop all directions.
-    rtol = max(classes, features) * torch.finfo(torch.promote_types(weight.dtype, torch.float32)).eps
+    rtol = max(num_classes, num_features) * torch.finfo(torch.promote_types(weight.dtype, torch.float32)).eps
     # Replace NaN so that divergence is reported by the loss check instead of failing here. MPS has no float64.
     weight64 = (weight.cpu() if weight.device.type == "mps" else weight).nan_to_num().double()
     if weight.is_cuda and weight.dtype != torch.float64:
         return _row_space_without_sync(weight64, rtol).to(weight)
-    if weight.dtype == torch.float64 or classes > features:
-        _, values, basis = torch.linalg.svd(weight64, full_matrices=False)
-        significant = values > rtol * values[0]
-        return torch.where(significant[:, None], basis, 0.0).mT.to(weight).contiguous()
-    eigenvalues, vectors = torch.linalg.eigh(weight64 @ weight64.mT)
-    significant = eigenvalues > rtol**2 * eigenvalues[-1]
-    scale = torch.where(significant, eigenvalues.clamp_min(torch.finfo(torch.float64).tiny).rsqrt(), 0.0)
-    row_basis: Tensor = weight64.mT @ (vectors * scale)
+    if weight.dtype == torch.float64 or num_classes > num_features:
+        _, singular_values, basis = torch.linalg.svd(weight64, full_matrices=False)
+        rank_mask = singular_values > rtol * singular_values[0]
+        return torch.where(rank_mask[:, None], basis, 0.0).mT.to(weight).contiguous()
+    eigenvalues, eigenvectors = torch.linalg.eigh(weight64 @ weight64.mT)
+    rank_mask = eigenvalues > rtol**2 * eigenvalues[-1]
+    scale = torch.where(rank_mask, eigenvalues.clamp_min(torch.finfo(torch.float64).tiny).rsqrt(), 0.0)
+    row_basis: Tensor = weight64.mT @ (eigenvectors * scale)
     return row_basis.to(weight)
 
 
@@ -54,13 +54,13 @@ def _row_space_without_sync(weight: Tensor, rtol: float) -> Tensor:
     gram = weight @ weight.mT if is_wide else weight.mT @ weight
     epsilon = (rtol**2 * torch.linalg.vector_norm(gram)).clamp_min(torch.finfo(gram.dtype).tiny)
     identity = torch.eye(len(gram), dtype=gram.dtype, device=gram.device)
-    lower, _ = torch.linalg.cholesky_ex(torch.addcmul(gram, epsilon, identity))
-    rows: Tensor = torch.linalg.solve_triangular(lower, weight if is_wide else gram, upper=False)
+    cholesky_factor, _ = torch.linalg.cholesky_ex(torch.addcmul(gram, epsilon, identity))
+    rows: Tensor = torch.linalg.solve_triangular(cholesky_factor, weight if is_wide else gram, upper=False)
     if not is_wide:  # (Wᵀ W + εI)⁻¹ Wᵀ W has the singular values σ² / (σ² + ε)
-        rows = torch.linalg.solve_triangular(lower.mT, rows, upper=True)
+        rows = torch.linalg.solve_triangular(cholesky_factor.mT, rows, upper=True)
     for _ in range(2):
-        squares = rows @ rows.mT
-        rows = torch.addmm(squares, squares, squares, beta=2.5, alpha=-1.5) @ rows
+        row_gram = rows @ rows.mT
+        rows = torch.addmm(row_gram, row_gram, row_gram, beta=2.5, alpha=-1.5) @ rows
     return rows.mT
 
 
@@ -102,9 +102,9 @@ class FactoredLinear(nn.Linear):
             )
         self.in_features, self.out_features = linear.in_features, linear.out_features
         left, scale, right = torch.linalg.svd(linear.weight.detach(), full_matrices=False)
-        self.left = nn.Parameter(left.contiguous())
-        self.scale = nn.Parameter(scale.contiguous())
-        self.right = nn.Parameter(right.mT.contiguous())
+        self.left = nn.Parameter(left.contiguous())  # left singular vectors U
+        self.scale = nn.Parameter(scale.contiguous())  # singular values s
+        self.right = nn.Parameter(right.mT.contiguous())  # right singular vectors V
         self.bias = linear.bias
 
     @property

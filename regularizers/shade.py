@@ -1,4 +1,4 @@
-"""SHADE: the variance of each neuron within its mode as a loss (Blot's thesis, chapter 4)."""
+"""The SHADE regularizer (Blot's thesis, chapter 4): penalizes a neuron's variance when active and when inactive."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ from gosgd.regularizers.layer_selection import attribute_name, device_and_dtype,
 from gosgd.utils.compile_with_fallback import CompiledWithFallback
 from gosgd.utils.errors import UserError
 
-Form = Literal["exp", "sigmoid"]
+Form = Literal["exp", "sigmoid"]  # formula for the probability that a neuron is active
 Reduction = Literal["mean", "sum"]
 
 
 class ShadeConfig(RegularizerConfig):
-    """Options of `shade`.
+    """Options of `shade`, which pulls each pre-activation towards the mean of its mode (active or inactive).
 
     Attributes:
         form: formula of p(B = 1 | y): `exp`, 1 - exp(-ReLU(y)), or `sigmoid`.
@@ -66,10 +66,10 @@ def shade_loss(y: Tensor, mu0: Tensor, mu1: Tensor, form: Form = "exp", reductio
         form: formula for p(B = 1 | y); see `ShadeConfig`.
         reduction: how to reduce over the samples.
     """
-    low, high = (_broadcastable(mu.detach(), y) for mu in (mu0, mu1))
+    inactive_mean, active_mean = (_broadcastable(mu.detach(), y) for mu in (mu0, mu1))
     p0, p1 = mode_probabilities(y, form)
-    total = (p0 * (y - low).square() + p1 * (y - high).square()).sum()
-    return total / (y.numel() // mu0.numel()) if reduction == "mean" else total
+    total_loss = (p0 * (y - inactive_mean).square() + p1 * (y - active_mean).square()).sum()
+    return total_loss / (y.numel() // mu0.numel()) if reduction == "mean" else total_loss
 
 
 def _broadcastable(mu: Tensor, y: Tensor) -> Tensor:
@@ -78,7 +78,13 @@ def _broadcastable(mu: Tensor, y: Tensor) -> Tensor:
 
 
 def _loss_and_statistics(
-    y: Tensor, mu0: Tensor, mu1: Tensor, scale: Tensor | None, gradient: Tensor, sigmoid: bool, row_mask: Tensor | None
+    y: Tensor,
+    mu0: Tensor,
+    mu1: Tensor,
+    scale: Tensor | None,
+    gradient: Tensor,
+    use_sigmoid: bool,
+    row_mask: Tensor | None,
 ) -> Tensor:
     """Compute loss, gradient and statistics in one pass over the activations.
 
@@ -96,19 +102,19 @@ def _loss_and_statistics(
     x = y.to(mu0.dtype)
     if row_mask is not None:
         x = torch.where(row_mask > 0, x, 0.0)  # padding may hold any value
-    p0, p1 = mode_probabilities(x, "sigmoid" if sigmoid else "exp")
+    p0, p1 = mode_probabilities(x, "sigmoid" if use_sigmoid else "exp")
     if row_mask is not None:
         p0, p1 = p0 * row_mask, p1 * row_mask  # this masks every term below, since each has p0 or p1 as a factor
-    slope = p0 * p1 if sigmoid else p0 * (x > 0)  # derivative of p(1 | y) with respect to y
+    dp1_dy = p0 * p1 if use_sigmoid else p0 * (x > 0)  # derivative of p(1 | y) with respect to y
     diff0, diff1 = x - _broadcastable(mu0, y), x - _broadcastable(mu1, y)
     sq_diff0, sq_diff1 = diff0.square(), diff1.square()
     expected_diff = torch.addcmul(p0 * diff0, p1, diff1)
-    derivative = torch.add(slope * (sq_diff1 - sq_diff0), expected_diff, alpha=2)
+    derivative = torch.add(dp1_dy * (sq_diff1 - sq_diff0), expected_diff, alpha=2)
     gradient.copy_(derivative if scale is None else scale * derivative)
-    columns = [torch.addcmul(p0 * sq_diff0, p1, sq_diff1), p0, p1, p0 * x, p1 * x]
+    terms = [torch.addcmul(p0 * sq_diff0, p1, sq_diff1), p0, p1, p0 * x, p1 * x]
     # Summing over positions first lets the compiler fuse this sum with the gradient.
-    per_row = [column.sum(2) for column in columns] if y.dim() == 3 else columns
-    return torch.stack([column.sum(0) for column in per_row])
+    row_sums = [term.sum(2) for term in terms] if y.dim() == 3 else terms
+    return torch.stack([term.sum(0) for term in row_sums])
 
 
 _compiled_loss = CompiledWithFallback(_loss_and_statistics)
@@ -121,30 +127,26 @@ def _chunked_loss(
 ) -> tuple[Tensor, Tensor]:
     """Return the gradient and the sums of `_loss_and_statistics`, computed in cache-sized chunks on the CPU."""
     gradient = torch.empty_like(y)
-    rows = len(y) if y.device.type != "cpu" else max(1, _CPU_CHUNK_NUMEL * len(y) // max(1, y.numel()))
-    factor = None if scale == 1 else torch.full((), scale, dtype=mu0.dtype, device=y.device)
-    if rows >= len(y):
-        return gradient, _compiled_loss(y, mu0, mu1, factor, gradient, form == "sigmoid", row_mask)
+    chunk_rows = len(y) if y.device.type != "cpu" else max(1, _CPU_CHUNK_NUMEL * len(y) // max(1, y.numel()))
+    scale_tensor = None if scale == 1 else torch.full((), scale, dtype=mu0.dtype, device=y.device)
+    if chunk_rows >= len(y):
+        return gradient, _compiled_loss(y, mu0, mu1, scale_tensor, gradient, form == "sigmoid", row_mask)
     chunk_sums = []
-    for start in range(0, len(y), rows):
-        chunk = slice(start, start + rows)
+    for start in range(0, len(y), chunk_rows):
+        chunk = slice(start, start + chunk_rows)
         chunk_mask = None if row_mask is None else row_mask[chunk]
-        chunk_sums.append(_compiled_loss(y[chunk], mu0, mu1, factor, gradient[chunk], form == "sigmoid", chunk_mask))
+        chunk_sums.append(
+            _compiled_loss(y[chunk], mu0, mu1, scale_tensor, gradient[chunk], form == "sigmoid", chunk_mask)
+        )
     return gradient, torch.stack(chunk_sums).sum(0)
 
 
 class _Activations(NamedTuple):
-    """The pre-activations of one call of a layer.
+    """The pre-activations of one call of a layer."""
 
-    Attributes:
-        y: [K, D] or [K, D, positions].
-        mu: the moving averages of both modes, [2, D].
-        mask: padding mask [batch, seq] if the K rows of y are flattened tokens; False marks padding.
-    """
-
-    y: Tensor
-    mu: Tensor
-    mask: Tensor | None
+    y: Tensor  # pre-activations, [rows, neurons] or [rows, neurons, positions]
+    mu: Tensor  # each neuron's running mean when inactive and when active, [2, neurons]
+    mask: Tensor | None  # padding mask [batch, seq] if the rows of y are flattened tokens; False marks padding
 
     @property
     def positions(self) -> int:
@@ -160,45 +162,45 @@ class _Activations(NamedTuple):
 
 
 class _ModeSums(NamedTuple):
-    """Sums over the samples of one call: the differentiable loss, the statistics [4, D], and the number of samples."""
+    """The loss and statistics of one layer call, summed over its samples."""
 
     loss: Tensor
-    statistics: Tensor
-    samples: int | Tensor
+    statistics: Tensor  # [4, neurons]: the probabilities of both modes, then the probability-weighted pre-activations
+    samples: int | Tensor  # number of samples summed
 
 
 def _process_call(call: _Activations, form: Form, scale: float) -> _ModeSums:
     """Compute one layer call's loss and statistics without copying activations. `scale` pre-scales the gradient."""
-    row_mask, rows = call.row_mask_and_count()
+    row_mask, num_rows = call.row_mask_and_count()
     with torch.no_grad():
         gradient, sums = _chunked_loss(call.y.detach(), call.mu[0], call.mu[1], scale, form, row_mask)
-    samples = rows * call.positions if row_mask is None else rows
-    return _ModeSums(loss_with_gradient(call.y, sums[0].sum(), gradient, scale=scale), sums[1:], samples)
+    num_samples = num_rows * call.positions if row_mask is None else num_rows
+    return _ModeSums(loss_with_gradient(call.y, sums[0].sum(), gradient, scale=scale), sums[1:], num_samples)
 
 
 def _process_bucket(calls: Sequence[_Activations], form: Form) -> list[_ModeSums]:
     """Compute the losses and statistics of several layer calls at once, by concatenating them column-wise."""
-    row_mask, rows = calls[0].row_mask_and_count()
-    neurons = [call.y.shape[1] for call in calls]
-    positions = tuple(call.positions for call in calls)
+    row_mask, num_rows = calls[0].row_mask_and_count()
+    widths = [call.y.shape[1] for call in calls]
+    spatial_sizes = tuple(call.positions for call in calls)
     with torch.no_grad():
         y = concat_columns([call.y.detach() for call in calls])
         mu = concat_columns([call.mu for call in calls])
-        mu = mu.index_select(1, column_to_neuron_index(tuple(neurons), positions, y.device))
-        gradient, by_column = _chunked_loss(y, mu[0], mu[1], 1.0, form, row_mask)
-        by_neuron = segment_sums(by_column, device_vector(positions, torch.int64, y.device, repeats=neurons))
-        (losses,) = segment_sums(by_neuron[:1], device_vector(neurons, torch.int64, y.device))
+        mu = mu.index_select(1, column_to_neuron_index(tuple(widths), spatial_sizes, y.device))
+        gradient, column_sums = _chunked_loss(y, mu[0], mu[1], 1.0, form, row_mask)
+        neuron_sums = segment_sums(column_sums, device_vector(spatial_sizes, torch.int64, y.device, repeats=widths))
+        (losses,) = segment_sums(neuron_sums[:1], device_vector(widths, torch.int64, y.device))
     gradients = torch.split(gradient, [call.y.shape[1:].numel() for call in calls], dim=1)
-    statistics = torch.split(by_neuron[1:], neurons, dim=1)
+    statistics = torch.split(neuron_sums[1:], widths, dim=1)
     results = []
     for call, loss, grad, sums in zip(calls, losses, gradients, statistics, strict=True):
-        samples = rows * call.positions if row_mask is None else rows
-        results.append(_ModeSums(loss_with_gradient(call.y, loss, grad.view_as(call.y)), sums, samples))
+        num_samples = num_rows * call.positions if row_mask is None else num_rows
+        results.append(_ModeSums(loss_with_gradient(call.y, loss, grad.view_as(call.y)), sums, num_samples))
     return results
 
 
 class Averages(NamedTuple):
-    """Moving averages of each neuron of a layer (algorithm 5): E(Y | B = b) and p(B = b)."""
+    """Per-neuron moving averages: the mean (mu) and probability (p) of the inactive (0) and active (1) mode."""
 
     mu0: Tensor
     mu1: Tensor
@@ -229,8 +231,8 @@ class Shade(Regularizer):
 
     def __init__(self, model: nn.Module, *, example_inputs: Any = None, **options: Any) -> None:
         super().__init__(model, example_inputs=example_inputs, **options)
-        self._batch: dict[str, tuple[Tensor, int | Tensor]] = {}
-        self._collected: dict[str, tuple[Tensor, Tensor]] = {}
+        self._batch: dict[str, tuple[Tensor, int | Tensor]] = {}  # last batch's (statistics, sample count) per layer
+        self._collected: dict[str, tuple[Tensor, Tensor]] = {}  # (statistics, sample count) summed over micro-batches
         lacks_width = None in map(output_width, self.layers.values()) and self._recorder.before_first_pass is None
         if self.options.statistics == "position" or lacks_width:
             self._require_shapes(example_inputs)
@@ -243,30 +245,31 @@ class Shade(Regularizer):
     def _create_averages(self) -> None:
         """Register a buffer of moving averages for each layer, unless one with the right shape exists."""
         for name, layer in self.layers.items():
-            shape, existing = self._neurons(name), self._buffers.get(attribute_name(name))
-            if existing is None or existing.shape[1:] != shape:
+            shape, buffer = self._neurons(name), self._buffers.get(attribute_name(name))
+            if buffer is None or buffer.shape[1:] != shape:
                 device, dtype = device_and_dtype(layer, self._recorder.model)
-                # Moving averages of each neuron (algorithm 5): E(Y | B = 0), E(Y | B = 1), p(B = 0), p(B = 1).
-                initial = torch.tensor([-1.0, 1.0, 0.5, 0.5], device=device, dtype=dtype)
-                self.register_buffer(attribute_name(name), initial.reshape(4, *[1] * len(shape)).repeat(1, *shape))
+                # Initial means of the inactive and the active mode, followed by their probabilities.
+                defaults = torch.tensor([-1.0, 1.0, 0.5, 0.5], device=device, dtype=dtype)
+                self.register_buffer(attribute_name(name), defaults.reshape(4, *[1] * len(shape)).repeat(1, *shape))
 
     def _neurons(self, layer: str) -> tuple[int, ...]:
-        """Shape of the statistics of a layer."""
         if not (points := self._places_of(layer)):
             return (output_width(self.layers[layer]) or 0,)
-        first = points[0]
-        return first.shape[1:] if self.options.statistics == "position" else (first.shape[first.axis],)
+        first_point = points[0]
+        return (
+            first_point.shape[1:] if self.options.statistics == "position" else (first_point.shape[first_point.axis],)
+        )
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *arguments: Any) -> None:
         """Adopt the checkpoint's buffer shapes before tracing, when the layers and their widths are only a guess."""
         if self._recorder.before_first_pass is not None:
             model = self._recorder.model
             for name, layer in model.named_modules():
-                if (stored := state_dict.get(prefix + attribute_name(name))) is not None:
-                    existing = self._buffers.get(attribute_name(name))
-                    if existing is None or existing.shape != stored.shape:
+                if (saved_buffer := state_dict.get(prefix + attribute_name(name))) is not None:
+                    buffer = self._buffers.get(attribute_name(name))
+                    if buffer is None or buffer.shape != saved_buffer.shape:
                         self.register_buffer(
-                            attribute_name(name), stored.to(*device_and_dtype(layer, model), copy=True)
+                            attribute_name(name), saved_buffer.to(*device_and_dtype(layer, model), copy=True)
                         )
         super()._load_from_state_dict(state_dict, prefix, *arguments)
 
@@ -276,17 +279,17 @@ class Shade(Regularizer):
 
     def observe(self, layer: str, inputs: tuple[Tensor, ...], output: Tensor) -> _ModeSums | _Activations:
         """Process a large layer immediately. Defer small layers to `losses`, which batches them into fewer kernels."""
-        state = self.get_buffer(attribute_name(layer))
-        call = _Activations(self._samples(layer, output, state), state[:2].flatten(1), self._token_mask)
+        averages = self.get_buffer(attribute_name(layer))
+        call = _Activations(self._samples(layer, output, averages), averages[:2].flatten(1), self._token_mask)
         if is_worth_bucketing(output):  # clone, because an in-place activation could overwrite the output
             return call._replace(y=call.y.clone(memory_format=torch.contiguous_format))
-        terms = len(call.y) * call.positions if self.options.reduction == "mean" else 1
+        num_terms = len(call.y) * call.positions if self.options.reduction == "mean" else 1
         # Pre-scale the gradient only on the CPU, where backward can verify the scale without a device sync.
-        scale = self.scale(layer, output, terms) / terms if output.device.type == "cpu" else 1.0
+        scale = self.scale(layer, output, num_terms) / num_terms if output.device.type == "cpu" else 1.0
         return _process_call(call, self.options.form, scale)
 
     def _samples(self, layer: str, output: Tensor, state: Tensor) -> Tensor:
-        """Reshape an output to [K, D] or [K, C, positions]."""
+        """Reshape a layer's output to [samples, neurons] or [samples, channels, positions]."""
         shape = state.shape[1:]
         if self.options.statistics == "position":
             if self._token_mask is not None:
@@ -333,12 +336,12 @@ class Shade(Regularizer):
         """Return one flat accumulator that holds the statistics and the sample counts of all layers."""
         states = [self.get_buffer(attribute_name(name)) for name in self.layers]
         sizes = [state.numel() + 1 for state in states]
-        collected = states[0].new_zeros(sum(sizes))
-        parts = torch.split(collected, sizes)
+        accumulator = states[0].new_zeros(sum(sizes))
+        parts = torch.split(accumulator, sizes)
         self._collected = {
             name: (part[:-1].view(4, -1), part[-1]) for name, part in zip(self.layers, parts, strict=True)
         }
-        return [collected]
+        return [accumulator]
 
     def end_passes(self) -> None:
         """Update the moving averages with the whole batch."""
@@ -364,14 +367,14 @@ class Shade(Regularizer):
             names = [name for name in batch if buffers[name].dtype == dtype]
             states = [buffers[name] for name in names]
             sums, counts = zip(*(batch[name] for name in names), strict=True)
-            neurons = [state.shape[1] for state in states]
-            before = concat_columns(states)
-            means = concat_columns(sums) / device_vector(counts, dtype, before.device, repeats=neurons)
-            after = decay * before
-            mu, p = after[:2], after[2:]
+            widths = [state.shape[1] for state in states]
+            old_averages = concat_columns(states)
+            means = concat_columns(sums) / device_vector(counts, dtype, old_averages.device, repeats=widths)
+            new_averages = decay * old_averages
+            mu, p = new_averages[:2], new_averages[2:]
             p.add_(means[:2], alpha=momentum)
             # Clamp to avoid dividing by zero: the probability of a mode without samples eventually underflows.
             mu.addcdiv_(means[2:], p.clamp_min(torch.finfo(dtype).tiny), value=momentum)
-            # Discard non-finite updates, such as from a float16 overflow, because GPU losses are rarely checked.
-            after = torch.where(after.abs() < torch.inf, after, before)
-            copy_columns(after, states)
+            # Discard non-finite updates (such as a float16 overflow), because on GPUs `forward` seldom checks for them.
+            new_averages = torch.where(new_averages.abs() < torch.inf, new_averages, old_averages)
+            copy_columns(new_averages, states)

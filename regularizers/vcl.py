@@ -17,11 +17,11 @@ from gosgd.regularizers.padding import broadcastable_mask
 from gosgd.utils.errors import UserError
 
 MIN_BETA = 1e-3
-"""Lower bound on beta, which keeps the variance ratio finite for a unit with constant output."""
+"""Lower bound on the learned stabilizer beta in var1 / (var2 + beta), which keeps that ratio finite."""
 
 
 class VarianceConstancyConfig(RegularizerConfig):
-    """Options of `vcl`.
+    """Options of `vcl`, the variance constancy loss.
 
     Attributes:
         weight: coefficient of the regularizer in the loss; gamma in the paper.
@@ -78,25 +78,20 @@ def _losses_and_gradients(x: Tensor, beta: Tensor) -> tuple[Tensor, Tensor, Tens
     denominator = var2.add_(beta)
     ratio = var1.div_(denominator)
     error = 1 - ratio
-    slope = (error / denominator).mul_(2)  # -d(loss) / d(variance of the first subset)
-    grad_var2 = ratio.mul_(slope)
-    centred[0].mul_(slope.mul_(-2 / (n - 1)))
+    neg_grad_var1 = (error / denominator).mul_(2)  # -d(loss) / d(variance of the first subset)
+    grad_var2 = ratio.mul_(neg_grad_var1)
+    centred[0].mul_(neg_grad_var1.mul_(-2 / (n - 1)))
     centred[1].mul_(grad_var2 * (2 / (n - 1)))
     return error.square_(), centred.flatten(0, 1), grad_var2
 
 
 class _SavedActivations(NamedTuple):
-    """The activations that VCL saves from one call of a layer.
-
-    Attributes:
-        rows: a copy of the first 2n samples of the layer's output.
-        complete: mask of the positions that are not padding in any of these samples. Other positions are 0 in `rows`.
-    """
+    """The activations saved from one call of a layer."""
 
     layer: str
-    rows: Tensor
-    beta: Tensor
-    complete: Tensor | None
+    rows: Tensor  # copy of the first 2n samples of the layer's output
+    beta: Tensor  # learned per-unit stabilizer of the variance ratio
+    complete: Tensor | None  # positions that are padding in none of these samples; `rows` is 0 elsewhere
 
 
 def _process_bucket(calls: Sequence[_SavedActivations]) -> Iterator[tuple[Tensor, int | Tensor]]:
@@ -105,14 +100,14 @@ def _process_bucket(calls: Sequence[_SavedActivations]) -> Iterator[tuple[Tensor
     with torch.no_grad():
         (beta,) = concat_columns([call.beta.expand(1, *shape) for call, shape in zip(calls, shapes, strict=True)])
         results = _losses_and_gradients(concat_columns([call.rows for call in calls]), beta)
-    by_call = [torch.split(result, [shape.numel() for shape in shapes], dim=-1) for result in results]
-    for call, shape, losses, grad_rows, grad_beta in zip(calls, shapes, *by_call, strict=True):
-        units: int | Tensor = shape.numel()
+    results_by_call = [torch.split(result, [shape.numel() for shape in shapes], dim=-1) for result in results]
+    for call, shape, losses, grad_rows, grad_beta in zip(calls, shapes, *results_by_call, strict=True):
+        count: int | Tensor = shape.numel()
         if call.complete is not None:  # the gradients at padded positions are already 0
             losses = losses.view(shape) * call.complete
-            units = call.complete.sum().clamp_min(1) * shape[1:].numel()
+            count = call.complete.sum().clamp_min(1) * shape[1:].numel()
         grad_beta = grad_beta.view(shape).sum_to_size(call.beta.shape)
-        yield loss_with_gradient(call.rows, losses.sum(), grad_rows.view_as(call.rows), call.beta, grad_beta), units
+        yield loss_with_gradient(call.rows, losses.sum(), grad_rows.view_as(call.rows), call.beta, grad_beta), count
 
 
 @REGULARIZERS.register(VarianceConstancyConfig)
@@ -140,14 +135,14 @@ class VarianceConstancy(Regularizer):
         super().__init__(model, example_inputs=example_inputs, **options)
         self._require_shapes(example_inputs)
         args, kwargs = to_args_kwargs(example_inputs)
-        if isinstance(first := [*args, *kwargs.values()][0], Tensor):
-            self._check_batch(first)
+        if isinstance(first_input := [*args, *kwargs.values()][0], Tensor):
+            self._check_batch(first_input)
         for name, layer in self.layers.items():
             device, dtype = device_and_dtype(layer, model)
             for point in self._places_of(name):
                 shape = point.shape[-1:] if point.axis == -1 and self.options.share_beta else point.shape[1:]
-                if not hasattr(self, key := _beta_name(name, shape)):
-                    self.register_parameter(key, nn.Parameter(torch.ones(shape, device=device, dtype=dtype)))
+                if not hasattr(self, param_name := _beta_name(name, shape)):
+                    self.register_parameter(param_name, nn.Parameter(torch.ones(shape, device=device, dtype=dtype)))
 
     def _check_batch(self, output: Tensor) -> None:
         if len(output) < 2 * self.options.n:
@@ -158,7 +153,7 @@ class VarianceConstancy(Regularizer):
 
     @property
     def smallest_batch(self) -> int:
-        """VCL compares two disjoint subsets of n samples each."""
+        """The loss compares the variances of two disjoint subsets of n samples each."""
         return 2 * self.options.n
 
     def share_of(self, start: int, fraction: float) -> float:
@@ -180,10 +175,8 @@ class VarianceConstancy(Regularizer):
             UserError: the output shape differs from the shape traced with `example_inputs`.
         """
         parameter = getattr(self, _beta_name(layer, output.shape[1:]), None)
-        if parameter is None:
-            parameter = getattr(
-                self, _beta_name(layer, output.shape[-1:]), None
-            )  # shared by the positions of a sequence
+        if parameter is None:  # fall back to a beta that all positions of a sequence share
+            parameter = getattr(self, _beta_name(layer, output.shape[-1:]), None)
         if not isinstance(parameter, Tensor):
             raise UserError(
                 f"got an output of shape {tuple(output.shape)} from layer {layer!r}, expected the same shape per sample"
@@ -204,13 +197,13 @@ class VarianceConstancy(Regularizer):
     def losses(self, seen: dict[str, list[Any]], targets: Tensor) -> dict[str, Tensor]:
         """Return each layer's loss, averaged over its units and calls."""
         self._apply_floor()
-        sums: dict[str, list[tuple[Tensor, int | Tensor]]] = {name: [] for name in seen}
+        loss_sums: dict[str, list[tuple[Tensor, int | Tensor]]] = {name: [] for name in seen}
         for bucket in make_buckets([call for calls in seen.values() for call in calls], lambda call: (call.rows, None)):
             for call, result in zip(bucket, _process_bucket(bucket), strict=True):
-                sums[call.layer].append(result)
-        return layer_means(sums)
+                loss_sums[call.layer].append(result)
+        return layer_means(loss_sums)
 
 
 def _beta_name(layer: str, shape: tuple[int, ...]) -> str:
     """Return the parameter name of beta. A layer has a separate beta for each distinct output shape."""
-    return f"{attribute_name(layer)} {'x'.join(str(side) for side in shape)}"
+    return f"{attribute_name(layer)} {'x'.join(str(size) for size in shape)}"

@@ -41,10 +41,10 @@ def relus(model: nn.Module) -> dict[str, nn.ReLU]:
     """
     modules = {name: module for name, module in model.named_modules() if isinstance(module, nn.ReLU)}
     if not modules:
-        kinds = sorted({type(module).__name__ for module in model.modules() if not list(module.children())})
+        layer_types = sorted({type(module).__name__ for module in model.modules() if not list(module.children())})
         raise UserError(
-            f"got {type(model).__name__} without nn.ReLU modules (it has {', '.join(kinds)}), expected at least one:"
-            " the binary activation replaces a ReLU"
+            f"got {type(model).__name__} without nn.ReLU modules (it has {', '.join(layer_types)}), expected at least"
+            " one: the binary activation replaces a ReLU"
         )
     return modules
 
@@ -59,9 +59,9 @@ def positive_means(model: nn.Module, name: str, batches: Iterable[Batch]) -> Ten
     counts: list[Tensor] = []
     for x, _ in batches:
         for _, output in probe(model, relu, x)[name]:
-            by_unit = output.transpose(0, 1).flatten(1)
-            sums.append(by_unit.sum(1))
-            counts.append((by_unit > 0).sum(1))
+            unit_outputs = output.transpose(0, 1).flatten(1)
+            sums.append(unit_outputs.sum(1))
+            counts.append((unit_outputs > 0).sum(1))
     return torch.stack(sums).sum(0) / torch.stack(counts).sum(0).clamp_min(1)
 
 
@@ -75,25 +75,27 @@ def binarize(model: nn.Module, name: str, batches: Iterable[Batch]) -> tuple[nn.
     mean = positive_means(model, name, batch_list)
     model_copy = copy.deepcopy(model)
     model_copy.set_submodule(name, BinaryActivation(mean))
-    order = _call_order(model_copy, batch_list[0][0])
-    later = order[order.index(name) + 1 :]
+    call_order = _call_order(model_copy, batch_list[0][0])
+    later_layers = call_order[call_order.index(name) + 1 :]
     upstream_ids = {
-        id(p) for layer in order[: order.index(name)] for p in model_copy.get_submodule(layer).parameters(False)
+        id(p)
+        for layer in call_order[: call_order.index(name)]
+        for p in model_copy.get_submodule(layer).parameters(False)
     }
-    downstream = {id(p): p for layer in later for p in model_copy.get_submodule(layer).parameters(False)}
-    return model_copy, [parameter for param_id, parameter in downstream.items() if param_id not in upstream_ids]
+    later_params = {id(p): p for layer in later_layers for p in model_copy.get_submodule(layer).parameters(False)}
+    return model_copy, [parameter for param_id, parameter in later_params.items() if param_id not in upstream_ids]
 
 
 def _call_order(model: nn.Module, x: Tensor) -> list[str]:
     """Return the names of the leaf modules in the order in which they are first called."""
-    called: dict[str, None] = {}
+    called_names: dict[str, None] = {}
 
     def make_hook(name: str) -> Any:
-        return lambda module, inputs: called.setdefault(name)
+        return lambda module, inputs: called_names.setdefault(name)
 
-    leaves = [(name, module) for name, module in model.named_modules() if not list(module.children())]
-    run_with_hooks(model, x, [module.register_forward_pre_hook(make_hook(name)) for name, module in leaves])
-    return list(called)
+    leaf_modules = [(name, module) for name, module in model.named_modules() if not list(module.children())]
+    run_with_hooks(model, x, [module.register_forward_pre_hook(make_hook(name)) for name, module in leaf_modules])
+    return list(called_names)
 
 
 def fine_tune(model: nn.Module, parameters: list[nn.Parameter], batches: Iterable[Batch], lr: float = 1e-3) -> None:

@@ -13,11 +13,7 @@ Batch = tuple[Tensor, Tensor]
 
 
 def flatten_positions(output: Tensor, positions: int | None = None) -> Tensor:
-    """Reshape [K, C, ...] to [K · positions, C]; [K, D] is returned unchanged.
-
-    Args:
-        positions: maximum number of positions of each sample, evenly spaced.
-    """
+    """Reshape [batch, channels, ...] to [rows, channels], keeping at most `positions` evenly spaced rows per sample."""
     if output.dim() == 2:
         return output
     flat = output.flatten(2)
@@ -32,12 +28,12 @@ def collect(model: nn.Module, layers: Layers, batches: Iterable[Batch], most: in
     Args:
         most: row budget per layer, met by subsampling positions. Every sample contributes at least one row.
     """
-    parts: dict[str, list[Tensor]] = {name: [] for name in layers}
+    layer_outputs: dict[str, list[Tensor]] = {name: [] for name in layers}
     batch_list = list(batches)
     positions = max(1, most // max(1, sum(len(x) for x, _ in batch_list)))
     for x, _ in batch_list:
         for name, calls in probe(model, layers, x).items():
-            parts[name] += [
+            layer_outputs[name] += [
                 flatten_positions(to_channels_first(layers[name], output), positions) for _, output in calls
             ]
-    return {name: torch.cat(outputs) for name, outputs in parts.items()}
+    return {name: torch.cat(outputs) for name, outputs in layer_outputs.items()}

@@ -26,12 +26,12 @@ class Point(NamedTuple):
 
     step: int
     layer: str
-    about_input: float
-    about_label: float
+    about_input: float  # mutual information with the input, I(X; T)
+    about_label: float  # mutual information with the label, I(T; Y)
 
 
 class InformationPlane:
-    """Measures I(X; T) and I(T; Y) of layers, with new critics for each point; see `estimate`.
+    """Estimates each layer's mutual information with the input X and the label Y, by training critic networks.
 
     T is the layer's output plus Gaussian noise, without which I(X; T) would be infinite. The noise is relative to the
     mean variance of the units, so that the result does not depend on the scale of the layer. A critic is trained on one
@@ -64,26 +64,28 @@ class InformationPlane:
         """Measure one point for each layer with the current weights, and append it to `points`."""
         new_points = []
         for name, calls in probe(self._model, self._layers, self._inputs).items():
-            t = flatten_for_critic(calls[-1][1], side=4)
-            t = t - t.mean(0)
-            t = t / t.square().mean().sqrt().clamp_min(1e-12)
-            new_points.append(Point(step, name, self._estimate(self._x, t), self._estimate(self._labels, t)))
+            features = flatten_for_critic(calls[-1][1], side=4)
+            features = features - features.mean(0)
+            features = features / features.square().mean().sqrt().clamp_min(1e-12)
+            new_points.append(
+                Point(step, name, self._estimate(self._x, features), self._estimate(self._labels, features))
+            )
         self.points += new_points
         return new_points
 
     def _estimate(self, x: Tensor, t: Tensor) -> float:
         generator = torch.Generator().manual_seed(0)
-        halves = torch.randperm(len(x), generator=generator, device="cpu").chunk(2)
+        index_splits = torch.randperm(len(x), generator=generator, device="cpu").chunk(2)
 
-        def sampler(half: Tensor) -> Callable[[int], tuple[Tensor, Tensor]]:
+        def make_sampler(split: Tensor) -> Callable[[int], tuple[Tensor, Tensor]]:
             def sample(count: int) -> tuple[Tensor, Tensor]:
-                indices = half[torch.randperm(len(half), generator=generator, device="cpu")[:count]].to(x.device)
+                indices = split[torch.randperm(len(split), generator=generator, device="cpu")[:count]].to(x.device)
                 noise = torch.randn(len(indices), t.shape[1], generator=generator, device="cpu")
                 return x[indices], t[indices] + _NOISE_VARIANCE**0.5 * noise.to(t)
 
             return sample
 
-        train_sampler, eval_sampler = (sampler(half) for half in halves)
+        train_sampler, eval_sampler = (make_sampler(split) for split in index_splits)
         return estimate(
             train_sampler, steps=self._steps, batch_size=min(_CRITIC_BATCH_SIZE, len(x) // 2), unseen=eval_sampler
         )
@@ -95,10 +97,10 @@ def plot_plane(points: list[Point], path: Path | BytesIO, classes: int) -> None:
 
     figure = Figure(figsize=(6.2, 4.4), layout="constrained")
     axis = figure.subplots()
-    ceiling = float(torch.tensor(float(classes), device="cpu").log())
-    axis.axhline(ceiling, color="black", lw=0.8, ls="--")
+    max_nats = float(torch.tensor(float(classes), device="cpu").log())
+    axis.axhline(max_nats, color="black", lw=0.8, ls="--")
     axis.annotate(
-        f"log {classes}", (1, ceiling), xycoords=("axes fraction", "data"), ha="right", va="bottom", fontsize=8
+        f"log {classes}", (1, max_nats), xycoords=("axes fraction", "data"), ha="right", va="bottom", fontsize=8
     )
     for name in dict.fromkeys(point.layer for point in points):
         layer_points = [point for point in points if point.layer == name]
@@ -110,7 +112,7 @@ def plot_plane(points: list[Point], path: Path | BytesIO, classes: int) -> None:
         axis.plot(x[-1:], y[-1:], "o", ms=7, color=color)
     steps = sorted({point.step for point in points})
     axis.set_xlim(left=0)
-    axis.set_ylim(0, 1.1 * ceiling)
+    axis.set_ylim(0, 1.1 * max_nats)
     axis.set_xlabel("I(X; T) in nats")
     axis.set_ylabel("I(T; Y) in nats")
     axis.set_title(f"lower bounds after steps {', '.join(map(str, steps))} (hollow to filled)", fontsize=9)

@@ -18,11 +18,11 @@ _COLUMNS = 6
 
 
 class Modes(NamedTuple):
-    """A two-Gaussian mixture per neuron: the upper mode's mixture weight and each mode's (mean, variance), all [D]."""
+    """A mixture of two Gaussians per neuron. All tensors have shape [neurons]."""
 
-    share: Tensor
-    high: tuple[Tensor, Tensor]
-    low: tuple[Tensor, Tensor]
+    share: Tensor  # mixture weight of the upper mode
+    high: tuple[Tensor, Tensor]  # (mean, variance) of the upper mode
+    low: tuple[Tensor, Tensor]  # (mean, variance) of the lower mode
 
     @property
     def separation(self) -> Tensor:
@@ -49,37 +49,37 @@ def fit_modes(values: Tensor) -> Modes:
         high, low = (_moments(z, weight) for weight in (responsibility, 1 - responsibility))
         log_odds = gaussian_log_density(z, *high) - gaussian_log_density(z, *low) + torch.logit(mix_weight)
         responsibility = torch.sigmoid(log_odds)
-    swap = high[0] < low[0]
-    upper, lower = (
-        [torch.where(swap, b, a) for a, b in zip(mode, other, strict=True)]
+    needs_swap = high[0] < low[0]
+    upper_mode, lower_mode = (
+        [torch.where(needs_swap, b, a) for a, b in zip(mode, other, strict=True)]
         for mode, other in ((high, low), (low, high))
     )
     return Modes(
-        torch.where(swap, 1 - mix_weight, mix_weight),
-        (upper[0] * scale + mean, upper[1] * scale.square()),
-        (lower[0] * scale + mean, lower[1] * scale.square()),
+        torch.where(needs_swap, 1 - mix_weight, mix_weight),
+        (upper_mode[0] * scale + mean, upper_mode[1] * scale.square()),
+        (lower_mode[0] * scale + mean, lower_mode[1] * scale.square()),
     )
 
 
 def _moments(z: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
-    total = weight.sum(0).clamp_min(_EPS)
-    mean = (weight * z).sum(0) / total
-    return mean, ((weight * (z - mean).square()).sum(0) / total).clamp_min(_EPS)
+    total_weight = weight.sum(0).clamp_min(_EPS)
+    mean = (weight * z).sum(0) / total_weight
+    return mean, ((weight * (z - mean).square()).sum(0) / total_weight).clamp_min(_EPS)
 
 
 def density(values: Tensor, grid: Tensor) -> Tensor:
     """Evaluate a Gaussian kernel density estimate of `values` [N] at `grid` [G], with Silverman's bandwidth."""
-    low, high = torch.quantile(values, torch.tensor([0.25, 0.75], dtype=values.dtype, device=values.device))
-    spread = torch.minimum(values.std(), (high - low) / 1.34)
+    q25, q75 = torch.quantile(values, torch.tensor([0.25, 0.75], dtype=values.dtype, device=values.device))
+    spread = torch.minimum(values.std(), (q75 - q25) / 1.34)
     bandwidth = 0.9 * torch.where(spread > 0, spread, values.std()) * len(values) ** -0.2
     return gaussian_log_density(grid[:, None], values, bandwidth.square().clamp_min(_EPS**2)).exp().mean(1)
 
 
 def evenly_spaced_neurons(order: Tensor, count: int) -> list[int]:
     """Sort the neurons by descending `order` [D], and return at most `count` evenly spaced neuron indices."""
-    ranked = order.argsort(descending=True).tolist()
-    count = min(count, len(ranked))
-    return [ranked[index * (len(ranked) - 1) // max(1, count - 1)] for index in range(count)]
+    ranked_neurons = order.argsort(descending=True).tolist()
+    count = min(count, len(ranked_neurons))
+    return [ranked_neurons[index * (len(ranked_neurons) - 1) // max(1, count - 1)] for index in range(count)]
 
 
 def plot_modes(layers: dict[str, Tensor], path: Path | BytesIO, title: str = "") -> None:
@@ -93,15 +93,15 @@ def plot_modes(layers: dict[str, Tensor], path: Path | BytesIO, title: str = "")
     figure = Figure(figsize=(2.1 * _COLUMNS, 1.75 * len(layers) + 0.9), layout="constrained")
     axes = figure.subplots(len(layers), _COLUMNS, squeeze=False)
     for axes_row, (name, values) in zip(axes, layers.items(), strict=True):
-        non_constant = values[:, values.std(0) > 0].double().cpu()
-        modes = fit_modes(non_constant)
+        varying_units = values[:, values.std(0) > 0].double().cpu()
+        modes = fit_modes(varying_units)
         for axis in axes_row:
             axis.set_yticks([])
             axis.tick_params(labelsize=7)
             axis.spines[["top", "left", "right"]].set_visible(False)
         axes_row[0].set_ylabel(name, fontsize=8)
         for axis, neuron in zip(axes_row, evenly_spaced_neurons(modes.separation, _COLUMNS), strict=False):
-            samples = non_constant[:, neuron]
+            samples = varying_units[:, neuron]
             low, high = samples.quantile(0.001), samples.quantile(0.999)
             margin = 0.1 * (high - low)
             grid = torch.linspace(

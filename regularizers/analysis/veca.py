@@ -22,9 +22,9 @@ def veca(activations: Tensor) -> Tensor:
         raise UserError(
             f"got activations of shape {list(activations.shape)}, expected [samples, units] with at least 2 samples"
         )
-    samples, units = activations.shape
+    num_samples, num_units = activations.shape
     centred = activations - activations.mean(0)
     # ‖XᵀX‖_F = ‖XXᵀ‖_F, so the smaller matrix is sufficient.
-    gram = centred.mT @ centred if units <= samples else centred @ centred.mT
-    norm, trace = (gram / (samples - 1)).square().sum(), gram.diagonal().sum() / (samples - 1)
-    return norm / units - (trace / units).square()
+    gram = centred.mT @ centred if num_units <= num_samples else centred @ centred.mT
+    squared_norm, trace = (gram / (num_samples - 1)).square().sum(), gram.diagonal().sum() / (num_samples - 1)
+    return squared_norm / num_units - (trace / num_units).square()
