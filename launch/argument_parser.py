@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 from gosgd.configs import suggestion
 from gosgd.launch.errors import INVALID_INPUT
 
-NOT_RESUMED = "never"
+NOT_RESUMED = "never"  # the value of --resume that starts a new run
 _SECONDS_PER_UNIT = {"": 1.0, "s": 1.0, "m": 60.0, "h": 3600.0}
 _INVALID_CHOICE_ERROR = re.compile(r"argument (\S+): invalid choice: '(.*)' \(choose from (.*)\)")
 _INVALID_NUMBER_ERROR = re.compile(r"argument (\S+): invalid (int|float) value: (.*)")
@@ -34,21 +34,21 @@ class Parser(argparse.ArgumentParser):
         super().__init__(*arguments, **options)
 
     def error(self, message: str) -> NoReturn:
-        """Print the actual and the expected value with a suggestion, and exit with code 2."""
+        """Print argparse's error on one line, rewording invalid choices and numbers, and exit with code 2."""
         if choice := _INVALID_CHOICE_ERROR.fullmatch(message):
-            names = choice[3].replace("'", "").split(", ")
+            choices = choice[3].replace("'", "").split(", ")
             message = (
-                f"{choice[1]}: got {choice[2]!r}, expected one of {', '.join(names)}{suggestion(choice[2], names)}"
+                f"{choice[1]}: got {choice[2]!r}, expected one of {', '.join(choices)}{suggestion(choice[2], choices)}"
             )
-        elif number := _INVALID_NUMBER_ERROR.fullmatch(message):
-            kind = "a whole number" if number[2] == "int" else "a number"
-            message = f"{number[1]}: got {number[3]}, expected {kind}"
+        elif number_error := _INVALID_NUMBER_ERROR.fullmatch(message):
+            expected_type = "a whole number" if number_error[2] == "int" else "a number"
+            message = f"{number_error[1]}: got {number_error[3]}, expected {expected_type}"
         self.exit(INVALID_INPUT, f"{self.prog}: {message}; see {self.prog} --help\n")
 
     def unknown(self, words: Sequence[str]) -> NoReturn:
         """Exit with an error about unknown arguments."""
-        names = [name for name in self._option_string_actions if name.startswith("--")]
-        hint = suggestion(words[0].partition("=")[0], names) if words[0].startswith("-") else ""
+        option_names = [name for name in self._option_string_actions if name.startswith("--")]
+        hint = suggestion(words[0].partition("=")[0], option_names) if words[0].startswith("-") else ""
         self.error(f"got {' '.join(words)}, which is unknown{hint}")
 
 
@@ -82,7 +82,7 @@ def add_resume(parser: argparse.ArgumentParser) -> None:
 
 
 def add_script_options(parser: argparse._ActionsContainer) -> None:
-    """Add the training options for user scripts, which all default to None."""
+    """Add the options for training a user script. They default to None, so that unset options can be detected."""
     parser.add_argument(
         "--steps",
         choices=["auto", "equal", "by-speed"],

@@ -37,13 +37,13 @@ def write_csv(path: Path, rows: Iterable[Row]) -> None:
     """Stream rows to a temporary file, and then to `path`, so that an error in a late row leaves no partial result."""
     is_pipe = path.exists() and not path.is_file()
     with remove_on_write_error(path), tempfile.TemporaryFile(dir=None if is_pipe else path.parent) as temp_file:
-        text = io.TextIOWrapper(temp_file, "utf-8", errors="backslashreplace", newline="")
-        write_rows(text, rows)
-        text.flush()
+        text_stream = io.TextIOWrapper(temp_file, "utf-8", errors="backslashreplace", newline="")
+        write_rows(text_stream, rows)
+        text_stream.flush()
         temp_file.seek(0)
         is_ascii = all(block.isascii() for block in iter(lambda: temp_file.read(_BLOCK_BYTES), b""))
         temp_file.seek(0)
         with path.open("wb") as file:
-            # Excel needs a BOM to read UTF-8. Omit it for ASCII, since Python's csv reads it as part of the header.
+            # Excel needs a byte order mark to detect UTF-8. ASCII gets none, as csv.reader would not strip it.
             file.write(b"" if is_ascii else codecs.BOM_UTF8)
             shutil.copyfileobj(temp_file, file)

@@ -1,6 +1,6 @@
 """Exit codes and error messages of the command line.
 
-Functions import `gosgd.configs` only when they need it, so that Ctrl-C already works during the import.
+Other gosgd modules are imported lazily, so that their slow import happens after Ctrl-C handling is set up.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import warnings
 from collections.abc import Iterator
 from typing import Any
 
-DONE, FAILED, INVALID_INPUT = 0, 1, 2
+DONE, FAILED, INVALID_INPUT = 0, 1, 2  # process exit codes
 CHECKPOINT_FAILED = 74
 """Exit code of a worker that shut down but failed to write its final checkpoint. Only the launcher sees this code."""
 _MAX_DETAIL_LENGTH = 1000
@@ -64,16 +64,16 @@ def concise_deprecation_warnings() -> Iterator[None]:
     from gosgd.utils.deprecation import GosgdDeprecationWarning
 
     original_showwarning = warnings.showwarning
-    shown: set[str] = set()
+    shown_warnings: set[str] = set()
 
-    def show(message: Warning | str, category: type[Warning], *location: Any, **options: Any) -> None:
+    def show_warning(message: Warning | str, category: type[Warning], *location: Any, **options: Any) -> None:
         if category is not GosgdDeprecationWarning:
             original_showwarning(message, category, *location, **options)
-        elif str(message) not in shown:
-            shown.add(str(message))
+        elif str(message) not in shown_warnings:
+            shown_warnings.add(str(message))
             print_message(f"warning: {message}")
 
-    warnings.showwarning = show
+    warnings.showwarning = show_warning
     try:
         yield
     finally:
@@ -82,7 +82,7 @@ def concise_deprecation_warnings() -> Iterator[None]:
 
 def _has_working_directory() -> bool:
     try:
-        return bool(os.getcwd())  # noqa: PTH109 (this module imports nothing that is slow)
+        return bool(os.getcwd())  # noqa: PTH109 (importing pathlib would slow down startup)
     except FileNotFoundError:
         return False
 
@@ -114,11 +114,11 @@ def exit_code(end: SystemExit) -> int:
 
 def print_message(text: str) -> None:
     """Print a message of at most two lines on stderr."""
-    first, *remaining_lines = [line.strip() for line in text.splitlines() if line.strip()] or ["failed"]
-    second = " ".join(remaining_lines)
+    first_line, *remaining_lines = [line.strip() for line in text.splitlines() if line.strip()] or ["failed"]
+    second_line = " ".join(remaining_lines)
     with contextlib.suppress(OSError):  # the terminal may have been closed
         print(
-            "\n".join([f"gosgd: {first}", *([second[:_MAX_DETAIL_LENGTH]] if second else [])]),
+            "\n".join([f"gosgd: {first_line}", *([second_line[:_MAX_DETAIL_LENGTH]] if second_line else [])]),
             file=sys.stderr,
             flush=True,
         )
@@ -126,5 +126,5 @@ def print_message(text: str) -> None:
 
 def last_message(log: str) -> str:
     """Return the last message that `print_message` wrote to a log, without its prefix, or an empty string."""
-    _, found, last = f"\n{log}".rpartition("\ngosgd: ")
-    return "\n".join(last.splitlines()[:2]) if found else ""
+    _, matched_prefix, log_tail = f"\n{log}".rpartition("\ngosgd: ")
+    return "\n".join(log_tail.splitlines()[:2]) if matched_prefix else ""

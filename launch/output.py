@@ -15,7 +15,7 @@ from gosgd.utils.installed_packages import install_command
 
 def metric_format(name: str) -> str:
     """Return the format spec for a metric. Accuracies are shown as percentages."""
-    if name.removeprefix("test_").removeprefix("local_") in ("mae", "rmse"):  # these have the target's scale
+    if name.removeprefix("test_").removeprefix("local_") in ("mae", "rmse"):  # regression errors: any magnitude
         return ".6g"
     return ".2%" if name.endswith("accuracy") else ".4f"
 
@@ -24,7 +24,7 @@ def number(value: float | None, form: str) -> str:
     """Format a number, or return `-` for None."""
     if value is None:
         return "-"
-    is_too_long = form.endswith("f") and abs(value) >= 1e15  # such as the loss of exploding weights
+    is_too_long = form.endswith("f") and abs(value) >= 1e15  # e.g. the loss of a diverged run
     return format(value, ".3e" if is_too_long else form)
 
 
@@ -78,11 +78,11 @@ def check_plot_file(path: Path) -> None:
 @contextlib.contextmanager
 def remove_on_write_error(path: Path) -> Iterator[None]:
     """On an `OSError`, delete the partially written file if it is new, and add its path to the error."""
-    is_new = not path.exists()
+    is_new_file = not path.exists()
     try:
         yield
     except OSError as error:
-        if is_new:
+        if is_new_file:
             with contextlib.suppress(OSError):
                 path.unlink()
         error.filename = str(path)

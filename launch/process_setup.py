@@ -1,6 +1,6 @@
 """Encoding, standard streams, module path, signals and exit of gosgd's processes.
 
-Functions import `gosgd.configs` only when they need it, so that Ctrl-C already works during the import.
+Other gosgd modules are imported lazily, so that their slow import happens after Ctrl-C handling is set up.
 """
 
 from __future__ import annotations
@@ -36,9 +36,8 @@ GRACE_PERIOD_ENV = "GOSGD_GRACE_S"
 """Environment variable with the grace period, in seconds, for a worker to checkpoint after its launcher dies."""
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR2, signal.SIGHUP, signal.SIGQUIT)
-"""Signals that the launcher handles."""
 
-PR_SET_PDEATHSIG = 1
+PR_SET_PDEATHSIG = 1  # prctl option: set the signal that a process receives when its parent dies
 _SAVED_ENV_PREFIX = "GOSGD_OWN_"
 _SITE_PACKAGE_DIRS = ("site-packages", "dist-packages")
 _DEFAULT_GRACE_S = 5.0
@@ -58,8 +57,8 @@ def is_child_of_torchrun() -> bool:
 
 def may_use_virtual_local_rank() -> bool:
     """Whether this process appears to run under `torchrun --virtual-local-rank`, where each rank sees only its GPU."""
-    devices = os.environ.get("CUDA_VISIBLE_DEVICES", "")
-    return is_child_of_torchrun() and os.environ["LOCAL_RANK"] == "0" and devices != "" and "," not in devices
+    visible_gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "")
+    return is_child_of_torchrun() and os.environ["LOCAL_RANK"] == "0" and visible_gpus != "" and "," not in visible_gpus
 
 
 def ensure_utf8_mode() -> None:
@@ -93,7 +92,7 @@ def restore_standard_streams() -> None:
     if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
         sys.stdout.reconfigure(errors="backslashreplace")  # file names may contain any bytes
     if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # exit codes of children are lost otherwise
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # ignoring SIGCHLD would discard children's exit codes
 
 
 def log_to_stderr() -> None:
@@ -101,7 +100,6 @@ def log_to_stderr() -> None:
 
 
 def prctl(option: int, argument: Any) -> None:
-    """Call prctl(2) of Linux."""
     ctypes.CDLL(None).prctl(option, argument, 0, 0, 0)
 
 
@@ -112,15 +110,15 @@ def add_working_directory_to_path() -> None:
     installed packages, so they cannot shadow the user's `configs` or `datasets`.
     """
     cwd, gosgd_root = Path.cwd(), Path(gosgd.__path__[0]).parent
-    rest = [entry for entry in sys.path if entry and Path(entry) != cwd]
-    installed = [entry for entry in rest if Path(entry) == gosgd_root or Path(entry).name in _SITE_PACKAGE_DIRS]
-    stdlib_end = next((index + 1 for index, entry in enumerate(rest) if Path(entry).name == "lib-dynload"), 0)
+    other_paths = [entry for entry in sys.path if entry and Path(entry) != cwd]
+    site_dirs = [entry for entry in other_paths if Path(entry) == gosgd_root or Path(entry).name in _SITE_PACKAGE_DIRS]
+    stdlib_end = next((index + 1 for index, entry in enumerate(other_paths) if Path(entry).name == "lib-dynload"), 0)
     # PYTHONPATH can put site-packages ahead of the standard library; move such entries after it.
-    early = [entry for entry in rest[:stdlib_end] if entry in installed]
-    after_stdlib = [*early, *rest[stdlib_end:]]
-    insert_at = next((index for index, entry in enumerate(after_stdlib) if entry in installed), len(after_stdlib))
+    early_site_dirs = [entry for entry in other_paths[:stdlib_end] if entry in site_dirs]
+    after_stdlib = [*early_site_dirs, *other_paths[stdlib_end:]]
+    insert_at = next((index for index, entry in enumerate(after_stdlib) if entry in site_dirs), len(after_stdlib))
     sys.path[:] = [
-        *(entry for entry in rest[:stdlib_end] if entry not in early),
+        *(entry for entry in other_paths[:stdlib_end] if entry not in early_site_dirs),
         *after_stdlib[:insert_at],
         str(cwd),
         *after_stdlib[insert_at:],
@@ -129,15 +127,15 @@ def add_working_directory_to_path() -> None:
 
 def python_path() -> dict[str, str]:
     """Return environment variables that give a child interpreter this `sys.path`; see `restore_python_path`."""
-    path = {"PYTHONSAFEPATH": "1", "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-    return path | {f"{_SAVED_ENV_PREFIX}{name}": os.environ.get(name, "") for name in path}
+    path_env = {"PYTHONSAFEPATH": "1", "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
+    return path_env | {f"{_SAVED_ENV_PREFIX}{name}": os.environ.get(name, "") for name in path_env}
 
 
 def restore_python_path() -> None:
     """Restore the environment variables replaced by `python_path`, so that subprocesses inherit the user's values."""
     for name in ("PYTHONSAFEPATH", "PYTHONPATH"):
-        if (original := os.environ.pop(f"{_SAVED_ENV_PREFIX}{name}", None)) is not None:
-            os.environ[name] = original  # Python ignores an empty value
+        if (user_value := os.environ.pop(f"{_SAVED_ENV_PREFIX}{name}", None)) is not None:
+            os.environ[name] = user_value  # Python ignores an empty value
 
 
 def exit_when_launcher_dies() -> None:
@@ -147,9 +145,9 @@ def exit_when_launcher_dies() -> None:
     """
     if SUPERVISOR_ENV not in os.environ or os.environ[SUPERVISOR_ENV] == os.environ.get(DETACHED_ENV):
         return
-    with contextlib.suppress(OSError, AttributeError):  # not Linux
+    with contextlib.suppress(OSError, AttributeError):  # prctl exists only on Linux
         prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
-    if is_orphaned():  # the launcher died before the call
+    if is_orphaned():  # the launcher died before prctl took effect, so no signal will arrive
         sys.exit(128 + signal.SIGTERM)
     threading.Thread(target=_kill_when_orphaned, name="gosgd-orphan", daemon=True).start()
 
@@ -163,16 +161,15 @@ def end_process(code: int) -> NoReturn:
     for child in multiprocessing.active_children():
         if child.daemon:  # a hung DataLoader worker would block the exit
             child.kill()
-    threading._shutdown()  # type: ignore[attr-defined]  # also ends idle thread pools, for which a join would wait forever
+    threading._shutdown()  # type: ignore[attr-defined]  # joins all threads, after telling thread pools to stop
     atexit._run_exitfuncs()
     for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(OSError):  # the reader may have ended
+        with contextlib.suppress(OSError):  # the stream may be a closed pipe
             stream.flush()
     os._exit(code)
 
 
 def is_orphaned() -> bool:
-    """Whether the launcher of this process has ended."""
     return SUPERVISOR_ENV in os.environ and os.getppid() != int(os.environ[SUPERVISOR_ENV])
 
 
@@ -185,14 +182,14 @@ def reap_orphans(own: Container[int | None]) -> None:
     Args:
         own: PIDs not to reap, because the caller still needs their exit codes.
     """
-    with contextlib.suppress(ChildProcessError):  # no children
-        while (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) and ended.si_pid not in own:
-            os.waitpid(ended.si_pid, 0)
+    with contextlib.suppress(ChildProcessError):  # raised if this process has no children
+        while (zombie := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) and zombie.si_pid not in own:
+            os.waitpid(zombie.si_pid, 0)
 
 
 @contextlib.contextmanager
 def signals_blocked() -> Iterator[None]:
-    """Block signals during imports: a partly imported module would make cleaning up impossible."""
+    """Defer stop signals during imports, because cleanup code cannot run with half-imported modules."""
     from gosgd.utils.stop_signals import STOP_SIGNALS
 
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
@@ -211,7 +208,7 @@ def exit_on_signals() -> None:
 
 
 def _exit_on_signal(signum: int, frame: FrameType | None) -> NoReturn:
-    sys.exit(128 + signum if signum == signal.SIGINT else 0)  # outside training there is no unsaved progress
+    sys.exit(128 + signum if signum == signal.SIGINT else 0)  # exit code 0: no training progress is lost
 
 
 def clean_up_after_launcher(run_directory: Path) -> None:
@@ -229,9 +226,9 @@ def clean_up_after_launcher(run_directory: Path) -> None:
     directory, rank = RunDirectory(run_directory), os.environ.get("RANK")
     # Remove the PID file first: once the job is released, a waiting launcher may start workers that reuse the path.
     directory.pid_file(None if rank is None else int(rank)).unlink(missing_ok=True)
-    job = ShmDirectory(Path(os.environ[JOB]), 0, 0)
-    job.release()
-    directory.remove_job_file(job)
+    shm_dir = ShmDirectory(Path(os.environ[JOB]), 0, 0)
+    shm_dir.release()
+    directory.remove_job_file(shm_dir)
 
 
 def _kill_when_orphaned() -> None:

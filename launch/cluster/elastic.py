@@ -15,15 +15,14 @@ from gosgd.utils.errors import UserError
 
 @dataclass(frozen=True)
 class ElasticCommands:
-    """Builds each node's `gosgd` arguments as a shell string. Method arguments are inserted without quoting.
+    """Builds each node's `gosgd` arguments as a shell string. Callers must quote addresses and directories.
 
     Attributes:
         file: path of the configuration on the first node.
         directory: path of the run directory on the first node.
     """
 
-    TRIES: ClassVar[int] = 240
-    """Maximum number of attempts by a node to reach the job, at 5 s intervals."""
+    TRIES: ClassVar[int] = 240  # maximum attempts by a node to connect to the job, at 5 s intervals
 
     job: NodeJob
     file: str
@@ -31,13 +30,13 @@ class ElasticCommands:
 
     def listen(self, address: str) -> str:
         """Return the first node's arguments, which start, resume or rejoin the job."""
-        name, *rest = self.job.command(self.file, self.directory)
-        return f"{name} --listen {address} --workers {self.job.workers_per_node} {shlex.join(rest)}"
+        subcommand, *args = self.job.command(self.file, self.directory)
+        return f"{subcommand} --listen {address} --workers {self.job.workers_per_node} {shlex.join(args)}"
 
     def join(self, address: str, directory: str) -> str:
         """Return the arguments for a joining node, which uses a separate run directory."""
-        arguments, prefix = self.job.joining_command()
-        return f"{shlex.join(arguments)} --join {address} --workers {self.job.workers_per_node} {prefix}{directory}"
+        arguments, dir_flag = self.job.joining_command()
+        return f"{shlex.join(arguments)} --join {address} --workers {self.job.workers_per_node} {dir_flag}{directory}"
 
 
 def check_elastic(job: NodeJob) -> None:
@@ -59,8 +58,8 @@ def print_elastic_notice(job: NodeJob) -> None:
             " exchange.batch_size to change it"
         )
     elif steps := job.run.train.steps:
-        total = steps * job.workers_per_node
+        num_steps = steps * job.workers_per_node
         print_message(
-            f"with --elastic, the job takes {total:,} steps in total (train.steps x workers per node), however many"
+            f"with --elastic, the job takes {num_steps:,} steps in total (train.steps x workers per node), however many"
             " nodes join"
         )

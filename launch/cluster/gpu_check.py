@@ -1,7 +1,7 @@
 """Exits with code 2 unless the node has a usable GPU.
 
 Generated cluster jobs run this check when they cannot set `run.device: cuda`: a user script selects its device itself,
-and in a sweep, changing `run.device` would change the run's identity.
+and a sweep would treat a run with a changed `run.device` as a different run.
 """
 
 from __future__ import annotations

@@ -28,10 +28,6 @@ def run(hosts: str, config: str, overrides: Sequence[str], workers: int | None, 
 
     Args:
         hosts: comma-separated host names, optionally with the port of torchrun's store on the first host.
-        config: a YAML file or the name of a recipe.
-        overrides: `key=value` strings.
-        workers: number of workers on each host.
-        resume: see `gosgd train`.
         here: whether to run the command of this host.
 
     Raises:
@@ -39,41 +35,43 @@ def run(hosts: str, config: str, overrides: Sequence[str], workers: int | None, 
     """
     names, port = parse(hosts)
     job = check_job(config, overrides, len(names), workers, resume=resume)
-    train = ["-m", "gosgd", "train", config, *overrides]
-    train += [] if resume == NOT_RESUMED else ["--resume", resume]
+    train_args = ["-m", "gosgd", "train", config, *overrides]
+    train_args += [] if resume == NOT_RESUMED else ["--resume", resume]
     address = f"[{names[0]}]" if ":" in names[0] and job.method_traits.rendezvous == "c10d" else names[0]
-    commands = [[*job.arguments(job.run.name, address, port, rank, name), *train] for rank, name in enumerate(names)]
+    commands = [
+        [*job.arguments(job.run.name, address, port, rank, name), *train_args] for rank, name in enumerate(names)
+    ]
     if here:
         rank = find_node_rank(names)
         if rank == 0:
             check_port(port)
         _exec_torchrun(commands[rank], job.run)
-    for argument in train:
+    for argument in train_args:
         reject_control_characters("argument", argument)
     reject_control_characters("secret file", secret_file())
     print(f"# {job.describe()}. On each host, in the same folder, with the same {SECRET} (or {secret_file()}):")
-    for name, line in zip(names, commands, strict=True):
-        print(f"\n# {name}\n{shlex.join(['torchrun', *line])}")
+    for name, torchrun_args in zip(names, commands, strict=True):
+        print(f"\n# {name}\n{shlex.join(['torchrun', *torchrun_args])}")
     return DONE
 
 
 def _exec_torchrun(arguments: list[str], run: RunConfig) -> NoReturn:
     os.environ.setdefault("OMP_NUM_THREADS", str(run.train.threads))
-    os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(run.run.grace_s)))  # from torch 2.12 on
+    os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(run.run.grace_s)))  # read by torch 2.12+
     os.environ.update(python_path())
     os.execv(sys.executable, [sys.executable, "-m", "torch.distributed.run", *arguments])
 
 
 def parse(hosts: str) -> tuple[list[str], int]:
     """Parse `a,b,c:29500` into host names and a port."""
-    names, ports = [], set()
+    host_names, ports = [], set()
     for entry in hosts.split(","):
         match = _HOST_PATTERN.fullmatch(entry.strip())
         if match is None:
             raise UserError(f"--hosts: got {entry!r}, expected host, host:port or [address]:port, with commas between")
-        names.append(match[1] or match[2])
+        host_names.append(match[1] or match[2])
         ports |= {int(match[3])} if match[3] else set()
-    if duplicates := sorted({name for name in names if names.count(name) > 1}):
+    if duplicates := sorted({name for name in host_names if host_names.count(name) > 1}):
         raise UserError(f"--hosts: got {duplicates[0]} twice, expected each host once")
     if len(ports) > 1:
         raise UserError(
@@ -83,30 +81,30 @@ def parse(hosts: str) -> tuple[list[str], int]:
     port = ports.pop() if ports else PORT
     if not 0 < port < 65536:
         raise UserError(f"--hosts: got port {port}, expected 1 to 65535")
-    return names, port
+    return host_names, port
 
 
 def find_node_rank(names: Sequence[str]) -> int:
     """Return this host's index in `names`, matching by host name first and then by IP address."""
     local_names = {socket.gethostname(), socket.gethostname().partition(".")[0]}
-    matches = [rank for rank, name in enumerate(names) if name in local_names] or [
+    matching_ranks = [rank for rank, name in enumerate(names) if name in local_names] or [
         rank for rank, name in enumerate(names) if _is_local(name)
     ]
-    if len(matches) != 1:
-        got = "none of" if not matches else f"{' and '.join(names[rank] for rank in matches)} of"
+    if len(matching_ranks) != 1:
+        got = "none of" if not matching_ranks else f"{' and '.join(names[rank] for rank in matching_ranks)} of"
         raise UserError(
             f"--run: this host ({socket.gethostname()}) matches {got} --hosts {','.join(names)}, expected exactly one;"
             " remove --run to print the command, then run it yourself"
         )
-    return matches[0]
+    return matching_ranks[0]
 
 
 def check_port(port: int) -> None:
     """Raise a `UserError` if torchrun cannot listen on the port because it is in use or reserved."""
-    with socket.socket(socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # allow a port that is still in TIME_WAIT
+    with socket.socket(socket.AF_INET6 if socket.has_dualstack_ipv6() else socket.AF_INET) as probe_socket:
+        probe_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # allow a port that is still in TIME_WAIT
         try:
-            probe.bind(("", port))
+            probe_socket.bind(("", port))
         except OSError as error:
             raise UserError(
                 f"--hosts: got port {port}, on which this host cannot listen ({error.strerror}); choose another one,"
@@ -120,10 +118,10 @@ def _is_local(name: str) -> bool:
         addresses = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):  # unknown or invalid name
         return False
-    for family, kind, protocol, _, address in addresses:
-        with socket.socket(family, kind, protocol) as probe:
+    for family, socket_type, protocol, _, address in addresses:
+        with socket.socket(family, socket_type, protocol) as probe_socket:
             try:
-                probe.bind(address)
+                probe_socket.bind(address)
             except OSError:
                 continue
             return True

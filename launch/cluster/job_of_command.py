@@ -18,7 +18,7 @@ from gosgd.trainers.data.sampling.loader_process import default_loader_workers
 from gosgd.utils.errors import UserError
 
 _CPUS_PER_DECODING_GPU = 11
-"""A fast GPU could use more, but the job must still fit on a node with 8 GPUs and 96 CPUs, some of them reserved."""
+"""CPUs requested per GPU for image decoding. Limited so that 8 GPUs fit on a 96-CPU node with some CPUs reserved."""
 _LOADER_IMAGES_PER_SECOND = 100
 
 
@@ -32,17 +32,22 @@ def job_from_args(given: Namespace) -> NodeJob:
     return job
 
 
-def _with_cpus(job: NodeJob, cpus: int | None, option: str) -> NodeJob:
+def _with_cpus(job: NodeJob, cpus: int | None, cpus_flag: str) -> NodeJob:
     """Set the job's CPUs per node. The default is enough to decode image files for all of the node's GPUs."""
-    data = job.run.data if isinstance(job, YamlJob) and job.gpus else None
-    if cpus or not isinstance(data, ImageFolderConfig) or data.in_memory or data.loader_workers is not None:
+    data_config = job.run.data if isinstance(job, YamlJob) and job.gpus else None
+    if (
+        cpus
+        or not isinstance(data_config, ImageFolderConfig)
+        or data_config.in_memory
+        or data_config.loader_workers is not None
+    ):
         return replace(job, cpus=cpus or job.cpus)
     cpus = max(job.cpus, _CPUS_PER_DECODING_GPU * job.processes_per_node)
-    loaders = default_loader_workers(cpus // job.processes_per_node)
+    num_loaders = default_loader_workers(cpus // job.processes_per_node)
     print_message(
-        f"the job requests {cpus} CPUs per node, for {loaders} DataLoader workers per GPU that decode roughly"
-        f" {loaders * _LOADER_IMAGES_PER_SECOND:,} ImageNet images/s; raise data.loader_workers if a GPU trains"
-        f" faster, or set {option} if the nodes have fewer CPUs"
+        f"the job requests {cpus} CPUs per node, for {num_loaders} DataLoader workers per GPU that decode roughly"
+        f" {num_loaders * _LOADER_IMAGES_PER_SECOND:,} ImageNet images/s; raise data.loader_workers if a GPU trains"
+        f" faster, or set {cpus_flag} if the nodes have fewer CPUs"
     )
     return replace(job, cpus=cpus)
 
@@ -64,6 +69,6 @@ def _build_job(args: Namespace) -> NodeJob:
         )
     options |= script_choices(args)
     script = Script(path=args.config, is_module=args.is_module, arguments=tuple(args.script_arguments))
-    gpus = args.gpus_per_node is not None
-    per_node = args.gpus_per_node if gpus else args.workers_per_node
-    return check_script_job(script, options, args.nodes, per_node, gpus, args.elastic)
+    uses_gpus = args.gpus_per_node is not None
+    processes_per_node = args.gpus_per_node if uses_gpus else args.workers_per_node
+    return check_script_job(script, options, args.nodes, processes_per_node, uses_gpus, args.elastic)

@@ -31,8 +31,7 @@ from gosgd.utils.errors import UserError
 MANIFEST = "kubernetes.yaml"
 _TEMPLATES = Path(__file__).parent
 _CONFIG_PATH = "/etc/gosgd/launch.yaml"
-_NCCL_MIB = 1024
-"""The shared memory that NCCL's guide recommends for a container."""
+_NCCL_MIB = 1024  # the /dev/shm size that NCCL's documentation recommends for a container
 _FAILURES_PER_POD = 2
 _RENDEZVOUS_POD_KEYS = ("imagePullSecrets", "tolerations", "securityContext")
 """Cluster-specific pod settings that are copied to an elastic job's rendezvous pod, which may need them to start."""
@@ -42,8 +41,7 @@ _UNITS = {"": 1, "k": 10**3, "M": 10**6, "G": 10**9, "T": 10**12} | {
 }
 _SIZE = re.compile(r"(\d+(?:\.\d+)?)(k|[MGT]|[KMGT]i|)")
 _LABEL = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
-_MAX_NAME_LENGTH = 40
-"""Maximum length of a job's name. Kubernetes appends suffixes, and allows 63 characters in total."""
+_MAX_NAME_LENGTH = 40  # Kubernetes allows 63 characters, including the suffixes that it appends to a job name
 _RENDEZVOUS_BY_KIND = {
     "job": ("{0}-0.{0}", str(PORT), "$JOB_COMPLETION_INDEX"),
     "statefulset": ("{0}-0.{0}", str(PORT), "${HOSTNAME##*-}"),
@@ -68,9 +66,9 @@ def run(given: argparse.Namespace) -> int:
         )
     path = job.local_run_dir() / MANIFEST
     reject_control_characters(job.setting("dir"), path.parent)
-    text = manifest(job, kind, given, math.ceil(shm_bytes / MIB), path)
-    job.prepare_directory()  # last, so that an invalid patch leaves nothing behind
-    write_atomically(path, lambda temp_path: temp_path.write_text(text))
+    manifest_yaml = manifest(job, kind, given, math.ceil(shm_bytes / MIB), path)
+    job.prepare_directory()  # after rendering, so that an invalid --pod-patch creates no directory
+    write_atomically(path, lambda temp_path: temp_path.write_text(manifest_yaml))
     if getattr(given, "elastic", False):
         print_elastic_notice(job)
     if kind == "statefulset" and job.gpus:
@@ -122,18 +120,12 @@ def _secret_name(job: NodeJob, given: argparse.Namespace) -> str:
 
 
 def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int, path: Path) -> str:
-    """Render the Kubernetes manifest, with usage instructions as comments.
-
-    Args:
-        kind: job, statefulset, trainjob or pytorchjob.
-        given: parsed command-line arguments.
-        shared_mib: size of /dev/shm in MiB.
-    """
+    """Render the Kubernetes manifest for a workload `kind` (such as `job`), with usage instructions as comments."""
     name = kubernetes_name(job.name)
     address, port, rank = _RENDEZVOUS_BY_KIND[kind]
-    start = ["python", "-m", "torch.distributed.run", *job.arguments(name, address.format(name), port, "$rank")]
+    torchrun_args = ["python", "-m", "torch.distributed.run", *job.arguments(name, address.format(name), port, "$rank")]
     command = ["-m", "gosgd", *job.command(_CONFIG_PATH, job.folder)]
-    fill = partial(
+    render = partial(
         fill_template,
         job=job,
         kind=kind,
@@ -144,11 +136,11 @@ def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int
         elastic=ElasticCommands(job, _CONFIG_PATH, job.folder) if getattr(given, "elastic", False) else None,
         removed_code=128 + signal.SIGTERM,
     )
-    torchrun = f"{' '.join(start)} {shlex.join(command)}"
-    script = fill(
-        _TEMPLATES / "kubernetes_node.sh", interpreter="python", rank=rank, torchrun=torchrun, file=_CONFIG_PATH
+    torchrun_cmd = f"{' '.join(torchrun_args)} {shlex.join(command)}"
+    script = render(
+        _TEMPLATES / "kubernetes_node.sh", interpreter="python", rank=rank, torchrun=torchrun_cmd, file=_CONFIG_PATH
     )
-    pod_text = fill(
+    pod_text = render(
         _TEMPLATES / "kubernetes_pod.yaml",
         shared_mib=shared_mib,
         secret=_secret_name(job, given),
@@ -158,7 +150,7 @@ def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int
     pod = yaml.safe_load(pod_text)
     for patch in getattr(given, "pod_patch", []):
         pod = apply_patch(pod, read_patch(patch))
-    text = fill(
+    manifest_yaml = render(
         _TEMPLATES / MANIFEST,
         pod=json.dumps(pod, ensure_ascii=False, default=str),
         admission={key: pod["spec"][key] for key in _RENDEZVOUS_POD_KEYS if key in pod["spec"]},
@@ -169,7 +161,7 @@ def manifest(job: NodeJob, kind: str, given: argparse.Namespace, shared_mib: int
         backoff_limit=_FAILURES_PER_POD * job.nodes,
         configuration=job.configuration(job.folder),
     )
-    comments, documents = text.split("---\n", 1)
+    comments, documents = manifest_yaml.split("---\n", 1)
     resources = yaml.safe_load_all(documents)
     return comments + yaml.dump_all(
         resources, Dumper=_ManifestDumper, sort_keys=False, explicit_start=True, width=1 << 16
@@ -195,13 +187,13 @@ def kubernetes_name(run: str) -> str:
 def parse_quantity(option: str, given: str) -> int:
     """Convert a Kubernetes quantity such as 64Gi to bytes."""
     match = _SIZE.fullmatch(given)
-    if match is None or not (count := float(match[1]) * _UNITS[match[2]]):
+    if match is None or not (num_bytes := float(match[1]) * _UNITS[match[2]]):
         raise UserError(f"{option}: got {given!r}, expected a size such as 512Mi or 64Gi")
-    return math.ceil(count)
+    return math.ceil(num_bytes)
 
 
 def estimate_shm_bytes(job: NodeJob) -> int:
-    """Estimate a pod's /dev/shm size in bytes: 1.5 times its messages and batches (sizes vary), plus an NCCL reserve.
+    """Estimate a pod's /dev/shm bytes: message buffers and `DataLoader` batches with a 50% margin, plus room for NCCL.
 
     Raises:
         UserError: the data or the model cannot be built on this machine, or the job runs a user script.
@@ -213,21 +205,21 @@ def estimate_shm_bytes(job: NodeJob) -> int:
         )
     run = job.run
     try:
-        vector = job.components.flat.vector
+        weights = job.components.flat.vector
     except UserError as error:
         raise UserError(
             f"{error}; if the cause is a file or package that only exists in the pods, pass --shared-memory to skip the"
             " shared memory estimate, which builds the job locally"
         ) from error
-    slots = job.exchange.message_slots(len(vector))
+    slots = job.exchange.message_slots(len(weights))
     # The parameter server's pod needs a buffer for every worker in the job, and all pods get the same size.
     workers = job.method_traits.members_on_first_host(job.workers_per_node, job.workers_per_node * job.nodes)
-    blocks = job.exchange.blocks_of(len(vector))
+    blocks = job.exchange.blocks_of(len(weights))
     servers = job.method_traits.servers
-    needed = shared_memory(workers, run.run.capacity, vector.nbytes, slots, servers, blocks, job.exchange.publishes)
-    needed += sum(_library_shm_bytes(job).values())
+    nbytes = shared_memory(workers, run.run.capacity, weights.nbytes, slots, servers, blocks, job.exchange.publishes)
+    nbytes += sum(_library_shm_bytes(job).values())
     spare_mib = _NCCL_MIB if job.gpus else _SPARE_MIB
-    return math.ceil((1.5 * needed / MIB + spare_mib) / _SHM_GRANULARITY_MIB) * _SHM_GRANULARITY_MIB * MIB
+    return math.ceil((1.5 * nbytes / MIB + spare_mib) / _SHM_GRANULARITY_MIB) * _SHM_GRANULARITY_MIB * MIB
 
 
 def _library_shm_bytes(job: YamlJob) -> dict[str, int]:
@@ -239,14 +231,14 @@ def _library_shm_bytes(job: YamlJob) -> dict[str, int]:
 def _parse_shared_memory(job: NodeJob, given: str) -> int:
     """Parse `--shared-memory` into bytes, rejecting a size below the estimate for NCCL and the `DataLoader`s."""
     shm_bytes = parse_quantity("--shared-memory", given)
-    needs = (
+    shm_usage = (
         {"NCCL": NCCL_BYTES_PER_RANK * job.processes_per_node} if job.gpus and job.method_traits.steps_together else {}
     )
     if isinstance(job, YamlJob):
         with contextlib.suppress(Exception):  # the user's code may need files or GPUs that only the pods have
-            needs = _library_shm_bytes(job)
-    if shm_bytes < sum(needs.values()):
-        raise UserError(f"--shared-memory: got {given}, expected more than {format_shm_usage(needs)}")
+            shm_usage = _library_shm_bytes(job)
+    if shm_bytes < sum(shm_usage.values()):
+        raise UserError(f"--shared-memory: got {given}, expected more than {format_shm_usage(shm_usage)}")
     return shm_bytes
 
 

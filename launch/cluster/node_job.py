@@ -24,8 +24,7 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import make_private_dir
 from gosgd.utils.errors import UserError
 
-JOIN_TIMEOUT_S = 600
-"""Timeout in seconds for all nodes to join the torchrun rendezvous."""
+JOIN_TIMEOUT_S = 600  # for all nodes to join the torchrun rendezvous
 _MEMORY_WITH_GPU, _MEMORY_ON_CPU = 16 * GIB, 4 * GIB
 """Default memory request per process when the model and data sizes are unknown."""
 
@@ -38,12 +37,9 @@ class NodeJob(ABC):
         run: the configuration with the total number of workers.
         method_traits: how the processes of the exchange method are started and restarted.
         processes_per_node: training processes on each node.
-        gpus: whether each training process has a GPU.
-        cpus: number of CPUs that a node needs.
     """
 
-    _FINISHED_RUN_HINT: ClassVar[str] = "a new directory"
-    """The remedy suggested in the error message when the run is already finished."""
+    _FINISHED_RUN_HINT: ClassVar[str] = "a new directory"  # what the "run is finished" error tells the user to provide
 
     run: JobConfig
     method_traits: MethodTraits
@@ -51,8 +47,8 @@ class NodeJob(ABC):
     nodes: int
     workers_per_node: int
     processes_per_node: int
-    gpus: bool
-    cpus: int
+    gpus: bool  # whether each training process has a GPU
+    cpus: int  # CPU count per node
 
     @property
     def name(self) -> str:
@@ -65,7 +61,7 @@ class NodeJob(ABC):
 
     @abstractmethod
     def setting(self, name: str) -> str:
-        """Return the config key or command-line option that sets `name`, which is `dir` or a field of `limits`."""
+        """Return the user-facing option name for error messages. `name` is "dir" or a field of `Limits`."""
 
     @abstractmethod
     def local_run_dir(self) -> Path:
@@ -73,15 +69,15 @@ class NodeJob(ABC):
 
     def memory(self, option: str) -> int:
         """Return the memory request per node in bytes. `option` is the command-line flag that overrides it."""
-        size = self.processes_per_node * (_MEMORY_WITH_GPU if self.gpus else _MEMORY_ON_CPU)
+        nbytes = self.processes_per_node * (_MEMORY_WITH_GPU if self.gpus else _MEMORY_ON_CPU)
         print_message(
-            f"the job requests {size // GIB} GiB per node, a guess because the size of its model and data is unknown;"
+            f"the job requests {nbytes // GIB} GiB per node, a guess because the size of its model and data is unknown;"
             f" set the amount of memory with {option}"
         )
-        return size
+        return nbytes
 
     def check_local_files(self, has_setup: bool) -> None:  # noqa: B027 (a YAML job was checked when it was loaded)
-        """Check the job's files on the shared file system. With `has_setup`, `--setup` may provide missing files."""
+        """Check that the job's files exist, unless `--setup` may create them. Does nothing by default."""
 
     def prepare_directory(self) -> RunDirectory:
         """Create the run directory, to which the launch files are written.
@@ -90,14 +86,14 @@ class NodeJob(ABC):
             UserError: the path contains a control character, or the directory cannot be created or written to, belongs
                 to another user, or contains a finished run that this job would not extend.
         """
-        setting = self.setting("dir")
+        dir_option = self.setting("dir")
         directory = RunDirectory(self.local_run_dir())
-        reject_control_characters(setting, directory.path)
+        reject_control_characters(dir_option, directory.path)
         directory.check(resume=True)
         if directory.resolved.is_file():
             if is_finished(self.run, directory):
                 raise UserError(
-                    f"{setting}: got {directory.path}, whose run is finished; expected {self._FINISHED_RUN_HINT}"
+                    f"{dir_option}: got {directory.path}, whose run is finished; expected {self._FINISHED_RUN_HINT}"
                 )
             print_message(f"the job will resume the existing run in {directory.path}")
         try:
@@ -105,7 +101,7 @@ class NodeJob(ABC):
             directory.check_owner()
             make_private_dir(directory.logs)
         except OSError as error:
-            raise UserError(f"{setting}: got {directory.path}, which cannot be created ({error.strerror})") from None
+            raise UserError(f"{dir_option}: got {directory.path}, which cannot be created ({error.strerror})") from None
         return directory
 
     def configuration(self, directory: str) -> str:
@@ -114,12 +110,7 @@ class NodeJob(ABC):
 
     @abstractmethod
     def command(self, file: str, directory: str) -> list[str]:
-        """Return the arguments of `gosgd` that start or continue the job on a node.
-
-        Args:
-            file: path of the `configuration` on the node.
-            directory: path of the run directory on the node.
-        """
+        """Return the `gosgd` arguments that start or resume the job, given a node's config file and run directory."""
 
     @abstractmethod
     def joining_command(self) -> tuple[list[str], str]:
@@ -132,19 +123,18 @@ class NodeJob(ABC):
 
     @property
     def needs_gpu_check(self) -> bool:
-        """Whether the nodes must check their GPUs first, because the job has no `run.device: cuda`."""
+        """Whether each node must verify its GPUs before starting a user script, which could silently use the CPU."""
         return self.gpus and not isinstance(self.run, RunConfig)
 
     @property
     def survives_node_loss(self) -> bool:
-        """Whether training continues after a node fails."""
         return self.nodes > 1 and self.method_traits.survives_any_loss
 
     def describe(self) -> str:
         """Return a one-line job summary for the header of generated files."""
-        nodes = "1 node" if self.nodes == 1 else f"{self.nodes} nodes"
-        workers = "1 worker" if self.workers_per_node == 1 else f"{self.workers_per_node} workers"
-        return f"{self.name}: {self._describe_method()} on {nodes} with {workers} each"
+        nodes_text = "1 node" if self.nodes == 1 else f"{self.nodes} nodes"
+        workers_text = "1 worker" if self.workers_per_node == 1 else f"{self.workers_per_node} workers"
+        return f"{self.name}: {self._describe_method()} on {nodes_text} with {workers_text} each"
 
     def _describe_method(self) -> str:
         return self.method_traits.method
@@ -167,15 +157,15 @@ class NodeJob(ABC):
             f"--rdzv-id={name}",
         ]
         if self.method_traits.rendezvous == "c10d":
-            endpoint = ["--rdzv-backend=c10d", f"--rdzv-endpoint={address}:{port}"]
-            endpoint += [f"--local-addr={here}"] if here else []
-            # Without is_host, torchrun compares the address with the host's names in DNS, and may find no host at all.
+            endpoint_args = ["--rdzv-backend=c10d", f"--rdzv-endpoint={address}:{port}"]
+            endpoint_args += [f"--local-addr={here}"] if here else []
+            # is_host selects the node that serves the store. torchrun's DNS-based guess may select no node.
             is_host = int(rank == 0) if isinstance(rank, int) else f"$(({rank}==0))"
             # read_timeout limits connecting to the first node; join_timeout only applies once connected.
-            options = f"join_timeout={JOIN_TIMEOUT_S},read_timeout={JOIN_TIMEOUT_S},is_host={is_host}"
-            return [*arguments, f"--rdzv-conf={options}", *endpoint]
-        endpoint = [f"--node-rank={rank}", f"--master-addr={address}", f"--master-port={port}"]
-        return [*arguments, f"--rdzv-conf=timeout={JOIN_TIMEOUT_S}", *endpoint]
+            rdzv_conf = f"join_timeout={JOIN_TIMEOUT_S},read_timeout={JOIN_TIMEOUT_S},is_host={is_host}"
+            return [*arguments, f"--rdzv-conf={rdzv_conf}", *endpoint_args]
+        endpoint_args = [f"--node-rank={rank}", f"--master-addr={address}", f"--master-port={port}"]
+        return [*arguments, f"--rdzv-conf=timeout={JOIN_TIMEOUT_S}", *endpoint_args]
 
 
 def check_positive_count(count: int, what: str) -> None:

@@ -48,38 +48,38 @@ def run(given: argparse.Namespace) -> int:
     job = job_from_args(given)
     _check_args(given, job)
     directory = job.prepare_directory()
-    path = directory.path.absolute()
-    configuration, config_path = job.configuration(str(path)), path / CONFIGURATION
-    if not directory.resolved.is_file() and config_path.is_file() and config_path.read_text() != configuration:
+    run_dir = directory.path.absolute()
+    config_text, config_path = job.configuration(str(run_dir)), run_dir / CONFIGURATION
+    if not directory.resolved.is_file() and config_path.is_file() and config_path.read_text() != config_text:
         raise UserError(
             f"{job.setting('dir')}: got {directory.path}, whose {CONFIGURATION} belongs to another job that has not"
             f" started; use another directory for this job, or remove {CONFIGURATION} if the other job will not run"
         )
-    elastic = ElasticCommands(job, str(config_path), str(path)) if getattr(given, "elastic", False) else None
-    values = dict(
+    elastic = ElasticCommands(job, str(config_path), str(run_dir)) if getattr(given, "elastic", False) else None
+    template_values = dict(
         allocation_template_values(given, job.name, directory.logs.absolute(), "slurm-%j.log"),
         elastic=elastic,
         job=job,
         cpus=job.cpus,
         memory=given.mem or memory_option(job.memory("--mem")),
         gpus=job.processes_per_node if job.gpus else 0,
-        run=str(path),
-        command=shlex.join(job.command(str(config_path), str(path))),
+        run=str(run_dir),
+        command=shlex.join(job.command(str(config_path), str(run_dir))),
     )
-    scripts = {SCRIPT: fill_template(Path(__file__).with_name("slurm_job.sh"), **values)}
+    scripts = {SCRIPT: fill_template(Path(__file__).with_name("slurm_job.sh"), **template_values)}
     if elastic is not None:
-        scripts[JOIN_SCRIPT] = fill_template(Path(__file__).with_name("slurm_join.sh"), **values)
+        scripts[JOIN_SCRIPT] = fill_template(Path(__file__).with_name("slurm_join.sh"), **template_values)
         print_elastic_notice(job)
-    files = {CONFIGURATION: configuration, **scripts}
+    file_contents = {CONFIGURATION: config_text, **scripts}
     if not directory.secret.exists():
-        files[directory.secret.name] = secrets.token_hex(32) + "\n"
-    for name, text in files.items():
-        write_atomically(path / name, lambda temp_path, text=text: temp_path.write_text(text))  # type: ignore[misc]
+        file_contents[directory.secret.name] = secrets.token_hex(32) + "\n"
+    for name, text in file_contents.items():
+        write_atomically(run_dir / name, lambda temp_path, text=text: temp_path.write_text(text))  # type: ignore[misc]
     for name in scripts:
-        (path / name).chmod(0o700)
+        (run_dir / name).chmod(0o700)
         print(directory.path / name)
     if given.submit:
-        submit(path / SCRIPT)
+        submit(run_dir / SCRIPT)
     return DONE
 
 
@@ -99,39 +99,38 @@ def allocation_template_values(given: argparse.Namespace, name: str, logs: Path,
 def _sbatch_directive(option: str) -> str:
     """Convert an `--sbatch` value such as `qos=high` to a long option, rejecting options that gosgd sets itself."""
     reject_control_characters("--sbatch", option)
-    name, equals, value = option.removeprefix("--").partition("=")
+    name, separator, value = option.removeprefix("--").partition("=")
     if not re.fullmatch(r"[a-z][a-z-]+", name):
         raise UserError(f"--sbatch: got {option!r}, expected a long option of sbatch, such as qos=high or exclusive")
     if name in _RESERVED_SBATCH_OPTIONS:
         raise UserError(
             f"--sbatch: got {name}, which gosgd sets itself; remove it, and see --help for gosgd's own options"
         )
-    return f"--{name}={shlex.quote(value)}" if equals else f"--{name}"
+    return f"--{name}={shlex.quote(value)}" if separator else f"--{name}"
 
 
 def memory_option(size: int) -> str:
-    """Return the value of `--mem` for a number of bytes."""
     return f"{math.ceil(size / GIB)}G"
 
 
 def submit(script: Path) -> None:
     """Submit a script with sbatch and print its output. Raise `RunFailedError` if sbatch rejects the script."""
     command = ["sbatch", str(script.absolute())]
-    submitted = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
-    if submitted.returncode:
-        raise RunFailedError(f"sbatch ended with {submitted.returncode}: {submitted.stdout.strip()}")
-    print(submitted.stdout, end="")
+    sbatch_result = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+    if sbatch_result.returncode:
+        raise RunFailedError(f"sbatch ended with {sbatch_result.returncode}: {sbatch_result.stdout.strip()}")
+    print(sbatch_result.stdout, end="")
 
 
 def parse_time_limit(time: str) -> int | None:
     """Parse a time limit of sbatch: `minutes[:seconds]`, `h:m:s` or `days-hours[:m[:s]]`; None if it is invalid."""
     if not _TIME_LIMIT_PATTERN.fullmatch(time):
         return None
-    days, _, clock = time.rpartition("-")
-    parts = [int(part) for part in clock.split(":")]
-    starts_with_hours = days or len(parts) == 3
-    hours, minutes, rest = ([*parts, 0, 0] if starts_with_hours else [0, *parts, 0])[:3]
-    return 86400 * int(days or 0) + 3600 * hours + 60 * minutes + rest
+    days, _, time_text = time.rpartition("-")
+    time_fields = [int(part) for part in time_text.split(":")]
+    starts_with_hours = days or len(time_fields) == 3
+    hours, minutes, seconds = ([*time_fields, 0, 0] if starts_with_hours else [0, *time_fields, 0])[:3]
+    return 86400 * int(days or 0) + 3600 * hours + 60 * minutes + seconds
 
 
 def _check_args(args: argparse.Namespace, job: NodeJob) -> None:
@@ -159,21 +158,21 @@ def check_options(given: argparse.Namespace, grace_s: float, grace_setting: str)
             " the seconds that workers get to save a checkpoint"
         )
     if given.time is not None:
-        limit = parse_time_limit(given.time)
-        if limit is None:
+        limit_s = parse_time_limit(given.time)
+        if limit_s is None:
             raise UserError(f"--time: got {given.time!r}, expected minutes, hours:minutes:seconds or days-hours")
-        if limit <= given.signal_before:
+        if limit_s <= given.signal_before:
             raise UserError(f"--time: got {given.time}, expected more than --signal-before ({given.signal_before} s)")
     for option in getattr(given, "sbatch", []):
         _sbatch_directive(option)
-    for line in given.setup:
-        reject_control_characters("--setup", line)
-        if "/" in line and not re.search(r"\s", line) and not Path(line).exists():
-            raise UserError(f"--setup: got {line}, which does not exist; expected a file to source or a shell command")
+    for setup in given.setup:
+        reject_control_characters("--setup", setup)
+        if "/" in setup and not re.search(r"\s", setup) and not Path(setup).exists():
+            raise UserError(f"--setup: got {setup}, which does not exist; expected a file to source or a shell command")
         try:
-            shlex.split(line, comments=True)
+            shlex.split(setup, comments=True)
         except ValueError as error:
-            raise UserError(f"--setup: {line!r} is not a valid shell command: {str(error).lower()}") from None
+            raise UserError(f"--setup: {setup!r} is not a valid shell command: {str(error).lower()}") from None
     if given.submit and shutil.which("sbatch") is None:
         raise UserError(
             "--submit: sbatch is not in PATH; run this command on a login node, or omit --submit and copy the"

@@ -23,11 +23,11 @@ def write_array(
         command: Python arguments, to which each task appends its run name.
         runs: resource requirements by run name.
     """
-    script = folder / SCRIPT
+    script_path = folder / SCRIPT
     cpus = given.cpus_per_task or max(resources.cpus for resources in runs.values())
     memory = given.mem or memory_option(max(resources.memory for resources in runs.values()))
     gpus = max(resources.gpus for resources in runs.values())
-    text = fill_template(
+    script_text = fill_template(
         Path(__file__).with_name("slurm_array.sh"),
         **allocation_template_values(given, folder.resolve().name, logs.absolute(), "slurm-%A_%a.log"),
         cpus=cpus,
@@ -35,12 +35,12 @@ def write_array(
         gpus=gpus,
         names=list(runs),
         logs=str(logs.absolute()),
-        script=str(script.absolute()),
+        script=str(script_path.absolute()),
         command=shlex.join(command),
     )
-    write_atomically(script, lambda temp_path: temp_path.write_text(text))
-    script.chmod(0o700)
+    write_atomically(script_path, lambda temp_path: temp_path.write_text(script_text))
+    script_path.chmod(0o700)
     print_message(
         f"tasks: {len(runs)}; CPUs per task: {cpus}; memory: {memory}; GPUs: {gpus or 'none (see --gpus-per-run)'}"
     )
-    return script
+    return script_path

@@ -74,11 +74,9 @@ def check_job(
     gpus: int | None = None,
     resume: str = "auto",
 ) -> YamlJob:
-    """Check a configuration for a number of nodes and workers.
+    """Load a YAML configuration, validate it for this number of nodes and workers, and return the job.
 
     Args:
-        config: a YAML file or the name of a recipe.
-        overrides: `key=value` strings.
         workers_per_node: for nodes without GPUs; `run.workers` if neither this nor `gpus` is given.
         gpus: GPUs per node; each worker uses `train.shard` or `train.replicate` GPUs. Implies `run.device: cuda`.
         resume: see `gosgd train`. SLURM and Kubernetes jobs always use `auto`.
@@ -104,15 +102,15 @@ def check_job(
     elif workers_per_node is None:
         workers_per_node = run.run.workers
     check_positive_count(workers_per_node, "workers on a node")
-    loaded = read(config, overrides, nodes * workers_per_node, resume)
-    run = loaded.config
-    method, exchange = exchange_options(loaded)
-    is_predictable = not custom_class(method) and not describe_unmodelled_code(method, exchange)
-    if is_predictable and (warning := traffic_warning(run, exchange, nodes)):
+    loaded_config = read(config, overrides, nodes * workers_per_node, resume)
+    run = loaded_config.config
+    method, exchange = exchange_options(loaded_config)
+    can_predict_traffic = not custom_class(method) and not describe_unmodelled_code(method, exchange)
+    if can_predict_traffic and (warning := traffic_warning(run, exchange, nodes)):
         print_message(f"warning: {warning}")
     return YamlJob(
         run=run,
-        loaded=loaded,
+        loaded=loaded_config,
         exchange=exchange,
         method_traits=method.supervision(run.exchange.method, exchange),
         limits=limits_from_options(run.run, run.train.threads),

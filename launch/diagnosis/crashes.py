@@ -33,17 +33,17 @@ class CrashAnalyzer:
             step: the global step.
             output: the tail of the worker's stderr, where `faulthandler` writes if the user script also enabled it.
         """
-        files = DiagnosisFiles(job)
+        diagnosis_files = DiagnosisFiles(job)
         dumps = {
-            report.state.rank: _read_and_truncate(files.dump(report.state.rank))
-            for report in files.reports()
+            report.state.rank: _read_and_truncate(diagnosis_files.dump(report.state.rank))
+            for report in diagnosis_files.reports()
             if report.worker == worker
         }
         for rank, text in dumps.items():
             if text:
                 self._stacks.add(rank, "failure", text)
         fault = next(filter(None, map(_describe_fault, [*dumps.values(), "\n".join(output)])), "")
-        error = files.take_error(worker) or (f"{fault} in step {step}" if fault and step else "")
+        error = diagnosis_files.take_error(worker) or (f"{fault} in step {step}" if fault and step else "")
         self._errors[worker] = [*self._errors.get(worker, [])[-1:], error]
         return fault or self._describe_oom(code, output)
 
@@ -52,12 +52,12 @@ class CrashAnalyzer:
         errors = self._errors.get(worker, [])
         return len(errors) == 2 and errors[0] == errors[1] != ""
 
-    def _describe_oom(self, code: int, output: Sequence[str]) -> str:
-        loader_died = any("DataLoader worker (pid" in line for line in output[-3:])
-        if not (code == -signal.SIGKILL or loader_died) or out_of_memory_kills() <= self._oom_kills:
+    def _describe_oom(self, exit_code: int, stderr_lines: Sequence[str]) -> str:
+        loader_died = any("DataLoader worker (pid" in line for line in stderr_lines[-3:])
+        if not (exit_code == -signal.SIGKILL or loader_died) or out_of_memory_kills() <= self._oom_kills:
             return ""
         self._oom_kills += 1
-        victim = "a loader process" if code > 0 else "it"
+        victim = "a loader process" if exit_code > 0 else "it"
         return f" (out of memory: the kernel has killed {victim}; the job may use {available_memory() / 2**30:.1f} GiB)"
 
 
@@ -74,10 +74,10 @@ def _describe_fault(dump: str) -> str:
     if (fatal := _FATAL_ERROR_PATTERN.search(dump)) is None:
         return ""
     stacks = parse_stack_dump(dump[fatal.end() :])
-    current = next((stack for title, stack in stacks.items() if title.startswith("Current")), ())
+    crashed_stack = next((stack for title, stack in stacks.items() if title.startswith("Current")), ())
     # Autograd and library threads have no user frames, so fall back to the main thread, which triggered their work.
-    has_user_frame = any(code_origin(frame.file) is CodeOrigin.USER for frame in current)
-    stack = current if has_user_frame or not stacks else [*stacks.values()][-1]
+    has_user_frame = any(code_origin(frame.file) is CodeOrigin.USER for frame in crashed_stack)
+    stack = crashed_stack if has_user_frame or not stacks else [*stacks.values()][-1]
     loader_stack = strip_loader_parent_frames(stack)
     if (location := find_user_location(loader_stack, Path.cwd())) is None:
         return ""

@@ -22,43 +22,45 @@ def is_deadlock(states: Sequence[RankState]) -> bool:
     initial_ranks = {state.rank: state for state in states if state.rank < world_size}
     if len(initial_ranks) < world_size or any(state.catches_up for state in initial_ranks.values()):
         return False
-    running = [state for state in initial_ranks.values() if state.activity is not Activity.ENDED]
-    return bool(running) and all(_is_stuck(state, initial_ranks) for state in running)
+    running_states = [state for state in initial_ranks.values() if state.activity is not Activity.ENDED]
+    return bool(running_states) and all(_is_stuck(state, initial_ranks) for state in running_states)
 
 
 def _is_stuck(state: RankState, initial_ranks: dict[int, RankState]) -> bool:
     if state.activity is not Activity.WAITS or state.wait is None:
         return False
     peers = [initial_ranks[rank] for rank in state.wait.needs if rank != state.rank and rank in initial_ranks]
-    if any(_has_collective_mismatch(state, other) for other in peers):
+    if any(_has_collective_mismatch(state, peer) for peer in peers):
         return True
-    return state.wait.is_blocking and not all(state.wait.may_have_started(other.begun) for other in peers)
+    return state.wait.is_blocking and not all(state.wait.may_have_started(peer.begun) for peer in peers)
 
 
-def _has_collective_mismatch(state: RankState, other: RankState) -> bool:
+def _has_collective_mismatch(state: RankState, peer: RankState) -> bool:
     """Return whether two ranks called different collectives at the same sequence number of a process group."""
-    if state.wait is None or other.wait is None or state.wait.operation in P2P_OPERATIONS:
+    if state.wait is None or peer.wait is None or state.wait.operation in P2P_OPERATIONS:
         return False
-    return state.wait.numbers == other.wait.numbers and state.wait.operation != other.wait.operation
+    return state.wait.numbers == peer.wait.numbers and state.wait.operation != peer.wait.operation
 
 
 def likely_cause(states: Sequence[RankState]) -> str:
     """Describe the most likely bug behind a deadlock with these rank states."""
     operations = {state.rank: state.wait.operation for state in states if state.wait and state.wait.numbers}
-    reducing = [rank for rank, operation in operations.items() if operation == GRADIENT_ALL_REDUCE]
-    others = [state for state in states if state.rank in operations and state.rank not in reducing]
-    if ended := [state.rank for state in states if state.activity is Activity.ENDED]:
-        return f"the script has ended early on {describe_ranks(ended)}; {_STEPS_HINT if reducing else _ORDER_HINT}"
+    reducing_ranks = [rank for rank, operation in operations.items() if operation == GRADIENT_ALL_REDUCE]
+    other_states = [state for state in states if state.rank in operations and state.rank not in reducing_ranks]
+    if exited := [state.rank for state in states if state.activity is Activity.ENDED]:
+        return (
+            f"the script has ended early on {describe_ranks(exited)}; {_STEPS_HINT if reducing_ranks else _ORDER_HINT}"
+        )
     if all(operation in P2P_OPERATIONS for operation in operations.values()):
         return "each rank waits for the other one first; let one send first and the other receive, or use isend"
-    if not (reducing and others):
+    if not (reducing_ranks and other_states):
         return f"an operation is called on some ranks only; {_ORDER_HINT}"
-    ranks, names = (
-        describe_ranks([state.rank for state in others]),
-        {operations[state.rank] for state in others},
+    ranks, ops = (
+        describe_ranks([state.rank for state in other_states]),
+        {operations[state.rank] for state in other_states},
     )
-    if min(state.epochs for state in others) > max(state.epochs for state in states if state.rank in reducing):
+    if min(state.epochs for state in other_states) > max(
+        state.epochs for state in states if state.rank in reducing_ranks
+    ):
         return f"the epoch has had fewer steps on {ranks}; {_STEPS_HINT}"
-    return (
-        f"{' or '.join(sorted(names))} is called on {ranks} only, or the loop has had fewer steps there; {_ORDER_HINT}"
-    )
+    return f"{' or '.join(sorted(ops))} is called on {ranks} only, or the loop has had fewer steps there; {_ORDER_HINT}"

@@ -1,4 +1,4 @@
-"""Signs of corrupted weights detected by a script's ranks. The supervisor shows the earliest finding of each kind."""
+"""Warnings about corrupted weights, which the ranks of a user script report to the supervisor."""
 
 from __future__ import annotations
 
@@ -6,13 +6,9 @@ from typing import NamedTuple
 
 
 class Finding(NamedTuple):
-    """A warning about corrupted weights, with the step and rank at which the problem was detected.
-
-    Attributes:
-        text: a warning, in which `{ranks}` stands for all ranks with a finding of this kind at this step.
-    """
+    """A warning about corrupted weights, with the step and rank at which the problem was detected."""
 
     kind: str
     step: int
     rank: int
-    text: str
+    text: str  # the message; `{ranks}` is replaced by all ranks that reported the same problem at this step

@@ -19,40 +19,41 @@ class FlightRecorder:
         self._counters: list[Any] = []
         self._entries: list[dict[str, Any]] = []
 
-    def unfinished(self, is_in_call: bool) -> tuple[Wait | None, SequenceNumbers]:
+    def unfinished(self, in_blocking_call: bool) -> tuple[Wait | None, SequenceNumbers]:
         """Return the oldest pending collective of the last-used process group, and each group's latest sequence number.
 
         Args:
-            is_in_call: whether the main thread is inside a blocking function of torch.distributed.
+            in_blocking_call: whether the main thread is inside a blocking function of torch.distributed.
         """
         entries = self._read()
         if not entries or entries[-1]["retired"]:
             return None, {}
         group = entries[-1]["process_group"]
-        oldest = next(entry for entry in entries if entry["process_group"] == group and not entry["retired"])
-        backend, _, operation = oldest["profiling_name"].partition(":")
-        name, description = group
-        if backend != "gloo" or not description.startswith("["):  # see `plain_group`; NCCL never blocks the caller
+        oldest_entry = next(entry for entry in entries if entry["process_group"] == group and not entry["retired"])
+        backend, _, operation = oldest_entry["profiling_name"].partition(":")
+        group_name, description = group
+        # Only Gloo blocks the caller, and only groups created by gosgd have their rank list as the description.
+        if backend != "gloo" or not description.startswith("["):
             return Wait(operation), {}
         sequence_numbers: SequenceNumbers = {
             entry["process_group"][0]: (entry["collective_seq_id"],) for entry in entries
         }
-        is_blocking = is_in_call and oldest is entries[-1]
+        is_blocking = in_blocking_call and oldest_entry is entries[-1]
         return Wait(
-            operation, json.loads(description), {name: (oldest["collective_seq_id"],)}, is_blocking
+            operation, json.loads(description), {group_name: (oldest_entry["collective_seq_id"],)}, is_blocking
         ), sequence_numbers
 
     def _read(self) -> list[dict[str, Any]]:
         """Return the recorded collectives, oldest first. The dump is large, so cache it until the counters change."""
-        counters = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions]
-        groups = [group for backend_status in counters for group in backend_status.values()]
+        pg_status = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dump_functions]
+        groups = [group for backend_status in pg_status for group in backend_status.values()]
         if all(group["last_enqueued_collective"] == group["last_completed_collective"] for group in groups):
             return []
-        if counters != self._counters:
+        if pg_status != self._counters:
             entries = [
                 entry for dump in self._dump_functions for entry in json.loads(dump(True, False)).get("entries", [])
             ]
-            self._counters = counters
+            self._counters = pg_status
             self._entries = sorted(
                 (entry for entry in entries if not entry["is_p2p"]), key=lambda entry: entry["time_created_ns"]
             )

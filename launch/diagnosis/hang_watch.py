@@ -17,18 +17,12 @@ from gosgd.launch.diagnosis.rank_state import Activity, DiagnosisFiles, HostDiag
 from gosgd.launch.diagnosis.text import describe_findings, describe_locations, describe_ranks
 from gosgd.utils.safeguard import Safeguard
 
-_MAX_POLL_INTERVAL_S = 3.0
-"""Upper bound on the polling interval, because readers ignore a diagnosis file that is much older than this."""
-_PROPAGATION_DELAY_S = 5.0
-"""Time allowed for a deadlock report or a warning to reach the other hosts."""
+_MAX_POLL_INTERVAL_S = 3.0  # polls refresh the diagnosis file, which readers discard as stale after 5 s
+_PROPAGATION_DELAY_S = 5.0  # time allowed for a deadlock report or a warning to reach the other hosts
 
 
 class HangDetector:
-    """Monitors a job for hangs. A stall may be intentional, so only a confirmed deadlock ends the job.
-
-    Attributes:
-        deadlock: the lines of the deadlock report; empty unless a deadlock is confirmed.
-    """
+    """Monitors a job for hangs. A stall may be intentional, so only a confirmed deadlock ends the job."""
 
     def __init__(self, job: ShmDirectory, stacks: StackFiles, patience: HangTimeouts) -> None:
         self._view = JobView.open(job)
@@ -46,15 +40,10 @@ class HangDetector:
         self._first_seen_at: dict[str, float] = {}
         self._errors: list[str] = []
         self._safeguard = Safeguard(self._errors.append)
-        self.deadlock: list[str] = []
+        self.deadlock: list[str] = []  # lines of the deadlock report; empty unless a deadlock is confirmed
 
     def poll(self, workers: Mapping[int, int | None], elsewhere: Sequence[HostDiagnosis]) -> list[str]:
-        """Check the job once per polling interval, and return the messages to print.
-
-        Args:
-            workers: see `LocalRanks.states`.
-            elsewhere: the last diagnosis of every other host.
-        """
+        """Check the local workers (PIDs by rank) and other hosts' diagnoses for hangs. Return messages to print."""
         now = time.monotonic()
         if now - self._last_poll_time < min(self._timeouts.period_s, _MAX_POLL_INTERVAL_S):
             return []
@@ -68,28 +57,26 @@ class HangDetector:
     def _diagnose(
         self, workers: Mapping[int, int | None], remote_diagnoses: Sequence[HostDiagnosis], now: float
     ) -> list[str]:
-        local_diagnoses = [diagnosis for first, diagnosis in self._files.diagnoses().items() if first != min(workers)]
+        local_diagnoses = [diagnosis for rank, diagnosis in self._files.diagnoses().items() if rank != min(workers)]
         self._local_states, self._remote_diagnoses = (
             self._local_ranks.states(workers),
             [*remote_diagnoses, *local_diagnoses],
         )
-        # A supervisor on this host may also be known through the store.
+        # Deduplicate by rank: another supervisor on this host may report through both a file and the rendezvous store.
         by_rank = {state.rank: state for diagnosis in self._remote_diagnoses for state in diagnosis.states}
         states = [state for _, state in sorted((by_rank | {state.rank: state for state in self._local_states}).items())]
-        lines = []
+        messages = []
         if not self.deadlock:
-            lines = self._new_warnings(states, now)
-            lines += self._find_deadlock(states, now) or self._explain_stall(states)
+            messages = self._new_warnings(states, now)
+            messages += self._find_deadlock(states, now) or self._explain_stall(states)
         self._files.write_diagnosis(min(workers), HostDiagnosis(states=self._local_states, deadlock=self.deadlock))
-        return lines
-
-    # ---- stalls
+        return messages
 
     def _explain_stall(self, states: Sequence[RankState]) -> list[str]:
-        if self._suspected_deadlock:  # a deadlock report will follow within seconds
+        if self._suspected_deadlock:  # do not report a stall that is about to be reported as a deadlock
             return []
-        steps = self._view.total_steps() / max(1, len(self._local_states))
-        event = self._stall_detector.look(states, steps, {state.pid for state in self._local_states})
+        mean_steps = self._view.total_steps() / max(1, len(self._local_states))
+        event = self._stall_detector.look(states, mean_steps, {state.pid for state in self._local_states})
         title = f"no step for {self._stall_detector.seconds:.0f} s"
         if event is StallEvent.COMPILATION:
             ranks = describe_ranks(state.rank for state in states if state.activity is Activity.COMPILES)
@@ -98,18 +85,18 @@ class HangDetector:
             return [f"{title}; the job may hang:", *self._report_locations(states, title)]
         if event is StallEvent.LONG_WORK:
             self._local_ranks.write_stacks(self._local_states, self._stacks, title)
-            running = [state for state in states if state.activity is not Activity.ENDED]
-            return [f"{title}: {'; '.join(describe_locations(running, most=2))}"]
+            running_states = [state for state in states if state.activity is not Activity.ENDED]
+            return [f"{title}: {'; '.join(describe_locations(running_states, most=2))}"]
         return (
             [f"the job continues after {self._stall_detector.seconds:.0f} s"] if event is StallEvent.END_OF_HANG else []
         )
 
     def _report_locations(self, states: Sequence[RankState], title: str) -> list[str]:
         self._local_ranks.write_stacks(self._local_states, self._stacks, title)
-        on_hosts = ", on the host of each rank" if self._remote_diagnoses else ""
-        return [f"  {line}" for line in (*describe_locations(states), f"whole stacks: {self._stacks.folder}{on_hosts}")]
-
-    # ---- deadlocks
+        host_note = ", on the host of each rank" if self._remote_diagnoses else ""
+        return [
+            f"  {line}" for line in (*describe_locations(states), f"whole stacks: {self._stacks.folder}{host_note}")
+        ]
 
     def _find_deadlock(self, states: Sequence[RankState], now: float) -> list[str]:
         if report := next((host.deadlock for host in self._remote_diagnoses if host.deadlock), None):
@@ -136,18 +123,18 @@ class HangDetector:
             (state.pid, state.wait) for state in self._suspected_deadlock
         ]:
             self._suspected_deadlock = list(states)
-        pairs = zip(self._suspected_deadlock, states, strict=True)
+        state_pairs = zip(self._suspected_deadlock, states, strict=True)
         return all(
-            now.time - first.time >= self._timeouts.deadlock_confirmation_s
-            for first, now in pairs
-            if now.wait is not None
+            latest.time - first.time >= self._timeouts.deadlock_confirmation_s
+            for first, latest in state_pairs
+            if latest.wait is not None
         )
 
     @property
     def may_end(self) -> bool:
-        """Whether a deadlocked job can exit: the local ranks have saved and the other hosts have been notified."""
+        """Whether a deadlocked job can exit: local ranks have tried to save the model, and other hosts are notified."""
         all_acknowledged = all(host.deadlock for host in self._remote_diagnoses)
-        # Informed hosts still need a moment to read this host's diagnosis, which is deleted when this host exits.
+        # Exiting deletes this host's deadlock report, so give the other hosts time to read it.
         waited_s = time.monotonic() - self._deadlock_at
         hosts_notified = not self._remote_diagnoses or waited_s > (
             _PROPAGATION_DELAY_S / 3 if all_acknowledged else _PROPAGATION_DELAY_S
@@ -161,21 +148,19 @@ class HangDetector:
         """Path of the model that a local rank saved after a deadlock, or an empty string."""
         return next((state.saved for state in self._local_states if state.saved), "")
 
-    # ---- silent weight corruption
-
     def _new_warnings(self, states: Sequence[RankState], now: float) -> list[str]:
         """Return each warning once, after a delay in which other ranks can report an earlier occurrence."""
         self._findings.update(finding for state in states for finding in state.findings)
         delay_s = _PROPAGATION_DELAY_S if self._remote_diagnoses else 2 * self._timeouts.period_s
-        lines = []
+        messages = []
         for kind, line in describe_findings(self._findings).items():
             if now - self._first_seen_at.setdefault(kind, now) > delay_s:
                 self._first_seen_at[kind] = math.inf
-                lines.append(line)
-        return lines
+                messages.append(line)
+        return messages
 
     def warnings(self) -> list[str]:
-        """Return the warnings of the whole job, for its summary."""
+        """Return all weight corruption warnings so far, to be repeated when the job ends."""
         with self._safeguard:
             self._findings.update(finding for report in self._files.reports() for finding in report.state.findings)
         return list(describe_findings(self._findings).values())

@@ -20,8 +20,7 @@ from gosgd.launch.diagnosis.stacks import (
     strip_loader_parent_frames,
 )
 
-_DUMP_TIMEOUT_S = 0.5
-"""Timeout for a `faulthandler` stack dump, which is enough unless the process is stuck in the kernel."""
+_DUMP_TIMEOUT_S = 0.5  # enough for a `faulthandler` stack dump, unless the process is stuck in the kernel
 _POLL_S = 0.02
 
 
@@ -32,7 +31,7 @@ class StackFiles:
         self.folder = run_directory / "stacks"
 
     def add(self, rank: int, title: str, text: str) -> None:
-        with contextlib.suppress(OSError):  # the job continues on a full disk
+        with contextlib.suppress(OSError):  # a full disk must not stop training
             self.folder.mkdir(exist_ok=True)
             with (self.folder / f"rank-{rank}.txt").open("a") as file:
                 file.write(f"==== {datetime.now():%Y-%m-%d %H:%M:%S}, {title}\n{text}\n")
@@ -83,8 +82,8 @@ class LocalRanks:
             state.activity, state.wait = Activity.HOLDS_LOCK, None
             state.place = self._dump_once(report, state.time)
         elif state.activity is Activity.WAITS_FOR_LOADER:
-            if stopped := [pid for pid in child_pids(state.pid) if _read_proc_status(pid).is_stopped]:
-                state.activity, state.pid = Activity.STOPPED, stopped[0]
+            if stopped_pids := [pid for pid in child_pids(state.pid) if _read_proc_status(pid).is_stopped]:
+                state.activity, state.pid = Activity.STOPPED, stopped_pids[0]
             else:
                 state.loader = self._dump_once(report, (state.pid, state.progress, state.place))
         else:
@@ -94,8 +93,8 @@ class LocalRanks:
         """Return where a GIL-holding process or its DataLoader worker is stuck. Dump only once per `cache_key`."""
         rank = report.state.rank
         if rank not in self._dump_cache or self._dump_cache[rank][0] != cache_key:
-            dump = self._dump_worker if report.state.activity is Activity.HOLDS_LOCK else self._dump_loaders
-            self._dump_cache[rank] = cache_key, *dump(report)
+            dump_stacks = self._dump_worker if report.state.activity is Activity.HOLDS_LOCK else self._dump_loaders
+            self._dump_cache[rank] = cache_key, *dump_stacks(report)
         _, location, self._stacks[rank] = self._dump_cache[rank]
         return location
 
@@ -117,12 +116,12 @@ class LocalRanks:
                     return location, text
         return location, text
 
-    def _dump(self, rank: int, target: int) -> dict[str, Stack]:
+    def _dump(self, rank: int, pid: int) -> dict[str, Stack]:
         """Trigger a `faulthandler` stack dump, and parse it once the file stops growing."""
         text = ""
-        with contextlib.suppress(OSError), self._files.dump(rank).open(errors="replace") as file:  # it may have exited
+        with contextlib.suppress(OSError), self._files.dump(rank).open(errors="replace") as file:  # PID may be gone
             file.seek(0, os.SEEK_END)
-            os.kill(target, DUMP_SIGNAL)
+            os.kill(pid, DUMP_SIGNAL)
             deadline = time.monotonic() + _DUMP_TIMEOUT_S
             while time.monotonic() < deadline:
                 time.sleep(_POLL_S)
@@ -133,10 +132,9 @@ class LocalRanks:
         return parse_stack_dump(text)
 
     def write_stacks(self, states: list[RankState], stack_files: StackFiles, title: str) -> None:
-        """Save the most recent full stack traces of these ranks."""
         for state in states:
-            if text := self._stacks.get(state.rank):
-                stack_files.add(state.rank, f"process {state.pid}, {title}", text)
+            if stack_text := self._stacks.get(state.rank):
+                stack_files.add(state.rank, f"process {state.pid}, {title}", stack_text)
 
 
 class _ProcessStatus:

@@ -31,11 +31,7 @@ class StallEvent(Enum):
 
 
 class StallDetector:
-    """Tracks a job's progress to detect stalls.
-
-    Attributes:
-        seconds: the duration of the current stall, or of the stall that just ended.
-    """
+    """Tracks a job's progress to detect stalls."""
 
     def __init__(self, patience: HangTimeouts) -> None:
         self._timeouts = patience
@@ -48,7 +44,7 @@ class StallDetector:
         self._hang_locations: set[object] = set()
         self._reported_long_operation = False
         self._compiled_at = self._announced_at = -math.inf
-        self.seconds = 0.0
+        self.seconds = 0.0  # duration of the current stall, or of the stall that just ended
 
     def look(self, states: Sequence[RankState], steps: float, processes: Collection[int]) -> StallEvent | None:
         """Record the current rank states, and return the event to report, if any.
@@ -72,43 +68,43 @@ class StallDetector:
             return self._end_stall(max([steps, *(state.progress[0] for state in states if state.progress)]))
         if self.seconds < max(self._timeouts.seconds, _MIN_STALL_STEPS * statistics.median_low(self._step_times)):
             return None
-        running = [state for state in states if state.activity is not Activity.ENDED]
-        if suspects := [state for state in states if state.activity not in _HEALTHY_ACTIVITIES]:
-            return self._record_hang(suspects)
-        if all(state.activity is Activity.WAITS and state.is_still for state in running):
-            return self._record_hang(running)
+        live_states = [state for state in states if state.activity is not Activity.ENDED]
+        if stuck_states := [state for state in states if state.activity not in _HEALTHY_ACTIVITIES]:
+            return self._record_hang(stuck_states)
+        if all(state.activity is Activity.WAITS and state.is_still for state in live_states):
+            return self._record_hang(live_states)
         has_just_compiled = now - self._compiled_at <= self._timeouts.seconds
         if has_just_compiled and self.seconds < _COMPILE_TIMEOUT_FACTOR * self._timeouts.seconds:
             return None
-        return None if any(state.catches_up for state in states) else self._record_long_operation(running)
+        return None if any(state.catches_up for state in states) else self._record_long_operation(live_states)
 
     def _end_stall(self, steps: float) -> StallEvent | None:
-        if self._steps:  # several steps between two polls must have been fast, even if a stall preceded them
+        if self._steps:  # record 0 s if several steps fit between two polls, so that a stall does not count
             self._step_times.append(self.seconds if steps - self._steps < 2 else 0.0)
         self._steps, self._reported_long_operation = steps, False
-        ended, self._hang_locations = self._hang_locations, set()
-        self._known |= dict.fromkeys(ended, 2 * self.seconds)  # stalls this long may be normal for the script
-        return StallEvent.END_OF_HANG if ended else None
+        hang_locations, self._hang_locations = self._hang_locations, set()
+        self._known |= dict.fromkeys(hang_locations, 2 * self.seconds)  # report again only if twice as long
+        return StallEvent.END_OF_HANG if hang_locations else None
 
-    def _record_hang(self, suspects: Sequence[RankState]) -> StallEvent | None:
-        locations: set[object] = {(state.rank, state.activity, state.place) for state in suspects}
+    def _record_hang(self, stuck_states: Sequence[RankState]) -> StallEvent | None:
+        locations: set[object] = {(state.rank, state.activity, state.place) for state in stuck_states}
         if all(self.seconds < self._known.get(location, 0.0) for location in locations):
             return None
         self._known |= dict.fromkeys(locations, math.inf)
         self._hang_locations |= locations
         return StallEvent.HANG
 
-    def _record_long_operation(self, running: Sequence[RankState]) -> StallEvent | None:
+    def _record_long_operation(self, live_states: Sequence[RankState]) -> StallEvent | None:
         """Report a long-running operation once per source location, even if it recurs every epoch."""
-        working = [state for state in running if state.activity in _BUSY_ACTIVITIES]
-        stalled_locations: set[object] = {state.place for state in working if state.is_still}
+        busy_states = [state for state in live_states if state.activity in _BUSY_ACTIVITIES]
+        stalled_locations: set[object] = {state.place for state in busy_states if state.is_still}
         # A busy rank is on a different line in every sample, so identify the stall by where the other ranks wait.
-        waiting = [state for state in running if state.activity is Activity.WAITS]
-        busy_locations: set[object] = {state.place for state in waiting or working}
-        if not working or self._hang_locations or (self._reported_long_operation and not stalled_locations):
+        waiting_states = [state for state in live_states if state.activity is Activity.WAITS]
+        busy_locations: set[object] = {state.place for state in waiting_states or busy_states}
+        if not busy_states or self._hang_locations or (self._reported_long_operation and not stalled_locations):
             return None
         if (stalled_locations or busy_locations) <= self._known.keys():
             return None
         self._reported_long_operation = True
-        self._known |= dict.fromkeys([*busy_locations, *(state.place for state in working)], math.inf)
+        self._known |= dict.fromkeys([*busy_locations, *(state.place for state in busy_states)], math.inf)
         return StallEvent.LONG_WORK

@@ -24,90 +24,61 @@ _STALE_AFTER_S = 5.0
 class Activity(str, Enum):
     """What a rank's main thread is currently doing."""
 
-    STARTS = "starts"
-    WORKS = "works"
-    """The thread is making progress, or is evaluating, saving a checkpoint or importing modules."""
+    STARTS = "starts"  # still starting up
+    WORKS = "works"  # making progress, or evaluating, saving a checkpoint or importing modules
     COMPILES = "compiles"
-    STANDS = "stands"
-    WAITS = "waits"
-    """The thread is waiting for other ranks."""
+    STANDS = "stands"  # stalled on one source line
+    WAITS = "waits"  # waiting for other ranks
     WAITS_FOR_LOADER = "waits_for_loader"
     WAITS_FOR_GPU = "waits_for_gpu"
-    HOLDS_LOCK = "holds_lock"
-    """Native code is holding the GIL."""
-    STOPPED = "stopped"
-    SILENT = "silent"
-    """The rank's host is not responding."""
+    HOLDS_LOCK = "holds_lock"  # native code is holding the GIL
+    STOPPED = "stopped"  # suspended by a signal or a debugger
+    SILENT = "silent"  # the rank's host is not responding
     ENDED = "ended"
 
 
 class RankState(BaseModel):
-    """A snapshot of one rank's state.
-
-    Attributes:
-        ranks: a script's initial world size; 0 in a YAML job, where user errors cannot cause a deadlock.
-        host: host name and address, in a multi-host job.
-        time: timestamp from the host's monotonic clock.
-        progress: a script's optimizer step count and training position, which change with every new or replayed step.
-        loader: the source line that one of the rank's DataLoader workers is executing.
-        is_still: whether the rank has stalled in one wait or on one source line.
-        begun: sequence numbers of the latest operations that the rank has started.
-        catches_up: whether the rank is still catching up after a restart or resume.
-        epochs: the script's epoch count; see `Strategy`.
-        has_saved: whether the rank has finished trying to save the model after a deadlock.
-        saved: path of the saved model.
-    """
+    """A snapshot of what one rank is doing, for hang detection."""
 
     rank: int
-    ranks: int = 0
+    ranks: int = 0  # a user script's initial world size; 0 in a YAML job, which needs no deadlock detection
     pid: int = 0
-    host: str = ""
-    time: float = 0.0
-    progress: tuple[int, ...] = ()
+    host: str = ""  # host name and address, in a multi-host job
+    time: float = 0.0  # timestamp from the host's monotonic clock
+    progress: tuple[int, ...] = ()  # a user script's step counters, which change with every new or replayed step
     activity: Activity = Activity.STARTS
-    place: SourceLocation | None = None
-    loader: SourceLocation | None = None
-    wait: Wait | None = None
-    is_still: bool = False
-    begun: SequenceNumbers = {}
-    catches_up: bool = False
+    place: SourceLocation | None = None  # the source line that the rank is executing
+    loader: SourceLocation | None = None  # the source line that one of the rank's DataLoader workers is executing
+    wait: Wait | None = None  # the communication operation that the rank is waiting for
+    is_still: bool = False  # whether the rank has stalled in one operation or on one source line
+    begun: SequenceNumbers = {}  # sequence numbers of the latest communication operations that the rank has started
+    catches_up: bool = False  # whether the rank is still catching up with its peers after a restart or resume
     epochs: int = 0
-    has_saved: bool = False
-    saved: str = ""
-    findings: list[Finding] = []
+    has_saved: bool = False  # whether the rank has finished trying to save the model after a deadlock
+    saved: str = ""  # path of the model saved after a deadlock
+    findings: list[Finding] = []  # warnings about corrupted weights
 
 
 class ProcessReport(BaseModel):
-    """The periodic report that a process writes for its supervisor.
-
-    Attributes:
-        worker: index of the worker that the process belongs to.
-        group_size: number of ranks per worker.
-        thread: native thread ID of the reporter thread.
-        stacks: stack traces of all threads, included only while the process makes no progress.
-    """
+    """The status file that each process periodically writes for the supervisor's hang detection."""
 
     state: RankState
-    worker: int
-    group_size: int
-    thread: int
-    stacks: str = ""
+    worker: int  # index of the worker that the process belongs to
+    group_size: int  # number of processes per worker
+    thread: int  # native ID of the thread that writes the reports
+    stacks: str = ""  # stack traces of all threads, included only while the process makes no progress
 
 
 class HostDiagnosis(BaseModel):
-    """The rank states that a supervisor publishes for other hosts and for `gosgd status`.
-
-    Attributes:
-        deadlock: the lines of the deadlock report, if the supervisor is ending the job because of a deadlock.
-    """
+    """The rank states that a supervisor publishes for other hosts and for `gosgd status`."""
 
     states: list[RankState] = []
-    deadlock: list[str] = []
+    deadlock: list[str] = []  # lines of the deadlock message; empty unless the job is deadlocked
 
     def as_unresponsive(self) -> HostDiagnosis:
         """Return a copy with all ranks marked unresponsive, for a host that has stopped responding."""
-        unknown = {"activity": Activity.SILENT, "place": None, "loader": None, "wait": None}
-        return HostDiagnosis(states=[state.model_copy(update=unknown) for state in self.states])
+        cleared_fields = {"activity": Activity.SILENT, "place": None, "loader": None, "wait": None}
+        return HostDiagnosis(states=[state.model_copy(update=cleared_fields) for state in self.states])
 
 
 class DiagnosisFiles:
@@ -120,7 +91,6 @@ class DiagnosisFiles:
         self._write(f"report-{report.state.rank}.json", report.model_dump_json())
 
     def reports(self) -> list[ProcessReport]:
-        """Return the last report of each rank."""
         texts = [_read(path) for path in self._folder.glob("report-*.json")]
         return sorted(
             (ProcessReport.model_validate_json(text) for text in texts if text), key=lambda report: report.state.rank

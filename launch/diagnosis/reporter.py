@@ -55,13 +55,13 @@ _C10D_FILE = "/torch/distributed/distributed_c10d.py"
 
 
 class Reporter:
-    """Reports the state of a YAML job's process. User scripts use a subclass that tracks collectives in more detail."""
+    """Periodically reports what this process is doing, for hang detection. User scripts use a subclass."""
 
     def __init__(self, job: Job) -> None:
-        index, count = (0, 1) if job.shard is None else (job.shard.index, job.shard.count)
+        index, group_size = (0, 1) if job.shard is None else (job.shard.index, job.shard.count)
         self._files = DiagnosisFiles(job.directory)
-        self._worker, self._group_size = job.rank, count
-        self._base_state = RankState(rank=job.rank * count + index, pid=os.getpid(), host=_describe_host(job))
+        self._worker, self._group_size = job.rank, group_size
+        self._base_state = RankState(rank=job.rank * group_size + index, pid=os.getpid(), host=_describe_host(job))
         self._timeouts = HangTimeouts.from_environment()
         self._folder = Path.cwd()
         self._main_thread_id = threading.get_ident()
@@ -87,7 +87,7 @@ class Reporter:
         self._write(self._base_state.model_copy(update={"time": time.monotonic()}), stacks="")
 
     def _after_fork_in_child(self) -> None:
-        """Set up stack dumps in a forked child, which has no reporter. Only the current thread is safe to dump."""
+        """Set up stack dumps in a forked child, where only the current thread is safe to dump."""
         faulthandler.register(DUMP_SIGNAL, self._dump, all_threads=False)
         stack = capture_stack(sys._getframe())
         is_from_loader = any(frame.file.endswith(_DATALOADER_FILE) and frame.function == "__init__" for frame in stack)
@@ -96,15 +96,15 @@ class Reporter:
             sys.setprofile(self._reenable_faulthandler)
 
     def _reenable_faulthandler(self, frame: FrameType, event: str, function: Any) -> None:
-        """Re-enable `faulthandler` after a DataLoader worker installs torch's SIGSEGV handler, which has no stack."""
+        """Re-enable `faulthandler` after a DataLoader worker installs torch's SIGSEGV handler, which omits stacks."""
         if event == "c_return" and function.__name__ == "_set_worker_signal_handlers":
             sys.setprofile(None)
             faulthandler.enable(self._dump)
 
     def note_error(self, error: BaseException, step: object) -> None:
         """Record this process's fatal exception, so that the supervisor can detect a repeat after a restart."""
-        lines = [(frame.filename, frame.lineno) for frame in traceback.extract_tb(error.__traceback__)]
-        user_frames = [frame for frame in lines if code_origin(frame[0]) is CodeOrigin.USER]
+        frames = [(frame.filename, frame.lineno) for frame in traceback.extract_tb(error.__traceback__)]
+        user_frames = [frame for frame in frames if code_origin(frame[0]) is CodeOrigin.USER]
         self._files.write_error(self._worker, f"{type(error).__name__} at {user_frames} in step {step}")
 
     def _run(self) -> None:
@@ -114,7 +114,7 @@ class Reporter:
             self.report()
 
     def report(self) -> None:
-        """Sample the main thread's stack and write a report."""
+        """Sample the main thread's stack, and write this process's state to a file for the supervisor."""
         with self._lock:
             state = self._base_state.model_copy()
             state.time = time.monotonic()
@@ -130,9 +130,9 @@ class Reporter:
             self._write(state, self._all_stacks() if len(self._samples) > 2 else "")
 
     def _write(self, state: RankState, stacks: str) -> None:
-        thread = self._thread.native_id or 0
+        thread_id = self._thread.native_id or 0
         report = ProcessReport(
-            state=state, worker=self._worker, group_size=self._group_size, thread=thread, stacks=stacks
+            state=state, worker=self._worker, group_size=self._group_size, thread=thread_id, stacks=stacks
         )
         self._files.write_report(report)
 
@@ -140,11 +140,11 @@ class Reporter:
         """Return the main thread's ID or, once it has exited, the ID of a non-daemon thread that is still running."""
         if threading.main_thread().is_alive():
             return self._main_thread_id
-        alive = (thread.ident for thread in threading.enumerate() if not thread.daemon and thread.is_alive())
-        return next(alive, None) or self._main_thread_id
+        live_thread_ids = (thread.ident for thread in threading.enumerate() if not thread.daemon and thread.is_alive())
+        return next(live_thread_ids, None) or self._main_thread_id
 
     def _add_progress(self, state: RankState) -> None:
-        """Hook for adding training progress to `state`. For YAML jobs, the supervisor reads it from shared memory."""
+        """Add step counters to `state`. A no-op for YAML jobs, whose counters are already in shared memory."""
 
     def _add_activity(self, state: RankState) -> None:
         stack = self._samples[-1]
@@ -154,11 +154,11 @@ class Reporter:
         elif _is_in_compiler(stack):
             state.activity = Activity.COMPILES
         else:
-            if self._wait[0] is not None:  # discard samples from the finished wait, which would look like a stall
+            if self._wait[0] is not None:  # samples from a finished collective would mimic a stall
                 self._samples.clear()
                 self._samples.append(stack)
-            stack, count = Counter(self._samples).most_common(1)[0]
-            state.is_still = count >= _STALL_SAMPLE_FRACTION * (self._samples.maxlen or 0)
+            stack, sample_count = Counter(self._samples).most_common(1)[0]
+            state.is_still = sample_count >= _STALL_SAMPLE_FRACTION * (self._samples.maxlen or 0)
             state.activity = self._classify_stall(stack) if state.is_still else Activity.WORKS
             stack = stack if state.is_still else typical_stack(self._samples)
         state.place = find_user_location(stack, self._folder)
@@ -171,14 +171,14 @@ class Reporter:
     def _add_pending_collective(self, state: RankState, stack: Stack) -> None:
         if len(self._samples) < 2 or stack != self._samples[-2] or not stack:
             return
-        is_in_call = stack[-1].file.endswith(_C10D_FILE) and ".wait(" in source_line(stack[-1], self._folder)
-        # A pending collective may be asynchronous, so it counts as a wait only inside torch, gosgd or a GPU sync.
+        in_blocking_call = stack[-1].file.endswith(_C10D_FILE) and ".wait(" in source_line(stack[-1], self._folder)
+        # An async collective may be pending without blocking. Assume it blocks only in torch, gosgd or a GPU sync.
         if (
             "/torch/" in stack[-1].file
             or code_origin(stack[-1].file) is CodeOrigin.GOSGD
             or self._may_wait_for_gpu(stack)
         ):
-            state.wait, state.begun = self._recorder.unfinished(is_in_call)
+            state.wait, state.begun = self._recorder.unfinished(in_blocking_call)
 
     def _classify_stall(self, stack: Stack) -> Activity:
         """Classify the activity of a thread that has stayed on one source line."""
@@ -199,8 +199,8 @@ class Reporter:
         if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call, unused-ignore]
             return False
         location = find_user_location(stack, self._folder)
-        lines = f"{location.text if location else ''}\n{source_line(stack[-1], self._folder)}"
-        return stack[-1].function == "synchronize" or bool(_GPU_SYNC_PATTERN.search(lines))
+        source_lines = f"{location.text if location else ''}\n{source_line(stack[-1], self._folder)}"
+        return stack[-1].function == "synchronize" or bool(_GPU_SYNC_PATTERN.search(source_lines))
 
     def _all_stacks(self) -> str:
         stacks = current_stacks()
@@ -212,8 +212,8 @@ class Reporter:
 
 def _is_in_compiler(stack: Stack) -> bool:
     """Return whether a thread is in torch.compile. Ignore imports of the compiler, which every optimizer triggers."""
-    outermost = next((frame for frame in stack if frame.file.endswith(_COMPILER_FILES)), None)
-    return outermost is not None and outermost.function != "<module>"
+    compiler_frame = next((frame for frame in stack if frame.file.endswith(_COMPILER_FILES)), None)
+    return compiler_frame is not None and compiler_frame.function != "<module>"
 
 
 def _is_in_exchange(stack: Stack) -> bool:

@@ -26,21 +26,15 @@ class StackFrame(NamedTuple):
     function: str
 
 
-Stack = tuple[StackFrame, ...]
-"""The innermost frame comes last."""
+Stack = tuple[StackFrame, ...]  # a call stack, innermost frame last
 
 
 class SourceLocation(NamedTuple):
-    """A source line to show in a diagnostic message.
+    """A source line to show in a diagnostic message."""
 
-    Attributes:
-        position: `file:line`.
-        caller: `file:line` of the calling user code, if any.
-    """
-
-    position: str
-    text: str
-    caller: str = ""
+    position: str  # `file:line`
+    text: str  # the source code on that line
+    caller: str = ""  # `file:line` of the calling user code, if any
 
     def __str__(self) -> str:
         caller = f" (called from {self.caller})" if self.caller else ""
@@ -72,22 +66,22 @@ def current_stacks() -> dict[int, Stack]:
 def parse_stack_dump(text: str) -> dict[str, Stack]:
     """Parse a `faulthandler` dump into stacks keyed by thread header. The main thread comes last."""
     stacks = {}
-    for part in _DUMPED_THREAD.split(text):
-        if frames := [StackFrame(file, int(line), function) for file, line, function in _DUMPED_FRAME.findall(part)]:
-            stacks[part.partition("\n")[0]] = _strip_launcher_frames(frames[::-1])
+    for section in _DUMPED_THREAD.split(text):
+        if frames := [StackFrame(file, int(line), function) for file, line, function in _DUMPED_FRAME.findall(section)]:
+            stacks[section.partition("\n")[0]] = _strip_launcher_frames(frames[::-1])
     return stacks
 
 
 def _strip_launcher_frames(frames: Sequence[StackFrame]) -> Stack:
     """Drop the outer frames that a forked worker inherits from the launcher."""
-    first = max((index for index, frame in enumerate(frames) if frame.function in _WORKER_ENTRY_POINTS), default=0)
-    return tuple(frames[first:])
+    start = max((index for index, frame in enumerate(frames) if frame.function in _WORKER_ENTRY_POINTS), default=0)
+    return tuple(frames[start:])
 
 
 def strip_loader_parent_frames(stack: Stack) -> Stack:
     """Drop the frames that a DataLoader worker inherits from its parent. Other stacks are returned unchanged."""
-    first = next((index for index, frame in enumerate(stack) if frame.function == "_worker_loop"), 0)
-    return stack[first:]
+    start = next((index for index, frame in enumerate(stack) if frame.function == "_worker_loop"), 0)
+    return stack[start:]
 
 
 def format_stack(stack: Stack, folder: Path) -> str:
@@ -113,28 +107,28 @@ def find_user_location(stack: Stack, folder: Path) -> SourceLocation | None:
     frames = user_frames[-2:] or library_frames[-1:] or gosgd_frames[-1:]
     if not frames:
         return None
-    text = source_line(frames[-1], folder)
-    if len(text) > _MAX_SOURCE_LENGTH:
-        text = f"{text[: _MAX_SOURCE_LENGTH - 3]}..."
+    source_text = source_line(frames[-1], folder)
+    if len(source_text) > _MAX_SOURCE_LENGTH:
+        source_text = f"{source_text[: _MAX_SOURCE_LENGTH - 3]}..."
     position, caller = _format_location(frames[-1], folder), _format_location(frames[0], folder)
-    return SourceLocation(position, text, caller if caller != position else "")
+    return SourceLocation(position, source_text, caller if caller != position else "")
 
 
-def _format_location(frame: StackFrame, folder: Path) -> str:
-    path = folder / frame.file
-    is_project_file = path.is_relative_to(folder) and code_origin(frame.file) is CodeOrigin.USER
-    return f"{path.relative_to(folder) if is_project_file else Path(*path.parts[-2:])}:{frame.line}"
+def _format_location(frame: StackFrame, cwd: Path) -> str:
+    path = cwd / frame.file
+    is_project_file = path.is_relative_to(cwd) and code_origin(frame.file) is CodeOrigin.USER
+    return f"{path.relative_to(cwd) if is_project_file else Path(*path.parts[-2:])}:{frame.line}"
 
 
 def typical_stack(samples: Sequence[Stack]) -> Stack:
     """Return a busy thread's typical stack: the outer frames most samples share, plus their most common callee."""
     common_frames: list[StackFrame] = []
-    remaining = list(samples)
-    while 2 * len(remaining) > len(samples):
+    matching_stacks = list(samples)
+    while 2 * len(matching_stacks) > len(samples):
         depth = len(common_frames)
-        frames = [sample[depth] for sample in remaining if len(sample) > depth]
+        frames = [sample[depth] for sample in matching_stacks if len(sample) > depth]
         if not frames:
             break
         common_frames.append(max(frames, key=frames.count))
-        remaining = [sample for sample in remaining if sample[depth : depth + 1] == (common_frames[-1],)]
+        matching_stacks = [sample for sample in matching_stacks if sample[depth : depth + 1] == (common_frames[-1],)]
     return tuple(common_frames)

@@ -28,12 +28,13 @@ _ACTIVITY_PHRASES = {
 
 def describe_ranks(ranks: Iterable[int]) -> str:
     """Format ranks as ranges, such as `ranks 0-2, 5`."""
-    ordered = sorted(ranks)
-    runs = [
-        [rank for _, rank in run] for _, run in itertools.groupby(enumerate(ordered), lambda pair: pair[1] - pair[0])
+    sorted_ranks = sorted(ranks)
+    rank_ranges = [
+        [rank for _, rank in span]
+        for _, span in itertools.groupby(enumerate(sorted_ranks), lambda pair: pair[1] - pair[0])
     ]
-    numbers = ", ".join(str(run[0]) if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs)
-    return f"rank {numbers}" if len(ordered) == 1 else f"ranks {numbers}"
+    ranges_text = ", ".join(str(span[0]) if len(span) == 1 else f"{span[0]}-{span[-1]}" for span in rank_ranges)
+    return f"rank {ranges_text}" if len(sorted_ranks) == 1 else f"ranks {ranges_text}"
 
 
 def describe_locations(states: Sequence[RankState], most: int = _MAX_LINES) -> list[str]:
@@ -41,55 +42,55 @@ def describe_locations(states: Sequence[RankState], most: int = _MAX_LINES) -> l
     groups: dict[object, list[RankState]] = defaultdict(list)
     for state in states:
         groups[state.activity, state.place, state.loader, state.wait and state.wait.operation].append(state)
-    ordered = sorted(groups.values(), key=_sort_key)
-    if len(ordered) <= most:
-        return [_describe_group(group) for group in ordered]
-    shown = [*ordered[: most - 1], ordered[-1]]
-    num_omitted = sum(map(len, ordered)) - sum(map(len, shown))
+    sorted_groups = sorted(groups.values(), key=_sort_key)
+    if len(sorted_groups) <= most:
+        return [_describe_group(group) for group in sorted_groups]
+    shown_groups = [*sorted_groups[: most - 1], sorted_groups[-1]]
+    num_omitted = sum(map(len, sorted_groups)) - sum(map(len, shown_groups))
     return [
-        *map(_describe_group, shown),
+        *map(_describe_group, shown_groups),
         f"{num_omitted} more rank{'s are' if num_omitted > 1 else ' is'} at other lines",
     ]
 
 
 def _sort_key(group: Sequence[RankState]) -> tuple[bool, bool, int, int]:
     """Sort key that puts the likely cause of a hang first: small groups of ranks that are neither waiting nor busy."""
-    first = group[0]
+    first_state = group[0]
     return (
-        first.activity is Activity.WAITS,
-        first.activity in (Activity.WORKS, Activity.COMPILES),
+        first_state.activity is Activity.WAITS,
+        first_state.activity in (Activity.WORKS, Activity.COMPILES),
         len(group),
-        first.rank,
+        first_state.rank,
     )
 
 
 def _describe_group(group: Sequence[RankState]) -> str:
     first = group[0]
-    parts = [describe_ranks(state.rank for state in group)]
+    phrases = [describe_ranks(state.rank for state in group)]
     if first.activity is not Activity.WAITS:
         hosts = sorted({state.host for state in group} - {""})
         if 0 < len(hosts) <= _MAX_LISTED_HOSTS:
-            parts.append(f"on {', '.join(hosts)}")
+            phrases.append(f"on {', '.join(hosts)}")
         if len(group) == 1 and first.pid and first.activity not in (Activity.STARTS, Activity.WORKS, Activity.SILENT):
-            parts.append(f"(process {first.pid})")
-    parts.append(_ACTIVITY_PHRASES[first.activity][len(group) > 1])
+            phrases.append(f"(process {first.pid})")
+    phrases.append(_ACTIVITY_PHRASES[first.activity][len(group) > 1])
     if first.activity is Activity.WAITS and first.wait is not None:
-        parts.append(f"in {first.wait.operation}" if first.wait.operation else "for other ranks")
+        phrases.append(f"in {first.wait.operation}" if first.wait.operation else "for other ranks")
     if first.loader is not None:
-        parts.append(f"from a DataLoader worker, which is at {first.loader}")
+        phrases.append(f"from a DataLoader worker, which is at {first.loader}")
     elif first.place is not None and first.activity is not Activity.STOPPED:
-        parts.append(f"at {first.place}")
-    return " ".join(parts)
+        phrases.append(f"at {first.place}")
+    return " ".join(phrases)
 
 
 def describe_findings(findings: Iterable[Finding]) -> dict[str, str]:
-    """Return one warning per kind of finding, for its earliest step. Later occurrences are only consequences."""
-    by_kind: dict[str, list[Finding]] = defaultdict(list)
+    """Return one message per kind of weight corruption, for its earliest step. Later steps only show its effects."""
+    findings_by_kind: dict[str, list[Finding]] = defaultdict(list)
     for finding in findings:
-        by_kind[finding.kind].append(finding)
-    lines = {}
-    for kind, occurrences in by_kind.items():
-        first = min(occurrences, key=lambda occurrence: (occurrence.step, occurrence.rank))
-        ranks = describe_ranks({occurrence.rank for occurrence in occurrences if occurrence.step == first.step})
-        lines[kind] = f"gosgd: warning: {first.text.replace('{ranks}', ranks)}"
-    return lines
+        findings_by_kind[finding.kind].append(finding)
+    messages = {}
+    for kind, occurrences in findings_by_kind.items():
+        earliest = min(occurrences, key=lambda occurrence: (occurrence.step, occurrence.rank))
+        ranks = describe_ranks({occurrence.rank for occurrence in occurrences if occurrence.step == earliest.step})
+        messages[kind] = f"gosgd: warning: {earliest.text.replace('{ranks}', ranks)}"
+    return messages

@@ -27,14 +27,14 @@ def format_user_frames(error: BaseException) -> str:
 
 def format_for_user(error: BaseException) -> str:
     """Format an exception chain without gosgd's frames. For a bug in gosgd, only the launcher's frames are dropped."""
-    outermost = traceback.TracebackException.from_exception(error)
-    is_gosgd_bug = _is_raised_by_gosgd(outermost.stack)
-    for exception in _exception_chain(outermost):
+    top_exception = traceback.TracebackException.from_exception(error)
+    is_gosgd_bug = _is_raised_by_gosgd(top_exception.stack)
+    for exception in _exception_chain(top_exception):
         frames = _strip_launcher_frames(exception.stack)
         exception.stack = traceback.StackSummary.from_list(
             (frames or exception.stack) if is_gosgd_bug else _strip_gosgd_frames(frames)
         )
-    return "".join(outermost.format())
+    return "".join(top_exception.format())
 
 
 def _origin(frame: FrameSummary) -> CodeOrigin:
@@ -47,18 +47,18 @@ def _strip_launcher_frames(stack: Sequence[FrameSummary]) -> list[FrameSummary]:
 
 def _strip_gosgd_frames(stack: Sequence[FrameSummary]) -> list[FrameSummary]:
     """Drop gosgd's frames and the `torch.compiler.disable` wrapper frames around them."""
-    kept: list[FrameSummary] = []
+    kept_frames: list[FrameSummary] = []
     for frame in stack:
         if _origin(frame) is not CodeOrigin.GOSGD:
-            kept.append(frame)
+            kept_frames.append(frame)
             continue
-        while kept and kept[-1].filename.endswith(_DYNAMO_WRAPPER_FILES):
-            kept.pop()
-    return kept
+        while kept_frames and kept_frames[-1].filename.endswith(_DYNAMO_WRAPPER_FILES):
+            kept_frames.pop()
+    return kept_frames
 
 
 def _is_raised_by_gosgd(stack: traceback.StackSummary) -> bool:
-    """Return whether the error originated in gosgd, rather than in a frameless C function that gosgd merely wraps."""
+    """Return whether gosgd's own code raised the error, rather than a C function to which gosgd forwarded a call."""
     frames = [frame for frame in stack if _origin(frame) is not CodeOrigin.PYTHON]
     if not frames or _origin(frames[-1]) is not CodeOrigin.GOSGD:
         return False
@@ -68,5 +68,5 @@ def _is_raised_by_gosgd(stack: traceback.StackSummary) -> bool:
 def _exception_chain(error: traceback.TracebackException | None) -> Iterator[traceback.TracebackException]:
     if error is not None:
         yield error
-        for other in (error.__cause__, error.__context__, *(getattr(error, "exceptions", None) or ())):
-            yield from _exception_chain(other)
+        for chained_error in (error.__cause__, error.__context__, *(getattr(error, "exceptions", None) or ())):
+            yield from _exception_chain(chained_error)

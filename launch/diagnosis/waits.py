@@ -11,39 +11,27 @@ GRADIENT_ALL_REDUCE = "the all-reduce of the gradients"
 P2P_OPERATIONS = ("send", "recv")
 
 SequenceNumbers = dict[str, tuple[int, ...]]
-"""Maps the name of each operation sequence to a monotonically increasing sequence number."""
+"""Monotonically increasing operation counters, keyed by what they count, such as "messages from 0 to 1"."""
 
 
 class Wait(NamedTuple):
-    """A pending collective or point-to-point operation.
+    """A pending collective or point-to-point operation."""
 
-    Attributes:
-        operation: display name; empty for gosgd's internal waits.
-        needs: the ranks that must also call the operation.
-        numbers: the operation's sequence number under each counting scheme.
-        is_blocking: whether the process is known to start no other operation until this operation completes.
-    """
-
-    operation: str
-    needs: Sequence[int] = ()
-    numbers: SequenceNumbers = {}  # noqa: RUF012
-    is_blocking: bool = False
+    operation: str  # display name; empty for gosgd's internal communication
+    needs: Sequence[int] = ()  # the ranks that must also call the operation
+    numbers: SequenceNumbers = {}  # noqa: RUF012 (the counter values that identify this operation)
+    is_blocking: bool = False  # whether the process is known to start no other operation until this one completes
 
     def may_have_started(self, begun: SequenceNumbers) -> bool:
-        """Return whether a peer with the counters `begun` may have started this operation, by any counting scheme."""
+        """Return whether a peer may have started this operation: one of its counters has reached the same number."""
         return any(sequence in begun and begun[sequence] >= number for sequence, number in self.numbers.items())
 
 
 class WaitTracker:
-    """Assigns sequence numbers to this process's collectives, and tracks which collective is blocking training.
-
-    Attributes:
-        begun: the latest sequence number of each operation sequence.
-        present: the operation that training is currently blocked on.
-    """
+    """Assigns sequence numbers to this process's collectives, and tracks which collective is blocking training."""
 
     def __init__(self) -> None:
-        self.begun: SequenceNumbers = {}
+        self.begun: SequenceNumbers = {}  # sequence numbers of the most recently started operations
         self.present: Wait | None = None
         self._totals: Counter[str] = Counter()
         self._thread = threading.get_ident()
@@ -58,9 +46,9 @@ class WaitTracker:
         position_key = f"{sequence} by position"
         *last_position, count = self.begun.get(position_key, (0,))
         count = count + 1 if tuple(last_position) == position else 1
-        numbers = {sequence: (self._totals[sequence],), position_key: (*position, count)}
-        self.begun.update(numbers)
-        return WaitContext(self, Wait(operation, needs, numbers, True), self._thread)
+        sequence_numbers = {sequence: (self._totals[sequence],), position_key: (*position, count)}
+        self.begun.update(sequence_numbers)
+        return WaitContext(self, Wait(operation, needs, sequence_numbers, True), self._thread)
 
     def begin_message(self, operation: str, rank: int, peer: int | None, position: tuple[int, ...]) -> WaitContext:
         """Record a `send` or `recv`. A `recv` from any source depends on no specific rank and can match any `send`."""
@@ -68,27 +56,23 @@ class WaitTracker:
             self.begun[f"any message to {rank}"] = ()
             return WaitContext(self, Wait(operation), self._thread)
         source, destination = (rank, peer) if operation == "send" else (peer, rank)
-        waiting = self.begin(operation, [peer], f"messages from {source} to {destination}", position)
+        wait_context = self.begin(operation, [peer], f"messages from {source} to {destination}", position)
         if operation == "send":
-            waiting.wait.numbers[f"any message to {peer}"] = ()
-        return waiting
+            wait_context.wait.numbers[f"any message to {peer}"] = ()
+        return wait_context
 
-    def begin_sum(self, members: Sequence[int], commits: int) -> WaitContext:
+    def begin_sum(self, ranks: Sequence[int], all_reduce_count: int) -> WaitContext:
         """Record the start of DDP's gradient all-reduce, and return a context manager to enter while waiting for it.
 
         Any thread may enter the context, because on a GPU the wait happens in an autograd thread.
         """
-        numbers: SequenceNumbers = {GRADIENT_ALL_REDUCE: (commits,)}
-        self.begun.update(numbers)
-        return WaitContext(self, Wait(GRADIENT_ALL_REDUCE, members, numbers, True), None)
+        sequence_numbers: SequenceNumbers = {GRADIENT_ALL_REDUCE: (all_reduce_count,)}
+        self.begun.update(sequence_numbers)
+        return WaitContext(self, Wait(GRADIENT_ALL_REDUCE, ranks, sequence_numbers, True), None)
 
 
 class WaitContext:
-    """Context manager that marks the process as blocked on an operation.
-
-    Args:
-        thread: ID of the training thread; waits in other threads are ignored. None accepts any thread.
-    """
+    """Marks the process as blocked on an operation, if entered by the given thread (by any thread for None)."""
 
     def __init__(self, waits: WaitTracker, wait: Wait, thread: int | None) -> None:
         self._waits = waits

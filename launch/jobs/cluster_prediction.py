@@ -40,71 +40,65 @@ from gosgd.trainers.config import RunConfig
 from gosgd.utils.errors import UserError
 
 _ROUNDS, _MAX_STEPS = 60, 2000
-"""Exchanges and maximum steps to simulate. 60 is a multiple of the period of most time-varying topologies."""
+"""Limits on the simulated communication rounds and steps. 60 rounds are whole periods of most dynamic topologies."""
 _PEER_SAMPLES = 2**13
 _PLACEHOLDER_SIZE = 2**24
 
 
 class Prediction(NamedTuple):
-    """Predicted traffic and time, averaged per step.
+    """Predicted traffic and time, averaged per step."""
 
-    Attributes:
-        node_bytes: bytes that the busiest node sends to other nodes.
-        step_s: step time; for asynchronous workers, the inverse of their mean step rate.
-        skipped: the fraction of GoSGD's inter-node messages that are skipped for lack of bandwidth.
-    """
-
-    node_bytes: float
-    step_s: float
-    skipped: float = 0.0
+    node_bytes: float  # bytes that the busiest node sends to other nodes
+    step_s: float  # step time; for asynchronous workers, the inverse of their mean step rate
+    skipped: float = 0.0  # fraction of GoSGD's inter-node messages that are skipped for lack of bandwidth
 
 
 def predict(run: RunConfig, exchange: MethodConfig, cluster: SimulateConfig, flat: FlatParameters | None) -> Prediction:
-    """Predict a built-in method's traffic and step time. Without `flat`, set `cluster.model_size` for absolute values.
+    """Predict a built-in method's traffic and step time. If `flat` is None, `cluster.model_size` should give the size.
 
     Raises:
         UserError: the method depends on the wall clock, or the cluster does not suit the number of workers.
     """
     exchange.check_simulated_time()
     flat = flat or FlatParameters(nn.Linear(_PLACEHOLDER_SIZE, 1, bias=False, device="meta"))
-    job = _DryRun(run, exchange, cluster, flat)
+    dry_run = _DryRun(run, exchange, cluster, flat)
     schedule = exchange.with_seed(run.seed).exchanges(run.run.workers)
     if exchange.averages_gradients:
-        return job.predict_all_reduce(exchange.split if isinstance(exchange, BalancedSyncConfig) else None)
+        return dry_run.predict_all_reduce(exchange.split if isinstance(exchange, BalancedSyncConfig) else None)
     if isinstance(exchange, GoSGDConfig):
-        return job.predict_gossip(exchange)
+        return dry_run.predict_gossip(exchange)
     if any(isinstance(rule, ServerMixing) for rule in schedule):
-        return job.predict_parameter_server(schedule)
-    return job.predict_sync_mixing(schedule)
+        return dry_run.predict_parameter_server(schedule)
+    return dry_run.predict_sync_mixing(schedule)
 
 
 def traffic_warning(run: RunConfig, exchange: MethodConfig, nodes: int) -> str | None:
     """Return a one-line warning with a suggested fix if the job sends more inter-node traffic than DDP would."""
 
-    def node_bytes(job: RunConfig, options: MethodConfig) -> float:
-        cluster = SimulateConfig(step_time=1.0, workers_per_node=job.run.workers // nodes)
+    def node_bytes(config: RunConfig, options: MethodConfig) -> float:
+        cluster = SimulateConfig(step_time=1.0, workers_per_node=config.run.workers // nodes)
         try:
-            return predict(job, options, cluster, None).node_bytes
-        except UserError:  # the method adapts to the link, or its matrix has a fixed size
+            return predict(config, options, cluster, None).node_bytes
+        except UserError:  # unpredictable: the method adapts to the network, or needs a fixed worker count
             return math.nan
 
-    ddp = node_bytes(run, FullySyncConfig())
-    ratio = round(node_bytes(run, exchange) / ddp, 2) if nodes > 1 else 0.0
-    if not ratio > 1:
+    ddp_bytes = node_bytes(run, FullySyncConfig())
+    ratio_to_ddp = round(node_bytes(run, exchange) / ddp_bytes, 2) if nodes > 1 else 0.0
+    if not ratio_to_ddp > 1:
         return None
-    remedies = []
+    suggestions = []
     if run.train.shard == 1 and run.run.workers > nodes and not exchange.local_patterns():
         gpus = run.run.workers // nodes * run.train.replicate
-        changes = {"run": {"workers": nodes}, "train": {"replicate": gpus}}
-        replicated = run.model_copy(update={key: getattr(run, key).model_copy(update=changes[key]) for key in changes})
-        if node_bytes(replicated, exchange) <= ddp:
-            remedies.append(f"train.replicate={gpus} with {run.run.workers // nodes} times the data.batch_size")
-    if lower_rate_options := exchange.at_rate(exchange.exchange_rate(run.run.workers) / math.ceil(ratio)):
-        remedies.append(
+        updates = {"run": {"workers": nodes}, "train": {"replicate": gpus}}
+        replicated = run.model_copy(update={key: getattr(run, key).model_copy(update=updates[key]) for key in updates})
+        if node_bytes(replicated, exchange) <= ddp_bytes:
+            suggestions.append(f"train.replicate={gpus} with {run.run.workers // nodes} times the data.batch_size")
+    if lower_rate_options := exchange.at_rate(exchange.exchange_rate(run.run.workers) / math.ceil(ratio_to_ddp)):
+        suggestions.append(
             " ".join(f"exchange.{key}={value:.3g}" for key, value in lower_rate_options.items() if value is not None)
         )
-    remedy = f"set {', or '.join(remedies)}" if remedies else "exchange less often"
-    return f"this job sends {ratio:g} times as many bytes between nodes as DDP; {remedy}"
+    advice = f"set {', or '.join(suggestions)}" if suggestions else "exchange less often"
+    return f"this job sends {ratio_to_ddp:g} times as many bytes between nodes as DDP; {advice}"
 
 
 class _DryRun(SynchronousClock):
@@ -133,7 +127,7 @@ class _DryRun(SynchronousClock):
         return np.bincount(sources[sources != targets], minlength=self._cluster.nodes) * self.simulated_bytes(nbytes)
 
     def predict_all_reduce(self, split: str | list[float] | None) -> Prediction:
-        """Predict `fully_sync`, or `balanced_sync` with its option `split`."""
+        """Predict gradient all-reduce. `split` gives the workers' relative batch sizes, or None for plain DDP."""
         flat = self._flat
         speeds = 1 / self._mean_step_seconds() if split == "auto" else np.ones(len(self._ranks))
         split_weights = np.array(split) if isinstance(split, list) else speeds
@@ -148,77 +142,78 @@ class _DryRun(SynchronousClock):
         return Prediction(self._ring_bytes(flat.vector.nbytes, gpus), self.now() / _ROUNDS)
 
     def predict_sync_mixing(self, schedule: Schedule) -> Prediction:
-        """Predict a method that mixes weights in synchronous rounds."""
         rule = combine_rules(schedule, len(self._ranks)) if len(schedule) > 1 else next(iter(schedule), None)
         rounds = _initial_rounds(rule) if isinstance(rule, SyncMixing) and len(self._ranks) > 1 else []
         if not isinstance(rule, SyncMixing) or not rounds:
             return Prediction(0.0, float(self._mean_step_seconds().max()))
-        sent = np.zeros(self._cluster.nodes)
+        sent_bytes = np.zeros(self._cluster.nodes)
         steps = 0
         for op, interval in rounds:
-            end_times = self.in_background(partial(self._record_exchange, op, sent))
-            for since_exchange in range(interval + 1):
-                if since_exchange == rule.delay:
+            end_times = self.in_background(partial(self._record_exchange, op, sent_bytes))
+            for step_in_round in range(interval + 1):
+                if step_in_round == rule.delay:
                     self.wait_for_background(end_times)
-                if since_exchange < interval:
-                    self.begin_step(steps + since_exchange)
+                if step_in_round < interval:
+                    self.begin_step(steps + step_in_round)
             steps += interval
-        return Prediction(float(sent.max()) / steps, max(self.times()) / steps)
+        return Prediction(float(sent_bytes.max()) / steps, max(self.times()) / steps)
 
-    def _record_exchange(self, op: MixingOp, sent: np.ndarray) -> None:
-        """Report an exchange to the clock, and add its inter-node bytes to `sent`."""
+    def _record_exchange(self, op: MixingOp, sent_bytes: np.ndarray) -> None:
+        """Simulate one weight exchange, and add each node's outgoing bytes to `sent_bytes`."""
         traffic = MixingTraffic.of(op, self._flat.vector) if isinstance(op, Mix) else None
         nbytes = self._flat.vector.nbytes if traffic is None else traffic.nbytes
         if traffic is None or traffic.is_all_reduce:
             self.all_reduce(nbytes)
-            sent += self._ring_bytes(nbytes, len(self._ranks))
+            sent_bytes += self._ring_bytes(nbytes, len(self._ranks))
         else:
             self.exchange(*traffic.senders_and_receivers(), nbytes)
-            sent += self._bytes_by_node(*traffic.senders_and_receivers(), nbytes)
+            sent_bytes += self._bytes_by_node(*traffic.senders_and_receivers(), nbytes)
 
     def predict_gossip(self, options: GoSGDConfig) -> Prediction:
         """Predict GoSGD. Its workers never wait: they skip the messages that the link cannot carry."""
         nbytes = options.message_bytes(self._flat.dimension, self._flat.vector.dtype)
-        rate = min(options.first_rho, len(self._ranks) - 1)
-        broadcast_s = rate * self._cluster.broadcast_seconds(self.simulated_bytes(nbytes))
+        push_rate = min(options.first_rho, len(self._ranks) - 1)
+        broadcast_s = push_rate * self._cluster.broadcast_seconds(self.simulated_bytes(nbytes))
         step_s = float(1 / (1 / (self._mean_step_seconds() + broadcast_s)).mean())
-        rate = min(rate, (options.max_bandwidth or math.inf) * step_s / self.simulated_bytes(nbytes))
-        if not rate:
+        push_rate = min(push_rate, (options.max_bandwidth or math.inf) * step_s / self.simulated_bytes(nbytes))
+        if not push_rate:
             return Prediction(0.0, step_s)
-        senders, receivers = zip(*self._sample_pushes(options, math.ceil(rate)), strict=True)
-        demand_bytes = self._bytes_by_node(senders, receivers, nbytes) * rate * len(self._ranks) / len(senders)
-        sent = np.minimum(demand_bytes, step_s * np.array(self._cluster.bytes_per_s[:-1]))
+        senders, receivers = zip(*self._sample_pushes(options, math.ceil(push_rate)), strict=True)
+        demand_bytes = self._bytes_by_node(senders, receivers, nbytes) * push_rate * len(self._ranks) / len(senders)
+        sent_bytes = np.minimum(demand_bytes, step_s * np.array(self._cluster.bytes_per_s[:-1]))
         return Prediction(
-            float(sent.max()), step_s, float(1 - sent.sum() / demand_bytes.sum()) if demand_bytes.any() else 0.0
+            float(sent_bytes.max()),
+            step_s,
+            float(1 - sent_bytes.sum() / demand_bytes.sum()) if demand_bytes.any() else 0.0,
         )
 
-    def _sample_pushes(self, options: GoSGDConfig, per_step: int) -> Iterator[tuple[int, int]]:
+    def _sample_pushes(self, options: GoSGDConfig, pushes_per_step: int) -> Iterator[tuple[int, int]]:
         """Yield sampled (sender, receiver) pairs. If no peer is chosen, the receiver is the sender itself."""
-        peers = UNIFORM if options.peers == ADAPTIVE else options.peers
+        peer_policy = UNIFORM if options.peers == ADAPTIVE else options.peers
         generator = random.Random(0)
         for rank in self._ranks:
-            choose = chooser(peers, options.leave_host, partial(self.same_node, rank))
-            for count in range(_ROUNDS * math.ceil(_PEER_SAMPLES / _ROUNDS / len(self._ranks))):
-                if count % per_step == 0:
+            choose_peer = chooser(peer_policy, options.leave_host, partial(self.same_node, rank))
+            for push_index in range(_ROUNDS * math.ceil(_PEER_SAMPLES / _ROUNDS / len(self._ranks))):
+                if push_index % pushes_per_step == 0:
                     candidates = [other for other in self._ranks if other != rank]
-                peer = choose(candidates, rank, count, generator)
+                peer = choose_peer(candidates, rank, push_index, generator)
                 if peer is not None:
                     candidates.remove(peer)
                 yield rank, rank if peer is None else peer
 
     def predict_parameter_server(self, schedule: Schedule) -> Prediction:
-        """Predict a method with a parameter server, whose link is the busiest."""
+        """Predict traffic and step time with a parameter server, whose network link is the bottleneck."""
         queue = EventQueue(len(self._ranks), self._cluster.network())
         server, nbytes = self._cluster.server, self.simulated_bytes(self._flat.vector.nbytes)
         steps = math.ceil(4 / min(rule.rate for rule in schedule))
-        requests = [0 if isinstance(rule.move(1), Copy) else nbytes for rule in schedule]
-        replies = [0 if isinstance(rule.move(1), Flush) else nbytes for rule in schedule]
+        request_sizes = [0 if isinstance(rule.move(1), Copy) else nbytes for rule in schedule]
+        reply_sizes = [0 if isinstance(rule.move(1), Flush) else nbytes for rule in schedule]
         steps_per_s = []
 
-        def worker(rank: int) -> Iterator[None]:
+        def simulate_worker(rank: int) -> Iterator[None]:
             for step in range(steps):
                 broadcast_s = 0.0
-                for rule, request, reply in zip(schedule, requests, replies, strict=True):
+                for rule, request, reply in zip(schedule, request_sizes, reply_sizes, strict=True):
                     for message in [(rank, server, request), (server, rank, reply)] if rule.due(step) else []:
                         queue.wait_for_message((rank, 0), *message)
                         yield
@@ -227,18 +222,18 @@ class _DryRun(SynchronousClock):
                 yield
             steps_per_s.append(steps / queue.network.now)
 
-        workers = [worker(rank) for rank in self._ranks]
+        workers = [simulate_worker(rank) for rank in self._ranks]
         while (process := queue.pop()) is not None:
             next(workers[process[0]], None)
         rates = [float(rule.rate) for rule in schedule]
-        busiest = max(
-            len(self._ranks) * np.dot(rates, replies), self._cluster.workers_per_node * np.dot(rates, requests)
+        max_node_bytes = max(
+            len(self._ranks) * np.dot(rates, reply_sizes), self._cluster.workers_per_node * np.dot(rates, request_sizes)
         )
-        return Prediction(float(busiest), float(1 / np.mean(steps_per_s)))
+        return Prediction(float(max_node_bytes), float(1 / np.mean(steps_per_s)))
 
 
 def _initial_rounds(rule: SyncMixing) -> list[tuple[MixingOp, int]]:
-    """Return (mixing operation, interval in steps) for the first exchanges, covering whole periods if short enough."""
+    """Return the first communication rounds of a schedule, as (mixing operation, steps between rounds) pairs."""
     if callable(rule.move):
         exchanges = rule.search(2 * _ROUNDS)
         period = list(zip(exchanges.moves, exchanges.intervals, strict=True))

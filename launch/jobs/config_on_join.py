@@ -57,17 +57,17 @@ def plan_with_host_settings(
         UserError: a job-wide setting is overridden, or this host's model or data differ from the job's.
     """
     with tempfile.TemporaryDirectory() as folder:
-        file = str(Path(folder, "job.yaml"))
-        Path(file).write_text(job.description)
+        config_path = str(Path(folder, "job.yaml"))
+        Path(config_path).write_text(job.description)
         try:
-            job_config = read(file, []).config
+            job_config = read(config_path, []).config
             overrides = overrides if whole is None else _as_overrides(whole, job_config)
-            local_config = read(file, overrides).config
+            local_config = read(config_path, overrides).config
             _reject_job_wide_overrides(_differences(local_config, job_config), job_config)
-            loaded = read(file, [*overrides, *_grad_accum_overrides(local_config, job_config, job)])
+            loaded = read(config_path, [*overrides, *_grad_accum_overrides(local_config, job_config, job)])
             plan = _plan_in_local_directory(loaded, job, workers)
         except UserError as error:  # hide the temporary file's path from the error message
-            raise UserError(re.sub(rf"{re.escape(file)}(:\d+)?", "the job", str(error))) from None
+            raise UserError(re.sub(rf"{re.escape(config_path)}(:\d+)?", "the job", str(error))) from None
     if plan.parameters != job.parameters:
         raise UserError(
             f"got a model with {plan.parameters:,} parameters on this host and {job.parameters:,} in the job,"
@@ -100,23 +100,23 @@ def _differences(local_config: RunConfig, job_config: RunConfig) -> dict[str, An
     }
 
 
-def _reject_job_wide_overrides(differences: dict[str, Any], running: RunConfig) -> None:
+def _reject_job_wide_overrides(differences: dict[str, Any], job_config: RunConfig) -> None:
     for key, value in differences.items():
         if key not in HOST_SETTINGS and not PATH_KEY.fullmatch(key):
             raise UserError(
-                f"{key}: got {value!r} on this host and {_flatten_config(running).get(key)!r} in the running job,"
+                f"{key}: got {value!r} on this host and {_flatten_config(job_config).get(key)!r} in the running job,"
                 " expected the same; a joining host may override only per-host settings, such as paths,"
                 " data.batch_size, train.replicate, train.threads, run.dir, run.device and logging"
             )
 
 
-def _grad_accum_overrides(local: RunConfig, job_config: RunConfig, job: JobDescription) -> list[str]:
+def _grad_accum_overrides(config: RunConfig, job_config: RunConfig, job: JobDescription) -> list[str]:
     """Return overrides that use gradient accumulation to keep the job's samples per step with another batch size."""
-    batch_size = _flatten_config(local).get("data.batch_size")
+    batch_size = _flatten_config(config).get("data.batch_size")
     if batch_size == _flatten_config(job_config).get("data.batch_size"):
-        if local.train.grad_accum_steps != job_config.train.grad_accum_steps:
+        if config.train.grad_accum_steps != job_config.train.grad_accum_steps:
             raise UserError(
-                f"train.grad_accum_steps cannot be set to {local.train.grad_accum_steps} when joining: it is computed"
+                f"train.grad_accum_steps cannot be set to {config.train.grad_accum_steps} when joining: it is computed"
                 f" from the job's {job.samples} samples per step; set data.batch_size instead"
             )
         return []
@@ -125,7 +125,7 @@ def _grad_accum_overrides(local: RunConfig, job_config: RunConfig, job: JobDescr
             f"data.batch_size: got {batch_size}, expected a divisor of the job's {job.samples} samples per step"
         )
     overrides = [format_override("train.grad_accum_steps", job.samples // batch_size)]
-    if local.train.epochs is not None:  # fix the step count: smaller batches drop fewer samples, lengthening an epoch
+    if config.train.epochs is not None:  # keep the job's step count, since epoch length depends on batch size
         overrides += [format_override("train.epochs", None), format_override("train.steps", job.steps)]
     return overrides
 

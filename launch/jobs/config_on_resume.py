@@ -20,12 +20,10 @@ from gosgd.trainers.optim.parameter_patterns import GroupOptions
 from gosgd.trainers.run_files.run_directory import RESOLVED
 from gosgd.utils.errors import KeyPath, clip, dotted
 
-_RUN_DIR_KEY = "run.dir"
-"""The only key that is never restored on resume, because the run may have been moved or copied."""
+_RUN_DIR_KEY = "run.dir"  # never restored on resume, because the run may have been moved or copied
 
 
 def format_override(key: str, value: Any) -> str:
-    """Format a `key=value` override."""
     return f"{key}={_to_json(escape_references(value))}"
 
 
@@ -35,25 +33,25 @@ def with_stored_settings(given: LoadedConfig[RunConfig], stored: RunConfig) -> L
     Raises:
         ConfigError: a stored value conflicts with a value that the user has set.
     """
-    data = copy.deepcopy(given.data)
+    raw_config = copy.deepcopy(given.data)
     for (*parents, name), value in _unset_options(given.config, stored, ()):
-        section: Any = data
+        section: Any = raw_config
         options: Any = given.config
         for parent in parents:
             options = options[parent] if isinstance(parent, int) else getattr(options, parent)
             if isinstance(parent, str) and not isinstance(section.setdefault(parent, {}), dict | list):
-                section[parent] = options.model_dump(exclude_unset=True)  # a short form, such as `lora: 8`
+                section[parent] = options.model_dump(exclude_unset=True)  # expand shorthand such as `lora: 8`
             section = section[parent]
         if dotted((*parents, name)) != _RUN_DIR_KEY:
             section[name] = value
     try:
-        config = RunConfig.model_validate_json(json.dumps(data, default=str))
+        config = RunConfig.model_validate_json(json.dumps(raw_config, default=str))
     except ValidationError as error:
         source = f"{given.path} with the stored settings of the run"
         raise ConfigError(*(f"{source}: {problem.text}" for problem in problems(error, RunConfig))) from None
-    # Do not warn for the run's resolved config: keys missing there come from a newer release, not from a user's edit.
-    kept = [] if given.path.name == RESOLVED else _kept_settings_warnings(given.config, config)
-    return dataclasses.replace(given, config=config, data=data, warnings=[*given.warnings, *kept])
+    # Do not warn when resuming from config.resolved.yaml: it lacks only the keys that a newer release has added.
+    notices = [] if given.path.name == RESOLVED else _kept_settings_warnings(given.config, config)
+    return dataclasses.replace(given, config=config, data=raw_config, warnings=[*given.warnings, *notices])
 
 
 def _kept_settings_warnings(requested: RunConfig, resumed: RunConfig) -> list[str]:
@@ -61,8 +59,8 @@ def _kept_settings_warnings(requested: RunConfig, resumed: RunConfig) -> list[st
 
     The `run` section is excluded, because users rarely repeat `--workers` or logging intervals when resuming.
     """
-    new, kept = (flatten(config.model_dump(mode="json", exclude={"run"})) for config in (requested, resumed))
-    differences = [f"{key}={_to_json(value)}" for key, value in kept.items() if value != new.get(key)]
+    new, restored = (flatten(config.model_dump(mode="json", exclude={"run"})) for config in (requested, resumed))
+    differences = [f"{key}={_to_json(value)}" for key, value in restored.items() if value != new.get(key)]
     if not differences:
         return []
     return [f"the run keeps its stored {clip(', '.join(differences), 300)}; to change a setting, give it a value"]
@@ -73,7 +71,7 @@ def _unset_options(requested: BaseModel, stored: BaseModel, path: KeyPath) -> It
     explicit_keys = set(requested.model_fields_set)
     alternatives = getattr(requested, "alternatives", ())
     if any(name in explicit_keys and getattr(requested, name) is not None for name in alternatives):
-        explicit_keys.update(alternatives)  # `train.epochs` replaces a stored `train.steps`
+        explicit_keys.update(alternatives)  # of mutually exclusive keys (epochs, steps), do not restore the other
     stored_values = stored.model_dump()
     for name in _shared_options(requested, stored):
         value, stored_value = getattr(requested, name, None), getattr(stored, name)
@@ -89,8 +87,8 @@ def _shared_options(requested: BaseModel, stored: BaseModel) -> list[str]:
     if _is_same_component(requested, stored):
         return [name for name, _ in stored]  # includes a custom component's extra arguments
     fields, stored_fields = type(requested).model_fields, type(stored).model_fields
-    shared = [name for name in fields if name in stored_fields]
-    return [name for name in shared if fields[name].annotation == stored_fields[name].annotation]
+    shared_names = [name for name in fields if name in stored_fields]
+    return [name for name in shared_names if fields[name].annotation == stored_fields[name].annotation]
 
 
 def _is_same_component(requested: Any, stored: Any) -> bool:
@@ -106,12 +104,12 @@ def _pair_sections(name: str, requested: Any, stored: Any) -> Iterator[tuple[Key
     if isinstance(requested, BaseModel) and isinstance(stored, BaseModel):
         yield (name,), requested, stored
     elif isinstance(requested, list) and isinstance(stored, list):
-        unmatched = list(stored)
+        stored_entries = list(stored)
         for index, entry in enumerate(requested):
-            counterpart = next((other for other in unmatched if _is_same_component(entry, other)), None)
-            if counterpart is not None:
-                unmatched.remove(counterpart)
-                yield (name, index), entry, counterpart
+            stored_entry = next((other for other in stored_entries if _is_same_component(entry, other)), None)
+            if stored_entry is not None:
+                stored_entries.remove(stored_entry)
+                yield (name, index), entry, stored_entry
 
 
 def method_switch_overrides(stored: RunConfig, overrides: Sequence[str]) -> list[str]:
@@ -119,28 +117,28 @@ def method_switch_overrides(stored: RunConfig, overrides: Sequence[str]) -> list
 
     For example, `persyn` with `tau` stores `rho: null`, which `gosgd` rejects.
     """
-    assigned = {key.strip(): value.strip() for key, _, value in (override.partition("=") for override in overrides)}
-    method = assigned.get("exchange.method")
+    new_values = {key.strip(): value.strip() for key, _, value in (override.partition("=") for override in overrides)}
+    method = new_values.get("exchange.method")
     if method not in METHODS.names():
         return []
     fields = METHODS.config(method).model_fields
-    unused = [name for name, value in stored.exchange if value is None and name in fields]
+    unset = [name for name, value in stored.exchange if value is None and name in fields]
     return [
-        format_override(f"exchange.{name}", fields[name].default) for name in unused if fields[name].default is not None
+        format_override(f"exchange.{name}", fields[name].default) for name in unset if fields[name].default is not None
     ]
 
 
 def changed_settings(stored: RunConfig, run: RunConfig) -> list[str]:
     """Return a message for each key whose value differs from the stored value."""
-    before, after = (flatten(config.model_dump(mode="json")) for config in (stored, run))
+    old_values, new_values = (flatten(config.model_dump(mode="json")) for config in (stored, run))
     messages = []
-    for key, value in after.items():
-        if key not in before:
+    for key, value in new_values.items():
+        if key not in old_values:
             messages.append(f"{key} is new, with {_to_json(value)}")
-        elif value != before[key] and key != _RUN_DIR_KEY:
-            messages.append(f"{key} changes from {_to_json(before[key])} to {_to_json(value)}")
-    for key, value in before.items():
-        if key not in after:
+        elif value != old_values[key] and key != _RUN_DIR_KEY:
+            messages.append(f"{key} changes from {_to_json(old_values[key])} to {_to_json(value)}")
+    for key, value in old_values.items():
+        if key not in new_values:
             messages.append(f"{key} no longer applies; it was {_to_json(value)}")
     return messages
 

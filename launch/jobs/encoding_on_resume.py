@@ -18,11 +18,7 @@ from gosgd.utils.errors import UserError
 
 
 def encoding_to_resume(run: RunConfig, directory: RunDirectory) -> Encoding | None:
-    """Return the data encoding that the checkpoints were trained with, or None (refit) if there are no checkpoints.
-
-    Raises:
-        UserError: an option would change the encoding.
-    """
+    """Return the checkpoints' fitted preprocessing, if any. Raise `UserError` if a new option would change it."""
     stored = stored_config(directory)
     if stored is None or not any(directory.checkpoints.rglob("*.safetensors")):
         return None
@@ -43,15 +39,15 @@ def encoding_to_resume(run: RunConfig, directory: RunDirectory) -> Encoding | No
 
 
 def _recover_legacy_encoding(stored: RunConfig, directory: RunDirectory) -> Encoding | None:
-    """Recover an older run's data encoding. gosgd 0.6 stored it only with the final model, and older releases never."""
+    """Recover the preprocessing of a run from gosgd 0.6 or earlier, from its final model or by fitting it again."""
     with contextlib.suppress(UserError):
-        if (inputs := read_model_inputs(weights_file(directory.final))) is not None:
-            return inputs
+        if (encoding := read_model_inputs(weights_file(directory.final))) is not None:
+            return encoding
     if isinstance(stored.data, TableConfig | ImageFolderConfig):
         print_message(
             f"warning: {directory.path} is from an earlier gosgd release that did not save the data preprocessing, so"
             " the preprocessing is fitted again; the data must still have the same classes and categories"
         )
-        with contextlib.suppress(UserError):  # the files have moved
+        with contextlib.suppress(UserError):  # the original data files may have moved
             return load_run_data(stored).encoding()
     return None

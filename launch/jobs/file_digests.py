@@ -12,9 +12,8 @@ from gosgd.trainers.data.base import FilesConfig
 from gosgd.trainers.run_files.run_directory import RunDirectory
 
 PATH_KEY = re.compile(r"(data|model|task)\.(.*[._])?(path|root|dir|folder|file|tokenizer)s?|train\.init_from")
-"""Keys whose values are paths, and so may differ among hosts."""
-DIGEST_SEPARATOR = ">"
-"""Separator between the successive digests of a file that changed during a run."""
+"""Matches config keys whose values are file paths, which may differ between hosts."""
+DIGEST_SEPARATOR = ">"  # separates the successive digests of a file that changed during a run
 _IMPORT_PATH_PATTERN = re.compile(r"[\w.]+:[\w.]+")
 _OTHER_FILE_KEYS = ("exchange.schedule", "data.labels", "data.test_labels")
 
@@ -38,14 +37,14 @@ def file_digests(run: RunConfig, output: Path) -> dict[str, str]:
 
 
 def recorded_digests(directory: RunDirectory) -> dict[str, str]:
-    """Return the digests in `env.json`. Runs from before gosgd 0.7 have none."""
+    """Return the code and data digests stored in the run's `env.json`. Runs from before gosgd 0.7 have none."""
     return dict(directory.read_environment().get("files", {}))
 
 
-def merge_digests(recorded: dict[str, str], current: dict[str, str]) -> dict[str, str]:
-    """Append changed digests to the recorded digests, so that a run that used two file versions matches neither."""
-    merged = current | recorded
-    for name, digest in current.items():
-        if not merged[name].endswith(digest):
-            merged[name] += DIGEST_SEPARATOR + digest
-    return merged
+def merge_digests(stored_digests: dict[str, str], current_digests: dict[str, str]) -> dict[str, str]:
+    """Append the new digest of each changed file, so that the run is not grouped with runs of a single version."""
+    merged_digests = current_digests | stored_digests
+    for name, digest in current_digests.items():
+        if not merged_digests[name].endswith(digest):
+            merged_digests[name] += DIGEST_SEPARATOR + digest
+    return merged_digests

@@ -35,31 +35,31 @@ class ScriptCommand(Protocol):
 
 def imported_names(tree: ast.AST, package: Sequence[str]) -> list[str]:
     """Return the absolute names imported by a module in `package`. Names may refer to attributes as well as modules."""
-    imported = []
+    names = []
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            imported += [alias.name for alias in node.names]
+            names += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             parent = package[: len(package) + 1 - node.level] if node.level else []
-            imported += [".".join(filter(None, [*parent, node.module, alias.name])) for alias in node.names]
-    return imported
+            names += [".".join(filter(None, [*parent, node.module, alias.name])) for alias in node.names]
+    return names
 
 
 def module_files(folder: Path, name: str) -> Iterator[tuple[str, list[str]]]:
     """Yield (relative path, package) for each file in `folder` that importing `name` would execute."""
     parts = name.split(".")
-    for length in range(1, len(parts) + 1):
-        stem = "/".join(parts[:length])
-        for file, package in ((f"{stem}/__init__.py", parts[:length]), (f"{stem}.py", parts[: length - 1])):
+    for depth in range(1, len(parts) + 1):
+        stem = "/".join(parts[:depth])
+        for file, package in ((f"{stem}/__init__.py", parts[:depth]), (f"{stem}.py", parts[: depth - 1])):
             if (folder / file).is_file():
                 yield file, package
 
 
 def user_import_roots(name: str) -> list[Path]:
     """Return the import path entries that contain a module, excluding installed packages and large libraries."""
-    top_level = name.partition(".")[0]
-    folders = [folder for folder in _import_roots(top_level) if folder.name not in _SITE_PACKAGE_DIRS]
-    return [folder for folder in folders if not _is_unrelated_library(folder / top_level)]
+    root_name = name.partition(".")[0]
+    folders = [folder for folder in _import_roots(root_name) if folder.name not in _SITE_PACKAGE_DIRS]
+    return [folder for folder in folders if not _is_unrelated_library(folder / root_name)]
 
 
 def uses_gosgd(script: ScriptCommand) -> bool:
@@ -68,30 +68,30 @@ def uses_gosgd(script: ScriptCommand) -> bool:
     User modules are found in the script's directory, on PYTHONPATH, in editable installs, and in the `-m` package.
     """
     if script.is_module:
-        script_dir, pending = Path.cwd(), [f"{script.path}.__main__"]
+        script_dir, import_queue = Path.cwd(), [f"{script.path}.__main__"]
     else:
-        script_dir, pending = Path(script.path).resolve().parent, _parse_imports(Path(script.path), package=[])
+        script_dir, import_queue = Path(script.path).resolve().parent, _parse_imports(Path(script.path), package=[])
     main_package = script.path.partition(".")[0] if script.is_module else None
-    visited: set[Path] = set()
-    while pending:
-        name = pending.pop()
-        top_level = name.partition(".")[0]
-        is_sibling = (script_dir / top_level).is_dir() or (script_dir / f"{top_level}.py").is_file()
-        if top_level == "gosgd" or (not is_sibling and _is_legacy_package(top_level)):
+    visited_files: set[Path] = set()
+    while import_queue:
+        name = import_queue.pop()
+        root_name = name.partition(".")[0]
+        is_next_to_script = (script_dir / root_name).is_dir() or (script_dir / f"{root_name}.py").is_file()
+        if root_name == "gosgd" or (not is_next_to_script and _is_legacy_package(root_name)):
             return True
         if any(module_files(script_dir, name)):
             folders = [script_dir]
         else:
             folders = [
                 folder
-                for folder in _import_roots(top_level)
-                if top_level == main_package or folder.name not in _SITE_PACKAGE_DIRS
+                for folder in _import_roots(root_name)
+                if root_name == main_package or folder.name not in _SITE_PACKAGE_DIRS
             ]
-        for folder in (folder for folder in folders if not _is_unrelated_library(folder / top_level)):
+        for folder in (folder for folder in folders if not _is_unrelated_library(folder / root_name)):
             for file, package in module_files(folder, name):
-                if folder / file not in visited:
-                    visited.add(folder / file)
-                    pending += _parse_imports(folder / file, package)
+                if folder / file not in visited_files:
+                    visited_files.add(folder / file)
+                    import_queue += _parse_imports(folder / file, package)
     return False
 
 
@@ -109,23 +109,23 @@ def _parse_imports(path: Path, package: Sequence[str]) -> list[str]:
         return []
 
 
-def _find_spec(top_level: str) -> ModuleSpec | None:
+def _find_spec(root_name: str) -> ModuleSpec | None:
     """Return the spec of a top-level module without importing it."""
     try:
-        return importlib.util.find_spec(top_level)
+        return importlib.util.find_spec(root_name)
     except (ImportError, ValueError):  # for example, __main__ may have no __spec__
         return None
 
 
-def _is_legacy_package(top_level: str) -> bool:
-    """Return whether a top-level name resolves to one of gosgd's legacy package aliases."""
-    spec = _find_spec(top_level)
+def _is_legacy_package(root_name: str) -> bool:
+    """Return whether a top-level module name, such as `gossip`, is a deprecated alias of a gosgd subpackage."""
+    spec = _find_spec(root_name)
     return spec is not None and isinstance(spec.loader, OldNames)
 
 
-def _import_roots(top_level: str) -> list[Path]:
+def _import_roots(root_name: str) -> list[Path]:
     """Return the directories that provide a top-level module, or an empty list for the standard library."""
-    spec = None if top_level in sys.stdlib_module_names else _find_spec(top_level)
+    spec = None if root_name in sys.stdlib_module_names else _find_spec(root_name)
     if spec is None:
         return []
     return [Path(location).parent for location in spec.submodule_search_locations or filter(None, [spec.origin])]

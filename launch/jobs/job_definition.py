@@ -30,16 +30,11 @@ _CUDA_ERROR = re.compile(r"CUDA (driver |runtime )?error|CUDA out of memory|\bCU
 
 @dataclass(frozen=True, kw_only=True)
 class JobPlan(JobSpec):
-    """A validated job that is ready to launch.
-
-    Attributes:
-        description: the serialized configuration that `JobDefinition.plan_to_join` needs on another host.
-        encoding: the fitted data preprocessing as JSON, which all hosts must share; None for a script.
-    """
+    """A validated job that is ready to launch."""
 
     loaded: LoadedConfig[Any]
-    description: str
-    encoding: str | None = None
+    description: str  # the serialized configuration, which is sent to joining hosts
+    encoding: str | None = None  # the fitted data preprocessing as JSON, shared by all hosts; None for a script
 
     def prepare_directory(self) -> None:
         """Create the run directory, and write the configuration that the workers read."""
@@ -48,30 +43,24 @@ class JobPlan(JobSpec):
             store_encoding(self.directory, self.encoding)
 
     def local_files(self) -> LocalFiles:
-        """Hash this host's code and data for comparison with other hosts."""
+        """Return digests of this host's code and data for comparison with other hosts. Empty by default."""
         return LocalFiles()
 
     def check_joinable(self, flag: str) -> None:
-        """Raise a `UserError` for `--join` or `--listen` if the job needs a fixed number of workers."""
+        """Raise a `UserError` if workers cannot join this job later. The default accepts every job."""
 
     def describe_if_finished(self) -> str | None:
-        """Return a message if the run is already finished, otherwise None."""
+        """Return a message if the run is already finished. The default returns None, meaning unfinished."""
         return None
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobDefinition(ABC):
-    """The command line of `gosgd train` or `gosgd run`. Its methods raise a `UserError` if the job cannot start.
+    """The command line of `gosgd train` or `gosgd run`. Its methods raise a `UserError` if the job cannot start."""
 
-    Attributes:
-        command: `train` or `run`.
-        workers: the value of `--workers`; under torchrun, the number of its processes.
-        resume: `never`, `auto`, or the directory of an earlier run.
-    """
-
-    command: ClassVar[str]
-    workers: int | None
-    resume: str
+    command: ClassVar[str]  # the subcommand: `train` or `run`
+    workers: int | None  # the value of `--workers`, or the world size under torchrun
+    resume: str  # `never`, `auto`, or the directory of an earlier run
 
     @abstractmethod
     def plan_new(self, job: Job | None = None) -> JobPlan:
@@ -102,7 +91,7 @@ class JobDefinition(ABC):
     def train_unsupervised(
         self, directory: RunDirectory, resume: bool, job: Job, plan: JobSpec | None, fork_server: ForkServer | None
     ) -> int | None:
-        """Train directly in this torchrun process and return the exit code, or None if the job needs a supervisor.
+        """Train directly in this torchrun process and return the exit code. The default, None, requests a supervisor.
 
         Args:
             plan: None except on rank 0.
@@ -116,7 +105,7 @@ class JobDefinition(ABC):
 
 
 def fallback_to_host_memory(output: Sequence[str], argument: str) -> Fallback | None:
-    """If a worker's output shows a CUDA error, return a fallback that restarts it with messages in host memory."""
+    """If a worker's log shows a CUDA error, return restart arguments that move its message buffers to CPU memory."""
     if not _CUDA_ERROR.search("\n".join(output)):
         return None
     return Fallback([argument], "with messages in host memory after a CUDA error")
@@ -124,5 +113,5 @@ def fallback_to_host_memory(output: Sequence[str], argument: str) -> Fallback | 
 
 def with_directory(run: Configuration, directory: str | None) -> Configuration:
     """Return a copy of the configuration with `run.dir` replaced."""
-    options = dict(run)["run"].model_copy(update={"dir": directory})
-    return run.model_copy(update={"run": options})
+    run_options = dict(run)["run"].model_copy(update={"dir": directory})
+    return run.model_copy(update={"run": run_options})

@@ -18,34 +18,23 @@ _COMPARED_PACKAGES = ("gosgd", "torch")
 
 
 class JobDescription(BaseModel):
-    """Immutable description of a running job, published for joining hosts.
+    """Immutable description of a running job, published for joining hosts."""
 
-    Attributes:
-        id: random job ID.
-        run: random run ID, which is preserved on resume.
-        versions: package versions that must match on all hosts.
-        command: `train` or `run`.
-        description, encoding: see `JobPlan`.
-        capacity: maximum number of ranks.
-        workers, steps, samples, parameters: see `JobSpec`.
-        files: digests of the first host's code and data.
-    """
-
-    id: str
-    run: str
-    versions: dict[str, str]
-    command: str
-    description: str
-    capacity: int
-    workers: int
-    steps: int
-    samples: int
-    parameters: int
-    files: LocalFiles = LocalFiles()
-    encoding: str | None = None
+    id: str  # random job ID
+    run: str  # random run ID, which is preserved on resume
+    versions: dict[str, str]  # package versions that must match on all hosts
+    command: str  # the subcommand: `train` or `run`
+    description: str  # the serialized configuration
+    capacity: int  # maximum number of ranks
+    workers: int  # initial world size
+    steps: int  # planned steps per worker
+    samples: int  # samples per worker and step
+    parameters: int  # number of elements in the flat weight vector
+    files: LocalFiles = LocalFiles()  # digests of the first host's code and data
+    encoding: str | None = None  # the fitted data preprocessing as JSON
 
     def owns_directory(self, directory: RunDirectory) -> bool:
-        """Return whether the directory belongs to this run, through the current job or an earlier job."""
+        """Return whether the directory was last used for the same run, possibly before a resume."""
         return previous_membership(directory).get("run") == self.run
 
 
@@ -55,24 +44,15 @@ def previous_membership(directory: RunDirectory) -> dict[str, str]:
 
 
 class TorchrunJobInfo(BaseModel):
-    """The job that rank 0 has prepared under torchrun.
+    """The job metadata that rank 0 sends to the other hosts under torchrun."""
 
-    Attributes:
-        config: the resolved configuration as YAML.
-        directory: absolute path of the run directory on rank 0's host.
-        identity: the run directory's identifier; see `RunDirectory.identity`.
-        resume: whether the workers resume from checkpoints.
-        files: digests of the code and data on rank 0's host.
-        encoding: see `JobPlan`.
-    """
-
-    config: str
+    config: str  # the resolved configuration as YAML
     versions: dict[str, str]
-    directory: str
-    identity: str
+    directory: str  # absolute path of the run directory on rank 0's host
+    identity: str  # the run directory's identifier
     resume: bool
-    files: LocalFiles = LocalFiles()
-    encoding: str | None = None
+    files: LocalFiles = LocalFiles()  # digests of the code and data on rank 0's host
+    encoding: str | None = None  # the fitted data preprocessing as JSON
 
     def check_settings(self, own: Config, origin: str, may_differ: Collection[str] = ()) -> None:
         """Check that this host's configuration, loaded from `origin`, matches rank 0's.

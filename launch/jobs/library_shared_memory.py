@@ -1,4 +1,4 @@
-"""The space in /dev/shm that NCCL and the `DataLoader`s of a host need, in addition to the exchange's messages."""
+"""Estimates the /dev/shm space that NCCL and the `DataLoader`s need, on top of gosgd's own message buffers."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from gosgd.trainers.data.loader_memory import DEV_SHM, LoaderQueue
 from gosgd.utils.errors import UserError
 
 MIB = 1 << 20
-NCCL_BYTES_PER_RANK = 33 * MIB
-"""Shared memory per rank for NCCL's proxy operation pool. GPUs without peer access need additional buffers."""
+NCCL_BYTES_PER_RANK = 33 * MIB  # NCCL's baseline /dev/shm usage; GPUs without peer-to-peer access need more
 
 
 def library_shm_bytes(
@@ -26,25 +25,25 @@ def library_shm_bytes(
     Args:
         loader_workers: workers per `DataLoader` on the target host, if that differs from this machine.
     """
-    processes = workers * run.train.processes
+    num_processes = workers * run.train.processes
     is_synchronous = get_method_traits(run).steps_together
-    training, evaluation = data.loader_queues()
+    train_queue, eval_queue = data.loader_queues()
     if loader_workers is not None:
-        training, evaluation = (
-            queue._replace(workers=loader_workers) if queue.workers else queue for queue in (training, evaluation)
+        train_queue, eval_queue = (
+            queue._replace(workers=loader_workers) if queue.workers else queue for queue in (train_queue, eval_queue)
         )
-    training = _adjust_training_queue(training, run, data)
+    train_queue = _adjust_training_queue(train_queue, run, data)
     has_collectives = run.train.processes > 1 or (is_synchronous and run.run.workers > 1)
-    needs = {
-        "training batches": processes * training.peak_bytes(),
-        "evaluation batches": processes * evaluation.peak_bytes(),
-        "NCCL": processes * NCCL_BYTES_PER_RANK if has_collectives and gpus >= processes else 0,
+    shm_usage = {
+        "training batches": num_processes * train_queue.peak_bytes(),
+        "evaluation batches": num_processes * eval_queue.peak_bytes(),
+        "NCCL": num_processes * NCCL_BYTES_PER_RANK if has_collectives and gpus >= num_processes else 0,
     }
-    return {purpose: count for purpose, count in needs.items() if count}
+    return {purpose: nbytes for purpose, nbytes in shm_usage.items() if nbytes}
 
 
 def _adjust_training_queue(queue: LoaderQueue, run: RunConfig, data: Data) -> LoaderQueue:
-    """Adjust the loader queue for gradient accumulation and for the global batch of `balanced_sync`."""
+    """Adjust the estimate of queued `DataLoader` batches for gradient accumulation and load-balanced batches."""
     method, accum_steps = get_method_options(run), run.train.grad_accum_steps
     if not queue.workers or not isinstance(method, BalancedSyncConfig):
         return queue._replace(held=accum_steps)
@@ -57,8 +56,8 @@ def _adjust_training_queue(queue: LoaderQueue, run: RunConfig, data: Data) -> Lo
 
 def format_shm_usage(needs: Mapping[str, int]) -> str:
     """Format memory requirements, for example as `594 MiB (training batches 330, NCCL 264)`."""
-    parts = {purpose: math.ceil(count / MIB) for purpose, count in needs.items()}
-    return f"{sum(parts.values())} MiB ({', '.join(f'{purpose} {mib}' for purpose, mib in parts.items())})"
+    usage_mib = {purpose: math.ceil(nbytes / MIB) for purpose, nbytes in needs.items()}
+    return f"{sum(usage_mib.values())} MiB ({', '.join(f'{purpose} {mib}' for purpose, mib in usage_mib.items())})"
 
 
 def check_library_shm(needs: Mapping[str, int], messages: int) -> None:

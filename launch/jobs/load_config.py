@@ -38,7 +38,7 @@ class _LoadRequest(NamedTuple):
     recipe: str | None
     overrides: Sequence[str]
     workers: int | None
-    given: LoadedConfig[RunConfig]
+    given: LoadedConfig[RunConfig]  # the user's configuration, before a resumed run's settings are merged in
 
 
 @dataclasses.dataclass(frozen=True)
@@ -65,7 +65,7 @@ def read(
     add_working_directory_to_path()
     seed_all(0)  # applying an override may import user code that draws random numbers
     if Path(config).name == RESOLVED:
-        RunDirectory(Path(config).parent).check_version()  # before a newer release's keys are reported as unknown
+        RunDirectory(Path(config).parent).check_version()  # report a newer release, rather than its unknown keys
     recipe = config if config in recipes() and not Path(config).is_file() else None
     initial_overrides = overrides
     if recipe and resume != NOT_RESUMED:
@@ -83,7 +83,7 @@ def _load(source: str | Path, overrides: Sequence[str], workers: int | None) -> 
 
 
 def reload_for_resume(loaded: LoadedConfig[RunConfig], resume: str) -> LoadedConfig[RunConfig]:
-    """The configuration that `read` would have returned with this value of `resume`."""
+    """Return the configuration merged with the stored settings of the run that `resume` selects, if any."""
     if resume != NOT_RESUMED and isinstance(loaded, _ReloadableConfig):
         return _resolve_request(loaded.request, resume)
     return loaded
@@ -91,8 +91,8 @@ def reload_for_resume(loaded: LoadedConfig[RunConfig], resume: str) -> LoadedCon
 
 def _resolve_request(request: _LoadRequest, resume: str) -> LoadedConfig[RunConfig]:
     """Add the stored settings and the number of workers, and import the custom components."""
-    resolved = request.given if resume == NOT_RESUMED else _load_resumed(request, resume)
-    loaded, workers = _ReloadableConfig(**vars(resolved), request=request), request.workers
+    loaded_config = request.given if resume == NOT_RESUMED else _load_resumed(request, resume)
+    loaded, workers = _ReloadableConfig(**vars(loaded_config), request=request), request.workers
     run = loaded.config
     import_custom_components(loaded)
     if workers is not None and workers != run.run.workers:
@@ -102,15 +102,15 @@ def _resolve_request(request: _LoadRequest, resume: str) -> LoadedConfig[RunConf
 
 def import_custom_components(loaded: LoadedConfig[RunConfig]) -> None:
     """Import all custom components, and raise one `ConfigError` that lists every failed import."""
-    failures: dict[str, UserError] = {}
+    import_errors: dict[str, UserError] = {}
     for section, path in custom_components(loaded.config):
-        seed_all(0)  # as in the workers: a module may split its data when it is imported
+        seed_all(0)  # use the workers' seed, because a user module may split its data randomly at import time
         try:
             import_object(path)
         except UserError as error:
-            failures[f"{loaded.places[section.partition('.')[0]]}: {section}: {error}"] = error
-    if failures:
-        raise ConfigError(*failures) from next(iter(failures.values()))
+            import_errors[f"{loaded.places[section.partition('.')[0]]}: {section}: {error}"] = error
+    if import_errors:
+        raise ConfigError(*import_errors) from next(iter(import_errors.values()))
 
 
 def _keep_global_batch_size(loaded: _ReloadableConfig, resume: str) -> _ReloadableConfig:
@@ -157,8 +157,8 @@ def stored_config(directory: RunDirectory) -> RunConfig | None:
     if not isinstance(run.exchange, MethodConfig):  # a custom exchange method
         return run
     stored_keys = run.exchange.model_fields_set
-    missing = {key: value for key, value in run.exchange.earlier_values.items() if key not in stored_keys}
-    return run.model_copy(update={"exchange": run.exchange.model_copy(update=missing)})
+    old_defaults = {key: value for key, value in run.exchange.earlier_values.items() if key not in stored_keys}
+    return run.model_copy(update={"exchange": run.exchange.model_copy(update=old_defaults)})
 
 
 def _load_resumed(request: _LoadRequest, resume: str) -> LoadedConfig[RunConfig]:
@@ -167,22 +167,22 @@ def _load_resumed(request: _LoadRequest, resume: str) -> LoadedConfig[RunConfig]
     directory = RunDirectory(run_folder(requested, resume))
     stored = stored_config(directory)
     if recipe is not None:
-        text = directory.read_original_config()
-        if stored is None or _is_different_recipe(text, recipe):
+        original_yaml = directory.read_original_config()
+        if stored is None or _is_different_recipe(original_yaml, recipe):
             requested = _load(recipe, overrides, workers)
         else:  # recipe values do not count as user-set, so the stored values take precedence
-            folder = format_override("run.dir", str(directory.path))
-            resolved = _load(
-                directory.resolved, [*method_switch_overrides(stored, overrides), *overrides, folder], workers
+            dir_override = format_override("run.dir", str(directory.path))
+            loaded_config = _load(
+                directory.resolved, [*method_switch_overrides(stored, overrides), *overrides, dir_override], workers
             )
-            requested = dataclasses.replace(resolved, text=text or requested.text)
+            requested = dataclasses.replace(loaded_config, text=original_yaml or requested.text)
     return requested if stored is None else with_stored_settings(requested, stored)
 
 
 def _is_different_recipe(text: str, recipe: str) -> bool:
     """Return whether the run's original config `text` came from a different recipe."""
-    name = re.search(r"^name: (\S+)$", text, re.MULTILINE)
-    return name is not None and name[1] != recipe and name[1] in recipes()
+    name_match = re.search(r"^name: (\S+)$", text, re.MULTILINE)
+    return name_match is not None and name_match[1] != recipe and name_match[1] in recipes()
 
 
 def run_folder(loaded: LoadedConfig[RunConfig], resume: str) -> Path:
@@ -197,18 +197,18 @@ def run_folder(loaded: LoadedConfig[RunConfig], resume: str) -> Path:
     if resume != NOT_RESUMED and is_in_run_dir and run_dir == load(loaded.path, [], RunConfig).config.run.dir:
         if resume == "auto":
             return config_dir.path
-        run_dir = None  # the run may have been moved or copied since
+        run_dir = None  # ignore the stored run.dir, because the run may have been moved or copied
     candidates = [run_dir] if resume in (NOT_RESUMED, "auto") else [resume, run_dir]
     try:
-        path, *others = [Path(candidate).expanduser() for candidate in candidates if candidate] or [
+        path, *other_paths = [Path(candidate).expanduser() for candidate in candidates if candidate] or [
             Path("runs") / run.name
         ]
     except RuntimeError:
-        got = " and ".join(filter(None, candidates))
+        paths_text = " and ".join(filter(None, candidates))
         raise UserError(
-            f"run.dir: got {got}, expected a valid path: the ~ refers to a home directory that cannot be found"
+            f"run.dir: got {paths_text}, expected a valid path: the ~ refers to a home directory that cannot be found"
         ) from None
-    if others and others[0].resolve() != path.resolve():
+    if other_paths and other_paths[0].resolve() != path.resolve():
         raise UserError(
             f"--resume: got {resume} and run.dir {run.run.dir}, expected one directory, because a run is resumed in"
             " place; remove run.dir, or to keep the original run, copy its directory and resume the copy"
@@ -252,7 +252,7 @@ def custom_components(config: BaseModel) -> Iterator[tuple[str, str]]:
             if isinstance(entry, Custom):
                 yield name, entry.path
             if isinstance(entry, BaseModel):
-                yield from ((f"{name}.{inner}", path) for inner, path in custom_components(entry))
+                yield from ((f"{name}.{subsection}", path) for subsection, path in custom_components(entry))
 
 
 @contextlib.contextmanager
@@ -264,7 +264,7 @@ def locate_errors(loaded: LoadedConfig[RunConfig], section: str | None = None) -
         if not is_user_error(error):
             raise
         text = message(error)
-        if key_match := re.match(r"(train|optimizer)\.[\w.]+:", text):  # some keys can only be checked with the model
+        if key_match := re.match(r"(train|optimizer)\.[\w.]+:", text):  # the message names its own config section
             section = key_match[1]
         prefix = [str(loaded.path)] if section is None else _error_location(loaded, section, text)
         raise ConfigError(": ".join([*prefix, text])) from error
@@ -272,14 +272,14 @@ def locate_errors(loaded: LoadedConfig[RunConfig], section: str | None = None) -
 
 def _error_location(loaded: LoadedConfig[RunConfig], section: str, text: str) -> list[str]:
     """Return an error's prefix: the override that caused it, else the section's file and line (except in recipes)."""
-    name = [] if text.startswith(f"{section}.") else [section]
+    section_prefix = [] if text.startswith(f"{section}.") else [section]
     for key, location in loaded.places.items():
         key_section, _, option = key.partition(".")
         if key_section == section and option:
             value = getattr(getattr(loaded.config, section), option, None)
             is_path = option.endswith(("path", "root")) and isinstance(value, str)
             if text.startswith(f"{key}:") or (is_path and str(Path(str(value).removeprefix("~"))) in text):
-                return [location, *name]
+                return [location, *section_prefix]
     location = loaded.places[section]
     is_in_recipe = Path(location).parent == RECIPES  # users cannot edit built-in recipes
-    return name if is_in_recipe else [location, *name]
+    return section_prefix if is_in_recipe else [location, *section_prefix]

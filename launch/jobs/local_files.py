@@ -20,14 +20,11 @@ from gosgd.launch.errors import print_message
 from gosgd.launch.jobs.imported_modules import ScriptCommand, imported_names, module_files, user_import_roots
 
 _BLOCK_BYTES = 1 << 16
-_SAMPLED_BLOCKS = 64
-"""Number of evenly spaced blocks hashed per file. Files of up to 4 MiB are hashed in full."""
+_SAMPLED_BLOCKS = 64  # evenly spaced blocks hashed per file; files of up to 4 MiB are hashed in full
 _MAX_LISTED_FILES = 2000
-_MAX_HASHED_FILES = 32
-"""Maximum number of files per folder whose contents are hashed. Other files contribute only their name and size."""
+_MAX_HASHED_FILES = 32  # per folder; the remaining files contribute only their name and size to the digest
 _MAX_MODULES = 500
-_GOSGD_PACKAGE = "gosgd"
-"""Excluded from hashing: in a source checkout it sits next to the user's modules and would take seconds to read."""
+_GOSGD_PACKAGE = "gosgd"  # never hashed: in a source checkout it looks like user code and takes seconds to read
 _SYSTEM_DIRS = ("/dev/", "/etc/", "/proc/", "/sys/")
 _OUTPUT_NAME_PATTERN = re.compile(
     r"(?<![a-z])(out(put)?|save|checkpoint|ckpt|snapshot|log|run|result|cache|tmp)s?(dir)?(?![a-z])"
@@ -36,15 +33,10 @@ _OUTPUT_NAME_PATTERN = re.compile(
 
 
 class LocalFiles(BaseModel):
-    """Digests of a job's code and data on one host.
+    """Digests of a job's code and data on one host."""
 
-    Attributes:
-        code: module digests, keyed by path relative to the import root.
-        data: file and folder digests, keyed by the option or string literal that refers to them.
-    """
-
-    code: dict[str, str] = {}
-    data: dict[str, str] = {}
+    code: dict[str, str] = {}  # module digests, keyed by path relative to the import root
+    data: dict[str, str] = {}  # file and folder digests, keyed by the option or string literal that refers to them
 
     @classmethod
     def of_script(cls, script: ScriptCommand) -> LocalFiles:
@@ -55,12 +47,12 @@ class LocalFiles(BaseModel):
         else:
             folder = Path(script.path).resolve().parent
             files._add_modules(folder, files._add_source("the script", Path(script.path), package=[]))
-        for previous, argument in itertools.pairwise(["", *script.arguments]):
-            option, equals, value = argument.partition("=")
-            if equals:
+        for previous_arg, argument in itertools.pairwise(["", *script.arguments]):
+            option, separator, value = argument.partition("=")
+            if separator:
                 files._add_input(option, value)
             else:
-                files._add_input(previous if previous.startswith("-") else argument, argument)
+                files._add_input(previous_arg if previous_arg.startswith("-") else argument, argument)
         return files
 
     @classmethod
@@ -76,7 +68,7 @@ class LocalFiles(BaseModel):
         return files
 
     def mismatched_modules(self, job_files: LocalFiles) -> list[str]:
-        """Return the modules that differ between hosts. Modules missing on one host may be installed, so skip them."""
+        """Return the modules whose digests differ between two hosts, ignoring those that only one host has hashed."""
         return _mismatched_names(self.code, job_files.code)
 
     def warn_of_differences(self, job_files: LocalFiles) -> None:
@@ -93,22 +85,22 @@ class LocalFiles(BaseModel):
 
     def _add_modules(self, folder: Path, names: Iterable[str]) -> None:
         """Hash the named modules in `folder`, following their imports within that folder."""
-        pending = list(names)
-        while pending and len(self.code) < _MAX_MODULES:
-            for name, package in module_files(folder, pending.pop()):
+        import_queue = list(names)
+        while import_queue and len(self.code) < _MAX_MODULES:
+            for name, package in module_files(folder, import_queue.pop()):
                 if name not in self.code and package[:1] != [_GOSGD_PACKAGE]:
-                    pending += self._add_source(name, folder / name, package)
+                    import_queue += self._add_source(name, folder / name, package)
 
     def _add_source(self, name: str, path: Path, package: list[str]) -> list[str]:
         """Hash a module and the files referenced by its string literals. Return the names that the module imports."""
         try:
             with tokenize.open(path) as file:
-                text = file.read()
-            tree = ast.parse(text)
+                source_code = file.read()
+            tree = ast.parse(source_code)
         except (OSError, SyntaxError, ValueError):  # the worker reports the error when it imports the file
             self.code[name] = "unreadable"
             return []
-        self.code[name] = hashlib.sha256(_without_comments(text).encode()).hexdigest()
+        self.code[name] = hashlib.sha256(_without_comments(source_code).encode()).hexdigest()
         for node in ast.walk(tree):
             if isinstance(node, ast.Constant) and isinstance(node.value, str):
                 self._add_input(node.value, node.value)
@@ -126,9 +118,9 @@ class LocalFiles(BaseModel):
         digest = hashlib.sha256()
         with contextlib.suppress(OSError):  # the worker reports the error when it reads the files
             files = list(itertools.islice(_walk_files(paths), _MAX_LISTED_FILES))
-            for index, (relative, file) in enumerate(files):
+            for index, (relative_path, file) in enumerate(files):
                 size = file.stat().st_size
-                digest.update(os.fsencode(f"{relative} {size}\n"))
+                digest.update(os.fsencode(f"{relative_path} {size}\n"))
                 if index % -(-len(files) // _MAX_HASHED_FILES) == 0:
                     digest.update(_read_sampled_blocks(file, size))
             if files:
@@ -166,5 +158,5 @@ def _read_sampled_blocks(path: Path, size: int) -> bytes:
     with path.open("rb") as file:
         if size <= _SAMPLED_BLOCKS * _BLOCK_BYTES:
             return file.read(size)
-        starts = [index * (size - _BLOCK_BYTES) // (_SAMPLED_BLOCKS - 1) for index in range(_SAMPLED_BLOCKS)]
-        return b"".join(os.pread(file.fileno(), _BLOCK_BYTES, start) for start in starts)
+        offsets = [index * (size - _BLOCK_BYTES) // (_SAMPLED_BLOCKS - 1) for index in range(_SAMPLED_BLOCKS)]
+        return b"".join(os.pread(file.fileno(), _BLOCK_BYTES, start) for start in offsets)

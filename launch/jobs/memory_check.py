@@ -22,10 +22,8 @@ from gosgd.utils.usable_memory import available_memory
 _NVIDIA_SMI_TIMEOUT_S = 10.0
 _GPU_COMPONENTS = ("weights", "frozen weights", "gradients", "optimizer")
 _HOST_COMPONENTS = ("evaluation", "checkpoint", "messages of other hosts", "process", "custom data")
-LAUNCHER_BYTES = 400 * 10**6
-"""Memory used by the launcher and its fork server, including the libraries shared with the workers."""
+LAUNCHER_BYTES = 400 * 10**6  # memory of the launcher and fork server, including libraries shared with workers
 _FORK_BYTES, _INTERPRETER_BYTES = 40 * 10**6, 200 * 10**6
-"""Baseline memory of a forked and of a spawned worker with a tiny model."""
 _MAX_OPTIMIZER_STATES = 4
 
 
@@ -45,26 +43,26 @@ def memory_per_worker(
     `exact=False` it is an upper bound for all built-in optimizers, which saves about a second of building an optimizer.
     """
     weight_bytes = flat.vector.nbytes
-    blocks = exchange.blocks_of(flat.dimension)
+    num_blocks = exchange.blocks_of(flat.dimension)
     parameters = list(parameters)
-    trainable = [parameter for parameter in parameters if parameter.requires_grad]
-    frozen = sum(parameter.nbytes for parameter in parameters if parameter not in flat)
-    gradients = sum(parameter.nbytes for parameter in trainable)
+    trainable_params = [parameter for parameter in parameters if parameter.requires_grad]
+    frozen_bytes = sum(parameter.nbytes for parameter in parameters if parameter not in flat)
+    gradient_bytes = sum(parameter.nbytes for parameter in trainable_params)
     if exact or not isinstance(run.optimizer, optimizers.OptimizerConfig):
-        optimizer = _optimizer_state_bytes(run, trainable, model)
+        optimizer_bytes = _optimizer_state_bytes(run, trainable_params, model)
     else:
-        optimizer = _MAX_OPTIMIZER_STATES * gradients
-    publishes = exchange.publishes and (run.run.eval_every or exchange.message_slots(flat.dimension))
-    # Weights in flight are copied twice: by the exchange's state_dict() and by the checkpoint writer.
-    in_flight = 2 * weight_bytes if exchange.exchange_delay() else 0
+        optimizer_bytes = _MAX_OPTIMIZER_STATES * gradient_bytes
+    publishes_snapshot = exchange.publishes and (run.run.eval_every or exchange.message_slots(flat.dimension))
+    # A checkpoint copies the weights of a pending overlapped exchange twice: in state_dict() and in the writer.
+    in_flight_bytes = 2 * weight_bytes if exchange.exchange_delay() else 0
     return {
         "weights": weight_bytes,
-        **({"frozen weights": frozen} if frozen else {}),
-        "gradients": gradients,
-        "optimizer": optimizer,
+        **({"frozen weights": frozen_bytes} if frozen_bytes else {}),
+        "gradients": gradient_bytes,
+        "optimizer": optimizer_bytes,
         "exchange": round(exchange.copies(flat.dimension) * weight_bytes),
-        "evaluation": weight_bytes + weight_bytes // blocks if publishes else 0,
-        "checkpoint": weight_bytes + optimizer + in_flight if run.run.checkpoint_every else 0,
+        "evaluation": weight_bytes + weight_bytes // num_blocks if publishes_snapshot else 0,
+        "checkpoint": weight_bytes + optimizer_bytes + in_flight_bytes if run.run.checkpoint_every else 0,
     }
 
 
@@ -88,9 +86,9 @@ def host_memory_components(components: dict[str, int]) -> dict[str, int]:
     return {name: components.get(name, 0) for name in _HOST_COMPONENTS}
 
 
-def _optimizer_state_bytes(run: RunConfig, trainable: Iterable[Tensor], model: nn.Module | None = None) -> int:
+def _optimizer_state_bytes(run: RunConfig, trainable_params: Iterable[Tensor], model: nn.Module | None = None) -> int:
     """Measure the optimizer state in bytes by taking one step on the meta device."""
-    groups = [{"params": list(trainable)}]
+    groups = [{"params": list(trainable_params)}]
     if model is not None and isinstance(run.optimizer, optimizers.OptimizerConfig):
         groups = run.optimizer.split(groups, model)
     groups = [group | {"params": list(map(_meta_parameter, group["params"]))} for group in groups]
@@ -103,23 +101,22 @@ def _optimizer_state_bytes(run: RunConfig, trainable: Iterable[Tensor], model: n
         raise
     except Exception:  # a custom optimizer may fail on meta tensors; assume the state size of Adam
         return 2 * sum(parameter.nbytes for parameter in parameters)
-    values = [value for state in optimizer.state.values() for value in state.values()]
-    return sum(value.nbytes for value in values if isinstance(value, Tensor))
+    state_values = [value for state in optimizer.state.values() for value in state.values()]
+    return sum(value.nbytes for value in state_values if isinstance(value, Tensor))
 
 
 def _meta_parameter(parameter: Tensor) -> Tensor:
-    """A parameter of the same shape on the meta device, with a gradient."""
-    empty = torch.empty_like(parameter, device="meta").requires_grad_()
-    empty.grad = torch.empty_like(empty)
-    return empty
+    meta_parameter = torch.empty_like(parameter, device="meta").requires_grad_()
+    meta_parameter.grad = torch.empty_like(meta_parameter)
+    return meta_parameter
 
 
 def _disable_graph_capture_check(optimizer: torch.optim.Optimizer) -> None:
     """Disable the optimizer's CUDA graph capture check, which would create a CUDA context in the launcher."""
-    check = "_accelerator_graph_capture_health_check"
-    if not hasattr(optimizer, check):
-        check = "_cuda_graph_capture_health_check"  # its name in torch 2.10
-    patch("torch", optimizer, **{check: lambda: None})
+    method_name = "_accelerator_graph_capture_health_check"
+    if not hasattr(optimizer, method_name):
+        method_name = "_cuda_graph_capture_health_check"  # the method's name in torch 2.10
+    patch("torch", optimizer, **{method_name: lambda: None})
 
 
 def check_memory(
@@ -132,24 +129,26 @@ def check_memory(
         elsewhere: number of remote workers whose published weights the evaluating worker copies.
         shared: bytes needed once per host.
     """
-    copies, available = elsewhere * components["evaluation"], available_memory()
-    per_host = shared + 2 * components["weights"] + copies
+    remote_bytes, free_bytes = elsewhere * components["evaluation"], available_memory()
+    host_bytes = shared + 2 * components["weights"] + remote_bytes
     if on_gpu:
         components = host_memory_components(components)
-    per_worker = sum(components.values())
-    if per_worker and workers * per_worker + per_host > available:
-        max_workers = (available - per_host) // per_worker
-        breakdown = ", ".join(f"{name} {size(count)}" for name, count in components.items() if count)
+    worker_bytes = sum(components.values())
+    if worker_bytes and workers * worker_bytes + host_bytes > free_bytes:
+        max_workers = (free_bytes - host_bytes) // worker_bytes
+        breakdown = ", ".join(f"{name} {size(nbytes)}" for name, nbytes in components.items() if nbytes)
         advice = (
             f"expected at most {max_workers} workers on this host; set --workers {max_workers}"
             if max_workers > 0
             else "which is too little for even one worker; use a smaller model"
         )
-        if copies:
-            advice += f", or run.eval_every=0: an evaluation copies the weights of the other hosts, {size(copies)}"
+        if remote_bytes:
+            advice += (
+                f", or run.eval_every=0: an evaluation copies the weights of the other hosts, {size(remote_bytes)}"
+            )
         raise UserError(
-            f"got {workers} workers that need {size(per_worker)} of memory each ({breakdown}) on a host with"
-            f" {size(available)}, {advice}"
+            f"got {workers} workers that need {size(worker_bytes)} of memory each ({breakdown}) on a host with"
+            f" {size(free_bytes)}, {advice}"
         )
 
 
@@ -173,22 +172,22 @@ def check_gpu_memory(components: dict[str, int], workers: int, shard: int, count
         count: number of GPUs.
         replicate: number of full model replicas per worker.
     """
-    if (largest := _largest_gpu_bytes()) is None:
+    if (gpu_bytes := _largest_gpu_bytes()) is None:
         return
-    needed = sum(components.get(name, 0) for name in _GPU_COMPONENTS)
+    state_bytes = sum(components.get(name, 0) for name in _GPU_COMPONENTS)
 
-    def fits(workers: int, shard: int) -> bool:
-        return -(-workers * shard // count) * needed / shard <= largest
+    def fits_on_gpus(workers: int, shard: int) -> bool:
+        return -(-workers * shard // count) * state_bytes / shard <= gpu_bytes
 
-    if fits(workers * replicate, shard):
+    if fits_on_gpus(workers * replicate, shard):
         return
-    choices = ((min(workers, count // shard), shard) for shard in range(1, count + 1))
-    fitting = next((choice for choice in choices if fits(*choice)), None)
+    layouts = ((min(workers, count // shard), shard) for shard in range(1, count + 1))
+    best_layout = next((choice for choice in layouts if fits_on_gpus(*choice)), None)
     advice = "a smaller model"
-    if fitting is not None:
-        advice = f"--workers {fitting[0]}" + f" train.shard={fitting[1]}" * (fitting[1] > 1)
+    if best_layout is not None:
+        advice = f"--workers {best_layout[0]}" + f" train.shard={best_layout[1]}" * (best_layout[1] > 1)
         advice += " train.replicate=1" * (replicate > 1)
     raise UserError(
-        f"got {workers} workers that need {size(needed * replicate)} of GPU memory each, not counting activations;"
-        f" they do not fit on {count} GPUs with up to {size(largest)} each, so use {advice}"
+        f"got {workers} workers that need {size(state_bytes * replicate)} of GPU memory each, not counting activations;"
+        f" they do not fit on {count} GPUs with up to {size(gpu_bytes)} each, so use {advice}"
     )

@@ -21,14 +21,11 @@ from gosgd.trainers.data.sampling.loader_process import default_loader_workers
 from gosgd.utils.usable_memory import peak_memory
 
 GIB = 1 << 30
-CPUS_PER_GPU = 4
-"""One CPU for the training loop, and three for the GPU driver, communication, and checkpointing or data loading."""
-_CUDA_LIBRARY_BYTES = 4 * GIB
-"""An allowance for the host memory of the driver, cuDNN and NCCL in each process."""
+CPUS_PER_GPU = 4  # one for the training loop; three for the driver, communication, and checkpoints or data loading
+_CUDA_LIBRARY_BYTES = 4 * GIB  # host memory allowed for the CUDA driver, cuDNN and NCCL in each process
 _TORCH_COMPILE_BYTES = 2 * GIB
 _LOADER_WORKER_BYTES = GIB // 2
-_DECODING_CPUS = 4
-"""CPUs requested per training process for image decoding. More CPUs result in more `DataLoader` workers."""
+_DECODING_CPUS = 4  # CPUs requested per training process for `DataLoader` workers that decode images
 _MEMORY_SAFETY_FACTOR = 1.25
 _EXAMPLE_SAMPLES = 2
 _CHECKPOINTS_PER_RUN = 10
@@ -56,8 +53,8 @@ def with_periodic_checkpoints(run: RunConfig) -> RunConfig:
 
 def required_cpus(run: RunConfig, workers: int, gpus: int, data: Data | None = None) -> int:
     """Return the number of CPUs to request for a host with this many workers and GPUs."""
-    loaders = _DECODING_CPUS if _uses_auto_loader_workers(run, data) else _configured_loader_workers(run, data)
-    worker_cpus = workers * run.train.processes * (run.train.threads + loaders)
+    loader_cpus = _DECODING_CPUS if _uses_auto_loader_workers(run, data) else _configured_loader_workers(run, data)
+    worker_cpus = workers * run.train.processes * (run.train.threads + loader_cpus)
     return max(worker_cpus + gpus, CPUS_PER_GPU * gpus)  # one extra CPU per GPU for the driver
 
 
@@ -72,31 +69,37 @@ def required_memory(
         cpus: the host's CPU count; defaults to `required_cpus`.
     """
     exchange, flat, model = components.exchange, components.flat, components.model
-    state = memory_per_worker(run, exchange, flat, model.parameters(), model)
+    usage = memory_per_worker(run, exchange, flat, model.parameters(), model)
     data, gpus = components.data, workers * run.train.processes if on_gpus else 0
     auto_loaders = auto_loader_workers(run, data, workers, cpus or required_cpus(run, workers, gpus, data))
-    loaders = (auto_loaders or _configured_loader_workers(run, data)) * _LOADER_WORKER_BYTES
-    libraries = sum(library_shm_bytes(run, data, workers, gpus, auto_loaders).values())
-    process = peak_memory() + loaders + (_TORCH_COMPILE_BYTES if run.train.compile else 0)
+    loader_bytes = (auto_loaders or _configured_loader_workers(run, data)) * _LOADER_WORKER_BYTES
+    shm_bytes = sum(library_shm_bytes(run, data, workers, gpus, auto_loaders).values())
+    process_bytes = peak_memory() + loader_bytes + (_TORCH_COMPILE_BYTES if run.train.compile else 0)
     if on_gpus:
         # The model is first built in host memory, and messages fall back to host memory without CUDA IPC.
-        process += _CUDA_LIBRARY_BYTES + state["weights"] + state.get("frozen weights", 0)
-        worker = sum(host_memory_components(state).values()) + state["exchange"]
+        process_bytes += _CUDA_LIBRARY_BYTES + usage["weights"] + usage.get("frozen weights", 0)
+        worker_bytes = sum(host_memory_components(usage).values()) + usage["exchange"]
     else:
-        process += _activation_bytes(run, components)
-        worker = sum(add_replica_memory(state, run.train.replicate).values())
+        process_bytes += _activation_bytes(run, components)
+        worker_bytes = sum(add_replica_memory(usage, run.train.replicate).values())
     remote_workers = run.run.workers - workers
     if remote_workers:
-        buffers = exchange.receive_buffers(flat.dimension, run.run.workers)
-        worker += buffers * state["weights"] // exchange.blocks_of(flat.dimension)
-    evaluator = 2 * state["weights"]
+        num_buffers = exchange.receive_buffers(flat.dimension, run.run.workers)
+        worker_bytes += num_buffers * usage["weights"] // exchange.blocks_of(flat.dimension)
+    eval_bytes = 2 * usage["weights"]
     if exchange.evaluates_other_hosts and run.run.eval_every:
-        evaluator += remote_workers * state["evaluation"]
+        eval_bytes += remote_workers * usage["evaluation"]
     # A parameter server holds the central weights, a snapshot of them, and one buffer per worker.
-    servers = get_method_traits(run).servers * (peak_memory() + (2 + run.run.workers) * state["weights"])
-    launcher = peak_memory()
-    total = workers * (worker + run.train.processes * process) + evaluator + servers + launcher + libraries
-    return math.ceil(_MEMORY_SAFETY_FACTOR * total / GIB) * GIB
+    server_bytes = get_method_traits(run).servers * (peak_memory() + (2 + run.run.workers) * usage["weights"])
+    launcher_bytes = peak_memory()
+    total_bytes = (
+        workers * (worker_bytes + run.train.processes * process_bytes)
+        + eval_bytes
+        + server_bytes
+        + launcher_bytes
+        + shm_bytes
+    )
+    return math.ceil(_MEMORY_SAFETY_FACTOR * total_bytes / GIB) * GIB
 
 
 def auto_loader_workers(run: RunConfig, data: Data, workers: int, cpus: int) -> int | None:
@@ -113,9 +116,9 @@ def _uses_auto_loader_workers(run: RunConfig, data: Data | None) -> bool:
 
 
 def _configured_loader_workers(run: RunConfig, data: Data | None) -> int:
-    configured: int | None = getattr(run.data, "loader_workers", None)
-    if configured is not None:
-        return configured
+    num_workers: int | None = getattr(run.data, "loader_workers", None)
+    if num_workers is not None:
+        return num_workers
     return 0 if data is None else data.loader_workers
 
 
@@ -125,18 +128,18 @@ def _activation_bytes(run: RunConfig, components: Components) -> int:
     Training keeps all outputs, and evaluation about four at a time. The loss needs about four copies of the logits.
     """
     model, data = components.model, components.data
-    sizes = [0]
+    output_bytes = [0]
 
-    def record(layer: nn.Module, inputs: Any, output: Any) -> None:
+    def record_output_size(layer: nn.Module, inputs: Any, output: Any) -> None:
         if isinstance(output, Tensor):
-            sizes.append(output.nbytes // _EXAMPLE_SAMPLES)
+            output_bytes.append(output.nbytes // _EXAMPLE_SAMPLES)
 
     with contextlib.ExitStack() as hooks, eval_mode(model):
         for layer in model.modules():
-            hooks.enter_context(layer.register_forward_hook(record))
+            hooks.enter_context(layer.register_forward_hook(record_output_size))
         example = map_tensors(lambda tensor: tensor.to(components.flat.vector.device), data.example())
         with contextlib.suppress(RuntimeError):  # data-dependent layers fail on the meta device
             tasks.build(run.task, data).forward(model, example)
-    transient_bytes = 4 * max(sizes)
+    transient_bytes = 4 * max(output_bytes)
     eval_batch_size: int = getattr(run.data, "eval_batch_size", None) or data.batch_size
-    return max(data.batch_size * (sum(sizes) + transient_bytes), eval_batch_size * transient_bytes)
+    return max(data.batch_size * (sum(output_bytes) + transient_bytes), eval_batch_size * transient_bytes)

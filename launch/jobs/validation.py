@@ -29,14 +29,14 @@ def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
         UserError: `gosgd train` would reject the job on any host that has the same files.
     """
     run = loaded.config
-    reason = "--skip-data" if skip_data else _describe_missing_recipe_data(loaded)
-    if reason is None:
+    skip_reason = "--skip-data" if skip_data else _describe_missing_recipe_data(loaded)
+    if skip_reason is None:
         try:
             components = build_components(_without_download(loaded), accelerators=visible_gpus(run) > 0)
         except ConfigError as error:
             if not isinstance(error.__cause__, MissingFilesError):
                 raise
-            reason = error.__cause__.sought
+            skip_reason = error.__cause__.sought
         else:
             report_components(run, components)
             report_settings(loaded, components.exchange)
@@ -44,17 +44,17 @@ def validate(loaded: LoadedConfig[RunConfig], skip_data: bool) -> None:
             return
     _, exchange = check_settings(loaded)
     report_settings(loaded, exchange)
-    print_message(f"warning: the data and the model were not checked ({reason})")
+    print_message(f"warning: the data and the model were not checked ({skip_reason})")
 
 
 def _describe_missing_recipe_data(loaded: LoadedConfig[RunConfig]) -> str | None:
     """Return a message if a recipe's placeholder data path does not exist and has not been overridden."""
     if loaded.path.parent != RECIPES:
         return None
-    original = load(loaded.path, [], RunConfig).config.data
+    recipe_data_config = load(loaded.path, [], RunConfig).config.data
     for key in ("path", "root"):
         path = getattr(loaded.config.data, key, None)
-        if path is not None and path == getattr(original, key, None) and not Path(path).exists():
+        if path is not None and path == getattr(recipe_data_config, key, None) and not Path(path).exists():
             return f"the recipe's data.{key}, {path!r}, does not exist yet"
     return None
 
@@ -63,8 +63,8 @@ def _without_download(loaded: LoadedConfig[RunConfig]) -> LoadedConfig[RunConfig
     run = loaded.config
     if not isinstance(run.data, FilesConfig):
         return loaded
-    data = run.data.model_copy(update={"download": False})
-    return dataclasses.replace(loaded, config=run.model_copy(update={"data": data}))
+    data_config = run.data.model_copy(update={"download": False})
+    return dataclasses.replace(loaded, config=run.model_copy(update={"data": data_config}))
 
 
 def _print_regularized_layers(run: RunConfig, regularizers: Sequence[Regularizer]) -> None:

@@ -32,18 +32,12 @@ from gosgd.utils.errors import UserError
 
 @dataclass(frozen=True, kw_only=True)
 class YamlJobDefinition(JobDefinition):
-    """The command line of `gosgd train`.
-
-    Attributes:
-        config: a YAML file or a recipe; None with `--join`.
-        overrides: `key=value` strings.
-        callback: called from the supervisor loop. The default prints the workers' warnings.
-    """
+    """The command line of `gosgd train`."""
 
     command = "train"
-    config: str | None
+    config: str | None  # a YAML file or a recipe name; None with `--join`
     overrides: Sequence[str]
-    callback: SupervisorCallback | None = None
+    callback: SupervisorCallback | None = None  # defaults to printing the workers' warnings
     _printed: StderrRecorder = field(default_factory=StderrRecorder, compare=False, repr=False)
 
     def read(self) -> LoadedConfig[RunConfig]:
@@ -57,9 +51,8 @@ class YamlJobDefinition(JobDefinition):
             with self._printed.recording():
                 return make_plan(loaded, self.resume)
         plan = make_plan(self.read(), self.resume, here=len(job.local_ranks), job=job.directory)
-        choose_tensor_directory(
-            plan.shared_memory, job.directory
-        )  # normally the supervisor's task, but there may be none
+        # Choose where shared tensors are stored now, because a torchrun job may have no supervisor to do so.
+        choose_tensor_directory(plan.shared_memory, job.directory)
         return plan
 
     def plan_added_workers(self, directory: RunDirectory, job: ShmDirectory, workers: int) -> YamlPlan:
@@ -74,10 +67,10 @@ class YamlJobDefinition(JobDefinition):
             encoding=stored_encoding(directory),
         )
         if reason := plan.method_traits.why_none_can_join():
-            expected = METHODS.listed(lambda traits: not traits.why_none_can_join())
+            joinable_methods = METHODS.listed(lambda traits: not traits.why_none_can_join())
             raise UserError(
                 f"--join: got a job with exchange.method {plan.method_traits.method}, which cannot be joined because"
-                f" {reason}; expected {expected}"
+                f" {reason}; expected {joinable_methods}"
             )
         return replace(plan, resume=False)
 
@@ -91,7 +84,7 @@ class YamlJobDefinition(JobDefinition):
             return plan_with_host_settings(job, self.overrides, workers, full_config), workers
 
     def prepare_other_host(self, proposal: TorchrunJobInfo) -> RunDirectory:
-        """The run directory has the same path on all hosts."""
+        """Check this host's configuration against rank 0's, and prepare a run directory at the same path."""
         directory = RunDirectory(proposal.directory)
         if proposal.resume:  # unset keys take their stored values, as on worker 0's host
             overrides = [*self.overrides, format_override("run.dir", proposal.directory)]
@@ -125,7 +118,7 @@ class YamlJobDefinition(JobDefinition):
     def train_unsupervised(
         self, directory: RunDirectory, resume: bool, job: Job, plan: JobSpec | None, fork_server: ForkServer | None
     ) -> int | None:
-        """Only methods that tolerate any worker failure need a supervisor. Otherwise torchrun handles restarts."""
+        """Train in this process, leaving restarts to torchrun. Return None if the method needs gosgd's supervisor."""
         loaded = _load_resolved_config(directory)
         if is_child_of_torchrun() and load_method_traits(loaded).survives_any_loss:
             return None

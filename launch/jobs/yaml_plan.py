@@ -94,17 +94,12 @@ from gosgd.utils.usable_memory import allocated_memory
 
 @dataclass(frozen=True, kw_only=True)
 class YamlPlan(JobPlan):
-    """A validated YAML job.
-
-    Attributes:
-        exchange: the options of the exchange method.
-        criterion: the model selection criterion, if `train.monitor` is set.
-    """
+    """A validated YAML job."""
 
     loaded: LoadedConfig[RunConfig]
     exchange: MethodConfig
     dataset: SharedDataset
-    criterion: Criterion | None = None
+    criterion: Criterion | None = None  # how the best model is selected, if `train.monitor` is set
 
     @property
     def run(self) -> RunConfig:
@@ -118,11 +113,11 @@ class YamlPlan(JobPlan):
         has_checkpoints = any(self.directory.checkpoints.glob("*/*.safetensors"))
         previous_digests = recorded_digests(self.directory) if has_checkpoints else {}
         super().prepare_directory()
-        files = merge_digests(previous_digests, file_digests(self.run, self.directory.path))
-        self.directory.add_to_environment(files=files)
+        digests = merge_digests(previous_digests, file_digests(self.run, self.directory.path))
+        self.directory.add_to_environment(files=digests)
         self.record_held_out_digest()
         for name in previous_digests:
-            if files[name] != previous_digests[name]:
+            if digests[name] != previous_digests[name]:
                 print_message(
                     f"warning: {name} has changed since this run last trained; the run continues with the new version"
                 )
@@ -134,10 +129,10 @@ class YamlPlan(JobPlan):
 
     def on_workers_started(self) -> None:
         """Record the files that have changed since the job began, because the new processes may have read them."""
-        if recorded := recorded_digests(self.directory):
-            current = file_digests(self.run, self.directory.path)
-            if (files := merge_digests(recorded, current)) != recorded:
-                self.directory.add_to_environment(files=files)
+        if old_digests := recorded_digests(self.directory):
+            new_digests = file_digests(self.run, self.directory.path)
+            if (digests := merge_digests(old_digests, new_digests)) != old_digests:
+                self.directory.add_to_environment(files=digests)
 
     def local_files(self) -> LocalFiles:
         return hash_user_files(self.run)
@@ -147,7 +142,7 @@ class YamlPlan(JobPlan):
         return Command("gosgd.launch.workers.yaml_main", arguments)
 
     def fallback(self, output: Sequence[str]) -> Fallback | None:
-        """Return the override that moves a worker's messages to host memory, if it has failed with a CUDA error."""
+        """If a worker failed with a CUDA error, return an override that moves its message buffers to CPU memory."""
         if self.exchange.message_memory() == "host":
             return None
         return fallback_to_host_memory(output, "exchange.memory=host")
@@ -163,18 +158,18 @@ class YamlPlan(JobPlan):
 
     def newest_common_step(self) -> int | None:
         """Return the latest step for which every worker has a checkpoint, or None."""
-        common = find_common_step(self.directory.checkpoints, self.workers)
-        return None if common is None else common.step
+        checkpoint = find_common_step(self.directory.checkpoints, self.workers)
+        return None if checkpoint is None else checkpoint.step
 
     def is_finished(self) -> bool:
         """Return whether the run being resumed has already completed all its steps or stopped early."""
         summary = self.directory.stored_summary()
         completed_steps = summary.get("steps", 0)
-        needed = self.steps
+        target_steps = self.steps
         epochs = self.run.train.epochs
         if epochs and summary.get("epochs"):  # the number of steps per epoch may have changed
-            needed = round(completed_steps * epochs / summary["epochs"])
-        is_complete = completed_steps >= needed or has_stopped_early(self.run, self.directory, self.criterion)
+            target_steps = round(completed_steps * epochs / summary["epochs"])
+        is_complete = completed_steps >= target_steps or has_stopped_early(self.run, self.directory, self.criterion)
         return self.resume and summary.get("interrupted") is False and is_complete
 
     def describe_if_finished(self) -> str | None:
@@ -187,12 +182,12 @@ class YamlPlan(JobPlan):
 
     def describe(self) -> str:
         """Return one line for `gosgd train --dry-run`."""
-        steps = f"{self.steps:,} steps each"
+        steps_text = f"{self.steps:,} steps each"
         if self.run.train.epochs and isinstance(split_options(self.run.data).partition, OwnConfig):
-            steps += " if all shards are as large as the first"
+            steps_text += " if all shards are as large as the first"
         return (
             f"{self.run.name}: {self.workers} workers, {self.run.exchange.method}, {self.parameters:,} parameters,"
-            f" {steps}, {self.shared_memory:,} bytes of shared memory, into {self.directory.path}"
+            f" {steps_text}, {self.shared_memory:,} bytes of shared memory, into {self.directory.path}"
         )
 
 
@@ -214,7 +209,7 @@ class Components(NamedTuple):
     model: nn.Module
     flat: FlatParameters
     steps: int
-    warm_start: Sequence[str] = ()
+    warm_start: Sequence[str] = ()  # messages about the weights loaded from `train.init_from`
     regularizers: Sequence[Regularizer] = ()
     data_bytes: int = 0
 
@@ -223,9 +218,6 @@ def check_settings(
     loaded: LoadedConfig[RunConfig], stored: RunConfig | None = None
 ) -> tuple[type[Exchange], MethodConfig]:
     """Run the checks that need neither the data nor the model, and return the exchange method with its options.
-
-    Args:
-        stored: the configuration of the run that the job resumes.
 
     Raises:
         UserError: an option is out of range, or conflicts with another one.
@@ -238,7 +230,7 @@ def check_settings(
         loggers.check(run.run.loggers)
     with locate_errors(loaded, "train"):
         _check_parallelism(run, method, exchange)
-        # Older releases allowed conflicting monitor settings, so such runs may resume with only a warning.
+        # A run that already had conflicting `train.monitor` settings may resume, since older releases allowed them.
         if (conflict := monitor_conflict(run)) and not (stored and monitor_conflict(stored)):
             raise UserError(conflict)
     return method, exchange
@@ -261,9 +253,9 @@ def build_components(
     run = loaded.config
     method, exchange = check_settings(loaded, stored)
     with locate_errors(loaded, "data"):
-        allocated = allocated_memory()
+        bytes_before = allocated_memory()
         data = load_run_data(run, encoding)
-        data_bytes = max(0, round(allocated_memory() - allocated, -7))  # round to 10 MB for reproducible messages
+        data_bytes = max(0, round(allocated_memory() - bytes_before, -7))  # round to 10 MB to hide measurement noise
         batches = training_batches(run, data, WorkerId(0, 0), run.run.workers)
     with locate_errors(loaded, "train"):
         _check_batch_size(run, data.batch_size)
@@ -271,7 +263,7 @@ def build_components(
         task = tasks.build(run.task, data)
     with locate_errors(loaded, "model"):
         model = build_model_for_planning(run, data)
-        # A custom model may need the accelerator. Lazy layers get their shapes in the first forward pass.
+        # Skip the CPU forward pass in GPU jobs, whose model may need a GPU, unless lazy layers must get their shapes.
         if needs_forward_check(run) and (not accelerators or any(map(is_lazy, model.parameters()))):
             with Precision(run.train.precision, torch.device("cpu")).forward():  # some kernels accept only 16 bits
                 check_forward_pass(run, task, model, data.example(), data)
@@ -286,7 +278,7 @@ def build_components(
             warm_start += [f"warning: train.init_from: {text}" for text in personal_layer_warnings(run, model, flat)]
     with locate_errors(loaded):
         steps = step_count(run, batches)
-        # Building the optimizer takes a second and cannot fail for built-in components without groups.
+        # Test building the optimizer (about 1 s) only if it can fail: with regularizers, param groups or custom code.
         if run.regularizers or run.optimizer.groups or any(custom_components(run)):
             LocalTrainer(run, model, model, batches, torch.device("cpu"), regularizers)
     with locate_errors(loaded, "optimizer"):
@@ -295,12 +287,11 @@ def build_components(
 
 
 def visible_gpus(run: RunConfig) -> int:
-    """Return the number of GPUs on this host that a job may use."""
     return torch.accelerator.device_count() if run.run.device != "cpu" else 0
 
 
 def report_settings(loaded: LoadedConfig[RunConfig], exchange: MethodConfig | None) -> None:
-    """Print the warnings about the configuration, and about the exchange if its options are given."""
+    """Print configuration warnings, including those of the exchange method unless `exchange` is None."""
     run = loaded.config
     with locate_errors(loaded, "exchange"):
         exchange_warnings = [] if exchange is None else list(exchange.with_seed(run.seed).warnings(run.run.workers))
@@ -347,7 +338,6 @@ def make_plan(
         workers: number of workers to start; `run.workers` by default.
         here: number of workers on this host; `run.workers` by default.
         job: shared-memory directory of the job, if it exists already.
-        components: the result of `build_components`, if the caller has it.
         encoding: the job's data encoding, if the job is already running.
 
     Raises:
@@ -363,11 +353,11 @@ def make_plan(
     gpus = visible_gpus(run)
     if run.run.device == "cuda" and not gpus:  # workers do the full check, to avoid initializing CUDA here
         require_gpu()
-    accelerators = gpus > 0
+    uses_gpus = gpus > 0
     if encoding is None and resume != NOT_RESUMED:
         encoding = encoding_to_resume(run, directory)
     if components is None or encoding not in (None, components.data.encoding()):
-        components = build_components(loaded, accelerators, encoding, stored_config(directory))
+        components = build_components(loaded, uses_gpus, encoding, stored_config(directory))
     method, exchange, data, model, flat, steps, *_ = components
     if resume != NOT_RESUMED:
         check_size(directory.checkpoints, flat.dimension)
@@ -379,7 +369,7 @@ def make_plan(
         check_one_host(run, "several hosts")
     new_workers = workers or method_traits.members_on_first_host(local_workers, run.run.workers)
     shm_bytes = _required_shared_memory(
-        run, exchange, flat, method_traits.servers, new_workers, local_workers, accelerators, job
+        run, exchange, flat, method_traits.servers, new_workers, local_workers, uses_gpus, job
     )
     if warning := check_free_space(shm_bytes, job):
         print_message(warning)
@@ -410,7 +400,7 @@ def make_plan(
         steps=steps,
         samples=data.batch_size * run.train.grad_accum_steps,
         shared_memory=shm_bytes,
-        accelerators=accelerators,
+        accelerators=uses_gpus,
     )
     if not plan.is_finished():
         directory.check_room(_final_model_bytes(run, model, flat), "run.dir")
@@ -418,7 +408,7 @@ def make_plan(
         for change in changed_settings(stored, run):
             print(f"{directory.path}: {change}", file=sys.stderr)
     report_components(run, components, has_checkpoint=any(directory.checkpoints.glob("worker-*/step-*")))
-    # Skip the exchange warnings under torchrun: this process also trains, and they would advance a stateful schedule.
+    # Computing exchange warnings advances a stateful mixing schedule. Skip them under torchrun, as this process trains.
     report_settings(loaded, exchange if job is None else None)
     return plan
 
@@ -431,21 +421,25 @@ def _monitor_criterion(run: RunConfig, data: datasets.Data, directory: RunDirect
     """
     if run.train.monitor is None:
         return None
-    best = read_best_model(directory.best)
-    lacks_digest = best is not None and not (best.criterion.held_out_digest or recorded_held_out_digest(directory))
+    best_model = read_best_model(directory.best)
+    lacks_digest = best_model is not None and not (
+        best_model.criterion.held_out_digest or recorded_held_out_digest(directory)
+    )
     skip_digest = lacks_digest and _has_same_data(run, directory)
     return selection_criterion(run, data, None if skip_digest else held_out_digest(run, data))
 
 
 def _has_same_data(run: RunConfig, directory: RunDirectory) -> bool:
     """Return whether the data settings, the task and the user's files are unchanged since the previous job."""
-    stored, recorded = stored_config(directory), recorded_digests(directory)
+    stored, old_digests = stored_config(directory), recorded_digests(directory)
     if stored is None:
         return False
-    ignored = {"data": {"batch_size", "eval_batch_size", "loader_workers", "download"}}
-    previous, current = (config.model_dump(include={"data", "task"}, exclude=ignored) for config in (stored, run))
-    files = file_digests(run, directory.path)
-    return previous == current and all(recorded.get(name, digest).endswith(digest) for name, digest in files.items())
+    ignored_keys = {"data": {"batch_size", "eval_batch_size", "loader_workers", "download"}}
+    previous, current = (config.model_dump(include={"data", "task"}, exclude=ignored_keys) for config in (stored, run))
+    digests = file_digests(run, directory.path)
+    return previous == current and all(
+        old_digests.get(name, digest).endswith(digest) for name, digest in digests.items()
+    )
 
 
 def _check_same_partition(run: RunConfig, directory: RunDirectory) -> None:
@@ -494,10 +488,10 @@ def _required_shared_memory(
     job: ShmDirectory | None,
 ) -> int:
     """Return the shared memory in bytes for starting `new_workers` of this host's `local_workers` workers."""
-    memory = exchange.message_memory()
-    # Pods have no spare shared memory, so reserve no host fallback. Workers reject the job if GPU buffers are unusable.
-    tries_gpu_only = memory == "auto" and job is not None and local_workers == run.run.workers
-    on_gpu = accelerators and (memory == "device" or tries_gpu_only)
+    buffer_location = exchange.message_memory()
+    # Reserve no /dev/shm fallback for GPU message buffers in a single-node torchrun job, since pods have little of it.
+    tries_gpu_only = buffer_location == "auto" and job is not None and local_workers == run.run.workers
+    on_gpu = accelerators and (buffer_location == "device" or tries_gpu_only)
     slots = 0 if on_gpu else exchange.message_slots(flat.dimension)
     blocks = exchange.blocks_of(flat.dimension)
     return shared_memory(new_workers, run.run.capacity, flat.vector.nbytes, slots, servers, blocks, exchange.publishes)
@@ -506,20 +500,19 @@ def _required_shared_memory(
 def _check_host_and_gpu_memory(
     run: RunConfig, components: Components, local_workers: int, gpus: int, exact: bool
 ) -> None:
-    """Check that the workers of this host fit into its memory and into its GPUs."""
     exchange, flat, model = components.exchange, components.flat, components.model
     memory = memory_per_worker(run, exchange, flat, model.parameters(), model, exact)
     memory["process"] = process_memory(run, gpus > 0)
     if isinstance(run.data, CustomData):
         memory["custom data"] = run.train.processes * components.data_bytes
     if local_workers != run.run.workers:
-        received = exchange.receive_buffers(flat.dimension, run.run.workers)
-        memory["messages of other hosts"] = received * flat.vector.nbytes // exchange.blocks_of(flat.dimension)
+        num_buffers = exchange.receive_buffers(flat.dimension, run.run.workers)
+        memory["messages of other hosts"] = num_buffers * flat.vector.nbytes // exchange.blocks_of(flat.dimension)
     if gpus:
-        on_gpu = round(exchange.copies_on_device(flat.dimension) * flat.vector.nbytes)
+        gpu_copy_bytes = round(exchange.copies_on_device(flat.dimension) * flat.vector.nbytes)
         workers_on_gpus = 1 if may_use_virtual_local_rank() else local_workers
         check_gpu_memory(
-            memory | {"weights": memory["weights"] + on_gpu},
+            memory | {"weights": memory["weights"] + gpu_copy_bytes},
             workers_on_gpus,
             run.train.shard,
             gpus,
@@ -540,10 +533,10 @@ def _check_host_and_gpu_memory(
 
 def _check_parallelism(run: RunConfig, method: type[Exchange], exchange: MethodConfig) -> None:
     """Raise a `UserError` for unsupported combinations with `train.shard`, `train.replicate` or `train.compile`."""
-    shards = run.train.shard
-    if shards > 1 and not method.kind.shards:
+    num_shards = run.train.shard
+    if num_shards > 1 and not method.kind.shards:
         raise UserError(
-            f"got train.shard {shards} with exchange.method {run.exchange.method}, expected"
+            f"got train.shard {num_shards} with exchange.method {run.exchange.method}, expected"
             f" {METHODS.listed(lambda traits: traits.shards)}: other methods do not support sharded models"
         )
     if run.train.processes > 1 and exchange.local_patterns():
@@ -551,19 +544,19 @@ def _check_parallelism(run: RunConfig, method: type[Exchange], exchange: MethodC
             f"exchange.local needs one process per worker, but got train.{run.train.processes_key}"
             f" {run.train.processes}; set it to 1"
         )
-    if shards > 1 and isinstance(exchange, GoSGDConfig):
+    if num_shards > 1 and isinstance(exchange, GoSGDConfig):
         exchange.check_sharding()
-    if shards > 1 and run.regularizers:
+    if num_shards > 1 and run.regularizers:
         raise UserError(
-            f"got train.shard {shards} with regularizers, which need the activations of a whole batch; remove the"
+            f"got train.shard {num_shards} with regularizers, which need the activations of a whole batch; remove the"
             " regularizers, or set train.shard to 1"
         )
-    if shards > 1 and run.train.channels_last:
+    if num_shards > 1 and run.train.channels_last:
         raise UserError(
-            f"got train.shard {shards} with train.channels_last, which FSDP2 does not support; remove one of them"
+            f"got train.shard {num_shards} with train.channels_last, which FSDP2 does not support; remove one of them"
         )
-    if shards > 1 and exchange.trace != "off":
-        raise UserError(f"exchange.trace cannot record a sharded model (shard {shards}); set exchange.trace to off")
+    if num_shards > 1 and exchange.trace != "off":
+        raise UserError(f"exchange.trace cannot record a sharded model (shard {num_shards}); set exchange.trace to off")
     if run.train.replicate > 1 and not supports_replication(method):
         raise UserError(
             f"got train.replicate {run.train.replicate} with exchange.method {run.exchange.method}, which needs one"

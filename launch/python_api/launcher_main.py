@@ -23,8 +23,7 @@ from gosgd.launch.rendezvous.launch_targets import LaunchTarget, launch
 if TYPE_CHECKING:
     from gosgd.launch.python_api.requested_run import RequestedRun
 
-CALLER_PID_ENV = "GOSGD_CALLER"
-"""Environment variable with the PID of the process that called `gosgd.train`."""
+CALLER_PID_ENV = "GOSGD_CALLER"  # PID of the process that called `gosgd.train`
 REQUEST_FILE, OUTCOME_FILE = "request.json", "outcome.json"
 
 
@@ -84,13 +83,13 @@ def _train(request: Request) -> Path:
         stored_objects.add_to_search_path(Path(directory))
 
     @functools.cache
-    def requested() -> RequestedRun:
-        from gosgd.launch.python_api.requested_run import RequestedRun  # import only after the fork server starts
+    def get_requested_run() -> RequestedRun:
+        from gosgd.launch.python_api.requested_run import RequestedRun  # slow; the fork server must start first
 
         return RequestedRun(request.config, request.overrides, request.workers, request.resume)
 
-    launch(lambda: requested().program, LaunchTarget())
-    return requested().finished_directory()
+    launch(lambda: get_requested_run().program, LaunchTarget())
+    return get_requested_run().finished_directory()
 
 
 if __name__ == "__main__":

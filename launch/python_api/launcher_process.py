@@ -57,32 +57,32 @@ def translate_cli_flags(text: str) -> str:
 
 def _open_terminal() -> tuple[int, int]:
     """Open a pseudo-terminal for the launcher's progress bar, and return its (read, write) descriptors."""
-    reader, writer = os.openpty()
-    tty.setraw(writer)
+    read_fd, write_fd = os.openpty()
+    tty.setraw(write_fd)
     columns, lines = shutil.get_terminal_size()
-    fcntl.ioctl(writer, termios.TIOCSWINSZ, struct.pack("4H", lines, columns, 0, 0))
-    return reader, writer
+    fcntl.ioctl(write_fd, termios.TIOCSWINSZ, struct.pack("4H", lines, columns, 0, 0))
+    return read_fd, write_fd
 
 
 def _register_forwarding(
     stream: TextIO, descriptors: tuple[int, int], selector: selectors.BaseSelector, stack: contextlib.ExitStack
 ) -> int:
     """Return a descriptor whose output is forwarded to `stream`. Notebook streams cannot be inherited directly."""
-    reader, writer = descriptors
-    stack.callback(os.close, reader)
-    stack.callback(os.close, writer)
-    selector.register(reader, selectors.EVENT_READ, (stream, codecs.getincrementaldecoder("utf-8")("replace")))
-    return writer
+    read_fd, write_fd = descriptors
+    stack.callback(os.close, read_fd)
+    stack.callback(os.close, write_fd)
+    selector.register(read_fd, selectors.EVENT_READ, (stream, codecs.getincrementaldecoder("utf-8")("replace")))
+    return write_fd
 
 
 def _forward_output(process: subprocess.Popen[bytes], selector: selectors.BaseSelector) -> None:
     """Forward the launcher's output until it exits."""
     while True:
         has_ended = process.poll() is not None
-        ready = selector.select(0 if has_ended else _POLL_S)
-        if has_ended and not ready:
+        events = selector.select(0 if has_ended else _POLL_S)
+        if has_ended and not events:
             return
-        for key, _ in sorted(ready, key=lambda event: event[0].fd):  # stderr (progress bar) before stdout (summary)
+        for key, _ in sorted(events, key=lambda event: event[0].fd):  # stderr (progress bar) before stdout (summary)
             stream, decoder = key.data
             text = decoder.decode(os.read(key.fd, 1 << 16))
             with contextlib.suppress(OSError, ValueError):  # a closed terminal does not end the training

@@ -46,20 +46,20 @@ class ObjectStore:
         self._identity = uuid.uuid4().hex
 
     def path_of(self, value: Any) -> str:
-        """Return `module:name` for an object, which is stored unless workers can import it."""
+        """Return an import path (`module:name`) for an object, pickling the object if workers cannot import it."""
         if path := _import_path(value):
             return path
         unwrapped = value.func if isinstance(value, functools.partial) else value
-        title = "matrix" if isinstance(value, np.ndarray) else getattr(unwrapped, "__name__", type(unwrapped).__name__)
-        name = f"{re.sub('[^A-Za-z0-9_]', '', title)}_{digest(value)}"
-        stem = make_private_dir(self._folder) / name
+        label = "matrix" if isinstance(value, np.ndarray) else getattr(unwrapped, "__name__", type(unwrapped).__name__)
+        name = f"{re.sub('[^A-Za-z0-9_]', '', label)}_{digest(value)}"
+        base_path = make_private_dir(self._folder) / name
         if isinstance(value, np.ndarray):
-            np.save(stem.with_suffix(".npy"), value, allow_pickle=False)
+            np.save(base_path.with_suffix(".npy"), value, allow_pickle=False)
         else:
-            with stem.with_suffix(stored_objects.PICKLE_SUFFIX).open("wb") as file:
+            with base_path.with_suffix(stored_objects.PICKLE_SUFFIX).open("wb") as file:
                 _CopyingPickler(file, self._identity).dump(value)
             with contextlib.suppress(OSError, TypeError):  # Python does not keep the source of every object
-                stem.with_suffix(".txt").write_text(inspect.getsource(unwrapped), encoding="utf-8")
+                base_path.with_suffix(".txt").write_text(inspect.getsource(unwrapped), encoding="utf-8")
         return f"{stored_objects.MODULE}:{name}"
 
 
@@ -75,26 +75,26 @@ def digest(value: Any) -> str:
 
 def _import_path(value: Any) -> str | None:
     module, name = getattr(value, "__module__", ""), getattr(value, "__qualname__", "")
-    resolved = sys.modules.get(module)
-    if module == "__main__" or getattr(resolved, "__spec__", None) is None:
+    target = sys.modules.get(module)
+    if module == "__main__" or getattr(target, "__spec__", None) is None:
         return None
     for part in name.split("."):
-        resolved = getattr(resolved, part, None)
-    return f"{module}:{name}" if resolved is value else None
+        target = getattr(target, part, None)
+    return f"{module}:{name}" if target is value else None
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     """Pickler with a hook to replace the random ID that cloudpickle assigns to classes pickled by value."""
 
-    def class_id(self, original: str) -> str:
-        return original
+    def class_id(self, original_id: str) -> str:
+        return original_id
 
     def reducer_override(self, value: Any) -> Any:
-        reduced = super().reducer_override(value)
-        if not isinstance(value, type) or reduced is NotImplemented or len(reduced) == 2:  # pickled by reference
-            return reduced
-        constructor, (*definition, identity, extra), *state = reduced
-        return (constructor, (*definition, self.class_id(identity), extra), *state)
+        reduction = super().reducer_override(value)
+        if not isinstance(value, type) or reduction is NotImplemented or len(reduction) == 2:  # pickled by reference
+            return reduction
+        constructor, (*definition, class_id, extra), *state = reduction
+        return (constructor, (*definition, self.class_id(class_id), extra), *state)
 
 
 class _CopyingPickler(_Pickler):
@@ -108,14 +108,14 @@ class _CopyingPickler(_Pickler):
         super().__init__(file)
         self._identity = identity
 
-    def class_id(self, original: str) -> str:
-        return f"{original}-{self._identity}"
+    def class_id(self, original_id: str) -> str:
+        return f"{original_id}-{self._identity}"
 
 
 class _CanonicalPickler(_Pickler):
     """Deterministic pickler for hashing: equal definitions give equal bytes in any process. Output is not loadable."""
 
-    def class_id(self, original: str) -> str:
+    def class_id(self, original_id: str) -> str:
         return ""
 
     def persistent_id(self, value: Any) -> Any:
@@ -129,8 +129,9 @@ class _CanonicalPickler(_Pickler):
         if isinstance(value, CodeType):
             return [getattr(value, f"co_{name}", None) for name in _CODE_ATTRIBUTES]
         if isinstance(value, torch.Tensor) and not torch.nn.parameter.is_lazy(value) and value.layout == torch.strided:
-            content = value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy()  # pickles embed addresses
-            return [str(value.dtype), list(value.shape), value.requires_grad, content]
+            # Hash the values, because a pickled tensor also contains its memory address.
+            raw_bytes = value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy()
+            return [str(value.dtype), list(value.shape), value.requires_grad, raw_bytes]
         return None
 
 

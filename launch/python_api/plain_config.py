@@ -19,7 +19,7 @@ from gosgd.utils.errors import UserError
 
 _COMPONENT_SECTIONS = r"data|task|model|optimizer|optimizer\.schedule|regularizers\.\d+|exchange"
 _IMPORT_PATH_KEYS = rf"({_COMPONENT_SECTIONS})\.name|exchange\.(method|schedule|peers)|run\.loggers\.\d+"
-"""Keys whose value may be `module:name`."""
+"""Regex for the config keys whose value may be an import path (`module:name`)."""
 _MAIN_MODULE_REFERENCE = re.compile(r"(?<![\w.])__main__:[\w.]+")
 
 
@@ -27,16 +27,16 @@ def serialize_overrides(overrides: Iterable[str] | Mapping[str, Any], store: Obj
     """Convert overrides to `KEY=VALUE` strings. Raise `UserError` if a value cannot be sent to the workers."""
     if isinstance(overrides, Mapping):
         return [f"{key}={dump_value(to_yaml_value(value, str(key), store))}" for key, value in overrides.items()]
-    texts = []
+    override_strings = []
     for text in [overrides] if isinstance(overrides, str) else overrides:
         if not isinstance(text, str):
             raise UserError(f"overrides: got {text!r:.60}, expected KEY=VALUE strings or a single dictionary")
-        texts.append(to_yaml_value(text, text.partition("=")[0], store))
-    return texts
+        override_strings.append(to_yaml_value(text, text.partition("=")[0], store))
+    return override_strings
 
 
 def to_yaml_value(value: Any, key: str, store: ObjectStore) -> Any:
-    """Convert the value of a dotted config key to YAML-serializable form. Components become `module:name`.
+    """Convert a config value to YAML-serializable form. Functions and classes become `module:name` import paths.
 
     Raises:
         UserError: the value contains an object that is not a component or cannot be pickled.
@@ -77,7 +77,7 @@ def _to_import_path(value: Any, key: str, store: ObjectStore) -> str:
             value = np.array(value.tolist() if isinstance(value, torch.Tensor) else value, np.float64, order="C")
         except (TypeError, ValueError) as error:
             raise UserError(f"{key}: got {value!r:.60}, expected a function or a matrix of numbers: {error}") from None
-    if has_graphs:  # a graph caches its views, which would change its digest
+    if has_graphs:  # copy NetworkX graphs to drop their cached views, which would change their digest
         value = [entry.copy() if is_networkx_graph(entry) else entry for entry in entries]
     try:
         return store.path_of(value)

@@ -1,4 +1,4 @@
-"""The function `gosgd.train`."""
+"""Implements `gosgd.train`, which runs a training job from Python."""
 
 from __future__ import annotations
 
@@ -55,28 +55,27 @@ def train(
         raise UserError(f"workers: got {workers!r}, expected an integer")
     if not isinstance(resume, str | os.PathLike):
         raise UserError(f"resume: got {resume!r}, expected 'never', 'auto' or the directory of an earlier run")
-    with tempfile.TemporaryDirectory(prefix="gosgd_train_") as name:
-        folder = Path(name)
+    with tempfile.TemporaryDirectory(prefix="gosgd_train_") as temp_dir:
+        folder = Path(temp_dir)
         store = ObjectStore(folder)
         request = Request(
             config=_config_source(config, folder, store),
             overrides=serialize_overrides(overrides, store),
             workers=None if workers is None else int(workers),
             resume=os.fspath(resume),
-            searched=[*map(str, stored_objects.search_path), name],
+            searched=[*map(str, stored_objects.search_path), temp_dir],
         )
         (folder / REQUEST_FILE).write_text(json.dumps(request))
-        if code := run_launcher(folder):
-            raise RunFailedError(f"the launcher of the job {describe_exit(code)}; see its output above")
+        if exit_code := run_launcher(folder):
+            raise RunFailedError(f"the launcher of the job {describe_exit(exit_code)}; see its output above")
         outcome = Outcome(*json.loads((folder / OUTCOME_FILE).read_text()))
     if outcome.mistake:
         message = re.sub(rf"{re.escape(str(folder / _CONFIG_FILE))}(:\d+)?", "config", outcome.mistake)
         raise UserError(translate_cli_flags(message))
     if outcome.failure:
         raise RunFailedError(translate_cli_flags(outcome.failure))
-    stored_objects.add_to_search_path(
-        Path(outcome.directory)
-    )  # so that the run's `config` can be passed to train() again
+    # Make the run's pickled objects importable, so that its `config` can be passed to train() again.
+    stored_objects.add_to_search_path(Path(outcome.directory))
     return open_run(outcome.directory)
 
 

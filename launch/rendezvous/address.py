@@ -12,8 +12,6 @@ _ALL_INTERFACES = re.compile(r"[0.:]+")
 
 
 class Address(NamedTuple):
-    """A name or an IP address, and a TCP port."""
-
     host: str
     port: int
 

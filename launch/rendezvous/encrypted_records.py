@@ -17,7 +17,6 @@ _NONCE_BYTES = 12
 
 
 def check_encryption() -> None:
-    """Raise a `UserError` if the package that `EncryptedRecords` needs is not installed."""
     if importlib.util.find_spec("cryptography") is None:
         raise UserError(
             "--listen and --join HOST:PORT need the package cryptography; run pip install '.[cluster]' in a clone of"
@@ -36,15 +35,15 @@ class EncryptedRecords(Records):
 
     def _seal(self, path: str, value: Any) -> str:
         nonce = os.urandom(_NONCE_BYTES)
-        encrypted = self._cipher.encrypt(nonce, json.dumps(value).encode(), path.encode())
-        return base64.b64encode(nonce + encrypted).decode()
+        ciphertext = self._cipher.encrypt(nonce, json.dumps(value).encode(), path.encode())
+        return base64.b64encode(nonce + ciphertext).decode()
 
     def _unseal(self, path: str, record: bytes) -> Any:
         from cryptography.exceptions import InvalidTag
 
-        raw = base64.b64decode(record)
+        payload = base64.b64decode(record)
         try:
-            return json.loads(self._cipher.decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], path.encode()))
+            return json.loads(self._cipher.decrypt(payload[:_NONCE_BYTES], payload[_NONCE_BYTES:], path.encode()))
         except InvalidTag:
             raise ValueError(
                 "the record in the rendezvous store cannot be decrypted: it was written with a different secret or"

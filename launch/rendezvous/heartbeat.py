@@ -22,20 +22,20 @@ _WAIT_NOTICE_DELAY_S = 60.0
 @contextlib.contextmanager
 def heartbeat(hosts: Hosts | None, rank: int) -> Iterator[None]:
     """Publish heartbeats for this rank while the context is active. Does nothing in a single-host job."""
-    done = threading.Event()
+    stop_event = threading.Event()
 
-    def beat() -> None:
+    def send_heartbeats() -> None:
         counter = itertools.count()
-        with contextlib.suppress(DistError):  # the main thread reports a lost store
-            while hosts is not None and not done.wait(_HEARTBEAT_INTERVAL_S):
+        with contextlib.suppress(DistError):  # if the store is unreachable, the main thread raises the error
+            while hosts is not None and not stop_event.wait(_HEARTBEAT_INTERVAL_S):
                 hosts.put(f"heartbeat/{rank}", next(counter))
 
-    thread = threading.Thread(target=beat, name="heartbeat", daemon=True)
+    thread = threading.Thread(target=send_heartbeats, name="heartbeat", daemon=True)
     thread.start()
     try:
         yield
     finally:
-        done.set()
+        stop_event.set()
         thread.join()
 
 
@@ -46,13 +46,13 @@ def get_while_alive(hosts: Hosts, name: str, writer: int) -> Any:
         TimeoutError: no heartbeat arrived for `RENDEZVOUS_TIMEOUT_S`, or the store is unreachable.
     """
     start_time = last_beat_time = time.monotonic()
-    key, last_beat, notice_printed = f"heartbeat/{writer}", None, False
+    heartbeat_key, last_beat, notice_printed = f"heartbeat/{writer}", None, False
     # Poll, because a blocking wait would hold the store connection that this rank's heartbeat thread also uses.
     with contextlib.suppress(DistError):  # the final `get` reports an unreachable store
         while not hosts.has(name):
             now = time.monotonic()
-            if hosts.has(key) and (beat := hosts.get(key, RENDEZVOUS_TIMEOUT_S)) != last_beat:
-                last_beat, last_beat_time = beat, now
+            if hosts.has(heartbeat_key) and (beat_count := hosts.get(heartbeat_key, RENDEZVOUS_TIMEOUT_S)) != last_beat:
+                last_beat, last_beat_time = beat_count, now
             if now - last_beat_time > RENDEZVOUS_TIMEOUT_S:
                 raise TimeoutError(f"worker {writer}'s host has not answered within {RENDEZVOUS_TIMEOUT_S:.0f} s")
             if now - start_time > _WAIT_NOTICE_DELAY_S and not notice_printed:

@@ -30,12 +30,12 @@ class HostMembership(JobMembership):
     def is_whole_job(self) -> bool:
         return self._relay is None
 
-    def _connect(self, job: ShmDirectory, key: bytes, elastic: bool, interface: str | None) -> None:
-        """Write the host file for the workers and start the relay. The relay must already have claimed the ranks."""
+    def _connect(self, shm_dir: ShmDirectory, auth_key: bytes, elastic: bool, interface: str | None) -> None:
+        """Write the workers' connection settings and start syncing with the store. Call after claiming the ranks."""
         assert self._relay is not None
         generations = [self._relay.host_table.ranks[rank].generations for rank in self.ranks]
-        HostFile(key.hex(), list(self.ranks), generations, elastic, interface).write(job)
-        self._relay.start(job, self._plan.liveness_reports(job))
+        HostFile(auth_key.hex(), list(self.ranks), generations, elastic, interface).write(shm_dir)
+        self._relay.start(shm_dir, self._plan.liveness_reports(shm_dir))
 
     def news(self) -> list[str]:
         """Return pending messages about hosts that joined or left.

@@ -15,60 +15,35 @@ from gosgd.launch.diagnosis.rank_state import HostDiagnosis
 
 
 class WorkerStatus(BaseModel):
-    """The status of a rank's most recent worker process.
-
-    Attributes:
-        state: the lowercase `State` name, or `dead` if the process exited without leaving the job.
-        steps: local steps taken since the process started.
-        finished: whether the worker has stopped training.
-        mass: the worker's fraction of the total push-sum mass, measured on the first weight block.
-        messages: number of messages sent.
-        quiet_s: seconds since the state, step count or message count last changed.
-        part: the worker's batch size in its last step, if the workers split a global batch.
-        step: total local steps applied to the worker's weights.
-    """
+    """The status of a rank's most recent worker process."""
 
     rank: int
-    generation: int
-    state: str
-    steps: int
-    finished: bool
-    mass: float
-    messages: int
-    quiet_s: float
-    part: int | None = None
-    step: int = 0
+    generation: int  # how many times this rank has restarted
+    state: str  # the lowercase `State` name, or `dead` if the process exited without leaving the job
+    steps: int  # local steps taken since the process started
+    finished: bool  # whether the worker has stopped training
+    mass: float  # the worker's fraction of the total push-sum weight, measured on the first parameter block
+    messages: int  # number of messages sent
+    quiet_s: float  # seconds since the state, step count or message count last changed
+    part: int | None = None  # the worker's batch size in its last step, if the workers split a global batch
+    step: int = 0  # total local steps applied to the worker's weights
 
 
 class HostStatus(BaseModel):
-    """A snapshot of one host's state.
+    """A snapshot of one host's state."""
 
-    Attributes:
-        beat: heartbeat counter. Other hosts detect a host failure when it stops increasing.
-        time: Unix timestamp from the host's clock.
-        edition: version number of the records that this host's workers publish for other hosts.
-        answers: recent challenge nonces from joining hosts, echoed to prove that this status is fresh.
-        job_steps: total steps of all workers in the job, as known to this host.
-        length: planned steps per initial worker, or 0 until a script reports them.
-        training_s: seconds since training started, or 0 before that. A duration needs no synchronized clocks.
-        given_up: ranks of this host's initial workers that will never start.
-        ending: whether a worker on this host has completed all its steps.
-        diagnosis: the states of this host's ranks, for hang detection.
-        running: the live processes on this host; see `LivenessReports`.
-    """
-
-    beat: int
-    time: float
-    edition: int
-    answers: list[str]
-    job_steps: int
-    length: int = 0
-    training_s: float = 0.0
-    given_up: list[int]
-    ending: bool
+    beat: int  # heartbeat counter; other hosts detect a host failure when it stops increasing
+    time: float  # Unix timestamp from the host's clock
+    edition: int  # version number of the key-value records that this host's workers publish for other hosts
+    answers: list[str]  # nonces posted by joining hosts, echoed to prove that this host is alive
+    job_steps: int  # total steps of all workers in the job, as known to this host
+    length: int = 0  # planned steps per initial worker, or 0 until a user script reports them
+    training_s: float = 0.0  # seconds since training started; unlike a timestamp, this needs no synchronized clocks
+    given_up: list[int]  # ranks of this host's initial workers that will never start
+    ending: bool  # whether a worker on this host has completed all its steps
     workers: list[WorkerStatus]
-    diagnosis: HostDiagnosis = HostDiagnosis()
-    running: list[str] = []
+    diagnosis: HostDiagnosis = HostDiagnosis()  # the states of this host's ranks, for hang detection
+    running: list[str] = []  # identifiers of the live processes on this host
 
 
 class WorkerStatusTracker:
@@ -80,17 +55,16 @@ class WorkerStatusTracker:
         self._last_changes: dict[int, tuple[object, float]] = {}
 
     def statuses(self) -> list[WorkerStatus]:
-        """Return the status of each rank's most recent worker process."""
         return [self._status(worker_id) for worker_id in self._view.members()]
 
     def _status(self, worker_id: WorkerId) -> WorkerStatus:
         status = self._view.status(worker_id)
-        dead = not status.gone and self._view.dead(worker_id)
+        is_dead = not status.gone and self._view.dead(worker_id)
         messages = sent_messages(self._members.open(worker_id), self._members.capacity, self._members.blocks)
         return WorkerStatus(
             rank=worker_id.rank,
             generation=worker_id.generation,
-            state="dead" if dead else State(status.state).name.lower(),
+            state="dead" if is_dead else State(status.state).name.lower(),
             steps=status.process_steps,
             finished=status.finished,
             mass=status.held_mass * self._members.blocks / TOTAL,
@@ -100,10 +74,10 @@ class WorkerStatusTracker:
             step=status.step,
         )
 
-    def _seconds_unchanged(self, rank: int, values: object) -> float:
+    def _seconds_unchanged(self, rank: int, snapshot: object) -> float:
         now = time.monotonic()
-        previous, changed_at = self._last_changes.get(rank, (None, now))
-        if values != previous:
+        last_snapshot, changed_at = self._last_changes.get(rank, (None, now))
+        if snapshot != last_snapshot:
             changed_at = now
-        self._last_changes[rank] = (values, changed_at)
+        self._last_changes[rank] = (snapshot, changed_at)
         return now - changed_at

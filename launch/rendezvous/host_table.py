@@ -8,31 +8,19 @@ from pydantic import BaseModel
 
 
 class RankAssignment(BaseModel):
-    """The most recent assignment of a rank to a host.
+    """The most recent assignment of a rank to a host."""
 
-    Attributes:
-        host: ID of the rank's current or last owner.
-        generations: the rank's highest known generation (restart count) plus one.
-    """
-
-    host: str
-    generations: int
+    host: str  # ID of the host that owns or last owned the rank
+    generations: int  # number of processes known to have held this rank (highest restart count plus one)
 
 
 class HostTable(BaseModel):
-    """The hosts of a job and their ranks.
+    """The hosts of a job and their ranks."""
 
-    Attributes:
-        version: incremented on every change, so the copy with the higher version is newer.
-        hosts: host names by host ID. A host gets a new ID each time it joins.
-        ranks: the latest assignment of every rank used so far.
-        finished: whether the job has completed all its steps.
-    """
-
-    version: int = 0
-    hosts: dict[str, str] = {}
-    ranks: dict[int, RankAssignment] = {}
-    finished: bool = False
+    version: int = 0  # incremented on every change, so the copy with the higher version is newer
+    hosts: dict[str, str] = {}  # host names by host ID; a host gets a new ID each time it joins
+    ranks: dict[int, RankAssignment] = {}  # the latest assignment of every rank used so far
+    finished: bool = False  # whether the job has completed all its steps
 
     def ranks_of(self, host: str) -> list[int]:
         """Return a host's ranks. For a host that has left, these are the ranks not yet reassigned."""
@@ -40,8 +28,8 @@ class HostTable(BaseModel):
 
     def free_ranks(self, capacity: int) -> list[int]:
         """Return the unassigned ranks below `capacity` in ascending order."""
-        taken = {rank for rank, assignment in self.ranks.items() if assignment.host in self.hosts}
-        return [rank for rank in range(capacity) if rank not in taken]
+        taken_ranks = {rank for rank, assignment in self.ranks.items() if assignment.host in self.hosts}
+        return [rank for rank in range(capacity) if rank not in taken_ranks]
 
     def add(self, host: str, name: str, ranks: Sequence[int]) -> None:
         """Assign ranks to a host, removing their previous owners from the table."""
@@ -56,7 +44,7 @@ class HostTable(BaseModel):
         self.hosts.pop(host, None)
 
     def update_generations(self, generations: Mapping[int, int]) -> None:
-        """Raise each rank's generation count, so that a later worker with that rank never reuses a generation."""
+        """Update each rank's restart count, never lowering it, so that (rank, restart count) stays a unique ID."""
         for rank, count in generations.items():
             if rank in self.ranks:
                 self.ranks[rank].generations = max(self.ranks[rank].generations, count)

@@ -19,8 +19,7 @@ from gosgd.utils.errors import UserError
 
 _PREFIX = "gosgd-job"
 _JOB_KEY = "job"
-_CHALLENGE_TIMEOUT_S = 10.0
-"""Timeout for a running job to respond to a liveness challenge."""
+_CHALLENGE_TIMEOUT_S = 10.0  # time for a job's hosts to prove that they are alive by echoing a nonce
 _MAX_CHALLENGES = 32
 _POLL_S = 0.05
 
@@ -58,16 +57,16 @@ class JobAddress:
         self.client.use(lambda store: self._records(store).put(_JOB_KEY, job.model_dump(mode="json")))
 
     def records_of(self, job: JobDescription, store: Store) -> Records:
-        """Return the job's records, republishing its description if the store has restarted empty.
+        """Return a view of the job's keys in the store, republishing the job description if the store restarted empty.
 
         Raises:
             StoreLostError: the store now serves a different job.
         """
         records = self._records(store)
-        stored = records.read(_JOB_KEY)
-        if stored is None:
+        job_json = records.read(_JOB_KEY)
+        if job_json is None:
             records.put(_JOB_KEY, job.model_dump(mode="json"))
-        elif stored["id"] != job.id:
+        elif job_json["id"] != job.id:
             raise StoreLostError("it serves another job")
         return self._records(store, job)
 
@@ -104,12 +103,12 @@ class JobAddress:
             StoreLostError: the store is unreachable.
         """
 
-        def read(store: Store) -> tuple[JobDescription, HostTable, dict[str, HostStatus]]:
+        def read_from_store(store: Store) -> tuple[JobDescription, HostTable, dict[str, HostStatus]]:
             job = self._read_job(store)
             records = self._records(store, job)
-            if job is None or (stored := records.read(HOST_TABLE_KEY)) is None:
+            if job is None or (table_json := records.read(HOST_TABLE_KEY)) is None:
                 raise self._not_started_error()
-            host_table = HostTable.model_validate(stored)
+            host_table = HostTable.model_validate(table_json)
             statuses = {host: records.read(status_record(host)) for host in host_table.hosts}
             return (
                 job,
@@ -117,7 +116,7 @@ class JobAddress:
                 {host: HostStatus.model_validate(status) for host, status in statuses.items() if status},
             )
 
-        return self.client.use(read)
+        return self.client.use(read_from_store)
 
     def _records(self, store: Store, job: JobDescription | None = None) -> Records:
         return EncryptedRecords(store, self._key, _PREFIX if job is None else f"{_PREFIX}/{job.id}")
@@ -126,40 +125,40 @@ class JobAddress:
         records = self._records(store)
         if not records.exists(_JOB_KEY):
             return None
-        stored = records.read(_JOB_KEY)
-        if stored is None:
-            source = SECRET if SECRET in os.environ else f"{secret_file()} (or set {SECRET})"
+        job_json = records.read(_JOB_KEY)
+        if job_json is None:
+            secret_source = SECRET if SECRET in os.environ else f"{secret_file()} (or set {SECRET})"
             raise UserError(
                 f"the job at {self.client.address} has a different secret than this host; put the job's secret in"
-                f" {source}"
+                f" {secret_source}"
             )
-        check_versions(stored["versions"], "in the job")  # before parsing: the schema may differ between versions
-        return JobDescription.model_validate(stored)
+        check_versions(job_json["versions"], "in the job")  # before parsing: the schema may differ between versions
+        return JobDescription.model_validate(job_json)
 
     def _is_challenge_answered(self, records: Records, challenge: str) -> bool:
         """Post a challenge nonce and return whether a host has echoed it, which rules out stale or replayed records."""
 
-        def add(challenges: list[str] | None) -> list[str]:
+        def add_challenge(challenges: list[str] | None) -> list[str]:
             if challenges and challenge in challenges:
                 return challenges
             return [*(challenges or []), challenge][-_MAX_CHALLENGES:]
 
-        records.update(CHALLENGES_KEY, add)
-        stored = records.read(HOST_TABLE_KEY)
-        if stored is None:
+        records.update(CHALLENGES_KEY, add_challenge)
+        table_json = records.read(HOST_TABLE_KEY)
+        if table_json is None:
             return False
-        host_table = HostTable.model_validate(stored)
+        host_table = HostTable.model_validate(table_json)
         if host_table.finished:
             raise self._job_ended_error("has ended")
         if not host_table.hosts:
             raise self._job_ended_error("has been stopped on all hosts")
         statuses = [status for host in host_table.hosts if (status := records.read(status_record(host)))]
-        answering = [status for status in statuses if challenge in status["answers"]]
-        if any(status["ending"] for status in answering):
+        live_statuses = [status for status in statuses if challenge in status["answers"]]
+        if any(status["ending"] for status in live_statuses):
             raise UserError(
                 f"cannot join the job at {self.client.address}: it has finished all its steps and is ending"
             )
-        return bool(answering)
+        return bool(live_statuses)
 
     def _not_started_error(self) -> NoJobError:
         return NoJobError(f"got {self.client.address}, where no job has been started; start one with --listen")

@@ -19,19 +19,12 @@ if TYPE_CHECKING:
 
 
 class LaunchTarget(NamedTuple):
-    """Where a job starts. With the defaults it is a new job on this host.
+    """Where to launch workers. The defaults start a new job on this host."""
 
-    Attributes:
-        running_in: the run directory of a job on this host, to which workers are added.
-        address: the rendezvous address of an elastic job.
-        listens: whether this host starts the job at `address` if it is not running yet.
-        torchrun: whether torchrun, or a launcher that sets the same variables, has started this process.
-    """
-
-    running_in: str | None = None
-    address: Address | None = None
-    listens: bool = False
-    torchrun: bool = False
+    running_in: str | None = None  # the run directory of a job on this host to add workers to
+    address: Address | None = None  # the rendezvous address of an elastic job
+    listens: bool = False  # `--listen`: start the job at `address` if it is not running yet
+    torchrun: bool = False  # whether torchrun, or a launcher that sets the same variables, started this process
 
 
 def launch(make_definition: Callable[[], JobDefinition], place: LaunchTarget) -> int:
@@ -55,8 +48,8 @@ def launch(make_definition: Callable[[], JobDefinition], place: LaunchTarget) ->
             listen_or_join = open_job.listen if place.listens else open_job.join
             return listen_or_join(place.address, definition, fork_server)
         plan, membership = plan_on_this_host(definition, place.running_in)
-        if finished := plan.describe_if_finished():
-            print(finished)
+        if finished_message := plan.describe_if_finished():
+            print(finished_message)
             return DONE
         return definition.supervise(plan, fork_server, membership)
 

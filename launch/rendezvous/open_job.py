@@ -41,25 +41,25 @@ def listen(address: Address, program: JobDefinition, fork_server: ForkServer) ->
         UserError: the address cannot be used, or another job runs there.
     """
     rendezvous = _open_rendezvous(address)
-    with contextlib.ExitStack() as serving:
+    with contextlib.ExitStack() as exit_stack:
         bind_error = None
         try:
-            serving.enter_context(serve(address))
+            exit_stack.enter_context(serve(address))
         except AddressTakenError as error:
             bind_error = error
         try:
-            running = rendezvous.find_job(_STORE_RECOVERY_S)
+            running_job = rendezvous.find_job(_STORE_RECOVERY_S)
         except NoJobError:
-            running = None
+            running_job = None
         except StoreLostError as error:
             if bind_error is None:
                 raise _unreachable_error(address, error) from None
             raise UserError(f"--listen: {bind_error}. No `gosgd serve` answers there either ({error})") from None
-        if running is not None:
-            return _join_and_supervise(rendezvous, running, program, fork_server)
+        if running_job is not None:
+            return _join_and_supervise(rendezvous, running_job, program, fork_server)
         plan = program.plan_new()
-        if finished := plan.describe_if_finished():
-            print(finished)
+        if finished_message := plan.describe_if_finished():
+            print(finished_message)
             return DONE
         plan.check_joinable("--listen")
         if not plan.method_traits.survives_any_loss:
@@ -140,15 +140,15 @@ class ElasticMembership(HostMembership):
     """One host's membership in an elastic job. Each host has a separate run directory.
 
     Args:
-        joining: number of workers that this host adds, or 0 if it starts the job with the initial workers.
+        joining_workers: number of workers that this host adds, or 0 if it starts the job with the initial workers.
     """
 
-    def __init__(self, plan: JobSpec, place: JobAddress, job: JobDescription, joining: int = 0) -> None:
+    def __init__(self, plan: JobSpec, place: JobAddress, job: JobDescription, joining_workers: int = 0) -> None:
         self._host_relay = Relay(place.client, partial(place.records_of, job), plan.known_steps)
         super().__init__(plan, self._host_relay)
         self._rendezvous = place
         self._record = job
-        self._joining_workers = joining
+        self._joining_workers = joining_workers
 
     def enter(self) -> ShmDirectory:
         """Create this host's run directory and shared-memory directory, and claim ranks for its workers.
@@ -156,27 +156,29 @@ class ElasticMembership(HostMembership):
         Raises:
             UserError: the run directory is unusable, the job is full, or the rendezvous store is unreachable.
         """
-        plan, record, relay = self._plan, self._record, self._host_relay
+        plan, job_info, relay = self._plan, self._record, self._host_relay
         address = self._rendezvous.client.address
-        network = _interface(address)
+        interface_name = _interface(address)
         earlier_host = previous_membership(plan.directory).get("host")
-        plan.prepare_directory()  # acquiring the lock proves that this directory's previous launcher has exited
+        plan.prepare_directory()  # also locks the directory, which proves that its previous launcher has exited
         try:
-            self._job = ShmDirectory.create(record.capacity, record.workers)
+            self._job = ShmDirectory.create(job_info.capacity, job_info.workers)
             if not self._joining_workers:
-                self._rendezvous.announce(record)
+                self._rendezvous.announce(job_info)
             self.ranks = relay.claim(lambda host_table: self._choose_ranks(host_table, earlier_host))
         except (UserError, StoreLostError) as error:
             plan.directory.discard()
             raise _unreachable_error(address, error) if isinstance(error, StoreLostError) else error from None
-        plan.directory.add_to_environment(hosts={"address": str(address), "run": record.run, "host": relay.host})
+        plan.directory.add_to_environment(hosts={"address": str(address), "run": job_info.run, "host": relay.host})
         plan.directory.write_job_file(self._job)
         if self._joining_workers:
             relay.news.append(f"joining the job at {address} with {describe_ranks(self.ranks)}")
         else:
-            source = f"the same {SECRET}" if SECRET in os.environ else f"a copy of {secret_file()}"
-            relay.news.append(f"other hosts need {source}, and join with: gosgd {record.command} --join {address}")
-        self._connect(self._job, derive_key(f"workers of job {record.id}"), elastic=True, interface=network)
+            secret_hint = f"the same {SECRET}" if SECRET in os.environ else f"a copy of {secret_file()}"
+            relay.news.append(
+                f"other hosts need {secret_hint}, and join with: gosgd {job_info.command} --join {address}"
+            )
+        self._connect(self._job, derive_key(f"workers of job {job_info.id}"), elastic=True, interface=interface_name)
         return self._job
 
     def _choose_ranks(self, host_table: HostTable, earlier_host: str | None) -> Sequence[int]:
@@ -190,13 +192,13 @@ class ElasticMembership(HostMembership):
             previous_ranks = host_table.ranks_of(earlier_host)
             host_table.remove(earlier_host)
         capacity = self._record.capacity
-        free = sorted(host_table.free_ranks(capacity), key=lambda rank: rank not in previous_ranks)
-        if len(free) < self._joining_workers:
+        free_ranks = sorted(host_table.free_ranks(capacity), key=lambda rank: rank not in previous_ranks)
+        if len(free_ranks) < self._joining_workers:
             raise UserError(
-                f"got --workers {self._joining_workers}, expected at most {len(free)}: the job allows {capacity}"
-                f" workers ({self._plan.setting('max_workers')}) and already has {capacity - len(free)}"
+                f"got --workers {self._joining_workers}, expected at most {len(free_ranks)}: the job allows {capacity}"
+                f" workers ({self._plan.setting('max_workers')}) and already has {capacity - len(free_ranks)}"
             )
-        return free[: self._joining_workers]
+        return free_ranks[: self._joining_workers]
 
     def placement(self, rank: int) -> Placement:
         """Assign local ranks by numbering this host's workers from 0."""
@@ -205,10 +207,10 @@ class ElasticMembership(HostMembership):
 
 def _interface(address: Address) -> str | None:
     """Return the network interface that routes to the rendezvous address. Weights are sent only over this interface."""
-    name = interface(address.host)
-    if name is None and "UCX_NET_DEVICES" not in os.environ:
+    interface_name = interface(address.host)
+    if interface_name is None and "UCX_NET_DEVICES" not in os.environ:
         raise UserError(
             f"cannot find the network interface that leads to {address}; set the environment variable UCX_NET_DEVICES"
             " to its name, as in UCX_NET_DEVICES=eth0"
         )
-    return name
+    return interface_name

@@ -33,18 +33,14 @@ from gosgd.launch.supervisor.job_spec import LivenessReports
 HOST_TABLE_KEY = "roster"
 CHALLENGES_KEY = "challenges"
 """Store key for the nonces posted by joining hosts. Every host echoes them in its status to prove it is alive."""
-LEASE_S = 60.0
-"""Timeout after which an unresponsive host is removed from the host table, which frees its ranks."""
+LEASE_S = 60.0  # a host that is unresponsive for this long is evicted, which frees its ranks
 _MIN_SYNC_INTERVAL_S = 0.5
-_SYNC_INTERVAL_PER_HOST_S = 0.03
-"""The sync interval grows with the number of hosts, because every host reads every other host's status."""
+_SYNC_INTERVAL_PER_HOST_S = 0.03  # larger jobs sync less often, because every host reads every other host's status
 _LEAVE_TIMEOUT_S = 3.0
-_UNRESPONSIVE_AFTER_S = 8.0
-"""Time without a status update after which hang reports show a host's ranks as unresponsive."""
+_UNRESPONSIVE_AFTER_S = 8.0  # time without a status update after which hang reports show a host as unresponsive
 
 
 def status_record(host: str) -> str:
-    """Return the store key of a host's `HostStatus`."""
     return f"status/{host}"
 
 
@@ -54,43 +50,31 @@ def _relayed_record(host: str) -> str:
 
 @dataclass
 class _RemoteHost:
-    """The last known state of a remote host.
-
-    Attributes:
-        lease_renewed_at: monotonic time at which its lease was last renewed, by a new status or during a store outage.
-        read_at: monotonic time at which a new status was last read.
-        edition: version number of `records`, which the host's workers publish.
-    """
+    """The last known state of a remote host."""
 
     description: str
-    lease_renewed_at: float
-    read_at: float = 0.0
+    lease_renewed_at: float  # monotonic time from which the host's eviction timeout is measured
+    read_at: float = 0.0  # monotonic time at which a new status was last read
     status: HostStatus | None = None
-    edition: int = -1
-    records: dict[str, str] = field(default_factory=dict)
+    edition: int = -1  # version number of `records`
+    records: dict[str, str] = field(default_factory=dict)  # key-value pairs published by the host's workers
 
 
 class Relay:
     """Synchronizes one host with the job's rendezvous store.
 
     Args:
-        records_in: returns the job's records for a store connection.
+        open_records: returns a view of the job's keys, given a store connection.
         length: returns the planned steps per initial worker.
-
-    Attributes:
-        host: this host's ID in the host table.
-        host_table: the latest known host table.
-        news: pending messages for the user, oldest first.
-        replaced: whether this host's ranks were reassigned to another host.
     """
 
     def __init__(
-        self, client: StoreClient, records_in: Callable[[Store], Records], length: Callable[[], int] = lambda: 0
+        self, client: StoreClient, open_records: Callable[[Store], Records], length: Callable[[], int] = lambda: 0
     ) -> None:
         self._client = client
         self._get_planned_steps = length
-        self._open_records = records_in
-        self.host = secrets.token_hex(8)
+        self._open_records = open_records
+        self.host = secrets.token_hex(8)  # this host's ID
         self._name = socket.gethostname()
         self.host_table = HostTable()
         self.news: deque[str] = deque()
@@ -106,27 +90,25 @@ class Relay:
         self._leaving = threading.Event()
         self._thread = threading.Thread(target=self._run, name="gosgd-relay", daemon=True)
 
-    # ---- called by the supervisor
-
-    def claim(self, choose: Callable[[HostTable], Sequence[int]]) -> Sequence[int]:
+    def claim(self, choose_ranks: Callable[[HostTable], Sequence[int]]) -> Sequence[int]:
         """Register this host in the host table, and return its ranks.
 
         Args:
-            choose: selects the ranks, given the current host table.
+            choose_ranks: selects the ranks, given the current host table.
 
         Raises:
             StoreLostError: the store does not answer.
         """
 
-        def add(host_table: HostTable) -> None:
-            host_table.add(self.host, self._name, choose(host_table))
+        def add_host(host_table: HostTable) -> None:
+            host_table.add(self.host, self._name, choose_ranks(host_table))
 
-        self.host_table = self._client.use(lambda store: self._update_host_table(self._open_records(store), add))
+        self.host_table = self._client.use(lambda store: self._update_host_table(self._open_records(store), add_host))
         self._ranks = self.host_table.ranks_of(self.host)
         return self._ranks
 
     def start(self, directory: ShmDirectory, liveness: LivenessReports | None = None) -> None:
-        """Start the relay thread for the workers in a shared-memory directory."""
+        """Start the thread that syncs the local workers' shared-memory directory with the rendezvous store."""
         self._directory = directory
         self._members = JobMembers(directory)
         self._view = JobView(self._members, directory)
@@ -146,11 +128,11 @@ class Relay:
         """Return each remote host's rank states for hang detection."""
         now = time.monotonic()
         return [
-            other.status.diagnosis
-            if now - other.read_at < _UNRESPONSIVE_AFTER_S
-            else other.status.diagnosis.as_unresponsive()
-            for other in [*self._others.values()]
-            if other.status is not None
+            remote_host.status.diagnosis
+            if now - remote_host.read_at < _UNRESPONSIVE_AFTER_S
+            else remote_host.status.diagnosis.as_unresponsive()
+            for remote_host in [*self._others.values()]
+            if remote_host.status is not None
         ]
 
     def leave(self, finished: bool) -> None:
@@ -160,19 +142,17 @@ class Relay:
         if self._thread.is_alive():
             self._thread.join(_LEAVE_TIMEOUT_S)
 
-    # ---- relay thread
-
     def _run(self) -> None:
-        pause = 0.0
-        while not self._leaving.wait(pause) and not self.replaced:
+        interval_s = 0.0
+        while not self._leaving.wait(interval_s) and not self.replaced:
             self._sync_once()
-            pause = max(_MIN_SYNC_INTERVAL_S, _SYNC_INTERVAL_PER_HOST_S * len(self.host_table.hosts))
+            interval_s = max(_MIN_SYNC_INTERVAL_S, _SYNC_INTERVAL_PER_HOST_S * len(self.host_table.hosts))
         with contextlib.suppress(StoreLostError):
             self._with_records(self._deregister)
         self._members.close()
 
-    def _with_records(self, operations: Callable[[Records], None]) -> None:
-        self._client.use(lambda store: operations(self._open_records(store)))
+    def _with_records(self, callback: Callable[[Records], None]) -> None:
+        self._client.use(lambda store: callback(self._open_records(store)))
 
     def _sync_once(self) -> None:
         status = self._status()
@@ -185,28 +165,28 @@ class Relay:
                     " host can join until it is back"
                 )
                 self._store_unreachable = True
-            for other in [*self._others.values()]:  # renew all leases, since the outage may be on this host's side
-                other.lease_renewed_at = time.monotonic()
+            for host in [*self._others.values()]:  # evict no hosts: the outage may be on this host's side
+                host.lease_renewed_at = time.monotonic()
             return
         if self._store_unreachable:
             self.news.append(f"the rendezvous store at {self._client.address} is back: hosts can join again")
             self._store_unreachable = False
         remote_hosts = [*self._others.values()]
-        self._files.deliver({key: value for other in remote_hosts for key, value in other.records.items()})
+        self._files.deliver({key: value for host in remote_hosts for key, value in host.records.items()})
         if self._liveness is not None:
             self._liveness.write_remote(
                 {name: remote.read_at for remote in remote_hosts if remote.status for name in remote.status.running}
             )
-        with contextlib.suppress(FileNotFoundError):  # the job has ended
-            for other_status in (other.status for other in remote_hosts if other.status):
+        with contextlib.suppress(FileNotFoundError):  # the shared-memory directory is deleted when the job ends
+            for other_status in (host.status for host in remote_hosts if host.status):
                 self._apply_remote_status(other_status)
 
-    def _apply_remote_status(self, other: HostStatus) -> None:
-        """Copy a remote host's abandoned ranks and training start time to the local shared-memory directory."""
-        for rank in other.given_up:
+    def _apply_remote_status(self, status: HostStatus) -> None:
+        """Tell the local workers when a remote host started training, and which of its ranks will never start."""
+        for rank in status.given_up:
             self._directory.give_up(rank)
-        if other.training_s:
-            self._directory.record_start_time(time.time() - other.training_s)
+        if status.training_s:
+            self._directory.record_start_time(time.time() - status.training_s)
 
     def _status(self) -> HostStatus:
         local_records = self._files.local_records()
@@ -215,9 +195,9 @@ class Relay:
             self._version += 1
         self._heartbeat_count += 1
         history = JobHistory.read(self._directory)
-        # A worker that restarted during a store outage may be known only to its remote peers, so include their history.
+        # Track the restart counts of remote workers too: a restart during a store outage may be known only to peers.
         self._generations = history.generations()
-        began_at = self._directory.began_at()
+        start_time = self._directory.began_at()
         return HostStatus(
             beat=self._heartbeat_count,
             time=time.time(),
@@ -225,7 +205,7 @@ class Relay:
             answers=[],
             job_steps=self._view.position(),
             length=self._get_planned_steps(),
-            training_s=0.0 if began_at is None else time.time() - began_at,
+            training_s=0.0 if start_time is None else time.time() - start_time,
             given_up=[rank for rank in self._ranks if self._directory.given_up(rank)],
             ending=self._view.is_ending(),
             workers=self._status_tracker.statuses(),
@@ -240,8 +220,8 @@ class Relay:
         if self.host_table.ranks_of(self.host) != self._ranks:
             self.replaced = True
             return
-        stored = records.read(status_record(self.host))
-        if stored is None or stored["edition"] != status.edition:
+        raw_status = records.read(status_record(self.host))
+        if raw_status is None or raw_status["edition"] != status.edition:
             records.put(_relayed_record(self.host), {"edition": status.edition, "records": self._local_records})
         status.answers = records.read(CHALLENGES_KEY) or []
         records.put(status_record(self.host), status.model_dump(mode="json"))
@@ -250,13 +230,13 @@ class Relay:
         for host in self.host_table.hosts.keys() - {self.host}:
             self._read_remote_host(records, host, is_new=host not in previous_table.hosts)
 
-    def _update_host_table(self, records: Records, change: Callable[[HostTable], None]) -> HostTable:
-        def apply_change(stored: Any) -> Any:
-            known = [self.host_table] if stored is None else [HostTable.model_validate(stored), self.host_table]
-            newest = max(known, key=lambda host_table: host_table.version)
-            host_table = newest.model_copy(deep=True)
-            change(host_table)
-            if host_table != newest:
+    def _update_host_table(self, records: Records, modify_table: Callable[[HostTable], None]) -> HostTable:
+        def apply_change(raw_table: Any) -> Any:
+            tables = [self.host_table] if raw_table is None else [HostTable.model_validate(raw_table), self.host_table]
+            newest_table = max(tables, key=lambda host_table: host_table.version)
+            host_table = newest_table.model_copy(deep=True)
+            modify_table(host_table)
+            if host_table != newest_table:
                 host_table.version += 1
             return host_table.model_dump(mode="json")
 
@@ -270,8 +250,8 @@ class Relay:
         host_table.add(self.host, self._name, self._ranks)
         host_table.update_generations(self._generations)
         host_table.update_generations({worker.rank: worker.generation + 1 for worker in status.workers})
-        for host, other in self._others.items():
-            if time.monotonic() - other.lease_renewed_at > LEASE_S:
+        for host, remote_host in self._others.items():
+            if time.monotonic() - remote_host.lease_renewed_at > LEASE_S:
                 host_table.remove(host)
 
     def _read_remote_host(self, records: Records, host: str, is_new: bool) -> None:
@@ -280,38 +260,38 @@ class Relay:
             self._others[host] = _RemoteHost(description, time.monotonic())
             if is_new:
                 self.news.append(f"host {description} has joined")
-        other = self._others[host]
-        stored = records.read(status_record(host))
-        if stored is None:
+        remote_host = self._others[host]
+        raw_status = records.read(status_record(host))
+        if raw_status is None:
             return
-        status = HostStatus.model_validate(stored)
-        if other.status is None or status.beat > other.status.beat:
-            other.status = status
-            other.lease_renewed_at = other.read_at = time.monotonic()
-        if status.edition > other.edition and (relayed := records.read(_relayed_record(host))):
-            other.edition = relayed["edition"]
-            other.records = relayed["records"]
+        status = HostStatus.model_validate(raw_status)
+        if remote_host.status is None or status.beat > remote_host.status.beat:
+            remote_host.status = status
+            remote_host.lease_renewed_at = remote_host.read_at = time.monotonic()
+        if status.edition > remote_host.edition and (payload := records.read(_relayed_record(host))):
+            remote_host.edition = payload["edition"]
+            remote_host.records = payload["records"]
 
     def _remove_remote_host(self, records: Records, host: str, quietly: bool) -> None:
-        other = self._others.pop(host)
-        silent_s = time.monotonic() - other.lease_renewed_at
+        remote = self._others.pop(host)
+        silent_s = time.monotonic() - remote.lease_renewed_at
         if silent_s > LEASE_S:
             self.news.append(
-                f"host {other.description} has not responded for {silent_s:.0f} s; its ranks can be reassigned"
+                f"host {remote.description} has not responded for {silent_s:.0f} s; its ranks can be reassigned"
             )
         elif not quietly:
-            self.news.append(f"host {other.description} has left")
+            self.news.append(f"host {remote.description} has left")
         _delete_records(records, host)
 
     def _deregister(self, records: Records) -> None:
         generations = {worker_id.rank: worker_id.generation + 1 for worker_id in self._view.members()}
 
-        def remove(host_table: HostTable) -> None:
+        def remove_host(host_table: HostTable) -> None:
             host_table.update_generations(generations)
             host_table.remove(self.host)
             host_table.finished |= self._finished
 
-        self.host_table = self._update_host_table(records, remove)
+        self.host_table = self._update_host_table(records, remove_host)
         _delete_records(records, self.host)
 
 

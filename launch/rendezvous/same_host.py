@@ -22,36 +22,36 @@ def plan_on_this_host(program: JobDefinition, running_in: str | None) -> tuple[J
     if running_in is None:
         plan = program.plan_new()
         return plan, JobMembership(plan)
-    running = _find_running_job(running_in)
+    running_job = _find_running_job(running_in)
     directory = RunDirectory(Path(running_in).absolute())
-    if running.folder.is_dir():
-        os.chdir(running.folder)
+    if running_job.folder.is_dir():
+        os.chdir(running_job.folder)
     workers = program.workers or 1
-    plan = program.plan_added_workers(directory, running.job, workers)
+    plan = program.plan_added_workers(directory, running_job.job, workers)
     plan.check_joinable("--join")
-    return plan, JobMembership(plan, running.job, workers)
+    return plan, JobMembership(plan, running_job.job, workers)
 
 
-def _find_running_job(folder: str) -> RunningJobPaths:
+def _find_running_job(run_dir: str) -> RunningJobPaths:
     """Return the local job that is running in this run directory, or raise a `UserError`."""
-    directory = RunDirectory(Path(folder).absolute())
+    directory = RunDirectory(Path(run_dir).absolute())
     if not directory.resolved.is_file():
-        raise UserError(f"--join: got {folder}, expected the run directory of a job that is running")
+        raise UserError(f"--join: got {run_dir}, expected the run directory of a job that is running")
     directory.check_version()
-    running = directory.running()
-    if running is None and directory.locked():
+    running_job = directory.running()
+    if running_job is None and directory.locked():
         raise UserError(
-            f"--join: the job in {folder} was started by torchrun; only jobs started directly by gosgd train can be"
+            f"--join: the job in {run_dir} was started by torchrun; only jobs started directly by gosgd train can be"
             " joined"
         )
-    if running is None:
-        ended = "has ended" if directory.summary.is_file() else "is not running on this host"
+    if running_job is None:
+        job_state = "has ended" if directory.summary.is_file() else "is not running on this host"
         raise UserError(
-            f"--join: got {folder}, whose job {ended}; start it again with gosgd train CONFIG --resume {folder}"
+            f"--join: got {run_dir}, whose job {job_state}; start it again with gosgd train CONFIG --resume {run_dir}"
         )
-    if hosts := directory.read_environment().get("hosts"):  # only the store knows which ranks are free
+    if membership := directory.read_environment().get("hosts"):  # an elastic job assigns ranks through its store
         raise UserError(
-            f"--join: the job in {folder} accepts workers at the address {hosts['address']}; use --join"
-            f" {hosts['address']} with a new run directory"
+            f"--join: the job in {run_dir} accepts workers at the address {membership['address']}; use --join"
+            f" {membership['address']} with a new run directory"
         )
-    return running
+    return running_job

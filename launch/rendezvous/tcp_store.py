@@ -21,7 +21,6 @@ from gosgd.launch.rendezvous.address import Address
 from gosgd.utils.errors import UserError
 
 CONNECT_TIMEOUT_S = 2.0
-"""Timeout for connecting to the store."""
 _RESPONSE_TIMEOUT_S = 10.0
 _MAX_DNS_LOOKUPS = 4
 """Number of reverse DNS lookups to allow for in timeouts. PyTorch always does a lookup at both ends of a connection
@@ -60,15 +59,15 @@ def serve(address: Address) -> Iterator[None]:
                 f"got {address}, expected an address of this host (`ip -brief address` lists them)"
             ) from None
         raise UserError(f"got {address}, at which this host cannot listen ({_reason(error)})") from None
-    bound = str(sockaddr[0])
-    if ipaddress.ip_address(bound).is_loopback and address.host not in (bound, "localhost"):
+    bound_ip = str(sockaddr[0])
+    if ipaddress.ip_address(bound_ip).is_loopback and address.host not in (bound_ip, "localhost"):
         listener.close()
         raise UserError(
-            f"got {address}, whose name resolves to {bound} on this host; expected an address that other hosts can"
+            f"got {address}, whose name resolves to {bound_ip} on this host; expected an address that other hosts can"
             " reach (ip -brief address lists them)"
         )
-    # Given only a port, the store would listen on all interfaces.
-    store = TCPStore(bound, address.port, is_master=True, master_listen_fd=listener.detach())
+    # Pass an already bound socket, because TCPStore would otherwise listen on all interfaces.
+    store = TCPStore(bound_ip, address.port, is_master=True, master_listen_fd=listener.detach())
     try:
         yield
     finally:
@@ -84,7 +83,7 @@ class StoreClient:
         self._store: Store | None = None
         self._dns_allowance_s: float | None = None
 
-    def use(self, operations: Callable[[Store], Result]) -> Result:
+    def use(self, callback: Callable[[Store], Result]) -> Result:
         """Call a function with the store, and return its result.
 
         Most `TCPStore` operations have no timeout and block for minutes after a network failure. The function
@@ -95,18 +94,18 @@ class StoreClient:
         """
         connection, self._store = self._store, None
         host = self._probe() if connection is None else self.address.host
-        lookups_s = self._dns_allowance_s or 0.0
+        dns_time_s = self._dns_allowance_s or 0.0
 
-        def run() -> tuple[Store, Result]:
+        def connect_and_call() -> tuple[Store, Result]:
             store = connection
             if store is None:
-                store = TCPStore(host, self.address.port, timeout=timedelta(seconds=CONNECT_TIMEOUT_S + lookups_s))
-            return store, operations(store)
+                store = TCPStore(host, self.address.port, timeout=timedelta(seconds=CONNECT_TIMEOUT_S + dns_time_s))
+            return store, callback(store)
 
-        timeout_s = _RESPONSE_TIMEOUT_S + lookups_s
+        timeout_s = _RESPONSE_TIMEOUT_S + dns_time_s
         try:
             self._store, result = call_with_timeout(
-                timeout_s, run, StoreLostError(f"no answer within {timeout_s:.0f} s")
+                timeout_s, connect_and_call, StoreLostError(f"no answer within {timeout_s:.0f} s")
             )
         except RuntimeError as error:  # base class of torch's network and store errors
             raise StoreLostError("the connection has failed") from error

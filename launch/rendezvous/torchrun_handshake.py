@@ -31,10 +31,8 @@ from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.utils.atomic_files import write_atomically
 from gosgd.utils.errors import UserError
 
-_PROPOSAL_KEY = "proposal"
-"""Store key for rank 0's `TorchrunJobInfo`, or for its error message if planning failed."""
-_REJECTION_KEY = "objection"
-"""Store key for the first error reported by any host. The value is empty if all hosts accepted the job."""
+_PROPOSAL_KEY = "proposal"  # store key for rank 0's `TorchrunJobInfo`, or its error message if planning failed
+_REJECTION_KEY = "objection"  # store key for the first error from any host; holds "" if all hosts accept the job
 _RESULT_FILE = "verdict.json"
 _EXIT_BARRIER_TIMEOUT_S = 10.0
 _POLL_S = 0.01
@@ -45,7 +43,7 @@ class _HandshakeResult(BaseModel):
 
     directory: str = ""
     resume: bool = False
-    refusal: str = ""
+    refusal: str = ""  # the error message if the job was rejected
 
 
 def run_torchrun_process(program: JobDefinition) -> int:
@@ -71,24 +69,24 @@ def run_torchrun_process(program: JobDefinition) -> int:
 
 
 def _run_in_job(definition: JobDefinition, job: Job, fork_server: ForkServer | None) -> int:
-    plan, verdict = _run_handshake(definition, job)
-    if verdict is None:
+    plan, handshake = _run_handshake(definition, job)
+    if handshake is None:
         return FAILED  # rank 0 has printed the reason
-    if verdict.refusal:
-        if fork_server is not None and job.rank != min(job.local_ranks):  # a second torchrun on the same host
-            print_message(verdict.refusal)
+    if handshake.refusal:
+        if fork_server is not None and job.rank != min(job.local_ranks):  # so that a second local torchrun prints it
+            print_message(handshake.refusal)
         _exit_barrier(job)
         return INVALID_INPUT
-    directory = RunDirectory(verdict.directory)
+    directory = RunDirectory(handshake.directory)
     _write_restart_marker(directory)  # on every node, because any node may get rank 0 after a restart
-    code = definition.train_unsupervised(directory, verdict.resume, job, plan, fork_server)
-    if code is not None:
-        return code
+    exit_code = definition.train_unsupervised(directory, handshake.resume, job, plan, fork_server)
+    if exit_code is not None:
+        return exit_code
     if fork_server is None:
         return wait_for_supervisor(job)
     try:
         with convert_path_errors():
-            plan = plan or definition.plan_from_directory(directory, verdict.resume, job)
+            plan = plan or definition.plan_from_directory(directory, handshake.resume, job)
     except UserError as error:
         return report(error)
     return supervise_node(plan, job, partial(definition.supervise, plan, fork_server))
@@ -96,13 +94,13 @@ def _run_in_job(definition: JobDefinition, job: Job, fork_server: ForkServer | N
 
 def _run_handshake(definition: JobDefinition, job: Job) -> tuple[JobPlan | None, _HandshakeResult | None]:
     """Run the handshake. Return the plan (rank 0 only) and the result, which is None if the lowest rank crashed."""
-    path = job.directory.path / _RESULT_FILE
+    result_path = job.directory.path / _RESULT_FILE
     if job.rank != min(job.local_ranks):
-        while not path.exists():
+        while not result_path.exists():
             if not job.directory.path.exists():
                 return None, None
             time.sleep(_POLL_S)
-        return None, _HandshakeResult.model_validate_json(path.read_text())
+        return None, _HandshakeResult.model_validate_json(result_path.read_text())
     plan = None
     try:
         with heartbeat(job.hosts, job.rank):
@@ -111,12 +109,12 @@ def _run_handshake(definition: JobDefinition, job: Job) -> tuple[JobPlan | None,
             else:
                 plan = _plan_as_rank_0(definition, job)
                 directory, resume = plan.directory, plan.resume
-        verdict = _HandshakeResult(directory=str(directory.path.absolute()), resume=resume)
+        handshake = _HandshakeResult(directory=str(directory.path.absolute()), resume=resume)
     except (UserError, TimeoutError) as error:
-        verdict = _HandshakeResult(refusal=str(error))
-        print_message(verdict.refusal)  # print first: torchrun kills this process once another rank exits
-    write_atomically(path, lambda temp_path: temp_path.write_text(verdict.model_dump_json()))
-    return plan, verdict
+        handshake = _HandshakeResult(refusal=str(error))
+        print_message(handshake.refusal)  # print first: torchrun kills this process once another rank exits
+    write_atomically(result_path, lambda temp_path: temp_path.write_text(handshake.model_dump_json()))
+    return plan, handshake
 
 
 def _plan_as_rank_0(definition: JobDefinition, job: Job) -> JobPlan:
@@ -140,15 +138,15 @@ def _plan_as_rank_0(definition: JobDefinition, job: Job) -> JobPlan:
             hosts.put(_PROPOSAL_KEY, str(error) if isinstance(error, UserError) else "the job has not started")
         raise
     _write_restart_marker(plan.directory)
-    if hosts is not None and (objection := _publish_proposal(plan, hosts)):
+    if hosts is not None and (rejection := _publish_proposal(plan, hosts)):
         plan.directory.discard()
-        raise UserError(objection)
+        raise UserError(rejection)
     return plan
 
 
 def _publish_proposal(plan: JobPlan, hosts: Hosts) -> str:
     """Publish the job to the other hosts. Return the first error they report, or "" if all accept it."""
-    proposal = TorchrunJobInfo(
+    job_info = TorchrunJobInfo(
         config=dump(plan.loaded.config),
         versions=local_versions(),
         directory=str(plan.directory.path.absolute()),
@@ -157,64 +155,64 @@ def _publish_proposal(plan: JobPlan, hosts: Hosts) -> str:
         files=plan.local_files(),
         encoding=plan.encoding,
     )
-    hosts.put(_PROPOSAL_KEY, proposal.model_dump())
-    answers: list[str] = []
-    for leader in hosts.leaders()[1:]:
+    hosts.put(_PROPOSAL_KEY, job_info.model_dump())
+    host_errors: list[str] = []
+    for leader_rank in hosts.leaders()[1:]:
         try:
-            answers.append(get_while_alive(hosts, f"answer/{leader}", leader))
+            host_errors.append(get_while_alive(hosts, f"answer/{leader_rank}", leader_rank))
         except TimeoutError as error:
-            answers.append(str(error))
-    objection = next(filter(None, answers), "")
-    hosts.put(_REJECTION_KEY, objection)
-    return objection
+            host_errors.append(str(error))
+    rejection = next(filter(None, host_errors), "")
+    hosts.put(_REJECTION_KEY, rejection)
+    return rejection
 
 
 def _reply_to_proposal(definition: JobDefinition, hosts: Hosts, rank: int) -> tuple[RunDirectory, bool]:
-    """Check rank 0's proposal and reply to it. Return this host's run directory and whether the workers resume.
+    """Accept or reject the job that rank 0 published. Return the local run directory and whether workers resume.
 
     Raises:
         UserError: any host rejects the job.
         TimeoutError: rank 0 stopped sending heartbeats.
     """
-    proposed = get_while_alive(hosts, _PROPOSAL_KEY, writer=0)
-    if isinstance(proposed, str):
-        raise UserError(f"on the node of rank 0: {proposed}")
+    raw_job_info = get_while_alive(hosts, _PROPOSAL_KEY, writer=0)
+    if isinstance(raw_job_info, str):
+        raise UserError(f"on the node of rank 0: {raw_job_info}")
     try:
         # Check versions before parsing, because the proposal's schema may differ between versions.
-        check_versions(proposed["versions"], "on worker 0's host")
-        proposal = TorchrunJobInfo.model_validate(proposed)
-        directory = definition.prepare_other_host(proposal)
+        check_versions(raw_job_info["versions"], "on worker 0's host")
+        job_info = TorchrunJobInfo.model_validate(raw_job_info)
+        directory = definition.prepare_other_host(job_info)
     except (UserError, OSError) as error:
         hosts.put(f"answer/{rank}", str(error))
         raise UserError(str(error)) from None
     hosts.put(f"answer/{rank}", "")
-    if objection := get_while_alive(hosts, _REJECTION_KEY, writer=0):
+    if rejection := get_while_alive(hosts, _REJECTION_KEY, writer=0):
         directory.discard()
-        raise UserError(f"on another node: {objection}")
-    return directory, proposal.resume
+        raise UserError(f"on another node: {rejection}")
+    return directory, job_info.resume
 
 
 def _exit_barrier(job: Job) -> None:
     """After a rejected job, make the host's lowest rank exit last, since torchrun kills all ranks once one fails."""
-    lowest, *others = sorted(job.local_ranks)
-    if job.rank != lowest:
+    lowest_rank, *other_ranks = sorted(job.local_ranks)
+    if job.rank != lowest_rank:
         (job.directory.path / f"refused-{job.rank}").touch(mode=0o600)
         return
     deadline = time.monotonic() + _EXIT_BARRIER_TIMEOUT_S
-    for rank in others:
+    for rank in other_ranks:
         while not (job.directory.path / f"refused-{rank}").exists() and time.monotonic() < deadline:
             time.sleep(_POLL_S)
 
 
 def _restart_marker_path() -> Path | None:
     """Return the file where local rank 0 records its run directory. torchrun's log directory survives restarts."""
-    log = os.environ.get("TORCHELASTIC_ERROR_FILE")
-    return Path(log).parents[2] / "gosgd-run-directory" if log and is_local_rank_zero() else None
+    error_file = os.environ.get("TORCHELASTIC_ERROR_FILE")
+    return Path(error_file).parents[2] / "gosgd-run-directory" if error_file and is_local_rank_zero() else None
 
 
 def _write_restart_marker(directory: RunDirectory) -> None:
-    if (marker := _restart_marker_path()) is not None:
-        marker.write_text(str(directory.path.absolute()))
+    if (marker_path := _restart_marker_path()) is not None:
+        marker_path.write_text(str(directory.path.absolute()))
 
 
 def _resume_if_restarted(definition: JobDefinition) -> JobDefinition:
@@ -222,15 +220,15 @@ def _resume_if_restarted(definition: JobDefinition) -> JobDefinition:
 
     torchrun also restarts a rejected job, which must not resume an existing run that it was not allowed to overwrite.
     """
-    marker = _restart_marker_path()
-    if marker is None:
+    marker_path = _restart_marker_path()
+    if marker_path is None:
         restarted = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
         return (
             dataclasses.replace(definition, resume="auto")
             if restarted and definition.resume == NOT_RESUMED
             else definition
         )
-    previous_dir = marker.read_text() if marker.exists() else ""
+    previous_dir = marker_path.read_text() if marker_path.exists() else ""
     if previous_dir and RunDirectory(previous_dir).resolved.is_file():
         return dataclasses.replace(definition, resume=previous_dir)
     return definition

@@ -40,8 +40,8 @@ _PROCESS_START_TIMEOUT_S = 300.0
 
 def node_ranks() -> range:
     """Return the global ranks that torchrun launched on this node."""
-    first = int(os.environ["RANK"]) - _true_local_rank()
-    return range(first, first + int(os.environ["LOCAL_WORLD_SIZE"]))
+    first_rank = int(os.environ["RANK"]) - _true_local_rank()
+    return range(first_rank, first_rank + int(os.environ["LOCAL_WORLD_SIZE"]))
 
 
 def _true_local_rank() -> int:
@@ -74,7 +74,7 @@ class TorchrunMembership(HostMembership):
             relay = Relay(client, partial(Records, key=job.hosts.key, prefix=f"{job.hosts.prefix}/supervisors"))
         super().__init__(plan, relay)
         self._torchrun_job = job
-        self._running = job.directory  # another torchrun on this machine may share it
+        self._running = job.directory  # treat the job as already running, since another local torchrun may share it
         self.ranks = node_ranks()
         self._placements: dict[int, Placement] = {}
 
@@ -118,7 +118,7 @@ class TorchrunMembership(HostMembership):
         """Leave the job. Return the ranks of other nodes, one of which may write the final model."""
         remaining_ranks = super().leave()
         directory = self._plan.directory
-        if directory.read_summary() is None:  # another node may have written it to its local run directory
+        if directory.read_summary() is None:  # the final summary may be on another node's file system
             return [rank for rank in range(self._plan.workers) if rank not in self.ranks]
         return remaining_ranks
 
@@ -129,12 +129,7 @@ def _current_placement() -> Placement:
 
 
 def supervise_node(plan: JobSpec, job: Job, supervise: Callable[[JobMembership], int]) -> int:
-    """Supervise the node's workers from local rank 0, and return the exit code that all local ranks will use.
-
-    Args:
-        plan: the job, whose run directory has been prepared.
-        supervise: runs a `Supervisor`.
-    """
+    """Supervise the node's workers from local rank 0, and return the exit code that all local ranks will use."""
     with contextlib.ExitStack() as stack:
 
         def lock_and_write(temp_path: Path) -> TextIO:
@@ -146,11 +141,11 @@ def supervise_node(plan: JobSpec, job: Job, supervise: Callable[[JobMembership],
         path = _attempt_file(job, "supervisor", job.rank)
         file = write_atomically(path, lock_and_write, flush=False, create_folder=False)
         try:
-            code = supervise(TorchrunMembership(plan, job))
+            exit_code = supervise(TorchrunMembership(plan, job))
         except Exception as error:
-            code = report(error)
-        print(code, file=file, flush=True)
-    return code
+            exit_code = report(error)
+        print(exit_code, file=file, flush=True)
+    return exit_code
 
 
 def wait_for_supervisor(job: Job) -> int:
@@ -171,13 +166,13 @@ def wait_for_supervisor(job: Job) -> int:
         return int(file.readline() or FAILED)
 
 
-def _forward_signals_to(supervisor: int) -> None:
-    def forward(signum: int, frame: FrameType | None) -> None:
-        for other in SIGNALS:  # the supervisor would take a second signal as a request to kill the workers
-            signal.signal(other, signal.SIG_IGN)
+def _forward_signals_to(supervisor_pid: int) -> None:
+    def forward_signal(signum: int, frame: FrameType | None) -> None:
+        for stop_signal in SIGNALS:  # the supervisor would take a second signal as a request to kill the workers
+            signal.signal(stop_signal, signal.SIG_IGN)
         with contextlib.suppress(ProcessLookupError):
-            os.kill(supervisor, signum)
+            os.kill(supervisor_pid, signum)
 
     for signum in SIGNALS:
         if signal.getsignal(signum) is not signal.SIG_IGN:  # keep ignored signals ignored, e.g. under nohup
-            signal.signal(signum, forward)
+            signal.signal(signum, forward_signal)

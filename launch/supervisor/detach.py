@@ -32,12 +32,12 @@ class DetachCallback(SupervisorCallback):
     def __init__(self) -> None:
         # Buffer output in a temporary file, because the run directory does not exist yet.
         self._early_output = tempfile.TemporaryFile("w+", errors="backslashreplace")  # noqa: SIM115
-        reader, self._writer = os.pipe()
+        read_fd, self._writer = os.pipe()
         self._announced = False
         _flush()
-        if launcher := os.fork():
-            sys.exit(_wait_for_start(launcher, reader, self._early_output))
-        os.close(reader)
+        if launcher_pid := os.fork():
+            sys.exit(_wait_for_start(launcher_pid, read_fd, self._early_output))
+        os.close(read_fd)
         os.setsid()
         with open(os.devnull) as devnull:  # noqa: PTH123
             os.dup2(devnull.fileno(), 0)
@@ -70,17 +70,17 @@ class DetachCallback(SupervisorCallback):
             os.write(self._writer, os.fsencode(instructions))
 
 
-def _wait_for_start(launcher: int, reader: int, early_output: IO[str]) -> int:
+def _wait_for_start(launcher_pid: int, read_fd: int, early_output: IO[str]) -> int:
     """Wait for the launcher to start training or exit, print its instructions or output, and return an exit code."""
     for signum in (signal.SIGINT, signal.SIGTERM):  # forward signals, so that Ctrl-C also stops the job
-        signal.signal(signum, lambda signum, frame: os.kill(launcher, signum))
-    while not select.select([reader], [], [], _POLL_S)[0]:
-        ended, status = os.waitpid(launcher, os.WNOHANG)
-        if ended:
+        signal.signal(signum, lambda signum, frame: os.kill(launcher_pid, signum))
+    while not select.select([read_fd], [], [], _POLL_S)[0]:
+        exited_pid, status = os.waitpid(launcher_pid, os.WNOHANG)
+        if exited_pid:
             print(_read_all(early_output), end="", file=sys.stderr)
-            code = os.waitstatus_to_exitcode(status)
-            return code if code >= 0 else 128 - code
-    print(os.fsdecode(os.read(reader, 1 << 16)), end="")
+            exit_code = os.waitstatus_to_exitcode(status)
+            return exit_code if exit_code >= 0 else 128 - exit_code
+    print(os.fsdecode(os.read(read_fd, 1 << 16)), end="")
     return DONE
 
 

@@ -29,39 +29,41 @@ def report_interrupted_start(interrupted: int) -> int:
     return _exit_code_for_signal(interrupted)
 
 
-def _exit_code_for_signal(interrupted: int) -> int:
-    return DONE if interrupted in _PREEMPTION_SIGNALS else 128 + interrupted
+def _exit_code_for_signal(signum: int) -> int:
+    return DONE if signum in _PREEMPTION_SIGNALS else 128 + signum
 
 
-def report_end(plan: JobSpec, step: int, others: Sequence[int], interrupted: int, unsaved: Sequence[str]) -> int:
+def report_end(
+    plan: JobSpec, step: int, others: Sequence[int], interrupted: int, checkpoint_errors: Sequence[str]
+) -> int:
     """Print how the job ended, and return the exit code.
 
     Args:
         step: step that all workers have reached.
         others: ranks of other launchers' workers that are still running.
         interrupted: the signal that ended the job, or 0.
-        unsaved: messages about processes that failed to save a checkpoint after the signal.
+        checkpoint_errors: messages about processes that failed to save a checkpoint after the signal.
 
     Raises:
         RunFailedError: no worker has written the final model.
     """
     directory = plan.directory
     summary = directory.read_summary()
-    remaining = f"{describe_ranks(others)} of another launcher"
+    other_workers = f"{describe_ranks(others)} of another launcher"
     if interrupted:
-        next_action = f"the job continues with {remaining}" if others else "continue with --resume auto"
+        next_action = f"the job continues with {other_workers}" if others else "continue with --resume auto"
         print_message(f"interrupted after step {step}; {next_action} (run directory {directory.path})")
-        for reason in unsaved:
+        for reason in checkpoint_errors:
             print_message(reason)
-        return 128 + interrupted if unsaved else _exit_code_for_signal(interrupted)
+        return 128 + interrupted if checkpoint_errors else _exit_code_for_signal(interrupted)
     if summary is None and others:
-        print(f"done; {remaining} will write {directory.summary}")
+        print(f"done; {other_workers} will write {directory.summary}")
         return DONE
     if summary is None:
-        stopped = not plan.method_traits.ends_with_final_model(complete=step >= plan.known_steps())
+        was_interrupted = not plan.method_traits.ends_with_final_model(complete=step >= plan.known_steps())
     else:
-        stopped = summary["interrupted"]
-    if stopped:
+        was_interrupted = summary["interrupted"]
+    if was_interrupted:
         print_message(
             f"stopped after step {step} because a worker received a signal; continue with --resume auto (run directory"
             f" {directory.path})"

@@ -44,8 +44,7 @@ from typing_extensions import Self
 from gosgd.launch.process_setup import PR_SET_PDEATHSIG, SIGNALS, prctl, python_path
 from gosgd.utils.errors import UserError
 
-START_METHOD_ENV = "GOSGD_START_METHOD"
-"""Environment variable: with `spawn` all workers start in fresh interpreters."""
+START_METHOD_ENV = "GOSGD_START_METHOD"  # set to `spawn` to start all workers in fresh interpreters
 
 # torch._dynamo is imported by the first step of any optimizer.
 _PRELOADED_MODULES = (
@@ -65,25 +64,19 @@ _PR_SET_NAME, _PR_SET_CHILD_SUBREAPER = 15, 36
 
 @dataclass(frozen=True)
 class ProcessSpec:
-    """Describes a process to start in a new session, with stdin redirected to /dev/null.
+    """Describes a process to start in a new session, with stdin redirected to /dev/null."""
 
-    Attributes:
-        name: shown by `ps` and `top` for a forked process; at most 15 bytes.
-        module: the module whose `main(arguments)` is called to get the exit code.
-        environment: variables added to the inherited environment.
-    """
-
-    name: str
-    module: str
+    name: str  # shown by `ps` and `top` for a forked process; at most 15 bytes
+    module: str  # the module whose `main(arguments)` is called to get the exit code
     arguments: Sequence[str]
-    environment: Mapping[str, str]
+    environment: Mapping[str, str]  # added to the inherited environment variables
     stdout: Path
     stderr: Path
 
 
 def spawn(spec: ProcessSpec) -> int:
-    """Start a process in a fresh interpreter and return its id."""
-    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND  # the user may truncate the log
+    """Start a process in a fresh interpreter and return its PID."""
+    flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND  # O_APPEND lets users truncate a live log
     return os.posix_spawn(
         sys.executable,
         [sys.executable, "-m", spec.module, *spec.arguments],
@@ -101,13 +94,10 @@ class ForkServer:
     """Starts processes by forking where possible, otherwise in fresh interpreters.
 
     A launcher creates it before it reads the configuration.
-
-    Attributes:
-        pid: the server's PID, or None if no server is running.
     """
 
     def __init__(self) -> None:
-        self.pid: int | None = None
+        self.pid: int | None = None  # None if no fork server is running
         self._imports_done = False
         if sys.platform != "linux" or os.environ.get(START_METHOD_ENV) == "spawn":
             return
@@ -135,10 +125,10 @@ class ForkServer:
         return time.monotonic() > self._deadline
 
     def start(self, spec: ProcessSpec) -> int:
-        """Start a child of this process and return its id."""
+        """Start a child process and return its PID."""
         pid = None if self.pid is None else self._request(spec)
         if pid is None:
-            self.close()  # the server was killed or hangs
+            self.close()  # the fork server is disabled, dead or hung, so spawn instead
             try:
                 pid = spawn(spec)
             except BlockingIOError:
@@ -149,7 +139,7 @@ class ForkServer:
         return pid
 
     def close(self) -> None:
-        """End the server. The processes that it has started are not affected."""
+        """Kill the fork server. The processes that it has started are not affected."""
         if self.pid is not None:
             self._socket.close()
             with contextlib.suppress(ProcessLookupError, ChildProcessError):
@@ -197,14 +187,14 @@ def _fork() -> int:
         return os.fork()
 
 
-def _adopt_orphans(adopt: bool) -> None:
+def _adopt_orphans(enabled: bool) -> None:
     """Set whether orphaned descendants are reparented to this process."""
-    prctl(_PR_SET_CHILD_SUBREAPER, int(adopt))
+    prctl(_PR_SET_CHILD_SUBREAPER, int(enabled))
 
 
-def _serve(requests: socket.socket) -> NoReturn:
+def _serve(sock: socket.socket) -> NoReturn:
     """Preload modules, then serve fork requests until the launcher closes the socket."""
-    launcher = os.getppid()
+    launcher_pid = os.getppid()
     try:
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         prctl(_PR_SET_NAME, b"gosgd-forks")
@@ -212,10 +202,10 @@ def _serve(requests: socket.socket) -> NoReturn:
         for signum in SIGNALS:  # ignored signals, as under nohup, stay ignored
             if signal.getsignal(signum) is not signal.SIG_IGN:
                 signal.signal(signum, signal.SIG_DFL)
-        opened = [int(path.name) for path in Path("/proc/self/fd").iterdir()]
-        for descriptor in opened:  # close only open descriptors, because the descriptor limit may be huge
-            if descriptor > 2 and descriptor != requests.fileno():
-                with contextlib.suppress(OSError):  # the descriptor used for listing is already closed
+        open_fds = [int(path.name) for path in Path("/proc/self/fd").iterdir()]
+        for descriptor in open_fds:  # close only open descriptors, because the descriptor limit may be huge
+            if descriptor > 2 and descriptor != sock.fileno():
+                with contextlib.suppress(OSError):  # the list includes iterdir()'s own, now closed, descriptor
                     os.close(descriptor)
         for descriptor in range(3):
             _redirect(descriptor, os.devnull, os.O_RDWR)
@@ -227,39 +217,39 @@ def _serve(requests: socket.socket) -> NoReturn:
         package_versions()  # cache the package versions, which every worker writes to its checkpoints
         gc.freeze()  # keep garbage collection in the workers from copying the shared pages
         gc.enable()
-        requests.send(b"{}")
-        while request := requests.recv(_MAX_MESSAGE_BYTES):
-            _double_fork(requests, launcher, json.loads(request))
+        sock.send(b"{}")
+        while request := sock.recv(_MAX_MESSAGE_BYTES):
+            _double_fork(sock, launcher_pid, json.loads(request))
     finally:
         os._exit(0)
 
 
-def _double_fork(requests: socket.socket, launcher: int, request: dict[str, Any]) -> None:
+def _double_fork(sock: socket.socket, launcher_pid: int, request: dict[str, Any]) -> None:
     """Double-fork the requested process, so that it is reparented to the launcher."""
-    intermediate = _fork()
-    if not intermediate:
-        code = 1
+    child_pid = _fork()
+    if not child_pid:
+        exit_code = 1
         try:
-            target = (requests, launcher, os.getpid(), request)
-            multiprocessing.get_context("fork").Process(target=_run_forked_process, args=target).start()
-            code = 0
+            process_args = (sock, launcher_pid, os.getpid(), request)
+            multiprocessing.get_context("fork").Process(target=_run_forked_process, args=process_args).start()
+            exit_code = 0
         finally:
-            os._exit(code)
-    if os.waitpid(intermediate, 0)[1]:
+            os._exit(exit_code)
+    if os.waitpid(child_pid, 0)[1]:
         raise RuntimeError("no process could be started")
 
 
-def _run_forked_process(requests: socket.socket, launcher: int, intermediate: int, request: dict[str, Any]) -> NoReturn:
+def _run_forked_process(sock: socket.socket, launcher_pid: int, parent_pid: int, request: dict[str, Any]) -> NoReturn:
     """Entry point of a forked process: send its PID to the launcher, then call the module's `main`."""
-    while os.getppid() == intermediate:
+    while os.getppid() == parent_pid:
         time.sleep(0.001)
     os.setsid()
     try:
-        requests.send(str(os.getpid()).encode())
+        sock.send(str(os.getpid()).encode())
     except OSError:
-        if os.getppid() == launcher:  # the launcher timed out; if it died instead, keep running to clean up
+        if os.getppid() == launcher_pid:  # the launcher gave up on this fork; had it died, `main` would clean up
             os._exit(1)
-    requests.close()
+    sock.close()
     os.chdir(request["cwd"])
     sys.path[:] = request["path"]
     os.environ.clear()
@@ -290,7 +280,7 @@ def _reset_interpreter() -> None:
     if finalizers._registered_with_atexit:  # read the private flag first, to fail loudly if Python renames it
         finalizers._registered_with_atexit = False
     atexit.register(logging.shutdown)
-    np.random.seed()  # otherwise all workers draw the same numbers
+    np.random.seed()  # reseed, or all forked workers would draw the same random numbers
     threads = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
     if threads.isdecimal() and int(threads):  # torch reads the variable only when it is imported
         torch.set_num_threads(int(threads))

@@ -18,8 +18,8 @@ def _strip_progress_bar(line: str) -> str | None:
     """Strip a tqdm progress bar from a line. Return None if the line contains nothing else."""
     if "\r" not in line:
         return line
-    last = line.rpartition("\r")[2]
-    return (last[bar.end() :].strip() or None) if (bar := _TQDM_BAR_PATTERN.match(last)) else None
+    tail = line.rpartition("\r")[2]
+    return (tail[bar.end() :].strip() or None) if (bar := _TQDM_BAR_PATTERN.match(tail)) else None
 
 
 class LogTailer:
@@ -36,14 +36,14 @@ class LogTailer:
                 return []
             with self._path.open("rb") as file:
                 file.seek(self._position)
-                text = file.read()
+                new_bytes = file.read()
         except OSError:
             return []
-        after_last_line = text.rfind(b"\n") + 1
+        last_line_end = new_bytes.rfind(b"\n") + 1
         # Reread an unfinished line from its last carriage return, so that it is still recognized as a progress bar.
-        self._position += max(after_last_line, text.rfind(b"\r"))
-        lines = text.decode(errors="replace").split("\n")[:-1]
-        return [shown for line in lines if (shown := _strip_progress_bar(line.rstrip("\r"))) is not None]
+        self._position += max(last_line_end, new_bytes.rfind(b"\r"))
+        lines = new_bytes.decode(errors="replace").split("\n")[:-1]
+        return [clean_line for line in lines if (clean_line := _strip_progress_bar(line.rstrip("\r"))) is not None]
 
 
 def show_lines(lines: Iterable[str], stream: TextIO) -> None:

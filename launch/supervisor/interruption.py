@@ -16,16 +16,11 @@ _SIGNAL_DEBOUNCE_S = 1.0
 
 
 class Interruption:
-    """Context manager that records stop signals instead of letting them terminate the process.
-
-    Attributes:
-        signal: the first signal received, or 0.
-        repeated: number of later requests to stop.
-    """
+    """Context manager that records stop signals instead of letting them terminate the process."""
 
     def __init__(self) -> None:
-        self.signal = 0
-        self.repeated = 0
+        self.signal = 0  # the first signal received, or 0
+        self.repeated = 0  # number of stop requests after the first
         self._first_signal_time = 0.0
         self._previous_handlers: dict[int, Any] = {}
 
@@ -41,7 +36,6 @@ class Interruption:
             signal.signal(signum, handler)
 
     def record(self, number: int, frame: FrameType | None = None) -> None:
-        """Record a request to stop."""
         now = time.monotonic()
         if not self.signal:
             self.signal = number
@@ -51,4 +45,4 @@ class Interruption:
         elif now - self._first_signal_time > _SIGNAL_DEBOUNCE_S:
             self.repeated += 1
         elif number == signal.SIGTERM and self.signal == signal.SIGHUP:
-            self.signal = number  # Python handles SIGHUP first if both have arrived
+            self.signal = number  # prefer SIGTERM to a simultaneous SIGHUP, which Python delivers first

@@ -12,15 +12,10 @@ from gosgd.utils.errors import UserError
 
 
 class Placement(NamedTuple):
-    """A worker's device assignment and CPU affinity.
+    """A worker's device assignment and CPU affinity."""
 
-    Attributes:
-        environment: `LOCAL_RANK` and other variables that select the worker's devices.
-        processors: the CPUs that the worker may run on. If empty, it inherits the supervisor's affinity.
-    """
-
-    environment: Mapping[str, str]
-    processors: Sequence[int] = ()
+    environment: Mapping[str, str]  # `LOCAL_RANK` and other variables that select the worker's devices
+    processors: Sequence[int] = ()  # if empty, the worker inherits the supervisor's CPU affinity
 
 
 class JobMembership:
@@ -59,12 +54,12 @@ class JobMembership:
             plan.directory.write_job_file(self._job)
         return self._job
 
-    def _reserve(self, job: ShmDirectory) -> list[int]:
+    def _reserve(self, shm_dir: ShmDirectory) -> list[int]:
         """Lock free ranks, so that launchers which join at the same time get different ranks."""
         ranks: list[int] = []
         try:
-            for rank in range(job.founders, job.capacity):
-                if len(ranks) < self._workers_to_add and job.reserve_rank(rank):
+            for rank in range(shm_dir.founders, shm_dir.capacity):
+                if len(ranks) < self._workers_to_add and shm_dir.reserve_rank(rank):
                     ranks.append(rank)
         except FileNotFoundError:
             raise UserError(
@@ -74,8 +69,8 @@ class JobMembership:
         if len(ranks) < self._workers_to_add:
             raise UserError(
                 f"--join: got --workers {self._workers_to_add}, expected at most {len(ranks)}: the job allows"
-                f" {job.capacity} workers ({self._plan.setting('max_workers')}) and already has"
-                f" {len(job.ranks_in_use()) - len(ranks)}"
+                f" {shm_dir.capacity} workers ({self._plan.setting('max_workers')}) and already has"
+                f" {len(shm_dir.ranks_in_use()) - len(ranks)}"
             )
         return ranks
 
@@ -88,11 +83,11 @@ class JobMembership:
         return Placement({"LOCAL_RANK": str(rank)})
 
     def news(self) -> list[str]:
-        """Return new messages about membership changes. Called about 20 times per second."""
+        """Return new messages about hosts that joined or left. A single-host job has none."""
         return []
 
     def other_hosts(self) -> list[HostDiagnosis]:
-        """Return each remote host's rank states for hang detection."""
+        """Return each remote host's rank states for hang detection. A single-host job has none."""
         return []
 
     def leave(self) -> list[int]:

@@ -20,35 +20,23 @@ class Command(NamedTuple):
 
 
 class Fallback(NamedTuple):
-    """Extra arguments for restarting a failed worker, intended to avoid the same failure.
+    """Extra arguments for restarting a failed worker, intended to avoid the same failure."""
 
-    Attributes:
-        arguments: appended to the worker's command on all later starts.
-        description: appended to the restart message.
-    """
-
-    arguments: Sequence[str]
-    description: str
+    arguments: Sequence[str]  # appended to the worker's command on all later starts
+    description: str  # appended to the restart message
 
 
 class Limits(NamedTuple):
-    """Limits for the processes of a job.
-
-    Attributes:
-        max_workers: number of workers that can be in the job at once.
-        restarts: maximum number of consecutive restarts per process.
-        grace_s: time allowed for workers to save a checkpoint after a stop signal.
-        threads: intra-op threads per process.
-    """
+    """Limits for the processes of a job."""
 
     max_workers: int
-    restarts: int
-    grace_s: float
-    threads: int
+    restarts: int  # maximum number of consecutive restarts per process
+    grace_s: float  # time allowed for workers to save a checkpoint after a stop signal
+    threads: int  # intra-op threads per process
 
 
 class _RunOptions(Protocol):
-    """The section `run` of a YAML job or of a script."""
+    """The fields of the `run` config section that YAML jobs and user scripts have in common."""
 
     @property
     def workers(self) -> int: ...
@@ -74,35 +62,22 @@ class LivenessReports(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class JobSpec(ABC):
-    """A job that a supervisor can run. Size fields are 0 if they are unknown before launch, as for a user script.
-
-    Attributes:
-        directory: the run directory, for logs, events and the final summary.
-        method_traits: how the processes of the exchange method are started and restarted.
-        workers: number of workers with which the job starts.
-        resume: whether the workers continue from checkpoints.
-        accelerators: whether the workers may use accelerators, whose drivers do not work in a forked process.
-        steps: steps of each worker if all are equally fast.
-        samples: samples in one local step.
-        parameters: number of elements in the flat weight vector.
-        shared_memory: bytes that the job needs on this host.
-        environment: variables that the processes get in addition to those of the launcher.
-    """
+    """A job that a supervisor can run. Size fields are 0 if they are unknown before launch, as for a user script."""
 
     directory: RunDirectory
-    method_traits: MethodTraits
+    method_traits: MethodTraits  # how the processes of the exchange method are started and restarted
     limits: Limits
-    workers: int
+    workers: int  # initial world size
     resume: bool = False
-    accelerators: bool = False
-    steps: int = 0
-    samples: int = 0
-    parameters: int = 0
-    shared_memory: int = 0
-    environment: Mapping[str, str] = field(default_factory=dict)
+    accelerators: bool = False  # whether the workers may use GPUs, in which case they cannot be forked
+    steps: int = 0  # steps per worker if all are equally fast
+    samples: int = 0  # samples per worker and step
+    parameters: int = 0  # number of elements in the flat weight vector
+    shared_memory: int = 0  # bytes needed on this host
+    environment: Mapping[str, str] = field(default_factory=dict)  # extra environment variables for the job's processes
 
     def liveness_reports(self, directory: ShmDirectory) -> LivenessReports | None:
-        """Return the liveness reports that supervisors exchange between hosts, or None if the workers need none."""
+        """Return the tracker through which hosts share which processes are alive. The default, None, disables it."""
         return None
 
     def known_steps(self) -> int:
@@ -125,13 +100,13 @@ class JobSpec(ABC):
     def worker_command(self, extra_arguments: Sequence[str]) -> Command:
         """Return the command that all workers run. The rank and shared-memory directory come from the environment."""
 
-    def on_workers_started(self) -> None:  # noqa: B027 (only YAML jobs need it)
+    def on_workers_started(self) -> None:  # noqa: B027 (overriding is optional)
         """Called once all workers have joined the job, and again whenever a restarted worker rejoins."""
 
     def fallback(self, output: Sequence[str]) -> Fallback | None:
-        """Given a failed worker's last output lines, return extra restart arguments, or None to restart unchanged."""
+        """Choose extra restart arguments from a failed worker's log. The default, None, restarts it unchanged."""
         return None
 
     def newest_common_step(self) -> int | None:
-        """Return the newest step from which all workers can resume, or None if there is none."""
+        """Return the latest step at which every worker has a checkpoint. The default, None, means no such step."""
         return None

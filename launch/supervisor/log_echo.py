@@ -71,36 +71,36 @@ class LogEcho(SupervisorCallback):
         for worker in self._workers:
             if worker.logs is None:
                 continue
-            log = worker.logs.stderr
-            show_lines(self.select(self._new_lines(log), log), sys.stderr)
+            log_path = worker.logs.stderr
+            show_lines(self.select(self._new_lines(log_path), log_path), sys.stderr)
             if self._echo_all:
                 show_lines(self._new_lines(worker.logs.stdout), sys.stdout)
 
-    def _new_lines(self, log: Path) -> list[str]:
-        return self._logs.setdefault(log, LogTailer(log)).new_lines()
+    def _new_lines(self, log_path: Path) -> list[str]:
+        return self._logs.setdefault(log_path, LogTailer(log_path)).new_lines()
 
     def select(self, lines: Iterable[str], log: Path) -> Iterator[str]:
         """Filter and format a worker's new stderr lines for the terminal."""
         for line in lines:
             if self._echo_all and _LOG_LINE_PATTERN.match(line):
                 yield line
-            elif problem := _LOG_WARNING_PATTERN.match(line) or _PYTHON_WARNING.match(line):
-                yield from self._deduplicate(problem["level"].lower(), problem["text"] or f"see {log}", log)
+            elif warning := _LOG_WARNING_PATTERN.match(line) or _PYTHON_WARNING.match(line):
+                yield from self._deduplicate(warning["level"].lower(), warning["text"] or f"see {log}", log)
 
     def _deduplicate(self, level: str, text: str, log: Path) -> Iterator[str]:
         message = _WORKER_PREFIX.sub("", text)
-        pattern = _PATH_OR_NUMBER.sub("", message)
+        template = _PATH_OR_NUMBER.sub("", message)
         if (
             message in self._shown
             or f"{message}\n" in self._launcher_output
-            or self._similar_counts[pattern] > _MAX_SIMILAR_WARNINGS
+            or self._similar_counts[template] > _MAX_SIMILAR_WARNINGS
         ):
             return
         self._shown.add(message)
-        self._similar_counts[pattern] += 1
+        self._similar_counts[template] += 1
         suffix = (
             f" (similar messages go only to the logs, such as {log})"
-            if self._similar_counts[pattern] > _MAX_SIMILAR_WARNINGS
+            if self._similar_counts[template] > _MAX_SIMILAR_WARNINGS
             else ""
         )
         yield f"gosgd: {level}: {one_line(text)}{suffix}"

@@ -20,8 +20,8 @@ class MetricsTailer:
 
     def __init__(self, directory: RunDirectory, workers: int) -> None:
         self._directory = directory
-        existing = [path for path in (directory.metrics, *self._worker_metrics_files()) if path.exists()]
-        self._logs = {path: LogTailer(path, path.stat().st_size) for path in existing}
+        existing_files = [path for path in (directory.metrics, *self._worker_metrics_files()) if path.exists()]
+        self._logs = {path: LogTailer(path, path.stat().st_size) for path in existing_files}
         self._losses: deque[float] = deque(maxlen=workers)
 
     def evaluations(self) -> list[dict[str, Any]]:

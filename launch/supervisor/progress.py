@@ -41,7 +41,6 @@ class ProgressBar:
     """Progress bar in units of `train.steps`. Without a terminal, it prints a status line every 30 seconds.
 
     Args:
-        job: the shared-memory directory.
         workers: number of workers on this host, whose steps are shown; all by default.
     """
 
@@ -60,7 +59,7 @@ class ProgressBar:
         self._history: deque[tuple[float, int]] = deque()
         self._metrics = MetricsTailer(plan.directory, self._workers)
         self._evaluation: dict[str, Any] = {}
-        # A launcher that joins a running job skips the messages that were already shown.
+        # When joining a running job, do not repeat the device summary and notices that were printed earlier.
         self._has_shown_setup = "setup" in plan.directory.read_environment()
         self._shown_notices = plan.directory.notices()
         self._last_read = 0.0
@@ -96,19 +95,19 @@ class ProgressBar:
             self._has_shown_setup = True
             self.say(environment["setup"])
         notices = self._plan.directory.notices()
-        for written, text in notices:
-            if (written, text) not in self._shown_notices:
+        for written_at, text in notices:
+            if (written_at, text) not in self._shown_notices:
                 self.say(text)
         self._shown_notices = notices
-        for line in self._metrics.evaluations():
-            if line.get("step") == 0:  # print the baseline evaluation on its own line, so that it stays visible
-                self.say(f"before the first step: {format_evaluation(line)}")
+        for record in self._metrics.evaluations():
+            if record.get("step") == 0:  # print the untrained model's metrics above the bar, so they stay visible
+                self.say(f"before the first step: {format_evaluation(record)}")
             else:
-                self._evaluation = line
+                self._evaluation = record
 
     def _position(self) -> int:
-        completed = self._plan.method_traits.completed_steps(self._view, self._workers, self._plan.workers)
-        return min(completed, self._total) if self._total else completed
+        steps_done = self._plan.method_traits.completed_steps(self._view, self._workers, self._plan.workers)
+        return min(steps_done, self._total) if self._total else steps_done
 
     def _samples_per_second(self, now: float) -> float:
         total_steps = self._view.position()
@@ -122,34 +121,50 @@ class ProgressBar:
         _, end_steps = self._history[-1]
         return (end_steps - start_steps) * self._plan.known_samples() / (now - start_time) if now > start_time else 0.0
 
-    def _describe_time(self, now: float, completed: int) -> str:
+    def _describe_time(self, now: float, steps_done: int) -> str:
         """Return the remaining time if it is known, and otherwise the elapsed time."""
         # Measure speed from the first observed step, excluding startup time and steps taken before a resume.
-        if self._first_progress is None or not 0 < self._first_progress[1] <= completed:
-            self._first_progress = now, completed
-        start, initial = self._first_progress
-        if initial < completed < self._total:
-            return f"{tqdm.format_interval((now - start) * (self._total - completed) / (completed - initial))} left"
+        if self._first_progress is None or not 0 < self._first_progress[1] <= steps_done:
+            self._first_progress = now, steps_done
+        start, start_steps = self._first_progress
+        if start_steps < steps_done < self._total:
+            return (
+                f"{tqdm.format_interval((now - start) * (self._total - steps_done) / (steps_done - start_steps))} left"
+            )
         return f"in {tqdm.format_interval(now - self._created)}"
 
-    def _draw(self, now: float, completed: int) -> None:
-        step, steps = completed // self._workers, self._total // self._workers
+    def _draw(self, now: float, steps_done: int) -> None:
+        step, steps = steps_done // self._workers, self._total // self._workers
         loss = _format_loss(self._metrics.training_loss())
-        rate = self._samples_per_second(now)
-        speed = f"{rate:,.0f} samples/s" if rate else ""
+        samples_per_s = self._samples_per_second(now)
+        speed_text = f"{samples_per_s:,.0f} samples/s" if samples_per_s else ""
         evaluated_at = self._evaluation.get("step", 0)
         # At the last step, hide an older evaluation so that it is not mistaken for the final result.
-        latest = {} if evaluated_at < steps <= step else self._evaluation
-        age = f"evaluated at step {evaluated_at:,}" if latest and evaluated_at < step else ""
+        last_eval = {} if evaluated_at < steps <= step else self._evaluation
+        eval_note = f"evaluated at step {evaluated_at:,}" if last_eval and evaluated_at < step else ""
         if self._bar is None:
-            count = f"{step:,} of {steps:,}" if steps else f"{step:,}"
-            evaluation = format_evaluation(latest) if latest else ""
-            parts = [f"{count} steps{self._host_suffix}", loss and f"train {loss}", speed, evaluation, age]
+            step_text = f"{step:,} of {steps:,}" if steps else f"{step:,}"
+            evaluation = format_evaluation(last_eval) if last_eval else ""
+            parts = [
+                f"{step_text} steps{self._host_suffix}",
+                loss and f"train {loss}",
+                speed_text,
+                evaluation,
+                eval_note,
+            ]
             self.say(", ".join(filter(None, parts)))
             return
-        tests = [f"test {metric}" for metric in _test_metrics(latest)]
-        job = f"{self._plan.method_traits.method} x{self._workers}{self._host_suffix}"
-        parts = [self._describe_time(now, completed), loss, *tests[:1], speed, *tests[1:], age, job]
+        test_texts = [f"test {metric}" for metric in _test_metrics(last_eval)]
+        job_label = f"{self._plan.method_traits.method} x{self._workers}{self._host_suffix}"
+        parts = [
+            self._describe_time(now, steps_done),
+            loss,
+            *test_texts[:1],
+            speed_text,
+            *test_texts[1:],
+            eval_note,
+            job_label,
+        ]
         self._bar.ncols = columns = _terminal_width()
         self._bar.bar_format = bar_format(step, steps, parts, columns)
         self._bar.total = steps or None
@@ -162,7 +177,7 @@ class ProgressBar:
             tqdm.write(text, file=sys.stderr)
 
     def in_background(self) -> Self:
-        """Update the display from a thread."""
+        """Start a background thread that refreshes the progress bar."""
         self._thread = threading.Thread(target=self._refresh_loop, name="gosgd-progress", daemon=True)
         self._thread.start()
         return self
@@ -182,9 +197,9 @@ class ProgressBar:
         with contextlib.suppress(OSError):
             summary = self._plan.directory.read_summary()
             is_complete = summary is not None and not summary["interrupted"] and self._total
-            end = summary["steps"] * self._workers if summary and summary.get("stopped_early") else self._total
+            final_steps = summary["steps"] * self._workers if summary and summary.get("stopped_early") else self._total
             # The step counters may already have been deleted with the shared-memory directory.
-            self._draw(time.monotonic(), end if is_complete else self._position())
+            self._draw(time.monotonic(), final_steps if is_complete else self._position())
             self._bar.close()
 
     def __enter__(self) -> Self:
@@ -201,15 +216,15 @@ def _terminal_width() -> int:
 
 def bar_format(step: int, steps: int, parts: Sequence[str], columns: int) -> str:
     """Build a tqdm `bar_format` with the step count, a fixed-width bar, and as many leading `parts` as fit."""
-    total = f"{steps:,}"
-    count = f"{step:>{len(total)},}/{total} steps" if steps else f"{step:,} steps"
-    width = max(10, columns // 7)
-    free_columns = columns - len(f"{count} |{'':{width}}| " if steps else f"{count} ")
-    shown = list(filter(None, parts))
-    while shown and len(", ".join(shown)) > free_columns:
-        shown.pop()
-    text = ", ".join(shown).replace("{", "{{").replace("}", "}}")
-    return f"{count} |{{bar:{width}}}| {text}" if steps else f"{count} {text}"
+    total_text = f"{steps:,}"
+    step_text = f"{step:>{len(total_text)},}/{total_text} steps" if steps else f"{step:,} steps"
+    bar_width = max(10, columns // 7)
+    free_columns = columns - len(f"{step_text} |{'':{bar_width}}| " if steps else f"{step_text} ")
+    visible_parts = list(filter(None, parts))
+    while visible_parts and len(", ".join(visible_parts)) > free_columns:
+        visible_parts.pop()
+    text = ", ".join(visible_parts).replace("{", "{{").replace("}", "}}")
+    return f"{step_text} |{{bar:{bar_width}}}| {text}" if steps else f"{step_text} {text}"
 
 
 def _format_loss(loss: float | None) -> str:
@@ -218,13 +233,13 @@ def _format_loss(loss: float | None) -> str:
     return f"loss {number(loss, '.4f')}" if math.isfinite(loss) else "loss not finite"
 
 
-def format_evaluation(line: dict[str, Any]) -> str:
+def format_evaluation(record: dict[str, Any]) -> str:
     """Format one line of `metrics.jsonl`."""
-    return f"test {', '.join(_test_metrics(line))}"
+    return f"test {', '.join(_test_metrics(record))}"
 
 
-def _test_metrics(line: dict[str, Any]) -> list[str]:
-    metrics = {name.removeprefix("test_"): value for name, value in line.items() if name.startswith("test_")}
+def _test_metrics(record: dict[str, Any]) -> list[str]:
+    metrics = {name.removeprefix("test_"): value for name, value in record.items() if name.startswith("test_")}
     return [
         f"{name.replace('_', ' ')} {'not finite' if value is None else format(value, metric_format(name))}"
         for name, value in metrics.items()
@@ -246,18 +261,20 @@ def _monitor_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
     if best := summary.get("best"):
         name = best["metric"]
         value = number(best["metrics"][name], metric_format(name))
-        subset = f" on up to {best['eval_samples']:,} samples" if best["eval_samples"] else ""
-        rows.append((f"best {name.replace('_', ' ')}", f"{value}{subset} at step {best['step']:,}, saved in best/"))
+        subset_note = f" on up to {best['eval_samples']:,} samples" if best["eval_samples"] else ""
+        rows.append(
+            (f"best {name.replace('_', ' ')}", f"{value}{subset_note} at step {best['step']:,}, saved in best/")
+        )
     if summary.get("stopped_early"):
         rows.append(("stopped early", f"patience {summary['patience']}"))
     return rows
 
 
 def _mass_rows(summary: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return summary rows for GoSGD's push-sum mass, only if mass was lost or does not sum to 1."""
+    """Return summary rows about GoSGD's push-sum weights, if any were lost in failures or they do not sum to 1."""
     rows = []
-    if lost := summary.get("mass_lost"):
-        rows.append(("lost in failures", f"{100 * lost:.3g}% of the workers' averaging weights"))
+    if lost_fraction := summary.get("mass_lost"):
+        rows.append(("lost in failures", f"{100 * lost_fraction:.3g}% of the workers' averaging weights"))
     if summary["mass_total"] not in (None, 1):
         rows.append(("averaging weights", f"sum to {summary['mass_total']:.6f} instead of 1"))
     return rows
@@ -268,26 +285,26 @@ def _format_metrics(metrics: dict[str, Any]) -> dict[str, str]:
 
 
 def _format_coverage(coverage: Coverage) -> str:
-    workers, missing = coverage["workers"], coverage["missing"]
-    if not missing:
+    workers, missing_ranks = coverage["workers"], coverage["missing"]
+    if not missing_ranks:
         return pluralize(workers, "worker")
-    ranks = clip(", ".join(map(str, missing)), 40)
-    return f"only {workers} of {workers + len(missing)} workers (missing ranks: {ranks})"
+    ranks = clip(", ".join(map(str, missing_ranks)), 40)
+    return f"only {workers} of {workers + len(missing_ranks)} workers (missing ranks: {ranks})"
 
 
 def format_summary(summary: dict[str, Any], where: Path) -> str:
     """Format the contents of `final/summary.json`."""
     metrics = task_metrics(summary)
-    local = {
+    local_metrics = {
         name: metrics[f"local_{name}"] for name in metrics if "eval_local" in summary and f"local_{name}" in metrics
     }
-    for name in local:
+    for name in local_metrics:
         del metrics[f"local_{name}"]
     metric_rows = _format_metrics(metrics)
     if summary.get("diverged"):
         metric_rows["loss"] = "not finite (diverged); lower optimizer.lr or set train.clip"
     directory = RunDirectory(where)
-    after_exchange = read_last_line(directory.metrics).get("consensus_error_after_exchange")
+    post_exchange_error = read_last_line(directory.metrics).get("consensus_error_after_exchange")
     rows = [
         ("method", summary["method"]),
         ("workers", str(summary["workers"])),
@@ -298,22 +315,22 @@ def format_summary(summary: dict[str, Any], where: Path) -> str:
         *_time_rows(summary),
         *_mass_rows(summary),
         ("consensus error", number(summary["consensus_error"], ".3e")),
-        ("after the exchange", number(after_exchange, ".3e")),
+        ("after the exchange", number(post_exchange_error, ".3e")),
         ("run directory", str(where)),
     ]
     if summary["method"] == "none" and not summary["steps"]:  # a user script whose steps were not tracked
         rows = [row for row in rows if row[0] in ("workers", "run directory")]
-    rows = [row for row in rows if row[1] != "-" or row[0] in metric_rows]  # hide values that a script omits
+    rows = [row for row in rows if row[1] != "-" or row[0] in metric_rows]  # hide rows without a value, except metrics
     layers_note = " with the local layers of worker 0" if directory.local_layers.is_dir() else ""
-    split = f"{summary.get('held_out', 'held-out')} data"
-    title = f"consensus model{layers_note} on {split}" if metric_rows else "result"
+    split_label = f"{summary.get('held_out', 'held-out')} data"
+    title = f"consensus model{layers_note} on {split_label}" if metric_rows else "result"
     if "pooled_sets" in summary:
         title += f", pooled over {_format_coverage(summary['pooled_sets'])}"
-        split = f"their own {split}"
-    text = format_shards(directory, split)
+        split_label = f"their own {split_label}"
+    text = format_shards(directory, split_label)
     if "eval_local" in summary:
-        mean = "sample-weighted mean" if "pooled_sets" in summary else "mean"
-        text += f"local models on {split}, {mean} of {_format_coverage(summary['eval_local'])}\n"
-        local_rows = [(f"local {name}", value) for name, value in _format_metrics(local).items()]
+        mean_label = "sample-weighted mean" if "pooled_sets" in summary else "mean"
+        text += f"local models on {split_label}, {mean_label} of {_format_coverage(summary['eval_local'])}\n"
+        local_rows = [(f"local {name}", value) for name, value in _format_metrics(local_metrics).items()]
         text += textwrap.indent(table(local_rows, left=2), "  ") + "\n" if local_rows else ""
     return f"{text}{title}\n" + textwrap.indent(table(rows, left=2), "  ")

@@ -9,8 +9,7 @@ from gosgd.launch.output import metric_format, number, table
 from gosgd.trainers.run_files.run_directory import RunDirectory
 from gosgd.trainers.run_files.shard_records import read_results
 
-_MAX_STEP_IMBALANCE = 1.5
-"""Warn if one data shard gets more than this many times the steps of another."""
+_MAX_STEP_IMBALANCE = 1.5  # warn if one data shard gets more than this many times the steps of another
 _MAX_ROWS = 8
 
 
@@ -19,10 +18,10 @@ def format_shards(directory: RunDirectory, split: str = "held-out data") -> str:
     results = read_results(directory)
     if not results:
         return ""
-    names = list(dict.fromkeys(name for result in results for name in result.metrics))
-    formats = [",.0f", ".1%", *map(metric_format, names)]
+    metric_names = list(dict.fromkeys(name for result in results for name in result.metrics))
+    formats = [",.0f", ".1%", *map(metric_format, metric_names)]
     values: dict[str, list[float | None]] = {
-        str(rank): [result.samples, result.step_share, *map(result.metrics.get, names)]
+        str(rank): [result.samples, result.step_share, *map(result.metrics.get, metric_names)]
         for rank, result in enumerate(results)
     }
     heading = "worker"
@@ -34,9 +33,9 @@ def format_shards(directory: RunDirectory, split: str = "held-out data") -> str:
             "median": [median(column) if column else None for column in columns],
             "max": [max(column, default=None) for column in columns],
         }
-    rows = [[heading, "samples", "share of steps", *(name.replace("_", " ") for name in names)]]
+    rows = [[heading, "samples", "share of steps", *(name.replace("_", " ") for name in metric_names)]]
     rows += [[label, *map(number, row, formats)] for label, row in values.items()]
-    title = f"data shards, and local models on {split}" if names else "data shards"
+    title = f"data shards, and local models on {split}" if metric_names else "data shards"
     text = f"{title}\n{textwrap.indent(table(rows), '  ')}\n"
     step_fractions = [result.step_share for result in results if result.step_share is not None]
     if step_fractions and max(step_fractions) > _MAX_STEP_IMBALANCE * min(step_fractions):

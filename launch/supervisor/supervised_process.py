@@ -18,11 +18,9 @@ from gosgd.launch.supervisor.restart_policy import RestartPolicy
 from gosgd.utils.atomic_files import write_atomically
 
 _KILL_TIMEOUT_S = 5.0
-_LOG_TAIL_BYTES = 1 << 20
-"""Bytes that are read from the end of a log. The whole log of a long job may not fit into the memory."""
+_LOG_TAIL_BYTES = 1 << 20  # only the end of a log is read, because the whole log may not fit in memory
 
-ATTEMPT_ENV = "GOSGD_ATTEMPT"
-"""Environment variable with the number of times that this supervisor has restarted the worker."""
+ATTEMPT_ENV = "GOSGD_ATTEMPT"  # the number of times that the supervisor has restarted the worker
 
 
 class Logs:
@@ -33,8 +31,8 @@ class Logs:
 
     def __init__(self, folder: Path, name: str) -> None:
         # Continue from the highest attempt number, because the run may be resumed with some folders deleted.
-        numbers = [path.name.removeprefix("attempt-") for path in (folder / name).glob("attempt-*")]
-        attempt = max((int(number) for number in numbers if number.isdecimal()), default=-1) + 1
+        attempts = [path.name.removeprefix("attempt-") for path in (folder / name).glob("attempt-*")]
+        attempt = max((int(number) for number in attempts if number.isdecimal()), default=-1) + 1
         self.folder = folder / name / f"attempt-{attempt}"
         self.stdout = self.folder / "stdout.log"
         self.stderr = self.folder / "stderr.log"
@@ -42,7 +40,7 @@ class Logs:
             self.folder.mkdir(parents=True)
             for path in (self.stdout, self.stderr):
                 path.touch()
-        except OSError:  # the job continues on a full disk
+        except OSError:  # a full disk must not stop training
             self.stdout = Path(os.devnull)
             self.stderr = Path(os.devnull)
 
@@ -62,15 +60,6 @@ class WorkerProcess:
     Args:
         rank: the worker's rank, or None for the parameter server.
         placement: the worker's devices and CPUs. By default its local rank equals its rank.
-
-    Attributes:
-        attempt: number of restarts, or -1 before the first start.
-        due: monotonic time of the next scheduled start.
-        done: whether the process will not be started again.
-        began: Unix timestamp of the last start.
-        pid: PID of the running process, or None once `poll` has returned the exit code.
-        fallback: extra arguments added after an earlier failure, if any.
-        cause: the cause of the last failure as a message suffix; empty if unknown.
     """
 
     def __init__(
@@ -88,25 +77,25 @@ class WorkerProcess:
         self._fork_server = fork_server
         self.restart_policy = RestartPolicy(plan.limits.restarts)
         self.name = "the server" if rank is None else f"worker {rank}"
-        self.attempt = -1
-        self.due = 0.0
-        self.done = False
-        self.began = 0.0
+        self.attempt = -1  # number of restarts, or -1 before the first start
+        self.due = 0.0  # monotonic time of the next scheduled start
+        self.done = False  # True once the process will not be started again
+        self.began = 0.0  # Unix timestamp of the last start
         self.logs: Logs | None = None
-        self.pid: int | None = None
-        self.fallback: Fallback | None = None
-        self.cause = ""
+        self.pid: int | None = None  # None unless the process is running
+        self.fallback: Fallback | None = None  # extra arguments added after an earlier failure
+        self.cause = ""  # appended to the message about the last failure; empty if unknown
 
     @property
     def running(self) -> bool:
         """Whether the process was alive at the last `poll`."""
         return self.pid is not None
 
-    def reassign(self, plan: JobSpec, job: ShmDirectory, due: float) -> None:
-        """Forget the previous process, and schedule a start in a new job at time `due`."""
+    def reassign(self, plan: JobSpec, job: ShmDirectory, start_time: float) -> None:
+        """Forget the previous process, and schedule a start in a new job at time `start_time`."""
         self._plan = plan
         self._job = job
-        self.due = due
+        self.due = start_time
         self.done = False
         self.pid = None
 
@@ -124,7 +113,7 @@ class WorkerProcess:
             with contextlib.suppress(ProcessLookupError):
                 os.sched_setaffinity(self.pid, self._placement.processors)
         self.restart_policy.started(time.monotonic())
-        with contextlib.suppress(OSError):  # the job continues on a full disk
+        with contextlib.suppress(OSError):  # a full disk must not stop training
             path = directory.pid_file(self.rank)
             write_atomically(path, lambda temp_path: temp_path.write_text(f"{self.pid}\n"), flush=False)
 
@@ -155,11 +144,11 @@ class WorkerProcess:
             return None
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, signal.SIGKILL)  # kill the group before reaping, while the PID cannot be reused
-        code = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        exit_code = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
         self.pid = None
         with contextlib.suppress(OSError):
             self._plan.directory.pid_file(self.rank).unlink(missing_ok=True)
-        return code
+        return exit_code
 
     def terminate(self) -> None:
         """Request a graceful shutdown. DataLoader workers are not signaled, because the current step needs them."""

@@ -42,15 +42,12 @@ from gosgd.utils.errors import UserError
 from gosgd.utils.usable_processors import oversubscription_factor
 
 _POLL_S = 0.05
-_STOP_NOTICE_DELAY_S = 5.0
-"""Time after which the user is told which processes are still saving."""
-_STOP_TIMEOUT_S = 10.0
-"""Timeout for processes to exit after a job error, before they are killed."""
+_STOP_NOTICE_DELAY_S = 5.0  # during shutdown, delay before listing the processes that are still checkpointing
+_STOP_TIMEOUT_S = 10.0  # time for processes to exit after a job error, before they are killed
 _FINAL_SAVE_TIMEOUT_S = 600.0
 """Timeout for the parameter server to save the final central weights, or for a deadlocked script to save its model."""
 _SHOWN_LOG_LINES = 12
-_DISK_OVERHEAD_BYTES = 2**20
-"""Bytes that a run without checkpoints writes in addition to the final model."""
+_DISK_OVERHEAD_BYTES = 2**20  # disk space that a run without checkpoints needs in addition to the final model
 _RESTART_FROM_SCRATCH_LIMIT_S = 60.0
 """A job without checkpoints starts again from the beginning only if it has run for less than this."""
 
@@ -144,7 +141,7 @@ class Supervisor:
         return code
 
     def _wait_for_fork_server(self) -> None:
-        """Wait before creating the job's files: if the launcher is killed, only running workers can remove them."""
+        """Wait for the fork server before creating any files, which would leak if the launcher were killed now."""
         if self.plan.accelerators:
             self._fork_server.close()
             # Validation may have built the user's model on the GPU, so release the caching allocator's memory.
@@ -156,7 +153,7 @@ class Supervisor:
 
     def _enter_job(self) -> None:
         self._job = self._membership.enter()
-        if self.plan.shared_memory:  # validation has already warned if this falls back to the temporary directory
+        if self.plan.shared_memory:  # 0 means that the required size is unknown
             choose_tensor_directory(self.plan.shared_memory, self._job)
         self._view = JobView.open(self._job)
         self._started: list[WorkerId] = []
@@ -170,7 +167,7 @@ class Supervisor:
         self.plan = dataclasses.replace(self.plan, environment=environment)
         self._workers = [self._process(rank) for rank in self._membership.ranks]
         servers = [self._process(None) for _ in range(self._membership.servers)]
-        # Poll servers last, so that a worker failure caused by a server failure is never seen without its cause.
+        # Poll parameter servers last, so that a server crash is detected no later than the worker crashes it causes.
         self._processes = [*self._workers, *servers]
         self._callback.prepare(self._job)
         with ProgressBar(self.plan, self._job) as self._progress:
@@ -191,8 +188,6 @@ class Supervisor:
         placement = None if rank is None else self._membership.placement(rank)
         return WorkerProcess(rank, self.plan, self._job, self._fork_server, placement)
 
-    # ---- while the job runs
-
     def _watch(self) -> None:
         while not self._has_ended():
             for line in self._membership.news():
@@ -211,7 +206,7 @@ class Supervisor:
                 self._abort_on_deadlock()
             self._callback.poll(self._workers)
             time.sleep(_POLL_S * self._hang_timeouts.overload)
-        self._stop(_FINAL_SAVE_TIMEOUT_S)  # the server ends by itself when all workers have left
+        self._stop(_FINAL_SAVE_TIMEOUT_S)  # the parameter server saves and exits once all workers have left
 
     def _notify_workers_started(self) -> None:
         worker_ids = self._view.members()
@@ -234,17 +229,17 @@ class Supervisor:
                 worker.poll()
             self._look_for_hangs()
         self._stop(0.0)
-        saved = (
+        save_status = (
             f"the model is saved in {self._hang_detector.saved}"
             if self._hang_detector.saved
             else "no model has been saved"
         )
-        raise RunFailedError(f"the job has ended in a deadlock; {saved}")
+        raise RunFailedError(f"the job has ended in a deadlock; {save_status}")
 
     def _start_due_processes(self) -> None:
         for process in self._processes:
-            waiting = not (process.done or process.running or self.interrupted)
-            if waiting and time.monotonic() >= process.due:
+            needs_start = not (process.done or process.running or self.interrupted)
+            if needs_start and time.monotonic() >= process.due:
                 process.start()
                 if process.attempt:
                     self._log_event("restart", process)
@@ -263,16 +258,16 @@ class Supervisor:
             elif process.rank is not None:
                 step = self._progress.step()
                 process.cause = self._crash_analyzer.explain(self._job, process.rank, code, step, process.output())
-        return [entry for entry in exits if not entry.process.done]
+        return [process_exit for process_exit in exits if not process_exit.process.done]
 
     def _check_departure(self, worker: WorkerProcess, rank: int) -> None:
-        """Report a worker that left on a signal before the job ended."""
-        joined = self._view.has_joined(rank)
-        if joined and not self._view.left_early(rank):
+        """If a cleanly exited worker was stopped by a signal before training ended, log that it left the job."""
+        has_joined = self._view.has_joined(rank)
+        if has_joined and not self._view.left_early(rank):
             return
         self._log_event("leave", worker)
         self._progress.say(f"{worker.name} left")
-        if not joined:
+        if not has_joined:
             self._continue_without_initial_worker(rank)
 
     def _continue_without_initial_worker(self, rank: int) -> None:
@@ -294,13 +289,11 @@ class Supervisor:
             return False
         return True
 
-    # ---- failures
-
     def _handle_failures(self, failures: list[ProcessExit]) -> None:
         """Restart the processes that failed, or end the job."""
         for process, code in failures:
-            cause = {"signal": -code} if code < 0 else {"exit_code": code}
-            self._log_event("failure", process, **cause)
+            exit_details = {"signal": -code} if code < 0 else {"exit_code": code}
+            self._log_event("failure", process, **exit_details)
         self._raise_on_invalid_input(failures)
         if divergence := reported_divergence(self._job):  # a restart would diverge again
             raise RunDivergedError(divergence)
@@ -309,22 +302,22 @@ class Supervisor:
                 raise self._run_failed(
                     failure, "the same error occurred again at the same step, so no restart can help"
                 )
-        first = min(failures, key=_root_cause_sort_key)
-        servers = [entry for entry in failures if entry.process.rank is None]
-        situation = Failure(
-            of_server=bool(servers),
+        root_cause = min(failures, key=_root_cause_sort_key)
+        server_failures = [process_exit for process_exit in failures if process_exit.process.rank is None]
+        failure_context = Failure(
+            of_server=bool(server_failures),
             others_run=any(worker.running for worker in self._workers),
             job_is_ending=self._view.is_ending(),
             has_final_model=self._has_final_model(),
         )
         try:
-            reaction = self.plan.method_traits.react(situation)
+            reaction = self.plan.method_traits.react(failure_context)
         except JobCannotContinueError as error:
-            raise self._run_failed(servers[0] if servers else first, str(error)) from None
+            raise self._run_failed(server_failures[0] if server_failures else root_cause, str(error)) from None
         if reaction is Reaction.FINISH:
-            self._finish(first)
+            self._finish(root_cause)
         elif reaction is Reaction.RESTART_ALL:
-            self._restart_all(first)
+            self._restart_all(root_cause)
         elif reaction is Reaction.CONTINUE:
             for failure in failures:
                 self._postpone_restart(failure)
@@ -335,7 +328,7 @@ class Supervisor:
     def _raise_on_invalid_input(self, failures: list[ProcessExit]) -> None:
         """Raise a `UserError` if a process reported invalid input on its first attempt."""
         for process, code in failures:
-            if code == INVALID_INPUT and process.attempt == 0:  # on a restart, the input was already accepted once
+            if code == INVALID_INPUT and process.attempt == 0:  # a restarted process already passed validation once
                 reason = last_message("\n".join(process.output()))
                 self._discard_run_dir = bool(reason) and not self._progress.step()  # free the run directory for a retry
                 raise UserError(reason or f"{process.name} failed to start")
@@ -355,28 +348,28 @@ class Supervisor:
         """Restart all workers from their latest common checkpoint, or from scratch if there is none."""
         policy = self._workers[0].restart_policy
         now = time.monotonic()
-        fatal = f"a {self.plan.method_traits.method} job cannot continue without it"
-        delay = policy.failed(now, self._progress.step())
-        if delay is None:
-            raise self._run_failed(failure, f"{fatal}, and {self._restart_limit_message()}")
+        reason = f"a {self.plan.method_traits.method} job cannot continue without it"
+        delay_s = policy.failed(now, self._progress.step())
+        if delay_s is None:
+            raise self._run_failed(failure, f"{reason}, and {self._restart_limit_message()}")
         step = self.plan.newest_common_step()
         if step is None and time.time() - self._workers[0].began > _RESTART_FROM_SCRATCH_LIMIT_S:
             raise self._run_failed(
-                failure, f"{fatal}, and has no checkpoints ({self.plan.setting('checkpoint_every')})"
+                failure, f"{reason}, and has no checkpoints ({self.plan.setting('checkpoint_every')})"
             )
         self._log_event("restart_all", failure.process)
-        since = "from the beginning" if step is None else f"from step {step}"
-        self._progress.say(f"{failure}; all workers restart {since}, {policy.used}{_describe_delay(delay)}")
+        resume_text = "from the beginning" if step is None else f"from step {step}"
+        self._progress.say(f"{failure}; all workers restart {resume_text}, {policy.used}{_describe_delay(delay_s)}")
         self._stop(0.0)
-        self._begin_new_job(now + delay)
+        self._begin_new_job(now + delay_s)
 
-    def _begin_new_job(self, due: float) -> None:
+    def _begin_new_job(self, start_time: float) -> None:
         """Create a new job that resumes the run, and schedule the stopped workers to start in it."""
         self._membership.leave()
         self._enter_job()
         self.plan = dataclasses.replace(self.plan, resume=True)
         for worker in self._workers:
-            worker.reassign(self.plan, self._job, due)
+            worker.reassign(self.plan, self._job, start_time)
         self._progress.follow(self._job)
         self._callback.prepare(self._job)
 
@@ -384,19 +377,19 @@ class Supervisor:
         """Schedule the restart of one process, unless it has failed too often."""
         process = failure.process
         now = time.monotonic()
-        delay = process.restart_policy.failed(now, self._progress.step(), self._was_killed_in_training(failure))
-        if delay is None and self._can_continue_without(failure):
+        delay_s = process.restart_policy.failed(now, self._progress.step(), self._was_killed_in_training(failure))
+        if delay_s is None and self._can_continue_without(failure):
             self._give_up(failure)
             return
-        if delay is None:
+        if delay_s is None:
             raise self._run_failed(failure, self._restart_limit_message())
-        process.due = now + delay
-        text = f"{failure}; {process.restart_policy.used}{_describe_delay(delay)}"
+        process.due = now + delay_s
+        message = f"{failure}; {process.restart_policy.used}{_describe_delay(delay_s)}"
         if process.fallback is None:
             process.fallback = self.plan.fallback(process.output())
             if process.fallback is not None:
-                text += f", {process.fallback.description}"
-        self._progress.say(text)
+                message += f", {process.fallback.description}"
+        self._progress.say(message)
 
     def _was_killed_in_training(self, failure: ProcessExit) -> bool:
         """Return whether a signal killed the worker after it had taken steps. Call only once per failure."""
@@ -418,11 +411,11 @@ class Supervisor:
         """Return whether the job can continue, or has ended, without this process."""
         if not self.plan.method_traits.can_spare_a_worker():
             return False
-        others_train = any(not other.done for other in self._workers if other is not process)
-        return others_train or self._has_final_model()
+        others_training = any(not other.done for other in self._workers if other is not process)
+        return others_training or self._has_final_model()
 
     def _give_up(self, failure: ProcessExit) -> None:
-        """Continue without a worker that has no restart left, for example because its model was changed."""
+        """Continue training without a worker that has used up its restarts."""
         worker = failure.process
         worker.done = True
         if worker.rank is not None and not self._view.has_joined(worker.rank):
@@ -439,33 +432,35 @@ class Supervisor:
         assert process.logs is not None
         for line in process.output()[-_SHOWN_LOG_LINES:]:
             self._progress.say(f"{process.name} | {line}")
-        text = f"{failure}; {reason}; its log: {process.logs.stderr}"
-        free = self.plan.directory.free_bytes()
-        if free is not None and free < 4 * self.plan.parameters + _DISK_OVERHEAD_BYTES:
-            text += f"; {free:,} bytes are free on the disk of {self.plan.directory.path}"
-        return RunFailedError(text)
+        message = f"{failure}; {reason}; its log: {process.logs.stderr}"
+        free_bytes = self.plan.directory.free_bytes()
+        if free_bytes is not None and free_bytes < 4 * self.plan.parameters + _DISK_OVERHEAD_BYTES:
+            message += f"; {free_bytes:,} bytes are free on the disk of {self.plan.directory.path}"
+        return RunFailedError(message)
 
     def _log_event(self, event: str, process: WorkerProcess, **details: int) -> None:
-        source = {"server": 0} if process.rank is None else {"worker": process.rank}
-        line: dict[str, Any] = {"time": time.time(), "event": event, **source, "attempt": process.attempt}
+        process_field = {"server": 0} if process.rank is None else {"worker": process.rank}
+        record: dict[str, Any] = {"time": time.time(), "event": event, **process_field, "attempt": process.attempt}
         try:
-            append_line(self.plan.directory.path / "events.jsonl", json.dumps(line | details))
-        except OSError as error:  # the job continues on a full disk
+            append_line(self.plan.directory.path / "events.jsonl", json.dumps(record | details))
+        except OSError as error:  # a full disk must not stop training
             self._progress.say(f"events.jsonl: {event} of {process.name} not written: {error.strerror}")
-
-    # ---- stopping
 
     def _shut_down_gracefully(self) -> None:
         """Shut down gracefully after a signal, and record which processes failed to save a checkpoint."""
         grace_s = self.plan.limits.grace_s
-        codes = self._stop(grace_s)
-        killed = ", ".join(process.name for process, code in codes.items() if code is None)
-        if killed:
-            limit = f"{self.plan.setting('grace_s')} = {grace_s:g} s"
-            self._checkpoint_failures.append(f"{killed}: killed after not exiting within {limit} of the signal")
-        for process, code in codes.items():
-            joined = process.rank is not None and self._view.has_joined(process.rank)  # if not, it has no state to save
-            if joined and code and code != -signal.SIGTERM:
+        exit_codes = self._stop(grace_s)
+        killed_names = ", ".join(process.name for process, code in exit_codes.items() if code is None)
+        if killed_names:
+            limit_text = f"{self.plan.setting('grace_s')} = {grace_s:g} s"
+            self._checkpoint_failures.append(
+                f"{killed_names}: killed after not exiting within {limit_text} of the signal"
+            )
+        for process, code in exit_codes.items():
+            has_joined = process.rank is not None and self._view.has_joined(
+                process.rank
+            )  # if not, it has no state to save
+            if has_joined and code and code != -signal.SIGTERM:
                 self._checkpoint_failures.append(
                     f"{ProcessExit(process, code)} before it had saved a checkpoint, see its log"
                 )
@@ -476,37 +471,42 @@ class Supervisor:
         Returns:
             The exit code of each process that was running, or None if it was killed.
         """
-        running = [process for process in self._processes if process.running]
-        codes: dict[WorkerProcess, int | None] = dict.fromkeys(running)
-        for process in running:
+        live_processes = [process for process in self._processes if process.running]
+        exit_codes: dict[WorkerProcess, int | None] = dict.fromkeys(live_processes)
+        for process in live_processes:
             process.terminate()
         start_time = time.monotonic()
         repeated = self._interruption.repeated
-        notified = False
-        while running and time.monotonic() - start_time < timeout_s and self._interruption.repeated == repeated:
+        notice_shown = False
+        while live_processes and time.monotonic() - start_time < timeout_s and self._interruption.repeated == repeated:
             time.sleep(0.02)
-            codes |= {process: process.poll() for process in running}
-            running = [process for process in running if codes[process] is None]
-            if running and self.interrupted and not notified and time.monotonic() - start_time > _STOP_NOTICE_DELAY_S:
-                notified = True
-                names = ", ".join(process.name for process in running)
+            exit_codes |= {process: process.poll() for process in live_processes}
+            live_processes = [process for process in live_processes if exit_codes[process] is None]
+            if (
+                live_processes
+                and self.interrupted
+                and not notice_shown
+                and time.monotonic() - start_time > _STOP_NOTICE_DELAY_S
+            ):
+                notice_shown = True
+                names = ", ".join(process.name for process in live_processes)
                 self._progress.say(
                     f"{names}: shutting down, with up to {timeout_s:.0f} s to save a checkpoint; a second Ctrl-C or"
                     " SIGTERM kills the remaining processes immediately"
                 )
         # Kill all processes before waiting for any, so that the kernel frees their memory in parallel.
-        for process in running:
+        for process in live_processes:
             process.kill(wait=False)
-        for process in running:
+        for process in live_processes:
             process.kill(wait=True)
-        return codes
+        return exit_codes
 
 
 def _root_cause_sort_key(failure: ProcessExit) -> tuple[bool, float]:
     """Sort key that puts the likely root cause first: killed processes, then the process whose log ends earliest."""
     logs = failure.process.logs
-    last_output = logs.stderr.stat().st_mtime if logs is not None and logs.stderr.exists() else 0.0
-    return failure.code > 0, last_output
+    last_log_time = logs.stderr.stat().st_mtime if logs is not None and logs.stderr.exists() else 0.0
+    return failure.code > 0, last_log_time
 
 
 def _describe_delay(seconds: float) -> str:

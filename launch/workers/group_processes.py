@@ -37,13 +37,11 @@ from gosgd.launch.process_setup import (
 from gosgd.launch.supervisor.exit_message import describe_exit
 from gosgd.launch.supervisor.job_spec import Command
 
-_SHARD_ENV = "GOSGD_SHARD"
-"""Environment variable with a process's index within its worker, the process count, and a launch ID."""
+_SHARD_ENV = "GOSGD_SHARD"  # holds a process's index within its worker, the process count, and a launch ID
 _SHUTDOWN_TIMEOUT_S = 60.0
 _TRACEBACK_GRACE_S = 10.0
 """After a child process dies, how long to wait for this process to raise its own error with a traceback."""
-_EXIT_CODE_TIMEOUT_S = 0.5
-"""How long to wait for a killed process's exit code after its connections have closed."""
+_EXIT_CODE_TIMEOUT_S = 0.5  # how long to wait for a killed process's exit code after its connections have closed
 _log = logging.getLogger("gosgd")
 
 
@@ -100,15 +98,15 @@ def group_processes(count: int, job: Job, command: Command) -> Iterator[Job]:
 
 def _watch_child(index: int, process: subprocess.Popen[bytes], shutting_down: threading.Event, job: Job) -> None:
     """End this process if another process of the worker fails: a collective operation may wait for it forever."""
-    code = process.wait()
-    if code and not shutting_down.is_set():
-        _log.error("process %d of this worker %s", index, describe_exit(code))
+    exit_code = process.wait()
+    if exit_code and not shutting_down.is_set():
+        _log.error("process %d of this worker %s", index, describe_exit(exit_code))
         if not shutting_down.wait(_TRACEBACK_GRACE_S):
-            _exit_with_child_status(code, job)
+            _exit_with_child_status(exit_code, job)
 
 
 def _propagate_kill_signal(processes: Sequence[subprocess.Popen[bytes]], job: Job) -> None:
-    """If a signal killed a child, die from the same signal: the local connection error is only a symptom."""
+    """If a signal killed a child, exit with the same signal, rather than with the connection error that it caused."""
     deadline = time.monotonic() + _EXIT_CODE_TIMEOUT_S
     while time.monotonic() < deadline and any(process.returncode is None for process in processes):
         time.sleep(0.01)
@@ -117,32 +115,32 @@ def _propagate_kill_signal(processes: Sequence[subprocess.Popen[bytes]], job: Jo
             _exit_with_child_status(process.returncode, job)
 
 
-def _was_killed(code: int) -> bool:
-    return code < 0 and -code not in SIGNALS
+def _was_killed(exit_code: int) -> bool:
+    return exit_code < 0 and -exit_code not in SIGNALS
 
 
-def _exit_with_child_status(code: int, job: Job) -> NoReturn:
+def _exit_with_child_status(exit_code: int, job: Job) -> NoReturn:
     """Exit after a child process has failed, re-raising the signal that killed it, if any.
 
     The launcher and torchrun see only this process, and must be able to distinguish an OOM kill from an exception.
     """
     if not job.supervised:
         job.directory.release()
-    if _was_killed(code):
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # only the child's core dump would show the cause
-        os.kill(os.getpid(), -code)
+    if _was_killed(exit_code):
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # do not dump core: the crash was in the child
+        os.kill(os.getpid(), -exit_code)
     os._exit(FAILED)
 
 
-def run_in_group(work: Callable[[Job], int]) -> NoReturn:
-    """Run `work` in a child started by `group_processes`, then exit with its return value.
+def run_in_group(main_fn: Callable[[Job], int]) -> NoReturn:
+    """Run `main_fn` in a child started by `group_processes`, then exit with its return value.
 
-    `work` receives the job with this process's shard, and sees the worker-level RANK, LOCAL_RANK and WORLD_SIZE.
-    The child dies with its parent, and ignores stop signals unless `work` handles them.
+    `main_fn` receives the job with this process's shard, and sees the worker-level RANK, LOCAL_RANK and WORLD_SIZE.
+    The child dies with its parent, and ignores stop signals unless `main_fn` handles them.
     """
-    code = FAILED
+    exit_code = FAILED
     restore_python_path()
-    with contextlib.suppress(OSError, AttributeError):  # not Linux
+    with contextlib.suppress(OSError, AttributeError):  # prctl exists only on Linux
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     try:
         if not is_orphaned():
@@ -153,12 +151,12 @@ def run_in_group(work: Callable[[Job], int]) -> NoReturn:
             logging.basicConfig(
                 format="%(asctime)s %(levelname)s %(message)s", level=logging.WARNING, stream=sys.stderr
             )
-            index, count, launch_id = os.environ[_SHARD_ENV].split()
-            job = Job.from_environment(Shard(int(index), int(count), start=launch_id))
+            index, group_size, launch_id = os.environ[_SHARD_ENV].split()
+            job = Job.from_environment(Shard(int(index), int(group_size), start=launch_id))
             # Datasets that shard by RANK must return the same samples in all processes of a worker.
             worker_env = {"RANK": job.rank, "LOCAL_RANK": job.local_rank, "WORLD_SIZE": job.workers}
             os.environ.update({name: str(number) for name, number in worker_env.items()})
-            code = work(job)
+            exit_code = main_fn(job)
     except Exception:
         traceback.print_exc()
-    end_process(code)
+    end_process(exit_code)

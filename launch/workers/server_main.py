@@ -21,7 +21,7 @@ from gosgd.launch.process_setup import (
 
 def main(arguments: Sequence[str]) -> int:
     """Serve the central weights until all workers have left, and return the exit code."""
-    run, job, *snapshots = arguments
+    run_dir, shm_dir, *snapshot_args = arguments
     restore_python_path()
     exit_when_launcher_dies()
     log_to_stderr()
@@ -29,14 +29,14 @@ def main(arguments: Sequence[str]) -> int:
     from gosgd.trainers.run_files.loggers import Metrics
     from gosgd.trainers.run_files.run_directory import RunDirectory
 
-    directory = RunDirectory(run)
-    folder = Path(*snapshots) if snapshots else directory.snapshots
+    directory = RunDirectory(run_dir)
+    snapshot_dir = Path(*snapshot_args) if snapshot_args else directory.snapshots
     metrics = Metrics(directory.server_folder() / "metrics.jsonl")
     try:
-        serve(job, SUPERVISOR_ENV in os.environ, folder, metrics.write)
+        serve(shm_dir, SUPERVISOR_ENV in os.environ, snapshot_dir, metrics.write)
     finally:
         metrics.close()
-        clean_up_after_launcher(directory.path)  # the server's lock kept the last worker from cleaning up
+        clean_up_after_launcher(directory.path)  # workers cannot delete shared memory while the server is using it
     return 0
 
 

@@ -19,20 +19,20 @@ from gosgd.launch.process_setup import (
 )
 
 
-def run_as_worker(work: Callable[[], int], run_directory: Path) -> NoReturn:
-    """Run `work` and exit with its return value. The process also exits on a stop signal or if its launcher dies."""
-    code = FAILED
+def run_as_worker(main_fn: Callable[[], int], run_directory: Path) -> NoReturn:
+    """Run `main_fn` and exit with its return value. The process also exits on a stop signal or if its launcher dies."""
+    exit_status = FAILED
     restore_python_path()
     exit_on_signals()
     try:
         with signals_blocked():
             exit_when_launcher_dies()
-        code = work()
+        exit_status = main_fn()
     except SystemExit as end:  # raised by user code, or by a stop signal outside the training loop
-        code = exit_code(end)
+        exit_status = exit_code(end)
     except BaseException:
         traceback.print_exc()
     finally:
-        signal.signal(signal.SIGUSR2, signal.SIG_IGN)  # a second signal would kill the interpreter during its exit
+        signal.signal(signal.SIGUSR2, signal.SIG_IGN)  # SLURM scripts resend SIGUSR2, which must not abort cleanup
         clean_up_after_launcher(run_directory)
-    end_process(code)
+    end_process(exit_status)

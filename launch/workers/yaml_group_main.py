@@ -21,17 +21,17 @@ from gosgd.trainers.trainer import Worker
 
 def main(arguments: Sequence[str]) -> NoReturn:
     """Train, then end this process. The arguments are `config.resolved.yaml`, 1 to resume or 0, and overrides."""
-    resolved, resume, *overrides = arguments
+    config_path, resume_flag, *overrides = arguments
 
     def train(job: Job) -> int:
         start_reporter(job)
         add_working_directory_to_path()
-        run = load(resolved, overrides, RunConfig).config
-        directory = RunDirectory(Path(resolved).parent)
+        run = load(config_path, overrides, RunConfig).config
+        directory = RunDirectory(Path(config_path).parent)
         if run.train.replicate > 1:
             run_ddp_follower(run, directory, job)
         else:
-            Worker(run, directory, job, resume == "1").work()
+            Worker(run, directory, job, resume_flag == "1").work()
         return DONE
 
     run_in_group(train)

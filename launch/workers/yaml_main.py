@@ -22,17 +22,17 @@ def main(arguments: Sequence[str]) -> NoReturn:
 
     The arguments are the run's `config.resolved.yaml`, 1 to resume or 0, and overrides.
     """
-    resolved, resume, *overrides = arguments
+    config_path, resume_flag, *overrides = arguments
 
     def train() -> int:
         with signals_blocked():
             add_working_directory_to_path()
             from gosgd.launch.workers.yaml_worker import train_worker
-        return train_worker(resolved, overrides, resume == "1")
+        return train_worker(config_path, overrides, resume_flag == "1")
 
     restore_standard_streams()
     with concise_deprecation_warnings():
-        run_as_worker(train, Path(resolved).parent)
+        run_as_worker(train, Path(config_path).parent)
 
 
 if __name__ == "__main__":

@@ -52,22 +52,22 @@ def train_worker(config: str, overrides: Sequence[str], resume: bool) -> int:
 
 
 def train_under_torchrun(run: RunConfig, directory: RunDirectory, job: Job, resume: bool, plan: JobSpec | None) -> int:
-    """Train without a supervisor, and return the exit code. Rank 0 has the plan, and shows progress and results."""
+    """Train without a supervisor, and return the exit code. Only rank 0 passes `plan`, and prints the progress."""
     if plan is None:
         return _train(run, directory, job, resume)[0]
-    view = JobView.open(job.directory)
+    job_view = JobView.open(job.directory)
     job = dataclasses.replace(job, server=("-m", "gosgd.launch.workers.server_main", str(directory.path)))
     local_workers = plan.method_traits.members_on_first_host(len(job.local_ranks), plan.workers)
     with ProgressBar(plan, job.directory, local_workers).in_background():
-        code, completed = _train(run, directory, job, resume)
-        if code != DONE or not completed:
-            return code
+        exit_code, completed = _train(run, directory, job, resume)
+        if exit_code != DONE or not completed:
+            return exit_code
         exit_on_signals()
-        # Wait for ranks that are still starting, as they will write the final model. The view covers only one host,
-        # and once the last worker removes the shared-memory directory, every rank looks as if it had never joined.
-        while job.hosts is None and job.directory.path.exists() and view.awaited_founders():
+        # Wait for ranks that are still starting, as the last rank writes the final model. This can be checked only in
+        # a single-host job, and only until the last worker removes the shared-memory directory.
+        while job.hosts is None and job.directory.path.exists() and job_view.awaited_founders():
             time.sleep(0.05)
-        while not all(view.dead(worker_id) for worker_id in view.members() if worker_id.rank != job.rank):
+        while not all(job_view.dead(worker_id) for worker_id in job_view.members() if worker_id.rank != job.rank):
             time.sleep(0.05)
     summary = directory.read_summary()  # written by the last worker to finish
     if summary is None and job.hosts is None:
@@ -93,7 +93,7 @@ def start_reporter(job: Job) -> Reporter | None:
 def _train(
     run: RunConfig, directory: RunDirectory, job: Job, resume: bool, overrides: Sequence[str] = ()
 ) -> tuple[int, bool]:
-    """Train. Returns the exit code, and whether training was completed."""
+    """Run the training loop, and return (exit code, whether training ran to completion)."""
     worker: Worker | None = None
     reporter: Reporter | None = None
     completed = True
@@ -111,10 +111,10 @@ def _train(
         print_message(str(error))
         return FAILED, False
     except Exception as error:
-        trained = worker is not None and worker.exchange.status.process_steps > 0
-        if reporter is not None and worker is not None and trained and in_users_code(error):
+        has_stepped = worker is not None and worker.exchange.status.process_steps > 0
+        if reporter is not None and worker is not None and has_stepped and in_users_code(error):
             reporter.note_error(error, worker.exchange.steps)
-        if (trained and not isinstance(error, ConfigError)) or not is_user_error(error):
+        if (has_stepped and not isinstance(error, ConfigError)) or not is_user_error(error):
             raise
         if job.supervised:
             traceback.print_exc()
