@@ -71,7 +71,7 @@ class Train(Config):
         monitor: keep the consensus model with the best held-out metric in best/, with optional early stopping.
     """
 
-    alternatives = ("steps", "epochs")
+    alternatives = ("steps", "epochs")  # mutually exclusive options
     steps: int | None = Field(default=None, ge=1)
     epochs: float | None = Field(default=None, gt=0)
     stop: Literal["each", "total"] = "total"
@@ -168,7 +168,7 @@ class RunOptions(Config):
 
     @property
     def capacity(self) -> int:
-        """Effective `max_workers`. The default is detected by value, because saved configs set every key explicitly."""
+        """Maximum number of workers: `max_workers`, which is raised to `workers` if it has its default value."""
         if self.max_workers != _DEFAULT_CAPACITY:
             return self.max_workers
         return max(self.workers, _DEFAULT_CAPACITY)
@@ -230,8 +230,8 @@ class RunConfig(Config):
     def _use_tokenizer_of_model(self) -> Self:
         data, model = self.data, self.model
         if isinstance(data, TextConfig) and isinstance(model, PretrainedConfig) and data.tokenizer is None:
-            trusted = data.trust_remote_code or model.trust_remote_code
-            data_config = data.model_copy(update={"tokenizer": model.path, "trust_remote_code": trusted})
+            trust_remote_code = data.trust_remote_code or model.trust_remote_code
+            data_config = data.model_copy(update={"tokenizer": model.path, "trust_remote_code": trust_remote_code})
             object.__setattr__(self, "data", data_config)  # mutating the frozen config is safe during validation
         return self
 
@@ -243,7 +243,7 @@ class RunConfig(Config):
     @model_validator(mode="after")
     def _use_normalization_of_model(self) -> Self:
         if self.has_pretrained_image_model and "normalize" not in self.data.model_fields_set:
-            data_config = self.data.model_copy()  # `update=` would mark the field as user-set, which affects resuming
+            data_config = self.data.model_copy()  # `update=` would record `normalize` as set by the user
             object.__setattr__(data_config, "normalize", GivenStatistics(model=self.model.path))
             object.__setattr__(self, "data", data_config)
         return self
@@ -265,7 +265,7 @@ class RunConfig(Config):
 
 
 def evaluates_local_models(run: RunConfig) -> bool:
-    """Return `run.eval_local` or its default. Load the data first; see `split_options`."""
+    """Return whether to evaluate each local model. Load the data first, or its module is imported unseeded."""
     return split_options(run.data).partition is not None if run.run.eval_local is None else run.run.eval_local
 
 

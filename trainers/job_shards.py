@@ -47,8 +47,8 @@ class JobShards:
         if self._run.train.epochs is None or not self._epoch_lengths_may_differ():
             return
         lengths = [length for length in gather(self._job, "epoch", batches.job_epoch) if length is not None]
-        if missing := self._job.workers - len(lengths):
-            problem = f"{missing} of {self._job.workers} workers have not loaded their data in time"
+        if num_missing := self._job.workers - len(lengths):
+            problem = f"{num_missing} of {self._job.workers} workers have not loaded their data in time"
             if self._method_traits.steps_together and not self._method_traits.rejoins:
                 raise TimeoutError(problem)
             self._warn(f"{problem}; the epoch length is averaged over the other workers")
@@ -69,7 +69,7 @@ class JobShards:
     def _epoch_lengths_may_differ(self) -> bool:
         if self._partition is not None and not isinstance(self._partition, OwnConfig):
             return False
-        if self._job.elastic:  # in elastic jobs, a joining host's launcher checks the epoch length instead
+        if self._job.elastic:  # hosts may join later, so each host's launcher checks the epoch length instead
             return False
         return isinstance(self._run.data, CustomData) or (
             self._job.hosts is not None and not self._method_traits.rejoins
@@ -77,14 +77,14 @@ class JobShards:
 
     def pool_target_scale(self) -> None:
         """Standardize regression targets with statistics pooled over all workers' data shards, once per run."""
-        scale = self._data.preprocessing.target_scale
-        if scale is None or not scale.of_one_shard:
+        target_scale = self._data.preprocessing.target_scale
+        if target_scale is None or not target_scale.of_one_shard:
             return
         all_moments = [
             moments for moments in gather(self._job, "targets", target_moments(self._data)) if moments is not None
         ]
-        if missing := self._job.workers - len(all_moments):
-            self._warn(f"the target statistics lack the shards of {missing} workers, which were not loaded in time")
+        if num_missing := self._job.workers - len(all_moments):
+            self._warn(f"the target statistics lack the shards of {num_missing} workers, which were not loaded in time")
         store_pooled_target_scale(self._data, self._directory, pooled_scale(all_moments))
 
     def record(self) -> None:
@@ -108,20 +108,20 @@ class JobShards:
 
     def _gather_shard_contents(self) -> list[ShardContents]:
         data = self._data
-        local_report: dict[str, Any] = {
+        local_shard_info: dict[str, Any] = {
             "contents": dataclasses.asdict(count_shard_samples(data)),
             "classes": data.classes,
             "test": fingerprint(data),
         }
-        reports = gather(self._job, "shard", local_report)
-        classes = {report["classes"] for report in reports if report}
-        if len(classes) > 1:
+        shard_infos = gather(self._job, "shard", local_shard_info)
+        class_counts = {info["classes"] for info in shard_infos if info}
+        if len(class_counts) > 1:
             raise UserError(
-                f"the workers' shards have different numbers of classes ({min(classes)} to {max(classes)}); set"
-                " data.classes"
+                f"the workers' shards have different numbers of classes ({min(class_counts)} to {max(class_counts)});"
+                " set data.classes"
             )
-        self._fingerprints = [Fingerprint(*report["test"]) if report else None for report in reports]
-        return [ShardContents(**report["contents"]) if report else ShardContents(None, None) for report in reports]
+        self._fingerprints = [Fingerprint(*info["test"]) if info else None for info in shard_infos]
+        return [ShardContents(**info["contents"]) if info else ShardContents(None, None) for info in shard_infos]
 
     def _warn(self, text: str) -> None:
         if self._logs_warnings:

@@ -1,4 +1,4 @@
-"""Options of `train.monitor`."""
+"""Options for best-model selection and early stopping (`train.monitor`)."""
 
 from __future__ import annotations
 

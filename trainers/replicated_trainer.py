@@ -39,8 +39,8 @@ def replicate(run: RunConfig, modules: Sequence[nn.Module], job: Job, device: to
     """Create the worker's DDP process group, and build the exchange for `modules` in the leader process."""
     get_method_traits(run).join_group_of_shards(job, device)
     group = create_replica_group(run.train.replicate, GROUP_TIMEOUT)
-    method = METHODS.get(run.exchange.method)
-    return Replication(method, modules, group, job=job, seed=run.seed, **options(run.exchange, "method"))
+    exchange_class = METHODS.get(run.exchange.method)
+    return Replication(exchange_class, modules, group, job=job, seed=run.seed, **options(run.exchange, "method"))
 
 
 def _is_dense_array(value: Any) -> bool:
@@ -48,7 +48,7 @@ def _is_dense_array(value: Any) -> bool:
 
 
 class ReplicatedTrainer(LocalTrainer):
-    """Trainer for one DDP process of a worker. The leader calls the methods, which followers mirror in `follow`."""
+    """Trainer for one DDP process of a worker. The first process broadcasts each call, and the others repeat it."""
 
     def __init__(
         self,
@@ -61,8 +61,8 @@ class ReplicatedTrainer(LocalTrainer):
         profile: Profile | None,
         task: Task,
     ) -> None:
-        wrapped = replication.wrap(model, run.train.find_unused_parameters)
-        super().__init__(run, wrapped, model, batches, device, regularizers, profile, task, replication.shard)
+        ddp_model = replication.wrap(model, run.train.find_unused_parameters)
+        super().__init__(run, ddp_model, model, batches, device, regularizers, profile, task, replication.shard)
         self._replication = replication
         self._restored_follower_states: list[dict[str, Any]] = []
         replication.overlap(self.optimizer)
@@ -79,7 +79,7 @@ class ReplicatedTrainer(LocalTrainer):
     def begin(self) -> None:
         """Broadcast the leader's state to the followers, once any checkpoint is loaded and the exchange has started."""
         trainer_state = self.state_dict() | {"processes": self._restored_follower_states}
-        # Send large optimizer tensors separately from the pickle. Copy the state dicts, which the optimizer still uses.
+        # Broadcast large optimizer tensors without pickling. Pop them from copies, to keep the live optimizer intact.
         states = {index: dict(state) for index, state in trainer_state["optimizer"].get("state", {}).items()}
         large_tensor_keys = [
             (index, name) for index, state in states.items() for name in state if _is_dense_array(state[name])
@@ -87,14 +87,14 @@ class ReplicatedTrainer(LocalTrainer):
         tensors = [states[index].pop(name) for index, name in large_tensor_keys]
         if large_tensor_keys:
             trainer_state["optimizer"] = trainer_state["optimizer"] | {"state": states}
-        packed = io.BytesIO()
-        torch.save((trainer_state, local_state(self.bare, self._replication.flat), large_tensor_keys), packed)
-        self._replication.share((_LOAD_STATE, packed.getvalue()))
+        buffer = io.BytesIO()
+        torch.save((trainer_state, local_state(self.bare, self._replication.flat), large_tensor_keys), buffer)
+        self._replication.share((_LOAD_STATE, buffer.getvalue()))
         self._replication.share_tensors(tensors)
 
-    def _load(self, packed: bytes) -> None:
+    def _load(self, state_bytes: bytes) -> None:
         trainer_state, model_state, large_tensor_keys = torch.load(
-            io.BytesIO(packed), map_location="cpu", weights_only=True
+            io.BytesIO(state_bytes), map_location="cpu", weights_only=True
         )
         for (index, name), tensor in zip(large_tensor_keys, self._replication.share_tensors(), strict=True):
             trainer_state["optimizer"]["state"][index][name] = tensor
@@ -117,7 +117,7 @@ class ReplicatedTrainer(LocalTrainer):
         return super().figures()
 
     def end(self) -> None:
-        """Tell the followers to exit. The leader can leave the job without them."""
+        """Tell this worker's other DDP processes to exit."""
         self._replication.share((_END, None))
 
     def follow(self) -> None:
@@ -145,10 +145,10 @@ def run_ddp_follower(run: RunConfig, directory: RunDirectory, job: Job) -> None:
     regularizers = regularizer_setup.build(run, model, data)
     replication = replicate(run, regularizer_setup.exchanged_modules(run, model, regularizers), job, device)
     leader_message: tuple[tuple[int, int], float | None] = replication.share()
-    sampler_id, job_epoch = leader_message
+    sampler_id, epoch_batches = leader_message
     batches = worker_batches(run, data, WorkerId(*sampler_id), job.workers, replication.shard.index)
-    if job_epoch is not None:
-        batches.job_epoch = job_epoch
+    if epoch_batches is not None:
+        batches.job_epoch = epoch_batches
     load_pooled_target_scale(data, directory)
     task = tasks.build(run.task, data)
     ReplicatedTrainer(replication, run, model, batches, device, regularizers, None, task).follow()

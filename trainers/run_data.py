@@ -51,31 +51,33 @@ def load_run_data(
     config = run.data
     if encoding is None and run.train.keep_encoding:
         encoding = load_source_encoding(run)
-    task = _import_task(run)
+    task_class = _import_task(run)
     target_type = config.target_type if isinstance(config, TableConfig) else None
     is_regression = (
-        target_type == "numbers" if task is None else isinstance(task, type) and issubclass(task, Regression)
+        target_type == "numbers"
+        if task_class is None
+        else isinstance(task_class, type) and issubclass(task_class, Regression)
     )
-    has_explicit_target_type = target_type is not None or is_regression or getattr(task, "has_classes", False)
+    has_explicit_target_type = target_type is not None or is_regression or getattr(task_class, "has_classes", False)
     may_be_continuous = (
         isinstance(config, TableConfig) and isinstance(run.task, Custom) and not has_explicit_target_type
     )
 
-    def build(as_numbers: bool) -> Data:
+    def build_data(as_numbers: bool) -> Data:
         data_config = config.model_copy(update={"target_type": "numbers"}) if as_numbers else config
         return datasets.build(
             data_config, device=device, workers=run.run.workers, encoding=encoding, regression=is_regression
         )
 
     try:
-        data = build(may_be_continuous and encoding is not None and encoding.task == "regression")
+        data = build_data(may_be_continuous and encoding is not None and encoding.task == "regression")
     except FractionalTargetError:
         if not may_be_continuous:
             raise
-        data = build(as_numbers=True)
-    scale = data.preprocessing.target_scale
-    if encoding is None and scale is not None and isinstance(split_options(config).partition, OwnConfig):
-        _set_target_scale(data, scale.model_copy(update={"of_one_shard": True}))
+        data = build_data(as_numbers=True)
+    target_scale = data.preprocessing.target_scale
+    if encoding is None and target_scale is not None and isinstance(split_options(config).partition, OwnConfig):
+        _set_target_scale(data, target_scale.model_copy(update={"of_one_shard": True}))
     if not has_explicit_target_type and not isinstance(config, CustomData):
         _warn_of_renumbered_targets(run, data)
     if isinstance(config, ImageFolderConfig) and config.loader_workers is None and data.loader_workers:
@@ -86,21 +88,21 @@ def load_run_data(
 
 def _import_task(run: RunConfig) -> object:
     if isinstance(run.task, Custom):
-        seed_all(0)  # importing the user's module may split the data randomly
+        seed_all(0)  # seed first, because the user's module may split the data randomly on import
     return None if run.task is None else TASKS.get(run.task.name)
 
 
 def load_worker_data(run: RunConfig, directory: RunDirectory, job: Job, device: torch.device) -> Data:
-    """Memory-map the dataset that the launcher shares, or else load the data with the run's stored encoding."""
-    if job.supervised and (shared := map_shared_dataset()) is not None:
+    """Memory-map the launcher's copy of the dataset if there is one, or load it with the run's saved preprocessing."""
+    if job.supervised and (shared_data := map_shared_dataset()) is not None:
         _import_task(run)
-        return shared.to(device)
+        return shared_data.to(device)
     processes = len(job.local_ranks) * run.train.processes
     return load_run_data(run, stored_encoding(directory), device=device, processes=processes)
 
 
 def store_pooled_target_scale(data: Data, directory: RunDirectory, scale: TargetScale) -> None:
-    """Replace per-shard target statistics with pooled statistics, and save them for later processes and jobs."""
+    """Set the regression targets' mean and std to the values pooled over all workers, and save them with the run."""
     _set_target_scale(data, scale)
     store_encoding(directory, data.encoding().to_json())
 
@@ -111,39 +113,35 @@ def load_pooled_target_scale(data: Data, directory: RunDirectory) -> None:
         _set_target_scale(data, encoding.preprocessing.target_scale)
 
 
-def _set_target_scale(data: Data, scale: TargetScale | None) -> None:
-    data.preprocessing = data.preprocessing.model_copy(update={"target_scale": scale})
+def _set_target_scale(data: Data, target_scale: TargetScale | None) -> None:
+    data.preprocessing = data.preprocessing.model_copy(update={"target_scale": target_scale})
 
 
 def _warn_of_renumbered_targets(run: RunConfig, data: Data) -> None:
     """Warn if numeric targets were mapped to class indices although the user did not declare them as classes."""
     table = data.preprocessing.table
-    values = [parse_number(name, None if table is None else table.decimal) for name in data.class_names]
-    if None in values or values == list(range(len(values))):
+    target_values = [parse_number(name, None if table is None else table.decimal) for name in data.class_names]
+    if None in target_values or target_values == list(range(len(target_values))):
         return
-    change = f"the class indices 0 to {data.classes - 1} in place of the targets {name_list(data.class_names)}"
+    remapping = f"the class indices 0 to {data.classes - 1} in place of the targets {name_list(data.class_names)}"
     if isinstance(run.task, Custom):
-        fix = "set has_classes = True in the task if they are classes"
+        advice = "set has_classes = True in the task if they are classes"
         if table is not None:
-            fix = "set data.target_type=numbers for their values, or data.target_type=classes to confirm"
-        data.renumbering = f"task {run.task.path!r} gets {change}; {fix}"
+            advice = "set data.target_type=numbers for their values, or data.target_type=classes to confirm"
+        data.renumbering = f"task {run.task.path!r} gets {remapping}; {advice}"
         data.warnings = [*data.warnings, data.renumbering]
     elif table is not None and data.classes >= _SUSPICIOUS_CLASS_COUNT:
-        fix = "set task.name=regression if they are continuous values, or task.name=classification to confirm"
-        data.warnings = [*data.warnings, f"the model learns {change}; {fix}"]
+        advice = "set task.name=regression if they are continuous values, or task.name=classification to confirm"
+        data.warnings = [*data.warnings, f"the model learns {remapping}; {advice}"]
 
 
 def store_encoding(directory: RunDirectory, encoding: str) -> None:
-    """Write the result of `Encoding.to_json` before the workers start."""
+    """Save the dataset's classes and preprocessing, given as JSON, in the run directory."""
     write_atomically(directory.path / _ENCODING_FILE, lambda temp_path: temp_path.write_text(encoding + "\n"))
 
 
 def stored_encoding(directory: RunDirectory) -> Encoding | None:
-    """Read a run's encoding, or return None if the run has not started or is from gosgd 0.6 or earlier.
-
-    Raises:
-        UserError: the file is damaged.
-    """
+    """Read a run's saved classes and preprocessing, or return None if it has not started or predates gosgd 0.7."""
     file = directory.path / _ENCODING_FILE
     try:
         return Encoding.from_json(file.read_text()) if file.is_file() else None

@@ -33,10 +33,10 @@ def check_simulation(run: RunConfig) -> None:
     step_times = StepTimes(run.simulate, run.run.workers, run.seed)
     for rank in range(run.run.workers):
         step_times.of(rank, 0)
-    if (count := run.train.shard) > 1:
+    if (num_shards := run.train.shard) > 1:
         raise UserError(
-            f"got train.shard={count}, expected 1 in simulated time; set train.shard=1, and set simulate.step_time to"
-            f" the step time of a worker with {count} processes"
+            f"got train.shard={num_shards}, expected 1 in simulated time; set train.shard=1, and set"
+            f" simulate.step_time to the step time of a worker with {num_shards} processes"
         )
     SimulatedCluster(run.simulate, run.run.workers, run.train.replicate)
     if _has_custom_code(METHODS.get(run.exchange.method)):
@@ -49,20 +49,20 @@ def check_simulation(run: RunConfig) -> None:
 
 def _has_custom_code(method: type[Exchange]) -> bool:
     """Return whether a custom exchange class defines any functions, rather than only overriding options."""
-    custom = [base for base in method.__mro__ if base not in Exchange.__mro__ and not _is_built_in(base)]
-    return any(inspect.isfunction(attribute) for base in custom for attribute in vars(base).values())
+    custom_bases = [base for base in method.__mro__ if base not in Exchange.__mro__ and not _is_built_in(base)]
+    return any(inspect.isfunction(attribute) for base in custom_bases for attribute in vars(base).values())
 
 
 def _is_built_in(base: type) -> bool:
     return base.__module__.startswith("gosgd.gossip.")
 
 
-def check_one_host(run: RunConfig, cause: str) -> None:
-    """Reject simulated time for a multi-host or multi-launcher job. `cause` is the option to name in the error."""
+def check_one_host(run: RunConfig, option_name: str) -> None:
+    """Raise `UserError` if simulated time is combined with an option that needs several hosts or launchers."""
     if run.simulate is not None:
         raise UserError(
-            f"{cause} cannot be used with a simulate section, which needs all workers to start together on one host;"
-            " for a real cluster, remove the section or set simulate=null"
+            f"{option_name} cannot be used with a simulate section, which needs all workers to start together on one"
+            " host; for a real cluster, remove the section or set simulate=null"
         )
 
 
@@ -91,9 +91,9 @@ class SimulationRecords:
         exchange = self._exchange
         times = list(stored_times) or [0.0]
         if exchange.kind.servers and (step := self._resumed_step()):
-            # The server snapshot stores no time and may be newer than all checkpoints, so use the logged times too.
-            lines = [line for lines in self._directory.read_worker_metrics().values() for line in lines]
-            times += [line["simulated_seconds"] for line in lines if line["job_step"] <= step]
+            # Also use the logged times: the parameter server may resume from a later step than any worker checkpoint.
+            records = [record for records in self._directory.read_worker_metrics().values() for record in records]
+            times += [record["simulated_seconds"] for record in records if record["job_step"] <= step]
         self._clock.set_model(
             exchange.flat.parameters, exchange.flat.vector.nbytes, exchange.options.averages_gradients
         )
@@ -130,18 +130,18 @@ class SimulationRecords:
         if self._clock is None:
             return
         exchange, view = self._exchange, self._exchange.view
-        causes = dict.fromkeys(self._clock.absences, "was unresponsive")
+        cause_by_rank = dict.fromkeys(self._clock.absences, "was unresponsive")
         for worker_id in view.all_members():
             status = view.status(worker_id)
             if worker_id.generation > 0:
-                causes[worker_id.rank] = "was restarted"
+                cause_by_rank[worker_id.rank] = "was restarted"
             elif status.finish == StopReason.WITHDRAWN:
-                causes[worker_id.rank] = "left early"
+                cause_by_rank[worker_id.rank] = "left early"
             elif not status.gone and view.dead(worker_id):
-                causes[worker_id.rank] = "failed"
+                cause_by_rank[worker_id.rank] = "failed"
         deviations = [
             Deviation(step=self._clock.absences.get(rank, exchange.job_step), reason=f"worker {rank} {cause}")
-            for rank, cause in sorted(causes.items())
+            for rank, cause in sorted(cause_by_rank.items())
         ]
         if step := self._resumed_step():
             deviations.insert(0, Deviation(step=step, reason="the job was resumed from a checkpoint"))

@@ -45,7 +45,7 @@ from gosgd.utils.stop_signals import handle_stop_signals
 _log = logging.getLogger("gosgd")
 _LEAVE_TIMEOUT_S = 1.0
 _LEAVE_TIMEOUT_STEPS = 4
-"""Timeout for an interrupted worker to hand its push-sum mass to peers, in seconds and steps. The longer applies."""
+"""On shutdown, a worker has this many step durations (at least `_LEAVE_TIMEOUT_S`) to hand its weights to a peer."""
 
 
 def _build_model(run: RunConfig, data: Data, job: Job, device: torch.device) -> tuple[nn.Module, Job]:
@@ -83,9 +83,6 @@ class Worker:
         job: rank, world size and device of this worker.
         resume: whether to resume from the newest checkpoint.
 
-    Attributes:
-        unsaved: whether the last checkpoint could not be written.
-
     Raises:
         UserError: the data, the model or another component cannot be built.
     """
@@ -101,7 +98,7 @@ class Worker:
         self._logged_bytes = 0
         self._global_step = 0
         self._previous_global_step = 0
-        self._position = 0
+        self._position = 0  # step that drives the learning rate schedule and ends training
         self._start_time = 0.0
         self._last_log_time = 0.0
         self._longest_exchange_s = 0.0
@@ -132,14 +129,14 @@ class Worker:
         task = tasks.build(run.task, self.data)
         self.local: LocalTrainer
         if self.exchange.kind.divides_batches:
-            balanced = cast(gossip.BalancedSync, self.exchange)
+            balanced_sync = cast(gossip.BalancedSync, self.exchange)
             self.local = BalancedTrainer(
-                balanced, run, model, batches, self.data.batch_size, regularizers, profile, task
+                balanced_sync, run, model, batches, self.data.batch_size, regularizers, profile, task
             )
             self.exchange.overlap(self.local.optimizer)
         elif replication is None:
-            wrapped = self.exchange.wrap(model)
-            self.local = LocalTrainer(run, wrapped, model, batches, device, regularizers, profile, task, shard)
+            wrapped_model = self.exchange.wrap(model)
+            self.local = LocalTrainer(run, wrapped_model, model, batches, device, regularizers, profile, task, shard)
             self.exchange.overlap(self.local.optimizer)
         else:
             replication.share((tuple(sampler_id), None if run.train.epochs is None else batches.job_epoch))
@@ -154,8 +151,8 @@ class Worker:
             run, directory, self.exchange, self.local, self.data, data_shards.held_out_sets(), self._stopping, writers
         )
         self._monitor = self._evaluation.monitor
-        path = directory.worker_folder(rank) / "metrics.jsonl"
-        self._metrics = loggers.open_metrics(path, run, directory, f"worker-{rank}", shard.index == 0)
+        metrics_path = directory.worker_folder(rank) / "metrics.jsonl"
+        self._metrics = loggers.open_metrics(metrics_path, run, directory, f"worker-{rank}", shard.index == 0)
         self._resume = self._worker_hooks.reads_checkpoint(resume, restarted=generation > 0)
 
     def _prepare_exchange(self) -> None:
@@ -171,7 +168,7 @@ class Worker:
                     backup_folder,
                 )
         exchange.report_to(directory.add_notice)
-        exchange.publish_regularly(False)  # workers publish their weights before each evaluation instead
+        exchange.publish_regularly(False)  # share weights only before evaluations, not periodically
         if exchange.options.trace != "off":
             exchange.record(directory.traces, exchange.options.trace == "updates", lambda: self._position)
 
@@ -200,29 +197,29 @@ class Worker:
         handle_stop_signals(self.interrupt)
         self._start()
         job_start_time = self.job.started_at()  # the job's start time is unaffected by worker restarts
-        complete = False
-        failed = False
+        is_complete = False
+        step_failed = False
         try:
-            complete = self._train()
+            is_complete = self._train()
         except RuntimeError as error:
             if not self._stopping.explains_failed_step():
                 raise
-            failed = True
+            step_failed = True
             _log.warning("step %d was interrupted because another worker has stopped: %s", self.exchange.steps, error)
-        if not complete:
-            self.job.clock.close()  # leave simulated time, so workers checkpoint in parallel within the grace period
+        if not is_complete:
+            self.job.clock.close()  # stop simulating time, so that workers checkpoint in parallel, not in turns
         self._evaluation.end_training()
-        self._save_final_state(failed)
-        if not failed:
+        self._save_final_state(step_failed)
+        if not step_failed:
             self.local.end()
-        if self._worker_hooks.can_leave(complete):
+        if self._worker_hooks.can_leave(is_complete):
             self._leave(job_start_time)
         else:
             self.exchange.abandon()
         self.job.clock.close()
         self._stopping.close()
-        self._close_files(60.0 if complete and not self._interrupted else self.run.run.grace_s / 4)
-        return complete
+        self._close_files(60.0 if is_complete and not self._interrupted else self.run.run.grace_s / 4)
+        return is_complete
 
     def _close_files(self, timeout_s: float) -> None:
         self.local.batches.close()
@@ -230,24 +227,24 @@ class Worker:
         self._evaluation.close(timeout_s)
 
     def _has_good_weights(self) -> bool:
-        """Return whether the weights may be saved. A worker whose weights have diverged recovers first."""
+        """Return whether the weights are safe to checkpoint, after trying to recover them if they have diverged."""
         return not self._shard.any(not self.exchange.check_weights())
 
     def _start(self) -> None:
         """Restore a checkpoint, join the job, and seek to this worker's position in the data."""
         exchange = self.exchange
-        steps = self._checkpoints.restore(self._resume)
-        self._evaluation.keep_initial_weights(steps)
-        exchange.start(steps, lambda: self._interrupted)
+        restored_step = self._checkpoints.restore(self._resume)
+        self._evaluation.keep_initial_weights(restored_step)
+        exchange.start(restored_step, lambda: self._interrupted)
         (self._first_step,) = self._shard.agree(exchange.steps)
         exchange.continue_at(self._first_step)
         self._simulation.start(self._checkpoints.simulated_times)
         self._logged_step = self._first_step
         self._worker_hooks.started(resumed=self._resume and self._first_step > 0)
         if (self.job.local_rank if self.job.elastic else self.job.rank) == 0 and self._shard.index == 0:
-            devices = describe_devices(self.run, self.job, exchange.memory_in_use)
-            samples = self.local.samples_per_step
-            self.directory.add_to_environment(**devices, samples_per_step=samples, steps=self.local.steps)
+            device_info = describe_devices(self.run, self.job, exchange.memory_in_use)
+            num_samples = self.local.samples_per_step
+            self.directory.add_to_environment(**device_info, samples_per_step=num_samples, steps=self.local.steps)
         self._evaluation.evaluate_initial_weights()
         self._stop_if_evaluation_aborted()
         self._global_step = self._read_global_step()
@@ -255,7 +252,7 @@ class Worker:
         is_resumed = self._first_step > 0 and (self._resume or not self._worker_hooks.rejoins)
         if is_resumed:
             self._evaluation.resume(self._global_step)
-        # Check this before starting the monitor, because a faster worker may log the missing evaluation in between.
+        # Look for a skipped evaluation now: once `_monitor.start` synchronizes the workers, a peer may log it.
         lacks_evaluation = is_resumed and self._evaluation.is_missing(self._global_step)
         if self._monitor is not None:
             self._monitor.start(self._global_step)
@@ -268,7 +265,7 @@ class Worker:
             self._evaluate_and_log(should_evaluate=True)
 
     def _stop_if_evaluation_aborted(self) -> None:
-        """Stop at this step even if the signal has not arrived here yet, so that a resume can redo the evaluation."""
+        """Stop if a shutdown aborted any worker's evaluation, so that all checkpoint here and redo it on resume."""
         if self._evaluation.is_aborted_in_lockstep():
             self._interrupted = True
 
@@ -291,19 +288,19 @@ class Worker:
     def _evaluate_final_local_model(self) -> dict[str, Any]:
         return self._evaluation.evaluate_local_model(min(self._position, self.local.steps), is_final=True)
 
-    def _save_final_state(self, failed: bool) -> None:
+    def _save_final_state(self, step_failed: bool) -> None:
         """Write the metrics and the checkpoint of the last step. The weights after a failed step are not saved."""
         steps = self.exchange.steps
-        files = self._checkpoints.files
+        checkpoint_files = self._checkpoints.files
         self.local.profile.end()
         self._simulation.write_timeline()
-        if not (failed and self.run.train.processes > 1):  # after a failure, reducing the metrics could deadlock
+        if not (step_failed and self.run.train.processes > 1):  # after a failure, reducing the metrics could deadlock
             self._write_metrics(steps)
-        files.finish()
-        (unsaved,) = self._shard.agree(steps not in (self._first_step, files.saved))
-        if unsaved and not failed and self._has_good_weights():
+        checkpoint_files.finish()
+        (needs_checkpoint,) = self._shard.agree(steps not in (self._first_step, checkpoint_files.saved))
+        if needs_checkpoint and not step_failed and self._has_good_weights():
             self._checkpoints.save(self._previous_global_step, wait=True)
-            self.unsaved = files.saved != steps
+            self.unsaved = checkpoint_files.saved != steps
 
     def _read_global_step(self) -> int:
         """Return the global step, which schedules evaluations and checkpoints.
@@ -318,7 +315,7 @@ class Worker:
     def _step(self) -> None:
         """Take a local step and exchange weights. Then log, evaluate and checkpoint if they are due."""
         exchange = self.exchange
-        run = self.run.run
+        run_options = self.run.run
         self.job.clock.begin_step(exchange.steps)
         self.local.step(self._position)
         self.job.clock.wait_for_turn()
@@ -330,28 +327,28 @@ class Worker:
         self._previous_global_step = self._global_step
         self._global_step = self._read_global_step()
 
-        def due(every: int) -> bool:
-            return every > 0 and self._global_step // every > self._previous_global_step // every
+        def is_due(interval: int) -> bool:
+            return interval > 0 and self._global_step // interval > self._previous_global_step // interval
 
-        should_evaluate = due(run.eval_every) and self._global_step < self.local.steps
-        if should_evaluate and self._worker_hooks.steps_together:  # ignore evaluation steps skipped by rejoining
-            should_evaluate = self._global_step % run.eval_every == 0
+        should_evaluate = is_due(run_options.eval_every) and self._global_step < self.local.steps
+        if should_evaluate and self._worker_hooks.steps_together:  # a rejoining worker may jump past an eval step
+            should_evaluate = self._global_step % run_options.eval_every == 0
         self._evaluate_and_log(should_evaluate)
-        if due(run.checkpoint_every) and self._has_good_weights():
+        if is_due(run_options.checkpoint_every) and self._has_good_weights():
             self._worker_hooks.checkpoint_is_due(self._global_step)
             self._checkpoints.save(self._previous_global_step)
 
     def _evaluate_and_log(self, should_evaluate: bool) -> None:
-        run = self.run.run
-        eval_step = self._global_step - self._global_step % (run.eval_every or 1)
+        run_options = self.run.run
+        eval_step = self._global_step - self._global_step % (run_options.eval_every or 1)
         local_metrics = {}
         if self._position >= self.local.steps:
             local_metrics = self._evaluate_final_local_model()
         elif should_evaluate:
             local_metrics = self._evaluation.evaluate_local_model(eval_step, is_final=False)
-        if local_metrics or self.exchange.steps % run.log_every == 0:
+        if local_metrics or self.exchange.steps % run_options.log_every == 0:
             self._write_metrics(self.exchange.steps, **local_metrics)
-        if should_evaluate:  # excludes the final model, which `_leave` evaluates
+        if should_evaluate:  # never true at the last step: the final model is evaluated separately
             self._evaluation.begin(eval_step)
             self._stop_if_evaluation_aborted()
         self._evaluation.poll()
@@ -366,22 +363,22 @@ class Worker:
         if not has_new_steps and not local_metrics:
             return
         self._logged_step = step
-        samples = metrics.pop("samples")
+        num_samples = metrics.pop("samples")
         metrics["seconds"] = now - self._last_log_time
-        metrics["samples_per_second"] = samples / max(metrics["seconds"], 1e-9)
+        metrics["samples_per_second"] = num_samples / max(metrics["seconds"], 1e-9)
         metrics["job_step"] = self._global_step
         metrics["learning_rate"] = self.local.optimizer.param_groups[0]["lr"]
         metrics["exchange"] = stats = self.exchange.stats() | {"longest_ms": 1e3 * self._longest_exchange_s}
-        if (sent := stats.get("sent_bytes")) is not None:
-            # Log the increase too, because the counter resets on a restart, whereas increases can be summed.
-            sent = stats["sent_bytes"] = round(self._shard.sum(sent)[0])
-            metrics["new_sent_bytes"] = sent - self._logged_bytes
-            self._logged_bytes = sent
-        stats.pop("consensus_estimate", None)  # omitted because it can be 1000 times the measured consensus error
+        if (sent_bytes := stats.get("sent_bytes")) is not None:
+            # Also log the bytes sent since the last record, because the cumulative counter resets on a restart.
+            sent_bytes = stats["sent_bytes"] = round(self._shard.sum(sent_bytes)[0])
+            metrics["new_sent_bytes"] = sent_bytes - self._logged_bytes
+            self._logged_bytes = sent_bytes
+        stats.pop("consensus_estimate", None)  # not logged: it can overstate the workers' disagreement 1000-fold
         if "message_distance" in stats:  # sum over shards, because each process measures only its own shard
             distance = stats["message_distance"]
-            missing, total = self._shard.sum(distance is None, distance or 0.0)
-            stats["message_distance"] = None if missing else total
+            num_missing, total_distance = self._shard.sum(distance is None, distance or 0.0)
+            stats["message_distance"] = None if num_missing else total_distance
         self._longest_exchange_s = 0.0
         if not self._diverged and not math.isfinite(metrics.get("loss", 0.0)) and not stats.get("recoveries"):
             self._diverged = True
@@ -407,9 +404,11 @@ class Worker:
         if personal_layers is not None:
             personal_layers.save_final()
         exchange.publish()
-        all_leave = self._position >= self.local.steps or (self._monitor is not None and self._monitor.stops_together)
+        all_finished = self._position >= self.local.steps or (
+            self._monitor is not None and self._monitor.stops_together
+        )
         is_last_worker = exchange.evaluate_and_leave(
-            self._evaluation.evaluate_final_sharded, all_leave, timeout_s, not interrupted
+            self._evaluation.evaluate_final_sharded, all_finished, timeout_s, not interrupted
         )
         if is_last_worker:
             if personal_layers is not None:
@@ -425,5 +424,5 @@ class Worker:
             except Exception:  # an error in the user's task or test data, or out of memory
                 self._worker_hooks.final_model_failed()
                 raise
-        self._shard.agree(0)  # barrier, so that no shard releases the job before all have finished
+        self._shard.agree(0)  # barrier: all shards must finish before any frees the job's shared resources
         exchange.release(is_last_worker)

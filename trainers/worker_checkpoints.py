@@ -32,22 +32,12 @@ _SERVER_STATE_KEYS = ("center", "version")
 
 def _server_state(state: dict[str, Any]) -> dict[str, Any]:
     """Extract the central weights and their version from a checkpoint, or {} if there is no parameter server."""
-    stored = state["exchange"]
-    return {name: stored[name] for name in _SERVER_STATE_KEYS} if "version" in stored else {}
+    exchange_state = state["exchange"]
+    return {name: exchange_state[name] for name in _SERVER_STATE_KEYS} if "version" in exchange_state else {}
 
 
 class WorkerCheckpoints:
-    """Saves and restores the complete state of one worker.
-
-    Args:
-        local: model, optimizer, regularizers, data position and random generators of this worker.
-        writers: processes of this worker.
-
-    Attributes:
-        files: checkpoints of this worker.
-        personal: the layers of `exchange.local`, if there are any.
-        simulated_times: the state of the simulated clock in the checkpoint that was restored.
-    """
+    """Saves and restores one worker's weights, optimizer, regularizers, data position and RNG state."""
 
     def __init__(
         self, run: RunConfig, directory: RunDirectory, exchange: Exchange, local: LocalTrainer, writers: Writers
@@ -65,6 +55,7 @@ class WorkerCheckpoints:
             independent=exchange.coordination.own_checkpoints_only,
         )
         self.simulated_times: list[float] = []
+        # Personalized layers (`exchange.local`) are never averaged, so they are restored separately.
         self.personal = PersonalLayers(local.bare, exchange, directory) if exchange.flat.local_ids() else None
         self._job_number = max(0, directory.job_number())
 
@@ -101,8 +92,8 @@ class WorkerCheckpoints:
         }
         if process_states := trainer.gather_process_states():
             state["local"]["processes"] = process_states
-        if times := exchange.job.clock.times():
-            state["simulated_times"] = times
+        if simulated_times := exchange.job.clock.times():
+            state["simulated_times"] = simulated_times
         self.files.save(metadata, state, wait)
 
     def restore(self, resume: bool) -> int:
@@ -124,7 +115,7 @@ class WorkerCheckpoints:
             if resume:
                 self._check_no_checkpoints_exist()
             if self.personal is not None and worker_hooks.rejoins and exchange.me.generation > 0:
-                self.personal.restore(self.files.newest_own())  # shared weights come from a peer or the server
+                self.personal.restore(self.files.newest_own())  # the other layers are fetched from a peer or the server
             return 0
         metadata, state = checkpoint
         if metadata.fingerprint != exchange.flat.fingerprint:
@@ -137,13 +128,13 @@ class WorkerCheckpoints:
             worker_hooks.add_job_step(
                 state["exchange"], lambda: estimate_global_step(self._directory.checkpoints, metadata.job)
             )
-        scale = self._step_rescale_factor(state["local"])
+        step_scale = self._step_rescale_factor(state["local"])
         if "job_step" in state["exchange"]:
-            state["exchange"]["job_step"] = round(scale * state["exchange"]["job_step"])
-        steps = round(scale * metadata.step)
+            state["exchange"]["job_step"] = round(step_scale * state["exchange"]["job_step"])
+        steps = round(step_scale * metadata.step)
         self._load(checkpoint)
         if self.personal is not None and not (worker_hooks.steps_together and metadata.worker == exchange.me.rank):
-            self.personal.restore(self.files.newest_own())  # the loaded model may be another worker's
+            self.personal.restore(self.files.newest_own())  # the checkpoint may hold another worker's personal layers
         self.simulated_times = state.get("simulated_times", [])
         _log.info("worker %d: resumes from step %d of worker %d", exchange.me.rank, metadata.step, metadata.worker)
         saved_by_this_worker = metadata.worker == exchange.me.rank and self.has_same_method(checkpoint)
@@ -163,9 +154,9 @@ class WorkerCheckpoints:
             )
         _log.info("worker %d: no checkpoint found, starts at step 0", rank)
 
-    def _step_rescale_factor(self, stored: dict[str, Any]) -> float:
+    def _step_rescale_factor(self, trainer_state: dict[str, Any]) -> float:
         """Return the factor for saved step counts that preserves epoch progress when the epoch length has changed."""
-        saved_epoch_steps = stored.get("epoch_steps")
+        saved_epoch_steps = trainer_state.get("epoch_steps")
         epoch_steps = self._trainer.epoch_steps
         return epoch_steps / saved_epoch_steps if saved_epoch_steps and epoch_steps else 1.0
 
@@ -180,8 +171,8 @@ class WorkerCheckpoints:
         }
         if not exchange.coordination.takes_state_of(metadata.worker):
             trainer.batches.load_state_dict(trainer_state["batches"])  # new workers start at the job's data position
-            if self.has_same_method(checkpoint) and (center := _server_state(state)):
-                exchange.load_state_dict(self._map_vectors(exchange.flat.part, center, metadata.dimension))
+            if self.has_same_method(checkpoint) and (server_state := _server_state(state)):
+                exchange.load_state_dict(self._map_vectors(exchange.flat.part, server_state, metadata.dimension))
             return
         if "model" in state:
             load_local_state(trainer.bare, state["model"])
@@ -206,22 +197,21 @@ class WorkerCheckpoints:
         if checkpoint is None:
             return None
         metadata, state = checkpoint
-        newer = self.files.with_newer_weights(
+        newer_checkpoint = self.files.with_newer_weights(
             metadata, _MAX_WEIGHT_LAG_STEPS if self._exchange.resumes_own_weights else 0
         )
-        if newer is None:
+        if newer_checkpoint is None:
             return checkpoint
-        source, newer_state = newer
-        _log.info("worker %d: loading the newer weights of worker %d", self._exchange.me.rank, source.worker)
+        newer_metadata, newer_state = newer_checkpoint
+        _log.info("worker %d: loading the newer weights of worker %d", self._exchange.me.rank, newer_metadata.worker)
         method_state = state["exchange"]
         if "job_step" in method_state:
-            if _server_state(state) or _server_state(
-                newer_state
-            ):  # drop unpushed updates, which refer to the old weights
+            # Keep only the newer server state. Updates not yet sent to the server do not apply to the new weights.
+            if _server_state(state) or _server_state(newer_state):
                 method_state = max(
                     _server_state(state), _server_state(newer_state), key=lambda center: center.get("version", -1)
                 )
-            method_state = method_state | {"job_step": max(metadata.job_step, source.job_step)}
+            method_state = method_state | {"job_step": max(metadata.job_step, newer_metadata.job_step)}
         return metadata, state | {
             "vector": newer_state["vector"],
             "model": newer_state["model"],
@@ -234,8 +224,8 @@ class WorkerCheckpoints:
 
     def newest_common(self, damaged: Collection[tuple[int, int]]) -> tuple[int, Sequence[int]] | None:
         """Return the newest step that all workers have saved, and for each rank the worker whose file it reads."""
-        common = find_common_step(self._directory.checkpoints, self._exchange.job.workers, damaged)
-        return None if common is None else (common.step, common.sources)
+        common_step = find_common_step(self._directory.checkpoints, self._exchange.job.workers, damaged)
+        return None if common_step is None else (common_step.step, common_step.sources)
 
     def read(self, step: int, worker: int) -> Checkpoint | None:
         """Read one checkpoint, or return None if it is damaged."""
@@ -246,10 +236,10 @@ class WorkerCheckpoints:
         metadata, _ = checkpoint
         return bool(metadata.method == self._run.exchange.method)
 
-    def _map_vectors(self, function: Callable[[Tensor], Any], state: dict[str, Any], dimension: int) -> dict[str, Any]:
-        """Apply `function` to the entries shaped like the flat weight vector, such as the central weights."""
+    def _map_vectors(self, transform: Callable[[Tensor], Any], state: dict[str, Any], dimension: int) -> dict[str, Any]:
+        """Apply `transform` to the entries shaped like the flat weight vector, such as the central weights."""
         return {
-            name: function(value) if isinstance(value, Tensor) and value.shape == (dimension,) else value
+            name: transform(value) if isinstance(value, Tensor) and value.shape == (dimension,) else value
             for name, value in state.items()
         }
 

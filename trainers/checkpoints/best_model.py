@@ -1,4 +1,4 @@
-"""A run's best/ folder. Metrics are stored inside the weights file, so a crash cannot leave the two inconsistent."""
+"""Reads and replaces a run's best model. Its metrics are in the weights file, so that both are updated atomically."""
 
 from __future__ import annotations
 
@@ -18,18 +18,14 @@ _METADATA_KEY = "gosgd_best"
 
 
 class Criterion(BaseModel):
-    """The metric by which models are compared, and the samples on which it is measured.
-
-    Attributes:
-        held_out_digest: hash of the held-out data. None if an older release started the run and the data is unchanged.
-    """
+    """The metric by which models are compared, and the samples on which it is measured."""
 
     metric: str
     mode: Literal["min", "max"]
-    held_out: str
+    held_out: str  # name of the evaluation split: "test" or "validation"
     held_out_size: int | None
     eval_samples: int | None
-    held_out_digest: str | None = None
+    held_out_digest: str | None = None  # hash of the evaluation data; may be None in runs from older releases
 
 
 class BestModel(BaseModel):
@@ -54,27 +50,23 @@ class BestModel(BaseModel):
 
 
 def read_best_model(folder: Path) -> BestModel | None:
-    """Read the evaluation result from the weights file in `folder`, or return None if the file does not exist.
-
-    Raises:
-        UserError: the file is damaged.
-    """
-    weights = weights_file(folder)
+    """Read the best model's metrics from `folder`. Return None if there is no model; raise `UserError` if damaged."""
+    weights_path = weights_file(folder)
     try:
-        with safe_open(weights, "numpy") as file:
+        with safe_open(weights_path, "numpy") as file:
             return BestModel.model_validate(json.loads((file.metadata() or {})[_METADATA_KEY]))
     except FileNotFoundError:
         return None
     except (SafetensorError, KeyError, ValueError) as error:
         raise UserError(
-            f"{weights}: the file is damaged ({one_line(str(error))}); copy it again, or delete {folder}"
+            f"{weights_path}: the file is damaged ({one_line(str(error))}); copy it again, or delete {folder}"
         ) from error
 
 
 def replace_best(temp_folder: Path, folder: Path) -> None:
     """Move a fully written model into best/. The weights file moves last, because it marks the folder as valid."""
-    weights = weights_file(temp_folder)
-    for file in [*(path for path in temp_folder.rglob("*") if path.is_file() and path != weights), weights]:
-        target = folder / file.relative_to(temp_folder)
-        make_private_dir(target.parent)
-        file.replace(target)
+    weights_path = weights_file(temp_folder)
+    for file in [*(path for path in temp_folder.rglob("*") if path.is_file() and path != weights_path), weights_path]:
+        destination = folder / file.relative_to(temp_folder)
+        make_private_dir(destination.parent)
+        file.replace(destination)

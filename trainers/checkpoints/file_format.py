@@ -28,36 +28,20 @@ from gosgd.utils.format_versions import CHECKPOINT, NewerFormatError
 
 @dataclass(frozen=True)
 class CheckpointMetadata:
-    """Metadata in the header of a checkpoint file.
+    """Metadata in a checkpoint's header. `job_step` and `weights_step` are 0 in files from older releases."""
 
-    Attributes:
-        step: number of local steps.
-        worker: rank of the worker that wrote the checkpoint.
-        workers: number of workers in its job.
-        incarnation: number of restarts of the worker.
-        job: number of times that the run had been resumed before this job.
-        method: name of the exchange method.
-        optimizer: name of the optimizer.
-        fingerprint: hash of the layout of the weight vector.
-        dimension: length of the weight vector.
-        packages: versions of the libraries.
-        job_step: global step; 0 in older files.
-        weights_step: global step up to which the weights include the other workers' updates. It lags `job_step` if
-            the worker was suspended or is very slow; 0 in older files.
-    """
-
-    step: int
-    worker: int
-    workers: int
-    incarnation: int
-    job: int
-    method: str
+    step: int  # number of optimizer steps that this worker has taken
+    worker: int  # rank of the worker that wrote the checkpoint
+    workers: int  # world size
+    incarnation: int  # number of times that the worker was restarted
+    job: int  # number of times that the run was resumed
+    method: str  # name of the weight exchange method
     optimizer: str
-    fingerprint: int
-    dimension: int
-    packages: dict[str, str]
-    job_step: int = 0
-    weights_step: int = 0
+    fingerprint: int  # hash of the parameter layout in the flat weight vector
+    dimension: int  # number of elements in the flat weight vector
+    packages: dict[str, str]  # library versions by package name
+    job_step: int = 0  # global step: the mean step count of all workers
+    weights_step: int = 0  # global step up to which the weights include peers' updates; lags for stragglers
 
 
 def to_tensor_file(
@@ -73,11 +57,11 @@ def to_tensor_file(
     Raises:
         UserError: the state contains a value of an unsupported type.
     """
-    tree, tensors = to_tree(state)
+    state_tree, tensors = to_tree(state)
     metadata = {
         name: value if isinstance(value, str) else json.dumps(value) for name, value in asdict(checkpoint_info).items()
     }
-    return TensorFile(tensors, metadata | {"format": CHECKPOINT.label, "tree": json.dumps(tree)}, writers, copy)
+    return TensorFile(tensors, metadata | {"format": CHECKPOINT.label, "tree": json.dumps(state_tree)}, writers, copy)
 
 
 def read_metadata(path: Path) -> CheckpointMetadata:
@@ -120,14 +104,14 @@ def read(path: Path, shard: Shard | None = None, verifies: bool = True) -> tuple
             raise UserError("its checksum is wrong")
         for name, (dtype, shape) in json.loads(metadata["other_dtypes"]).items():
             tensors[name] = tensors[name].view(_parse_dtype(dtype)).reshape(shape)
-        tree = metadata.get("tree") or metadata["skeleton"]  # older files use the key "skeleton"
-        state = from_tree(json.loads(tree), tensors)
-        vector = state.get("vector") if isinstance(state, dict) else None
-        if not isinstance(vector, Tensor) or vector.shape != (checkpoint_info.dimension,):
+        state_tree = metadata.get("tree") or metadata["skeleton"]  # older files use the key "skeleton"
+        state = from_tree(json.loads(state_tree), tensors)
+        flat_weights = state.get("vector") if isinstance(state, dict) else None
+        if not isinstance(flat_weights, Tensor) or flat_weights.shape != (checkpoint_info.dimension,):
             raise UserError(f"the file does not contain a vector of {checkpoint_info.dimension} weights")
-        exchange = state.get("exchange", {})
-        if "versions" in exchange:  # older files store one version per block of the central weights
-            exchange["version"] = min(exchange.pop("versions"))
+        exchange_state = state.get("exchange", {})
+        if "versions" in exchange_state:  # older files version each block of the parameter server's weights separately
+            exchange_state["version"] = min(exchange_state.pop("versions"))
         return checkpoint_info, state
 
 
@@ -146,34 +130,34 @@ def _read_header(path: Path) -> tuple[bytes, dict[str, str]]:
     """Return the raw header, including its length prefix, and the parsed metadata."""
     # O_NONBLOCK: opening a named pipe would otherwise wait for a writer.
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
-        status = os.fstat(file.fileno())
-        if not stat.S_ISREG(status.st_mode):
+        file_stat = os.fstat(file.fileno())
+        if not stat.S_ISREG(file_stat.st_mode):
             raise UserError("the path is not a regular file")
-        size = file.read(8)
-        length = int.from_bytes(size, "little")
-        if not 0 < length <= min(status.st_size - 8, MAX_HEADER_BYTES):
+        length_prefix = file.read(8)
+        header_length = int.from_bytes(length_prefix, "little")
+        if not 0 < header_length <= min(file_stat.st_size - 8, MAX_HEADER_BYTES):
             raise UserError(
-                f"the file is truncated, or not a checkpoint: it has {status.st_size} bytes and declares a header of"
-                f" {length} bytes"
+                f"the file is truncated, or not a checkpoint: it has {file_stat.st_size} bytes and declares a header of"
+                f" {header_length} bytes"
             )
-        header = file.read(length)
+        header = file.read(header_length)
     metadata: dict[str, str] = json.loads(header).get("__metadata__", {})
-    if "format" in metadata:  # check the version first, because a newer format may fail the other checks
+    if "format" in metadata:  # check the format version first, so that a newer file is not reported as damaged
         CHECKPOINT.check_label(path, metadata["format"])
     if "format" not in metadata or not header.startswith(HEADER_PREFIX):
         raise UserError("the file is not a gosgd checkpoint")
-    return size + header, metadata
+    return length_prefix + header, metadata
 
 
 def _parse_metadata(metadata: dict[str, str]) -> CheckpointMetadata:
     integer_fields = ("step", "worker", "workers", "incarnation", "job", "fingerprint", "dimension")
-    values = {name: json.loads(metadata[name]) for name in integer_fields}
-    values |= {name: json.loads(metadata.get(name, "0")) for name in ("job_step", "weights_step")}
+    integers = {name: json.loads(metadata[name]) for name in integer_fields}
+    integers |= {name: json.loads(metadata.get(name, "0")) for name in ("job_step", "weights_step")}
     packages = json.loads(metadata["packages"])
-    if not all(type(value) is int and value >= 0 for value in values.values()) or not isinstance(packages, dict):
+    if not all(type(value) is int and value >= 0 for value in integers.values()) or not isinstance(packages, dict):
         raise UserError("the file's metadata is not that of a checkpoint")
     return CheckpointMetadata(
-        **values, method=str(metadata["method"]), optimizer=str(metadata["optimizer"]), packages=packages
+        **integers, method=str(metadata["method"]), optimizer=str(metadata["optimizer"]), packages=packages
     )
 
 

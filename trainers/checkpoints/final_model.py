@@ -1,4 +1,4 @@
-"""Saves and loads a run's final model, which is the consensus model of all workers."""
+"""Saves and loads a run's final model, which is the consensus (average) of all workers' models."""
 
 from __future__ import annotations
 

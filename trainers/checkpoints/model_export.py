@@ -32,21 +32,21 @@ class ModelExport:
         Raises:
             OSError: on all processes, if any of them cannot write, for example on a full disk.
         """
-        failure = None
+        write_error = None
         try:
             self._write(folder, metadata)
         except OSError as error:
-            failure = error
-        if self.writers.shard.any(failure is not None):
-            raise failure or OSError(
+            write_error = error
+        if self.writers.shard.any(write_error is not None):
+            raise write_error or OSError(
                 f"another process of this worker could not write the model to {folder}; check the free disk space and"
                 " the permissions on its host"
             )
 
     def _write(self, folder: Path, metadata: Mapping[str, str]) -> None:
         with_base = not isinstance(self.run.model, PretrainedConfig)
-        inputs = describe_model_inputs(self.run, self.data).metadata()
-        save_model(self.model, folder, self.writers, with_base, {**inputs, **metadata})
+        input_metadata = describe_model_inputs(self.run, self.data).metadata()
+        save_model(self.model, folder, self.writers, with_base, {**input_metadata, **metadata})
         if self.writers.shard.index != 0:
             return
         if len(self.data.shape) == 3:

@@ -21,9 +21,9 @@ from gosgd.utils.errors import UserError
 ADAPTER_FILE = "adapter_model.safetensors"
 
 
-def _is_instance(model: nn.Module, module: str, class_name: str) -> bool:
+def _is_instance(model: nn.Module, module_name: str, class_name: str) -> bool:
     """Like `isinstance` for a class of an optional package, but without importing the package."""
-    return module in sys.modules and isinstance(model, getattr(sys.modules[module], class_name))
+    return module_name in sys.modules and isinstance(model, getattr(sys.modules[module_name], class_name))
 
 
 def has_adapter(model: nn.Module) -> bool:
@@ -66,20 +66,20 @@ def tokenizer_warning(model: nn.Module, data: Data) -> str | None:
         return None
     name = base_model.name_or_path
     vocab_size = len(base_model.get_input_embeddings().weight)
-    fix = f"set data.tokenizer={name}"
+    advice = f"set data.tokenizer={name}"
     if data.tokenizer is not None:
         model_tokenizer = None if data.tokenizer.name_or_path == name else _load_model_tokenizer(base_model)
         if model_tokenizer is None or model_tokenizer.get_vocab().items() <= data.tokenizer.get_vocab().items():
             return None
-        got = f"the ids of {data.tokenizer.name_or_path or 'another tokenizer'}"
+        actual_tokens = f"the ids of {data.tokenizer.name_or_path or 'another tokenizer'}"
     elif data.bytes_per_token == 1:
-        got = "bytes"
+        actual_tokens = "bytes"
     elif data.classes < 0.9 * vocab_size:
-        got = f"ids below {data.classes:,} of its {vocab_size:,}, which may be of another tokenizer,"
-        fix = f"check them, or read the text with data.name=text data.tokenizer={name}"
+        actual_tokens = f"ids below {data.classes:,} of its {vocab_size:,}, which may be of another tokenizer,"
+        advice = f"check them, or read the text with data.name=text data.tokenizer={name}"
     else:
         return None
-    return f"the pretrained model {name} gets {got} instead of the ids of its own tokenizer; {fix}"
+    return f"the pretrained model {name} gets {actual_tokens} instead of the ids of its own tokenizer; {advice}"
 
 
 def _load_model_tokenizer(model: Any) -> Tokenizer | None:
@@ -90,15 +90,7 @@ def _load_model_tokenizer(model: Any) -> Tokenizer | None:
 
 
 def save_config_and_tokenizer(model: Any, tokenizer: Tokenizer | None, is_bytes: bool, folder: Path) -> None:
-    """Save the transformers config or the PEFT adapter config, and the tokenizer if it is known.
-
-    Args:
-        tokenizer: the tokenizer that encoded the training data.
-        is_bytes: whether each byte is a token.
-
-    Raises:
-        OSError: a file cannot be written.
-    """
+    """Save the transformers or PEFT config and the training tokenizer. `is_bytes` means byte-level tokenization."""
     base_model = _unwrap_transformers_model(model)
     _save_model_or_adapter_config(model, folder)
     if tokenizer is None and base_model is not None:
@@ -125,9 +117,9 @@ def save_config_and_image_processor(model: Any, data: Data, folder: Path) -> Non
 
 def _save_model_or_adapter_config(model: Any, folder: Path, class_names: Sequence[str] = ()) -> None:
     if has_adapter(model):
-        adapter = copy.copy(model.peft_config[model.active_adapter])
-        adapter.inference_mode = True
-        adapter.save_pretrained(str(folder))
+        adapter_config = copy.copy(model.peft_config[model.active_adapter])
+        adapter_config.inference_mode = True
+        adapter_config.save_pretrained(str(folder))
     elif _unwrap_transformers_model(model) is not None:
         _save_transformers_config(model, folder, class_names)
 
@@ -136,13 +128,13 @@ def _save_transformers_config(model: Any, folder: Path, class_names: Sequence[st
     config = copy.deepcopy(model.config)
     if class_names:
         config.id2label = dict(enumerate(class_names))
-        config.label2id = {name: number for number, name in enumerate(class_names)}
-    config.architectures = [type(model).__name__.removeprefix("FSDP")]  # FSDP2 creates a subclass with this prefix
+        config.label2id = {name: index for index, name in enumerate(class_names)}
+    config.architectures = [type(model).__name__.removeprefix("FSDP")]  # FSDP2 renames the class to FSDP<Name>
     config.dtype = str(model.dtype).removeprefix("torch.")
     if model._auto_class is not None:  # the model uses remote code, which must be saved too
         dynamic_modules: Any = importlib.import_module("transformers.dynamic_module_utils")
         dynamic_modules.custom_object_save(model, folder, config=config)
     config.save_pretrained(folder)
     if getattr(model, "generation_config", None) is not None:
-        # `GenerationConfig.save_pretrained` rejects the settings of many published models.
+        # Write the JSON directly, because `save_pretrained` rejects the generation config of many published models.
         model.generation_config.to_json_file(folder / "generation_config.json")

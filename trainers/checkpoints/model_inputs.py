@@ -27,15 +27,14 @@ class ModelInputs(Encoding):
         task: the dataset's task. Files from gosgd 0.5 or earlier have this metadata only for language models.
         shape: sample shape that the model was built for.
         context: context length in training; 0 if it is unknown or the inputs are not tokens.
-        is_bytes: whether each byte is a token.
         has_tokenizer: whether the tokenizer saved with the weights encoded the training data.
         is_chat: whether the samples were formatted with the tokenizer's chat template.
     """
 
     model: Annotated[GptConfig | PretrainedConfig, Field(discriminator="name")] | None
     shape: tuple[int, ...]
-    context: int
-    is_bytes: bool = False
+    context: int  # context length in tokens
+    is_bytes: bool = False  # True if the text was tokenized into raw bytes
     has_tokenizer: bool = True
     is_chat: bool = False
     precision: PrecisionName = "auto"
@@ -70,8 +69,8 @@ def read_model_inputs(weights: Path) -> ModelInputs | None:
         return None
     try:
         with safe_open(weights, "pt") as file:
-            entry = (file.metadata() or {}).get(_METADATA_KEY)
-        return None if entry is None else ModelInputs.from_json(entry)
+            inputs_json = (file.metadata() or {}).get(_METADATA_KEY)
+        return None if inputs_json is None else ModelInputs.from_json(inputs_json)
     except (SafetensorError, ValueError) as error:
         reason = " ".join(str(error).split())[:300]
         raise UserError(f"{weights}: the file is damaged ({reason}); copy it again") from error

@@ -28,17 +28,17 @@ _log = logging.getLogger("gosgd")
 
 
 def local_state(model: nn.Module, flat: FlatParameters) -> dict[str, Any]:
-    """Return the state dict entries that are neither exchanged nor constant, such as counters and extra state."""
+    """Return the state dict entries that change in training but are not sent to peers, such as batch norm counters."""
     tensors, extra_state = split_state(model, any_dtype=True)
-    constants = flat.constants()
+    constant_ids = flat.constants()
     constant_names = {
-        name for name, parameter in model.named_parameters(remove_duplicate=False) if id(parameter) in constants
+        name for name, parameter in model.named_parameters(remove_duplicate=False) if id(parameter) in constant_ids
     }
     tensors = {name: tensor for name, tensor in tensors.items() if name not in constant_names and tensor not in flat}
     extra_state = {name: value for name, value in extra_state.items() if name not in constant_names}
-    packed = io.BytesIO()
-    save_extra_state(extra_state, packed)
-    return {"tensors": tensors, "others": torch.frombuffer(packed.getbuffer(), dtype=torch.uint8)}
+    byte_stream = io.BytesIO()
+    save_extra_state(extra_state, byte_stream)
+    return {"tensors": tensors, "others": torch.frombuffer(byte_stream.getbuffer(), dtype=torch.uint8)}
 
 
 def load_local_state(model: nn.Module, state: dict[str, Any]) -> None:
@@ -88,15 +88,15 @@ def save_extra_state(others: dict[str, Any], file: IO[bytes]) -> None:
         torch.save({}, file)
 
 
-def load_extra_state(packed: IO[bytes], model: nn.Module) -> dict[str, Any]:
+def load_extra_state(byte_stream: IO[bytes], model: nn.Module) -> dict[str, Any]:
     """Load extra state, allowing only plain values, tensors, arrays and the types that `model` already uses."""
-    allowed = [
+    allowed_types = [
         *_types_in_state(model),
         *(dtype_class for dtype_class in vars(np.dtypes).values() if isinstance(dtype_class, type)),
     ]
     try:
-        with safe_globals(allowed):
-            extra_state: dict[str, Any] = torch.load(packed, map_location="cpu", weights_only=True)
+        with safe_globals(allowed_types):
+            extra_state: dict[str, Any] = torch.load(byte_stream, map_location="cpu", weights_only=True)
     except pickle.UnpicklingError as error:
         reason = re.search(r"Error: (.{,200})", str(error), re.DOTALL)
         raise UserError(
@@ -109,7 +109,7 @@ def load_extra_state(packed: IO[bytes], model: nn.Module) -> dict[str, Any]:
 def _types_in_state(model: nn.Module) -> list[Any]:
     """Return the classes and functions to allowlist for loading the model's extra state with `weights_only=True`."""
     with tempfile.TemporaryFile() as file:
-        with skip_data():  # only the types matter, and quantized base weights can be large
+        with skip_data():  # skip the tensor data, which can be large: only the pickled class names are needed
             save_extra_state(split_state(model)[1], file)
         file.seek(0)
         return [locate(name) for name in get_unsafe_globals_in_checkpoint(file)]

@@ -46,7 +46,7 @@ class PersonalLayers:
             tensor.copy_(state["model"]["tensors"][name])
 
     def save_final(self) -> None:
-        """Save the personalized layers. Call this before leaving the job, so that the last worker finds every file."""
+        """Write the personalized layers to final/. Call this before leaving, because the last worker reads them."""
         metadata = {"format": "pt", "job": str(self._directory.job_number())}
         TensorFile(personal_tensors(self._model, self._flat), metadata).write(
             _personal_layers_path(self._directory, self._rank)
@@ -70,17 +70,19 @@ def load_personal_layers(model: nn.Module, directory: RunDirectory, worker: int)
     """
     path = _personal_layers_path(directory, worker)
     if not path.is_file():
-        ranks = sorted(int(file.stem.removeprefix("worker-")) for file in path.parent.glob("worker-*.safetensors"))
+        saved_ranks = sorted(
+            int(file.stem.removeprefix("worker-")) for file in path.parent.glob("worker-*.safetensors")
+        )
         expected = (
-            f"one of {ranks}, the workers whose personalized layers were saved"
-            if ranks
+            f"one of {saved_ranks}, the workers whose personalized layers were saved"
+            if saved_ranks
             else "none: only a run with exchange.local has a model for each worker"
         )
         raise UserError(f"{directory.path}: got worker {worker}, expected {expected}")
     try:
         with safe_open(path, "pt") as file:
-            job = file.metadata()["job"]
-        if job != str(directory.job_number()):
+            saved_job_number = file.metadata()["job"]
+        if saved_job_number != str(directory.job_number()):
             raise UserError(
                 f"{path}: these personalized layers are outdated, from before the last resume; choose a worker that"
                 " has finished since then"

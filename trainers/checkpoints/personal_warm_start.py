@@ -23,10 +23,10 @@ def load_initial_personal_layers(run: RunConfig, model: nn.Module, flat: FlatPar
     if run.train.init_from is None or not flat.local_ids():
         return
     file = _files_by_rank(find_weights(run.train.init_from).parent).get(rank)
-    stored = {} if file is None else load_file(file)
+    saved_tensors = {} if file is None else load_file(file)
     for name, tensor in personal_tensors(model, flat).items():
-        if name in stored and stored[name].shape == tensor.shape:
-            tensor.copy_(stored[name])
+        if name in saved_tensors and saved_tensors[name].shape == tensor.shape:
+            tensor.copy_(saved_tensors[name])
 
 
 def personal_layer_warnings(run: RunConfig, model: nn.Module, flat: FlatParameters) -> Iterator[str]:
@@ -36,24 +36,24 @@ def personal_layer_warnings(run: RunConfig, model: nn.Module, flat: FlatParamete
         UserError: a worker's file is damaged.
     """
     assert run.train.init_from is not None
-    weights = find_weights(run.train.init_from)
-    folder, config = weights.parent, source_config(weights)
-    files = _files_by_rank(folder)
-    if not files:
+    weights_path = find_weights(run.train.init_from)
+    folder, config = weights_path.parent, source_config(weights_path)
+    files_by_rank = _files_by_rank(folder)
+    if not files_by_rank:
         if config.get("exchange", {}).get("local"):
             yield f"{folder} has only worker 0's personalized layers, so all workers start with these"
         return
-    stored = load_file(files[min(files)]).keys() & model.state_dict().keys()
+    saved_names = load_file(files_by_rank[min(files_by_rank)]).keys() & model.state_dict().keys()
     personal_names = personal_tensors(model, flat).keys()
-    if shared := sorted(stored - personal_names):
+    if now_shared_names := sorted(saved_names - personal_names):
         yield (
-            f"{name_list(shared)} were personalized in that run, but all workers start with those of worker 0; add"
-            " them to exchange.local to give each worker its own"
+            f"{name_list(now_shared_names)} were personalized in that run, but all workers start with those of"
+            " worker 0; add them to exchange.local to give each worker its own"
         )
-    if not stored & personal_names:
+    if not saved_names & personal_names:
         return
-    if missing := [str(rank) for rank in range(run.run.workers) if rank not in files]:
-        yield f"that run has no personalized layers of worker {name_list(missing)}, so those of worker 0 are used"
+    if missing_ranks := [str(rank) for rank in range(run.run.workers) if rank not in files_by_rank]:
+        yield f"that run has no personalized layers of worker {name_list(missing_ranks)}, so those of worker 0 are used"
     if config and _partition_settings(config) != _partition_settings(run.model_dump(mode="json")):
         yield (
             "the personalized layers were trained on other data shards; to keep the shards, use that run's"
@@ -72,12 +72,12 @@ def _partition_settings(config: dict[str, Any]) -> Any:
 
 def _files_by_rank(folder: Path) -> dict[int, Path]:
     """Return the latest job's personalized layer files, ignoring leftovers from earlier jobs with more workers."""
-    jobs = {}
+    job_by_path = {}
     for path in folder.glob("local/worker-*.safetensors"):
         try:
             with safe_open(path, "pt") as file:
-                jobs[path] = int(file.metadata()["job"])
+                job_by_path[path] = int(file.metadata()["job"])
         except SafetensorError as error:
             raise UserError(f"train.init_from: {path} is damaged ({one_line(str(error))}); copy it again") from error
-    latest_job = max(jobs.values(), default=0)
-    return {int(path.stem.removeprefix("worker-")): path for path, job in jobs.items() if job == latest_job}
+    latest_job = max(job_by_path.values(), default=0)
+    return {int(path.stem.removeprefix("worker-")): path for path, job in job_by_path.items() if job == latest_job}

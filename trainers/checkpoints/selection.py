@@ -26,23 +26,19 @@ _log = logging.getLogger("gosgd")
 _FILE_NAME_PATTERN = re.compile(r"step-(\d{1,18})\.safetensors")
 _FOLDER_NAME_PATTERN = re.compile(r"worker-(\d{1,9})")
 CHECKPOINTS_TO_KEEP = 2
-"""Number of checkpoints that a worker keeps. For collective methods, only steps saved by every worker count."""
+"""Number of checkpoints kept per worker. In synchronous training, a step counts only if all workers saved it."""
 _MAX_INCOMPLETE_STEPS = 32
-"""Maximum number of checkpoints that a worker keeps beyond the newest step saved by every worker."""
+"""Limit on the extra checkpoints that a worker keeps for recent steps that some other worker has not saved yet."""
 _SLOW_WRITE_WARNING_S = 1.0
 """Log a warning if training waits longer than this for the previous checkpoint to be written."""
 
 
 @dataclass(frozen=True)
 class CommonStep:
-    """Step from which all workers of a collective method resume.
-
-    Attributes:
-        sources: for each rank, the worker whose checkpoint it reads.
-    """
+    """The step from which all workers of a synchronous method resume."""
 
     step: int
-    sources: tuple[int, ...]
+    sources: tuple[int, ...]  # for each rank, the rank whose checkpoint file it loads
 
 
 class Checkpoints:
@@ -51,13 +47,9 @@ class Checkpoints:
     Args:
         folder: `checkpoints/` of the run directory.
         together: number of workers that must resume from the same step; 0 if each worker resumes independently.
-        writers: processes of this worker.
+        writers: coordinates the processes of a sharded worker, which write each file together.
         interval: checkpoint interval in global steps.
         independent: whether the workers train independent models.
-
-    Attributes:
-        saved: step of the last checkpoint written; -1 before the first.
-        failures: number of checkpoints that could not be written.
     """
 
     def __init__(
@@ -73,9 +65,9 @@ class Checkpoints:
         self._writers, self._independent = writers or Writers(), independent
         self._rank_folder = _worker_folder(folder, rank)
         self._thread: threading.Thread | None = None
-        self.saved = -1
-        self.failures = 0
-        for temp_file in self._rank_folder.glob(".step-*"):  # left by a worker that was killed while writing
+        self.saved = -1  # step of the last checkpoint that was written successfully
+        self.failures = 0  # number of checkpoints that could not be written
+        for temp_file in self._rank_folder.glob(".step-*"):  # temporary files from an interrupted write
             _remove(temp_file)
 
     def save(self, metadata: CheckpointMetadata, state: dict[str, Any], wait: bool = True) -> bool:
@@ -89,20 +81,20 @@ class Checkpoints:
         """
         start_time = time.monotonic()
         self.finish()
-        if (waited := time.monotonic() - start_time) > _SLOW_WRITE_WARNING_S:
+        if (waited_s := time.monotonic() - start_time) > _SLOW_WRITE_WARNING_S:
             _log.warning(
                 "the checkpoint of step %d was delayed by %.1f s until the previous one was written; raise"
                 " run.checkpoint_every, or use a faster disk",
                 metadata.step,
-                waited,
+                waited_s,
             )
         try:
-            content = to_tensor_file(metadata, state, self._writers, copy=not wait)
+            tensor_file = to_tensor_file(metadata, state, self._writers, copy=not wait)
         except ValueError as error:
             self._record_failure(metadata, error)
             return False
         self._thread = threading.Thread(
-            target=self._write, args=(metadata, content), name="gosgd-checkpoint", daemon=True
+            target=self._write, args=(metadata, tensor_file), name="gosgd-checkpoint", daemon=True
         )
         self._thread.start()
         if wait:
@@ -115,39 +107,39 @@ class Checkpoints:
             self._thread.join()
             self._thread = None
 
-    def _write(self, metadata: CheckpointMetadata, content: TensorFile) -> None:
+    def _write(self, metadata: CheckpointMetadata, tensor_file: TensorFile) -> None:
         try:
-            content.write(_checkpoint_path(self._folder, self._rank, metadata.step))
-        except Exception as error:  # includes out-of-memory errors
+            tensor_file.write(_checkpoint_path(self._folder, self._rank, metadata.step))
+        except Exception as error:  # a failed checkpoint, even from running out of memory, must not stop training
             self._record_failure(metadata, error)
             return
         self.saved = metadata.step
         if self._writers.shard.index == 0:
-            kept = self._steps_to_keep(metadata.step)
+            steps_to_keep = self._steps_to_keep(metadata.step)
             for step, path in _list_checkpoints(self._folder, self._rank):
-                if step not in kept:
+                if step not in steps_to_keep:
                     _remove(path)
 
     def _record_failure(self, metadata: CheckpointMetadata, error: Exception) -> None:
         self.failures += 1
         _log.warning("checkpoint of step %d not written, training continues: %s", metadata.step, error)
 
-    def _steps_to_keep(self, newest: int) -> set[int]:
-        """Return the steps whose checkpoints to keep. Steps after `newest` are stale leftovers from a previous job."""
-        saved_steps = [step for step, _ in _list_checkpoints(self._folder, self._rank) if step <= newest]
+    def _steps_to_keep(self, newest_step: int) -> set[int]:
+        """Return the steps whose checkpoints to keep. Steps after `newest_step` are left over from a previous job."""
+        saved_steps = [step for step, _ in _list_checkpoints(self._folder, self._rank) if step <= newest_step]
         if not self._lockstep_workers:
             return set(saved_steps[-CHECKPOINTS_TO_KEEP:])
-        complete = sorted(_complete_steps(self._folder, self._lockstep_workers) & set(saved_steps))[
+        complete_steps = sorted(_complete_steps(self._folder, self._lockstep_workers) & set(saved_steps))[
             -CHECKPOINTS_TO_KEEP:
         ]
-        incomplete = [step for step in saved_steps if not complete or step > complete[-1]]
-        return {*complete, *incomplete[-_MAX_INCOMPLETE_STEPS:]}
+        incomplete_steps = [step for step in saved_steps if not complete_steps or step > complete_steps[-1]]
+        return {*complete_steps, *incomplete_steps[-_MAX_INCOMPLETE_STEPS:]}
 
     def newest(self) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
         """Load the checkpoint from which this worker resumes independently, skipping damaged files with a warning.
 
         Prefer this worker's newest checkpoint from the latest job. Fall back to the newest checkpoint of any worker if
-        this rank is new, or if it left that job long before the end.
+        this rank is new, or if it exited long before the other workers.
         """
         return self._read_first(self._resume_candidates())
 
@@ -177,41 +169,41 @@ class Checkpoints:
         Args:
             tolerance: ignore checkpoints that are at most this many global steps ahead of `chosen`.
         """
-        if self._independent or not chosen.job_step:  # old files have no global step to compare
+        if self._independent or not chosen.job_step:  # checkpoints from older releases store no global step
             return None
 
-        def choices() -> Iterator[tuple[int, int]]:
+        def newer_checkpoints() -> Iterator[tuple[int, int]]:
             for metadata in sorted(_read_all_metadata(self._folder), key=_newest_first):
                 if metadata.job == chosen.job and _weights_step(metadata) > _weights_step(chosen) + tolerance:
                     yield metadata.step, metadata.worker
 
-        return self._read_first(choices())
+        return self._read_first(newer_checkpoints())
 
-    def _read_first(self, choices: Iterator[tuple[int, int]]) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
-        """Read the first intact checkpoint in `choices`. Shard 0 iterates and broadcasts each (step, worker) pair."""
+    def _read_first(self, candidates: Iterator[tuple[int, int]]) -> tuple[CheckpointMetadata, dict[str, Any]] | None:
+        """Load the first intact (step, rank) checkpoint. Shard 0 chooses, so that all shards load the same file."""
         shard = self._writers.shard
         if shard.index > 0:
-            choices = iter([])
-        while (choice := shard.agree(*next(choices, (-1, -1))))[0] >= 0:
-            if checkpoint := self.read(*choice):
+            candidates = iter([])
+        while (step_and_rank := shard.agree(*next(candidates, (-1, -1))))[0] >= 0:
+            if checkpoint := self.read(*step_and_rank):
                 return checkpoint
         return None
 
     def _resume_candidates(self) -> Iterator[tuple[int, int]]:
         """Yield (step, worker) for each checkpoint that this worker could resume from, best candidate first."""
         candidates = _read_all_metadata(self._folder)
-        if self._independent:  # only a newly added rank may start from another worker's model
+        if self._independent:  # models are never averaged, so only a newly added rank may copy another worker's
             candidates = [
                 metadata for metadata in candidates if metadata.worker == self._rank or metadata.workers <= self._rank
             ]
         latest_job = max((metadata.job for metadata in candidates), default=0)
-        newest = max(
+        newest_step = max(
             (metadata.job_step or metadata.step for metadata in candidates if metadata.job == latest_job), default=0
         )
-        min_global_step = newest - max(10, newest // 100, 2 * self._interval)
+        min_global_step = newest_step - max(10, newest_step // 100, 2 * self._interval)
 
         def sort_key(metadata: CheckpointMetadata) -> tuple[bool, tuple[int, int, int]]:
-            # Older files have job_step 0. Their local step cannot distinguish a slow worker from an early exit.
+            # Old checkpoints have no global step (job_step is 0), so their worker is assumed not to have exited early.
             left_early = 0 < metadata.job_step < min_global_step
             is_preferred = metadata.worker == self._rank and metadata.job == latest_job and not left_early
             return not is_preferred, _newest_first(metadata)
@@ -252,20 +244,20 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
 
     def saved_by_same_job(step: int, sources: Sequence[int]) -> bool:
         source_metadata = [cached_metadata(source, step) for source in sources]
-        jobs = {metadata and (metadata.job, metadata.workers, metadata.job_step) for metadata in source_metadata}
-        return len(jobs) == 1 and jobs.pop() is not None
+        job_keys = {metadata and (metadata.job, metadata.workers, metadata.job_step) for metadata in source_metadata}
+        return len(job_keys) == 1 and job_keys.pop() is not None
 
     ranks = tuple(range(workers))
-    saved = [
+    step_rank_pairs = [
         (step, worker) for worker in _ranks_with_checkpoints(folder) for step, _ in _list_checkpoints(folder, worker)
     ]
-    all_metadata = [metadata for step, worker in saved if (metadata := cached_metadata(worker, step))]
-    incompatible = [
+    all_metadata = [metadata for step, worker in step_rank_pairs if (metadata := cached_metadata(worker, step))]
+    incompatible_metadata = [
         metadata
         for metadata in all_metadata
         if metadata.workers != workers or metadata.job_step not in (0, metadata.step)
     ]
-    last_incompatible_job = max((metadata.job for metadata in incompatible), default=-1)
+    last_incompatible_job = max((metadata.job for metadata in incompatible_metadata), default=-1)
     for step in sorted(_complete_steps(folder, workers), reverse=True):
         first = cached_metadata(0, step)
         if first and first.workers == workers and first.job > last_incompatible_job and saved_by_same_job(step, ranks):
@@ -285,7 +277,7 @@ def find_common_step(folder: Path, workers: int, damaged: Collection[tuple[int, 
 
 
 def _weights_step(metadata: CheckpointMetadata) -> int:
-    """Return the global step that a checkpoint's weights reflect, or an estimate for older files."""
+    """Return how recent a checkpoint's weights are, as a global step. Older files fall back to other step counters."""
     return metadata.weights_step or metadata.job_step or metadata.step
 
 
@@ -296,8 +288,10 @@ def _newest_first(metadata: CheckpointMetadata) -> tuple[int, int, int]:
 def estimate_global_step(folder: Path, job: int) -> int:
     """Estimate the global step for old checkpoints that lack it, as the mean of the workers' newest local steps."""
     all_metadata = [metadata for metadata in _read_all_metadata(folder) if metadata.job == job]
-    newest = {metadata.worker: metadata.step for metadata in sorted(all_metadata, key=lambda metadata: metadata.step)}
-    return sum(newest.values()) // max(1, len(newest))
+    last_steps = {
+        metadata.worker: metadata.step for metadata in sorted(all_metadata, key=lambda metadata: metadata.step)
+    }
+    return sum(last_steps.values()) // max(1, len(last_steps))
 
 
 def check_size(folder: Path, dimension: int) -> None:
@@ -307,14 +301,14 @@ def check_size(folder: Path, dimension: int) -> None:
         UserError: the checkpoints belong to another model, or none can be read.
         NewerFormatError: a later release wrote any checkpoint of the run.
     """
-    last = max(_read_all_metadata(folder), key=lambda metadata: metadata.job, default=None)
-    if last is not None and last.dimension != dimension:
+    latest_metadata = max(_read_all_metadata(folder), key=lambda metadata: metadata.job, default=None)
+    if latest_metadata is not None and latest_metadata.dimension != dimension:
         raise UserError(
-            f"{folder}: got checkpoints of another model, with {last.dimension:,} weights, expected {dimension:,}; set"
-            " another run.dir, or use the same model, exchange.local, train.freeze and train.freeze_batch_norm as in"
-            " that run"
+            f"{folder}: got checkpoints of another model, with {latest_metadata.dimension:,} weights, expected"
+            f" {dimension:,}; set another run.dir, or use the same model, exchange.local, train.freeze and"
+            " train.freeze_batch_norm as in that run"
         )
-    if last is None and any(_list_checkpoints(folder, worker) for worker in _ranks_with_checkpoints(folder)):
+    if latest_metadata is None and any(_list_checkpoints(folder, worker) for worker in _ranks_with_checkpoints(folder)):
         raise UserError(
             f"{folder}: none of the checkpoints can be read; restore an intact checkpoint, or set another run.dir to"
             " start again"
@@ -337,7 +331,7 @@ def _try_read_metadata(path: Path) -> CheckpointMetadata | None:
     except NewerFormatError:
         raise
     except ValueError as error:
-        if os.path.lexists(path):  # a missing file was just pruned by its worker and is not damaged
+        if os.path.lexists(path):  # do not warn if the file's owner has just deleted it as outdated
             _log.warning("checkpoint is damaged and skipped: %s", error)
         return None
 

@@ -60,14 +60,13 @@ class Writers:
         return str(self._file_count)
 
     def publish(self, key: str, text: str) -> None:
-        """Publish a string to the other processes through the store."""
         if self.store is not None:
             self.store.set(key, text)
 
     def wait_for(self, key: str) -> str:
         """Wait for a store key and return its value. No timeout is needed: if one process dies, all of them exit."""
         assert self.store is not None
-        while not self.store.check([key]):  # `wait` would block all other uses of the store
+        while not self.store.check([key]):  # poll, because `Store.wait` would block other threads that use the store
             time.sleep(_POLL_S)
         return self.store.get(key).decode()
 
@@ -101,16 +100,16 @@ class TensorFile:
         for name, tensor in sorted(tensors.items(), key=lambda item: -item[1].dtype.itemsize):
             if isinstance(tensor, Tensor) and is_sharded(tensor):
                 tensor = scattered(tensor)
-            size, shape, code = tensor.dtype.itemsize, [*tensor.shape], DTYPE_CODES.get(tensor.dtype)
-            start, end = end, end + size * tensor.shape.numel()
+            item_size, shape, dtype_code = tensor.dtype.itemsize, [*tensor.shape], DTYPE_CODES.get(tensor.dtype)
+            start, end = end, end + item_size * tensor.shape.numel()
             if isinstance(tensor, Scattered):
-                self._parts += [(start + size * part.start, part.tensor) for part in tensor.parts]
+                self._parts += [(start + item_size * part.start, part.tensor) for part in tensor.parts]
             elif is_first_shard:
                 self._parts.append((start, tensor))
-            if code is None:
+            if dtype_code is None:
                 other_dtypes[name] = [str(tensor.dtype).removeprefix("torch."), shape]
-                shape, code = [end - start], "U8"
-            header_entries[name] = {"dtype": code, "shape": shape, "data_offsets": [start, end]}
+                shape, dtype_code = [end - start], "U8"
+            header_entries[name] = {"dtype": dtype_code, "shape": shape, "data_offsets": [start, end]}
         if copy:
             self._parts = [(start, part.detach().to("cpu", copy=True)) for start, part in self._parts]
         metadata = {**metadata, "other_dtypes": json.dumps(other_dtypes)}
@@ -131,26 +130,26 @@ class TensorFile:
         """
         if self._writers.shard.index:
             self._write_as_follower()
-            if error := self._writers.wait_for(f"{self._key}/end"):
-                raise OSError(error)
+            if error_message := self._writers.wait_for(f"{self._key}/end"):
+                raise OSError(error_message)
             return
-        error = ""
+        error_message = ""
         try:
             write_atomically(path, self._write_as_leader)
         except BaseException as failure:
-            error = _describe_error(failure)
-            self._writers.publish(f"{self._key}/draft", "")  # unblock processes waiting for the temporary path
+            error_message = _describe_error(failure)
+            self._writers.publish(f"{self._key}/draft", "")  # an empty path tells the waiting shards to skip writing
             raise
         finally:
-            self._writers.publish(f"{self._key}/end", error)
+            self._writers.publish(f"{self._key}/end", error_message)
 
     def _write_as_leader(self, temp_path: Path) -> None:
         """On shard 0, write the header and the local tensors, wait for the other shards, then add the checksum."""
-        start = 8 + len(self._header)
+        data_offset = 8 + len(self._header)
         with temp_path.open("r+b", buffering=0) as file:
             _write_at(file.fileno(), 0, memoryview(len(self._header).to_bytes(8, "little") + self._header))
-            self._writers.publish(f"{self._key}/draft", f"{start} {temp_path.absolute()}")
-            self._write_parts(file.fileno(), start)
+            self._writers.publish(f"{self._key}/draft", f"{data_offset} {temp_path.absolute()}")
+            self._write_parts(file.fileno(), data_offset)
             for shard_index in range(1, self._writers.shard.count):
                 if error := self._writers.wait_for(f"{self._key}/written/{shard_index}"):
                     raise OSError(error)
@@ -161,33 +160,33 @@ class TensorFile:
             os.pwrite(file.fileno(), digest.hexdigest().encode(), 8 + CHECKSUM_SLICE.start)
 
     def _write_as_follower(self) -> None:
-        start, _, temp_path = self._writers.wait_for(f"{self._key}/draft").partition(" ")
+        data_offset, _, temp_path = self._writers.wait_for(f"{self._key}/draft").partition(" ")
         if not temp_path:
             return
-        error = ""
+        error_message = ""
         try:
             with Path(temp_path).open("r+b", buffering=0) as file:
-                self._write_parts(file.fileno(), int(start))
+                self._write_parts(file.fileno(), int(data_offset))
         except Exception as failure:
-            error = _describe_error(failure)
+            error_message = _describe_error(failure)
         finally:
-            self._writers.publish(f"{self._key}/written/{self._writers.shard.index}", error)
+            self._writers.publish(f"{self._key}/written/{self._writers.shard.index}", error_message)
 
-    def _write_parts(self, descriptor: int, start: int) -> None:
-        for position, part in self._parts:
-            for piece in pieces(part):
-                _write_at(descriptor, start + position, _tensor_bytes(piece))
-                position += piece.nbytes
+    def _write_parts(self, fd: int, data_offset: int) -> None:
+        for offset, part in self._parts:
+            for chunk in pieces(part):
+                _write_at(fd, data_offset + offset, _tensor_bytes(chunk))
+                offset += chunk.nbytes
 
 
 def _describe_error(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-def _write_at(descriptor: int, position: int, content: memoryview) -> None:
+def _write_at(fd: int, offset: int, content: memoryview) -> None:
     while len(content):
-        written = os.pwrite(descriptor, content, position)
-        position, content = position + written, content[written:]
+        bytes_written = os.pwrite(fd, content, offset)
+        offset, content = offset + bytes_written, content[bytes_written:]
 
 
 def _tensor_bytes(tensor: Tensor) -> memoryview:

@@ -46,7 +46,7 @@ class WarmStart:
         assert run.train.init_from is not None
         self.file = find_weights(run.train.init_from)
         self._model = model
-        # LoRA runs save only the adapter, so the base model must keep its published weights.
+        # Load only the LoRA adapter. The base weights are not saved later, so they must stay the pretrained weights.
         is_adapter = self.file.name == ADAPTER_FILE or isinstance(run.model, PretrainedConfig)
         self._only_adapter = has_adapter(model) and is_adapter
         self._model_state: dict[str, Any] = (
@@ -78,7 +78,7 @@ class WarmStart:
             _log.info("train.init_from: %s", difference)
 
     def describe(self, encoding: Encoding) -> list[str]:
-        """Return messages that report the loaded and skipped tensors, and changes in the new run's `encoding`."""
+        """Return messages on the loaded and skipped tensors, and on classes or preprocessing that have changed."""
         differences = list(self._differences())
         if len(differences) > _MAX_LISTED_TENSORS:
             differences[_MAX_LISTED_TENSORS:] = [
@@ -86,21 +86,21 @@ class WarmStart:
             ]
         if (source_encoding := _stored_encoding(self.file)) is not None:
             differences += _encoding_changes(source_encoding, encoding)
-        loaded = len(self._model_state) - len(self._unloaded_keys())
+        num_loaded = len(self._model_state) - len(self._unloaded_keys())
         return [
-            f"train.init_from: loading {loaded:,} of {len(self._model_state):,} tensors from {self.file}",
+            f"train.init_from: loading {num_loaded:,} of {len(self._model_state):,} tensors from {self.file}",
             *(f"warning: train.init_from: {difference}" for difference in differences),
         ]
 
     def _unloaded_keys(self) -> list[str]:
-        # Files often store tied weights under only one of their names.
-        loaded = {
+        # Compare tensors by identity, because files often store tied weights under only one of their names.
+        loaded_ids = {
             id(self._model_state[name]) for name in self._matching_state if isinstance(self._model_state[name], Tensor)
         }
         return [
             name
             for name, value in self._model_state.items()
-            if name not in self._matching_state and id(value) not in loaded
+            if name not in self._matching_state and id(value) not in loaded_ids
         ]
 
     def _differences(self) -> Iterator[str]:
@@ -136,13 +136,13 @@ def load_source_encoding(run: RunConfig) -> Encoding:
             f"train.keep_encoding: got train.init_from={source or 'null'}, expected a run of gosgd train that has"
             " stored its encoding; set train.init_from to such a run, or remove train.keep_encoding"
         )
-    saved = source_config(file).get("data", {})
+    source_options = source_config(file).get("data", {})
     fitted_options = type(run.data).model_fields.keys() & set(FITTED_OPTIONS)
     for option, value in run.data.model_dump(mode="json", include=fitted_options).items():
-        if value != saved.get(option, value):
+        if value != source_options.get(option, value):
             raise UserError(
-                f"train.keep_encoding: got data.{option}={json.dumps(value)}, expected {json.dumps(saved[option])} as"
-                f" in {source}; use that value, or remove train.keep_encoding"
+                f"train.keep_encoding: got data.{option}={json.dumps(value)}, expected"
+                f" {json.dumps(source_options[option])} as in {source}; use that value, or remove train.keep_encoding"
             )
     if (table := encoding.preprocessing.table) is None:
         return encoding
@@ -155,19 +155,19 @@ def _stored_encoding(file: Path) -> Encoding | None:
 
 
 def _encoding_changes(source_encoding: Encoding, new_encoding: Encoding) -> Iterator[str]:
-    can_keep = source_encoding.task == new_encoding.task and set(new_encoding.class_names_or_indices()) <= set(
+    can_keep_encoding = source_encoding.task == new_encoding.task and set(new_encoding.class_names_or_indices()) <= set(
         source_encoding.class_names_or_indices()
     )
-    fix = "; set train.keep_encoding=true to reuse that run's encoding" if can_keep else ""
+    hint = "; set train.keep_encoding=true to reuse that run's encoding" if can_keep_encoding else ""
     if difference := source_encoding.difference(new_encoding):
-        yield f"{difference} as in that run, so their weights have to be learned again{fix}"
+        yield f"{difference} as in that run, so their weights have to be learned again{hint}"
         return
     old, new = source_encoding.preprocessing, new_encoding.preprocessing
     if (old.mean, old.std) != (new.mean, new.std):
-        yield f"the input normalization was recomputed, and differs from the one these weights were trained with{fix}"
+        yield f"the input normalization was recomputed, and differs from the one these weights were trained with{hint}"
     if old.target_scale and new.target_scale and old.target_scale != new.target_scale:
-        differs = "may differ" if new.target_scale.of_one_shard else "differs"
-        yield f"the target normalization was recomputed, and {differs} from the one in that run{fix}"
+        verb = "may differ" if new.target_scale.of_one_shard else "differs"
+        yield f"the target normalization was recomputed, and {verb} from the one in that run{hint}"
 
 
 def find_weights(source: str) -> Path:
@@ -194,8 +194,8 @@ def _read_state_dict(file: Path, model: nn.Module) -> Mapping[str, Any]:
         if file.suffix == ".safetensors":
             state: Any = load_file(file)
         elif file.name == _SHARD_INDEX_FILE:
-            parts = sorted(set(json.loads(file.read_text())["weight_map"].values()))
-            state = {name: tensor for part in parts for name, tensor in load_file(file.with_name(part)).items()}
+            shard_files = sorted(set(json.loads(file.read_text())["weight_map"].values()))
+            state = {name: tensor for shard in shard_files for name, tensor in load_file(file.with_name(shard)).items()}
         else:
             state = torch.load(file, map_location="cpu", weights_only=True, mmap=zipfile.is_zipfile(file))
     except Exception as error:  # unpickling a file in another format can raise almost any exception
@@ -213,8 +213,8 @@ def _read_state_dict(file: Path, model: nn.Module) -> Mapping[str, Any]:
     return next((state[key] for key in _STATE_KEYS if isinstance(state.get(key), Mapping)), state)
 
 
-def _without_prefix(stored: Mapping[str, Any], model_state: Mapping[str, Any]) -> dict[str, Any]:
-    candidates = [{str(name).removeprefix(prefix): value for name, value in stored.items()} for prefix in _PREFIXES]
+def _without_prefix(state: Mapping[str, Any], model_state: Mapping[str, Any]) -> dict[str, Any]:
+    candidates = [{str(name).removeprefix(prefix): value for name, value in state.items()} for prefix in _PREFIXES]
     return max(candidates, key=lambda candidate: len(candidate.keys() & model_state.keys()))
 
 

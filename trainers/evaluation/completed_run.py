@@ -1,4 +1,4 @@
-"""Loading of a completed run: configuration, data, consensus model and earlier weights."""
+"""Loads a completed run's configuration, data, final model and intermediate checkpoints."""
 
 from __future__ import annotations
 
@@ -97,8 +97,8 @@ def load_completed_run(directory: RunDirectory, device: torch.device | None = No
     steps = directory.stored_summary().get("steps", 0)
     final_weights_path(directory)
     data = load_run_data(run, stored_encoding(directory))
-    cold_start = run.train.model_copy(update={"init_from": None})  # the warm-start file may no longer exist
-    model = initial_model(run.model_copy(update={"train": cold_start}), data, device or torch.device("cpu"))
+    train_config = run.train.model_copy(update={"init_from": None})  # clear init_from, whose file may be gone
+    model = initial_model(run.model_copy(update={"train": train_config}), data, device or torch.device("cpu"))
     load_model(model, directory.final)
     return CompletedRun(run, data, tasks.build(run.task, data), model, steps)
 
@@ -113,10 +113,10 @@ def load_weight_history(completed: CompletedRun, directory: RunDirectory) -> lis
     """
     run = completed.run
     model = initial_model(run, completed.data, torch.device("cpu"))
-    states = {0: copy.deepcopy(model.state_dict())}  # deepcopy also handles non-tensor extra state
+    state_by_step = {0: copy.deepcopy(model.state_dict())}  # not `clone`, because extra state may not be tensors
     flat = regularizer_setup.exchanged_vector(run, model, regularizer_setup.build(run, model, completed.data))
-    folders = sorted(directory.checkpoints.glob("worker-*"), key=lambda path: path.name)
-    for path in sorted(folders[0].glob("step-*.safetensors")) if folders else []:
+    worker_folders = sorted(directory.checkpoints.glob("worker-*"), key=lambda path: path.name)
+    for path in sorted(worker_folders[0].glob("step-*.safetensors")) if worker_folders else []:
         try:
             metadata, state = read(path)
         except NewerFormatError:
@@ -128,5 +128,5 @@ def load_weight_history(completed: CompletedRun, directory: RunDirectory) -> lis
             flat.vector.copy_(state["vector"])
             if flat.local_ids():
                 load_local_state(model, state["model"])
-            states[step] = copy.deepcopy(model.state_dict())
-    return sorted(states.items(), key=lambda item: item[0])
+            state_by_step[step] = copy.deepcopy(model.state_dict())
+    return sorted(state_by_step.items(), key=lambda item: item[0])

@@ -29,14 +29,14 @@ def confusion_matrix(
 ) -> ConfusionMatrix | None:
     """Sum the confusion counts of all evaluation shards. Return None unless the task predicts the argmax class."""
     counts: Counter[tuple[int, int]] = Counter()
-    for part in parts:
-        for true, predicted, samples in part.confusion:
-            counts[true, predicted] += samples
+    for sums in parts:
+        for true_class, predicted_class, count in sums.confusion:
+            counts[true_class, predicted_class] += count
     if not counts or max(map(max, counts)) >= len(classes):
         return None
     accuracy = sum(counts[label, label] for label in range(len(classes))) / counts.total()
-    is_argmax = math.isclose(accuracy, metrics.get("accuracy", accuracy), rel_tol=1e-6)
-    return ConfusionMatrix(classes, counts) if is_argmax else None
+    predicts_argmax = math.isclose(accuracy, metrics.get("accuracy", accuracy), rel_tol=1e-6)
+    return ConfusionMatrix(classes, counts) if predicts_argmax else None
 
 
 def write_confusion_matrix(folder: Path, matrix: ConfusionMatrix | None) -> None:
@@ -44,12 +44,14 @@ def write_confusion_matrix(folder: Path, matrix: ConfusionMatrix | None) -> None
     if matrix is None:
         (folder / _CONFUSION_FILE).unlink(missing_ok=True)
         return
-    counts = [[*pair, samples] for pair, samples in sorted(matrix.counts.items())]
+    counts = [[*pair, count] for pair, count in sorted(matrix.counts.items())]
     text = json.dumps({"classes": matrix.classes, "counts": counts})
     write_atomically(folder / _CONFUSION_FILE, lambda temp_path: temp_path.write_text(text + "\n"))
 
 
 def read_confusion_matrix(folder: Path) -> ConfusionMatrix | None:
-    stored = read_json_object(folder / _CONFUSION_FILE)
-    counts = Counter({(true, predicted): samples for true, predicted, samples in stored.get("counts", [])})
-    return ConfusionMatrix(stored["classes"], counts) if counts else None
+    content = read_json_object(folder / _CONFUSION_FILE)
+    counts = Counter(
+        {(true_class, predicted_class): count for true_class, predicted_class, count in content.get("counts", [])}
+    )
+    return ConfusionMatrix(content["classes"], counts) if counts else None

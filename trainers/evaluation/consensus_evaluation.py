@@ -1,4 +1,4 @@
-"""Evaluates the consensus model during training, and writes the final model and the run summary."""
+"""Evaluates the consensus (averaged) model during training, and writes the final model and the run summary."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from gosgd.trainers.torch_settings.rng_state import get_rng_states, set_rng_stat
 
 _log = logging.getLogger("gosgd")
 _MASS_AUDIT_TIMEOUT_S = 0.1
-"""Timeout for a consistent snapshot of the push-sum mass. With hundreds of workers, the snapshot always times out."""
+"""Time limit for reading all workers' push-sum weights consistently. Very large jobs time out and omit the metric."""
 _EVAL_GRACE_FRACTION = 1 / 6
 """Fraction of `run.grace_s` that an evaluation may use after a stop signal. The rest is left for checkpointing."""
 
@@ -51,7 +51,7 @@ class ConsensusEvaluation:
 
     Args:
         stopping: polled before every batch for a shutdown request.
-        writers: processes of this worker, which evaluate together.
+        writers: coordinates the processes of a sharded worker, which evaluate together.
 
     Attributes:
         monitor: tracks the best model and early stopping; None without `train.monitor`.
@@ -64,8 +64,8 @@ class ConsensusEvaluation:
         exchange: Exchange,
         local: LocalTrainer,
         data: Data,
-        sets: HeldOutSets,
-        stopping: StopPolicy,
+        held_out_sets: HeldOutSets,
+        stop_policy: StopPolicy,
         writers: Writers,
     ) -> None:
         self._run = run
@@ -73,15 +73,17 @@ class ConsensusEvaluation:
         self._exchange = exchange
         self._trainer = local
         self._data = data
-        self._held_out_sets = sets
-        self._stopping = stopping
+        self._held_out_sets = held_out_sets
+        self._stopping = stop_policy
         self._precision = Precision(run.train.precision, exchange.flat.vector.device)
         self._shard = writers.shard
         self._export = ModelExport(run, local.bare, data, writers)
-        self._sharded_evaluation = ShardedEvaluation(exchange, local.bare, data, sets, self._shard)
+        self._sharded_evaluation = ShardedEvaluation(exchange, local.bare, data, held_out_sets, self._shard)
         monitor_options = run.train.monitor
         self.monitor = (
-            None if monitor_options is None else Monitor(monitor_options, directory, exchange, self._export, sets)
+            None
+            if monitor_options is None
+            else Monitor(monitor_options, directory, exchange, self._export, held_out_sets)
         )
         self._final_sums: list[MetricSums] | None = None
         self._final_subset_sums: list[MetricSums] | None = None
@@ -95,7 +97,7 @@ class ConsensusEvaluation:
         self._evaluates_at_start = False
         self._initial_weights: Tensor | None = None
         self._error_before_exchange: float | None = None
-        self._deadline = math.inf
+        self._deadline = math.inf  # monotonic time at which a shutdown aborts the running evaluation
         self._is_aborted = False
 
     def keep_initial_weights(self, steps: int) -> None:
@@ -141,7 +143,7 @@ class ConsensusEvaluation:
         set_rng_states(rng_state, device)
 
     def before_exchange(self) -> None:
-        """Measure the consensus error before a synchronous exchange, if an evaluation follows this step.
+        """Measure the workers' weight disagreement (consensus error) before averaging, if this step is evaluated.
 
         After averaging, the error would be 0 no matter how far the workers had drifted apart.
         """
@@ -149,8 +151,8 @@ class ConsensusEvaluation:
         self._error_before_exchange = None
         step = exchange.steps + 1
         eval_every = self._run.run.eval_every
-        is_evaluated = step >= self._trainer.steps or (eval_every > 0 and step % eval_every == 0)
-        if is_evaluated and (error := exchange.error_before_exchange()) is not None:
+        is_eval_step = step >= self._trainer.steps or (eval_every > 0 and step % eval_every == 0)
+        if is_eval_step and (error := exchange.error_before_exchange()) is not None:
             (self._error_before_exchange,) = self._shard.sum(error)
 
     def _consensus_error_metrics(self, consensus: Consensus) -> dict[str, float]:
@@ -205,10 +207,10 @@ class ConsensusEvaluation:
         return self._exchange.collective and any(self._exchange.gather_at_step(self._is_aborted) or ())
 
     def resume(self, step: int) -> None:
-        """Restore the pre-exchange consensus error from the metrics, because checkpoints hold post-exchange weights."""
+        """Reload the consensus error at `step` from the log. It cannot be recomputed from already averaged weights."""
         if self._exchange.collective and not self._exchange.options.averages_gradients:
-            lines = read_lines(self._directory.metrics)
-            error = next((line.get("consensus_error") for line in reversed(lines) if line["step"] == step), None)
+            records = read_lines(self._directory.metrics)
+            error = next((line.get("consensus_error") for line in reversed(records) if line["step"] == step), None)
             self._error_before_exchange = math.nan if error is None else error
 
     def is_missing(self, step: int) -> bool:
@@ -217,22 +219,23 @@ class ConsensusEvaluation:
         eval_every = self._run.run.eval_every
         if not (eval_every and 0 < step < self._trainer.steps and step % eval_every == 0):
             return False
-        if not exchange.kind.steps_together and exchange.job.workers > 1:  # workers resume from different steps
+        if not exchange.kind.steps_together and exchange.job.workers > 1:  # async workers share no resume step
             return False
         is_recorded = any(line["step"] == step for line in read_lines(self._directory.metrics))
         # Ask every worker, because the hosts may not share a file system.
         return not self._shard.any(any(exchange.gather_at_step(is_recorded) or [is_recorded]))
 
     def check_early_stopping_locally(self, step: int) -> None:
-        """Check for early stopping with a local evaluation, when resuming at a step whose evaluation is missing.
+        """After a resume, evaluate this worker's model to decide whether early stopping is already due.
 
-        `balanced_sync` workers have identical weights, but cannot receive the stop decision before their first step.
+        Only `balanced_sync` needs this: its workers have identical weights, but cannot receive the evaluating worker's
+        decision before they take a step.
         """
         exchange = self._exchange
         if self.monitor is None or not exchange.kind.divides_batches or exchange.evaluates():
             return
-        if (score := self._score(self._held_out_sets.batches(self._run.run.eval_samples))) is not None:
-            self.monitor.check_patience(step, score)
+        if (metrics := self._score(self._held_out_sets.batches(self._run.run.eval_samples))) is not None:
+            self.monitor.check_patience(step, metrics)
 
     def poll(self) -> None:
         """Run a pending evaluation once all workers have published their weights. Call this after every step."""
@@ -252,9 +255,9 @@ class ConsensusEvaluation:
 
     def _evaluate(self, step: int, consensus: Consensus) -> None:
         with self._exchange.flat.replaced(consensus.vector):
-            score = self._score(self._batches_during_training(consensus.vector))
-            if score is not None:
-                self._record(step, score, consensus)
+            test_metrics = self._score(self._batches_during_training(consensus.vector))
+            if test_metrics is not None:
+                self._record(step, test_metrics, consensus)
 
     def _evaluate_sharded(self, step: int, find_consensus: Callable[[], Consensus | None]) -> bool:
         """Evaluate together with all other workers, and return False if a single worker has to evaluate instead.
@@ -266,41 +269,44 @@ class ConsensusEvaluation:
         if shard is None:
             return False
         consensus = find_consensus()
-        source = self._sharded_evaluation.find_source(consensus is not None)
-        if source is None:
+        source_index = self._sharded_evaluation.find_source(consensus is not None)
+        if source_index is None:
             return False
-        with self._sharded_evaluation.consensus_weights(source, None if consensus is None else consensus.vector):
+        with self._sharded_evaluation.consensus_weights(source_index, None if consensus is None else consensus.vector):
             sums = self._sharded_evaluation.sums(shard, self._run.run.eval_samples, self._sums)
             if sums is not None and consensus is not None:
                 self._record(step, mean_metrics(self._trainer.task, sums), consensus)
-        # With a collective method, results are missing only after a stop signal, which leaves no time to retry.
+        # With collectives, `sums` is None only during a shutdown, so skip the single-worker fallback.
         return sums is not None or self._exchange.collective
 
-    def _record(self, step: int, score: dict[str, float], consensus: Consensus) -> None:
+    def _record(self, step: int, test_metrics: dict[str, float], consensus: Consensus) -> None:
         """Record an evaluation during training, while the model still has the evaluated weights."""
         if self.monitor is not None:
-            self.monitor.save_if_best(step, score)  # save before logging, so that best/ is never stale after a crash
-        self._write(step, score, consensus, self._audit_mass())
+            # Save before logging, so that a crash cannot leave best/ behind the logged metrics.
+            self.monitor.save_if_best(step, test_metrics)
+        self._write(step, test_metrics, consensus, self._audit_mass())
         if self.monitor is not None:
             self.monitor.check_patience(step)
 
     def _consensus(self) -> Consensus | None:
         """Return the consensus weights with the consensus error summed over shards, or None if any shard lacks them."""
         consensus = self._exchange.consensus()
-        missing, error = self._shard.sum(consensus is None, 0.0 if consensus is None else consensus.error)
-        return None if consensus is None or missing else consensus._replace(error=error)
+        num_missing, error = self._shard.sum(consensus is None, 0.0 if consensus is None else consensus.error)
+        return None if consensus is None or num_missing else consensus._replace(error=error)
 
-    def _write(self, step: int, score: dict[str, float], consensus: Consensus, ledger: dict[str, Any]) -> None:
+    def _write(
+        self, step: int, test_metrics: dict[str, float], consensus: Consensus, mass_audit: dict[str, Any]
+    ) -> None:
         metrics: dict[str, Any] = {
-            **{f"test_{name}": value for name, value in score.items()},
+            **{f"test_{name}": value for name, value in test_metrics.items()},
             **self._consensus_error_metrics(consensus),
             "workers": len(consensus.steps),
             "oldest_step": min(consensus.steps),
             "newest_step": max(consensus.steps),
             **self._simulation.consensus_time_metrics(),
         }
-        if ledger:
-            metrics["ledger"] = ledger
+        if mass_audit:
+            metrics["ledger"] = mass_audit
         if self._has_partition and step > 0 and any(steps := steps_per_rank(self._exchange)):
             metrics["step_shares"] = [count / sum(steps) for count in steps]
         self._metrics.write(step, metrics)
@@ -332,35 +338,35 @@ class ConsensusEvaluation:
             if self._is_out_of_time():
                 raise InterruptedError
             # In a multi-process worker, a full batch may not fit in one process's memory, so use micro-batches.
-            parts = min(self._run.train.processes, len(get_targets(batch)))
-            for part in range(parts):
-                yield batch_chunk(batch, part, parts) if parts > 1 else batch
+            num_chunks = min(self._run.train.processes, len(get_targets(batch)))
+            for chunk_index in range(num_chunks):
+                yield batch_chunk(batch, chunk_index, num_chunks) if num_chunks > 1 else batch
 
     def _batches_during_training(self, local_weights: Tensor) -> Iterator[Batch]:
-        """Yield test batches, responding to peers between batches while the local weights are swapped out."""
+        """Yield test batches, and handle peers' messages between batches so that evaluation does not stall them."""
         for batch in self._held_out_sets.batches(self._run.run.eval_samples):
             yield batch
             self._exchange.coordination.between_test_batches(local_weights)
 
     def _audit_mass(self) -> dict[str, Any]:
         """Return the fractions of push-sum mass that are held, in flight and lost, or {} if they are unavailable."""
-        has_final_model = self._exchange.holds_consensus  # true even if the push-sum mass is on another host
+        has_final_model = self._exchange.holds_consensus  # the worker with the final model audits even without mass
         if not (self._exchange.mass or (has_final_model and self._exchange.kind.has_mass)):
             return {}
-        if not self._exchange.transport.auditable():  # remote workers report their mass only when they leave
+        if not self._exchange.transport.auditable():  # workers on other hosts cannot be read, so report only our mass
             return {"held_here": self._exchange.mass / TOTAL}
         try:
-            ledger = audit(
+            mass_audit = audit(
                 self._exchange.transport, self._exchange.job.directory.founders, timeout_s=_MASS_AUDIT_TIMEOUT_S
             )
         except TimeoutError:
             return {}
         return {
-            "held": sum(ledger.held.values()) / TOTAL,
-            "in_flight": ledger.in_flight / TOTAL,
-            "lost": ledger.lost / TOTAL,
-            "total": ledger.total / TOTAL,
-            "balanced": ledger.balanced,
+            "held": sum(mass_audit.held.values()) / TOTAL,
+            "in_flight": mass_audit.in_flight / TOTAL,
+            "lost": mass_audit.lost / TOTAL,
+            "total": mass_audit.total / TOTAL,
+            "balanced": mass_audit.balanced,
         }
 
     def end_training(self) -> None:
@@ -368,12 +374,12 @@ class ConsensusEvaluation:
         self._deadline = -math.inf
 
     def evaluate_final_sharded(self, holds_consensus: bool) -> None:
-        """Compute the metrics for `finish` together with all other workers of a synchronous method."""
+        """Evaluate the final model jointly with all synchronous workers, and cache the result for the run summary."""
         shard = self._sharded_evaluation.assign()
-        source = None if shard is None else self._sharded_evaluation.find_source(holds_consensus)
-        if shard is None or source is None:
+        source_index = None if shard is None else self._sharded_evaluation.find_source(holds_consensus)
+        if shard is None or source_index is None:
             return
-        with self._sharded_evaluation.consensus_weights(source, None):
+        with self._sharded_evaluation.consensus_weights(source_index, None):
             self._final_sums = self._sharded_evaluation.sums(shard, None, self._try_metric_sums)
             if self.monitor is not None and (max_samples := self._run.run.eval_samples):
                 self._final_subset_sums = self._sharded_evaluation.sums(shard, max_samples, self._try_metric_sums)
@@ -381,7 +387,7 @@ class ConsensusEvaluation:
     def _try_metric_sums(self, batches: Iterator[Batch]) -> MetricSums | None:
         try:
             return self._sums(batches)
-        except Exception:  # `finish` repeats the evaluation, and raises the error after it has saved the model
+        except Exception:  # defer the error: the evaluation is retried after the final model is safely saved
             _log.info(
                 "this worker's shard of the final evaluation has failed; the evaluation will be repeated", exc_info=True
             )
@@ -398,29 +404,31 @@ class ConsensusEvaluation:
             OSError: the files cannot be written, for example on a full disk.
         """
         exchange = self._exchange
-        samples = self._trainer.samples_per_step
-        summary = summarize(self._run.name, self._run.exchange.method, exchange, self._directory, samples, start_time)
+        step_samples = self._trainer.samples_per_step
+        summary = summarize(
+            self._run.name, self._run.exchange.method, exchange, self._directory, step_samples, start_time
+        )
         local_metrics: dict[str, float] = {}
-        if self._local_results is not None and not interrupted:  # collect before the other hosts exit
+        if self._local_results is not None and not interrupted:  # gather peers' metrics before their hosts exit
             local_metrics, summary["eval_local"] = self._local_results.collect()
         self._export.write(self._directory.final, {})
         consensus = self._consensus()
-        ledger = self._audit_mass()
+        mass_audit = self._audit_mass()
         sums = [] if interrupted else self._final_model_metric_sums()
-        score = mean_metrics(self._trainer.task, sums) if sums else None
+        test_metrics = mean_metrics(self._trainer.task, sums) if sums else None
         if self.monitor is not None:
-            if score and (subset_score := self._score_for_monitor(score)):
-                self.monitor.save_if_best(exchange.job_step, subset_score)
+            if test_metrics and (subset_metrics := self._score_for_monitor(test_metrics)):
+                self.monitor.save_if_best(exchange.job_step, subset_metrics)
             self.monitor.add_to(summary, self._trainer.steps)
-        if score and consensus:
-            self._write(exchange.job_step, score, consensus, ledger)
+        if test_metrics and consensus:
+            self._write(exchange.job_step, test_metrics, consensus, mass_audit)
         if self._trainer.epoch_steps:
             summary["epochs"] = summary["steps"] / self._trainer.epoch_steps
         self._simulation.add_to_summary(summary)
-        summary["mass_total"] = ledger.get("total")
-        summary["mass_lost"] = ledger.get("lost")
+        summary["mass_total"] = mass_audit.get("total")
+        summary["mass_lost"] = mass_audit.get("lost")
         summary["consensus_error"] = self._consensus_error_metrics(consensus)["consensus_error"] if consensus else None
-        summary["interrupted"] = score is None
+        summary["interrupted"] = test_metrics is None
         summary["held_out"] = "validation" if self._run.data.held_out == "validation" else "test"
         if self._held_out_sets.are_separate:
             summary["pooled_sets"] = self._held_out_sets.coverage()
@@ -430,19 +438,19 @@ class ConsensusEvaluation:
                     f"warning: the workers have different held-out data, and only that of worker {exchange.me.rank} was"
                     " used for the consensus model; set data.partition.name=own to pool their sets"
                 )
-            classes = self._data.encoding().class_names_or_indices()
-            write_confusion_matrix(self._directory.final, confusion_matrix(sums, classes, score or {}))
-            metrics = score or dict.fromkeys(("loss", *self._trainer.reported))
+            class_names = self._data.encoding().class_names_or_indices()
+            write_confusion_matrix(self._directory.final, confusion_matrix(sums, class_names, test_metrics or {}))
+            metrics = test_metrics or dict.fromkeys(("loss", *self._trainer.reported))
             # On a name collision, such as a custom metric called local_loss, the task's metric wins.
             local_metrics = {name: value for name, value in local_metrics.items() if name not in metrics}
             write_summary(self._directory, summary, {**metrics, **local_metrics})
 
-    def _score_for_monitor(self, score: dict[str, float]) -> dict[str, float] | None:
+    def _score_for_monitor(self, full_metrics: dict[str, float]) -> dict[str, float] | None:
         """Return the final model's metrics on the `run.eval_samples` subset, to compare with earlier evaluations."""
         if self._final_subset_sums is not None:
             return mean_metrics(self._trainer.task, self._final_subset_sums)
         max_samples = self._run.run.eval_samples
-        return self._score(self._held_out_sets.batches(max_samples)) if max_samples else score
+        return self._score(self._held_out_sets.batches(max_samples)) if max_samples else full_metrics
 
     def _final_model_metric_sums(self) -> list[MetricSums]:
         """Return the final model's metric sums, one per evaluating worker, or [] if a shutdown interrupts them."""

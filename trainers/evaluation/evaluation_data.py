@@ -29,20 +29,20 @@ def evaluation_data(config: Any, trained: TrainedModel) -> Data:
     Raises:
         UserError: the data cannot be read, or does not fit the model.
     """
-    if _modality(config) != (expected := _modality(trained.run.data)):
-        raise UserError(f"data.name: got {config.name}, expected {expected} as in training")
+    if _modality(config) != (trained_modality := _modality(trained.run.data)):
+        raise UserError(f"data.name: got {config.name}, expected {trained_modality} as in training")
     if isinstance(config, TextConfig | TokensConfig):
         return _load_token_data(config, trained)
     inputs = trained.inputs
     preprocessing = inputs.preprocessing
     if isinstance(config, CustomData):
-        regression = preprocessing.target_scale is not None
-        data = datasets.build(config, workers=trained.run.run.workers, encoding=inputs, regression=regression)
+        is_regression = preprocessing.target_scale is not None
+        data = datasets.build(config, workers=trained.run.run.workers, encoding=inputs, regression=is_regression)
     else:
-        changes: dict[str, Any] = {"train_samples": None}
+        overrides: dict[str, Any] = {"train_samples": None}
         if isinstance(config, ImageConfig):
-            changes["augment"] = Augment(crop=preprocessing.crop, padding=preprocessing.padding)
-        data = MapStyleData(_load_raw_data(config, inputs), config.model_copy(update=changes), preprocessing)
+            overrides["augment"] = Augment(crop=preprocessing.crop, padding=preprocessing.padding)
+        data = MapStyleData(_load_raw_data(config, inputs), config.model_copy(update=overrides), preprocessing)
     _check_classes(data, inputs, may_have_fewer=isinstance(config, CustomData))
     data.classes = inputs.classes
     return data
@@ -63,16 +63,16 @@ def _load_raw_data(config: DataConfig, inputs: ModelInputs) -> RawData:
         return split_table(config, preprocessing.table, inputs.class_names)
     if isinstance(config, ImageFolderConfig):
         assert preprocessing.images is not None
-        raw = load_held_out_images(config, preprocessing.images, inputs.class_names_or_indices())
+        raw_data = load_held_out_images(config, preprocessing.images, inputs.class_names_or_indices())
     else:
-        raw = DATA.get(config.name)(config)  # type: ignore[attr-defined]
-    shape = raw.test[:1][0].shape[1:]
-    if (shape, raw.full_scale) != (preprocessing.raw_shape, preprocessing.full_scale):
+        raw_data = DATA.get(config.name)(config)  # type: ignore[attr-defined]
+    shape = raw_data.test[:1][0].shape[1:]
+    if (shape, raw_data.full_scale) != (preprocessing.raw_shape, preprocessing.full_scale):
         raise UserError(
-            f"got images of shape {list(shape)} with pixels up to {raw.full_scale:g}, expected shape"
+            f"got images of shape {list(shape)} with pixels up to {raw_data.full_scale:g}, expected shape"
             f" {list(preprocessing.raw_shape)} with pixels up to {preprocessing.full_scale:g} as in training"
         )
-    return raw
+    return raw_data
 
 
 def _check_classes(data: Data, inputs: ModelInputs, may_have_fewer: bool) -> None:
@@ -85,21 +85,21 @@ def _check_classes(data: Data, inputs: ModelInputs, may_have_fewer: bool) -> Non
         raise UserError(f"got data with {data.classes:,} classes, expected the {inputs.classes:,} of the model")
 
 
-def _load_token_data(config: TextConfig | TokensConfig, trained: TrainedModel) -> Data:
-    inputs = trained.inputs
+def _load_token_data(config: TextConfig | TokensConfig, trained_model: TrainedModel) -> Data:
+    inputs = trained_model.inputs
     has_explicit_context = config.context is not None and "context" in config.model_fields_set
-    changes: dict[str, Any] = {"context": config.context if has_explicit_context else inputs.context}
-    if changes["context"] > inputs.context:
+    overrides: dict[str, Any] = {"context": config.context if has_explicit_context else inputs.context}
+    if overrides["context"] > inputs.context:
         raise UserError(f"data.context: got {config.context}, expected at most {inputs.context} as in training")
     if config.test_path is not None and config.held_out == "test":
-        changes["path"] = config.test_path
+        overrides["path"] = config.test_path
     if isinstance(config, TokensConfig):
-        changes["vocab_size"] = inputs.classes
+        overrides["vocab_size"] = inputs.classes
     else:
-        changes["tokenizer"] = trained.run.data.tokenizer
-    data = datasets.build(config.model_copy(update=changes))  # type: ignore[arg-type]
-    if trained.tokenizer is not None and data.tokenizer.get_vocab() != trained.tokenizer.get_vocab():
+        overrides["tokenizer"] = trained_model.run.data.tokenizer
+    data = datasets.build(config.model_copy(update=overrides))  # type: ignore[arg-type]
+    if trained_model.tokenizer is not None and data.tokenizer.get_vocab() != trained_model.tokenizer.get_vocab():
         raise UserError(
-            f"the tokenizer {changes['tokenizer']} has different token ids than in training; restore its files"
+            f"the tokenizer {overrides['tokenizer']} has different token ids than in training; restore its files"
         )
     return data

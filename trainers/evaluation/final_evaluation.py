@@ -66,18 +66,23 @@ def evaluate_final_model(trained: TrainedModel, overrides: Sequence[str]) -> Eva
     task = tasks.build(run.task, data)
     model = trained.load()
     device = move_to_gpu(model) if run.run.device != "cpu" else torch.device("cpu")
-    sets, omissions = _held_out_sets(run, trained, data)
-    sizes = []
+    datasets, omission_warnings = _held_out_sets(run, trained, data)
+    batch_sizes = []
 
     def batches() -> Iterator[Batch]:
-        for batch in chain.from_iterable(dataset.test_batches() for dataset in sets):
-            sizes.append(len(get_targets(batch)))
+        for batch in chain.from_iterable(dataset.test_batches() for dataset in datasets):
+            batch_sizes.append(len(get_targets(batch)))
             yield to_device(batch, device)
 
     sums = [metric_sums(task, model, batches(), Precision(run.train.precision, device))]
     metrics = mean_metrics(task, sums)
     confusion = confusion_matrix(sums, trained.inputs.class_names_or_indices(), metrics)
-    warnings = [*trained.warnings(), *data.warnings, *omissions, *_data_override_warnings(run.data, trained.run.data)]
+    warnings = [
+        *trained.warnings(),
+        *data.warnings,
+        *omission_warnings,
+        *_data_override_warnings(run.data, trained.run.data),
+    ]
     stored_loss = trained.stored_metrics().get("loss")
     if (
         not overrides
@@ -85,8 +90,8 @@ def evaluate_final_model(trained: TrainedModel, overrides: Sequence[str]) -> Eva
         and not math.isclose(metrics["loss"], stored_loss, rel_tol=0.01, abs_tol=1e-4)
     ):
         warnings.append("the loss differs from that of the summary; the data or the code may have changed since")
-    data_summary = f"the held-out sets of {len(sets)} workers, pooled" if len(sets) > 1 else sets[0].summary
-    return Evaluation(metrics, sum(sizes), data_summary, warnings, confusion)
+    data_summary = f"the held-out sets of {len(datasets)} workers, pooled" if len(datasets) > 1 else datasets[0].summary
+    return Evaluation(metrics, sum(batch_sizes), data_summary, warnings, confusion)
 
 
 def _held_out_sets(run: RunConfig, trained: TrainedModel, data: Data) -> tuple[list[Data], list[str]]:
@@ -97,44 +102,46 @@ def _held_out_sets(run: RunConfig, trained: TrainedModel, data: Data) -> tuple[l
     has_same_data = run.data == trained.run.data
     if has_same_data and "held_out" in summary and "pooled_sets" not in summary:  # all workers had the same set
         return [data], []
-    workers = summary.get("workers", run.run.workers)
+    world_size = summary.get("workers", run.run.workers)
     if trained.worker is not None:
-        return [load_held_out_set(run, data, trained.worker, workers)], []
-    sets, warnings = [], []
-    for rank in range(workers):
+        return [load_held_out_set(run, data, trained.worker, world_size)], []
+    datasets, warnings = [], []
+    for rank in range(world_size):
         try:
-            sets.append(load_held_out_set(run, data, rank, workers))
+            datasets.append(load_held_out_set(run, data, rank, world_size))
         except (UserError, OSError) as error:
             warnings.append(f"the metrics omit the held-out set of worker {rank}: {one_line(str(error))}")
     reference_fingerprint = fingerprint(data)
-    if any(fingerprint(dataset) != reference_fingerprint for dataset in sets):
-        return sets, warnings
+    if any(fingerprint(dataset) != reference_fingerprint for dataset in datasets):
+        return datasets, warnings
     if has_same_data and "pooled_sets" in summary and not warnings:
         warnings.append(f"the workers had different held-out sets, but {run.data.path} returns one for every RANK here")
     return [data], warnings
 
 
-def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> RunConfig:
-    run = load(trained.directory.resolved, overrides, RunConfig).config
-    keys = [override.partition("=")[0].strip() for override in overrides]
-    for key in keys:
+def _with_overrides(trained_model: TrainedModel, overrides: Sequence[str]) -> RunConfig:
+    run = load(trained_model.directory.resolved, overrides, RunConfig).config
+    override_keys = [override.partition("=")[0].strip() for override in overrides]
+    for key in override_keys:
         if key.partition(".")[0] not in ("data", "task") and key not in ("train.precision", "run.device"):
             raise UserError(
                 f"got {key}, expected a key that evaluation can override: data.*, task.*, train.precision or run.device"
             )
     if isinstance(run.data, CustomData):
         return run
-    if option := _first_changed_option(run.data, trained.run.data, _PREPROCESSING_OPTIONS):
+    if option := _first_changed_option(run.data, trained_model.run.data, _PREPROCESSING_OPTIONS):
         raise UserError(
             f"data.{option} cannot change, because the model needs the same input format as in training; remove the"
             " override that changes it"
         )
-    # A new test path resets the run's held-out split and label file, unless the user overrides them too.
-    implied = ["data.held_out=test"] if any(f"data.{name}" in keys for name in _TEST_PATH_OPTIONS) else []
-    if "data.test_root" in keys:
-        implied.append("data.test_labels=null")
-    implied = [override for override in implied if override.partition("=")[0] not in keys]
-    return load(trained.directory.resolved, [*overrides, *implied], RunConfig).config
+    # With a new test path, evaluate on the test split and drop the old label file, unless the user sets these keys.
+    implied_overrides = (
+        ["data.held_out=test"] if any(f"data.{name}" in override_keys for name in _TEST_PATH_OPTIONS) else []
+    )
+    if "data.test_root" in override_keys:
+        implied_overrides.append("data.test_labels=null")
+    implied_overrides = [override for override in implied_overrides if override.partition("=")[0] not in override_keys]
+    return load(trained_model.directory.resolved, [*overrides, *implied_overrides], RunConfig).config
 
 
 def _first_changed_option(data: Any, training_config: Any, options: Sequence[str]) -> str | None:
@@ -148,13 +155,13 @@ def _data_override_warnings(data: Any, training_config: Any) -> Iterator[str]:
         yield "the run has held out no validation samples, so the model may have been trained on these"
     elif option := _first_changed_option(data, training_config, _SPLIT_OPTIONS):
         yield f"data.{option} differs from that of the run, so the model may have been trained on these samples"
-    for location, test_location in zip(_TRAIN_PATH_OPTIONS, _TEST_PATH_OPTIONS, strict=True):
+    for train_option, test_option in zip(_TRAIN_PATH_OPTIONS, _TEST_PATH_OPTIONS, strict=True):
         if (
-            hasattr(data, test_location)
-            and _first_changed_option(data, training_config, [location])
-            and not _first_changed_option(data, training_config, [test_location])
+            hasattr(data, test_option)
+            and _first_changed_option(data, training_config, [train_option])
+            and not _first_changed_option(data, training_config, [test_option])
         ):
             yield (
-                f"data.{location} names the training data, and only the held-out samples were evaluated; for all of"
-                f" {getattr(data, location)}, set data.{test_location} instead"
+                f"data.{train_option} names the training data, and only the held-out samples were evaluated; for all of"
+                f" {getattr(data, train_option)}, set data.{test_option} instead"
             )

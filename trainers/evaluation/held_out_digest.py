@@ -23,8 +23,8 @@ _MAX_HASHED_ELEMENTS = 2**26
 def held_out_digest(run: RunConfig, data: Data) -> str:
     """Hash the evaluation samples and, for a custom task, its options, because they affect the metrics."""
     checksums = sample_checksums(data, run.run.eval_samples)
-    task = run.task.model_dump(mode="json") if isinstance(run.task, Custom) else None
-    return hashlib.sha256(json.dumps([checksums, task], sort_keys=True).encode()).hexdigest()[:16]
+    task_options = run.task.model_dump(mode="json") if isinstance(run.task, Custom) else None
+    return hashlib.sha256(json.dumps([checksums, task_options], sort_keys=True).encode()).hexdigest()[:16]
 
 
 def sample_checksums(data: Data, samples: int | None = None) -> dict[int, int]:
@@ -41,16 +41,16 @@ def sample_checksums(data: Data, samples: int | None = None) -> dict[int, int]:
 def batch_tensors(batch: Batch) -> list[Tensor]:
     tensors = []
 
-    def add(tensor: Tensor) -> Tensor:
+    def collect_tensor(tensor: Tensor) -> Tensor:
         tensors.append(tensor)
         return tensor
 
-    map_tensors(add, batch)
+    map_tensors(collect_tensor, batch)
     return tensors
 
 
 def crc(tensor: Tensor, checksum: int = 0) -> int:
     """Update a running CRC-32 with a tensor's bytes."""
-    for piece in pieces(tensor):
-        checksum = zlib.crc32(as_integers(piece).cpu().numpy().tobytes(), checksum)
+    for chunk in pieces(tensor):
+        checksum = zlib.crc32(as_integers(chunk).cpu().numpy().tobytes(), checksum)
     return checksum

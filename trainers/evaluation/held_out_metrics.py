@@ -18,15 +18,11 @@ from gosgd.utils.errors import UserError
 
 
 class MetricSums(NamedTuple):
-    """The loss and the metrics of a task, summed over `terms` samples or tokens.
+    """The loss and metrics of a task, summed over a set of samples or tokens."""
 
-    Attributes:
-        confusion: [true class, predicted class, samples] for each pair that occurs; empty without classes.
-    """
-
-    totals: dict[str, float]
-    terms: float
-    confusion: Sequence[Sequence[int]] = ()
+    totals: dict[str, float]  # sums by metric name
+    terms: float  # number of samples or tokens that were summed
+    confusion: Sequence[Sequence[int]] = ()  # sparse confusion matrix: rows of [true class, predicted class, count]
 
 
 def evaluate(
@@ -47,18 +43,18 @@ def metric_sums(task: Task, model: nn.Module, batches: Iterable[Batch], precisio
     """Sum the loss and metrics over `batches` in eval mode. Use `mean_metrics` to combine the workers' sums."""
     totals: defaultdict[str, float] = defaultdict(float)
     count = 0.0
-    pairs: Counter[tuple[int, int]] = Counter()
+    confusion_counts: Counter[tuple[int, int]] = Counter()
     with eval_mode(model):
         for batch in batches:
             with contextlib.nullcontext() if precision is None else precision.forward():
                 outputs = task.forward(model, batch)
-                sums = {**task.metrics(outputs, batch), "loss": task.test_loss(outputs, batch)}
-            for name, value in sums.items():
+                batch_sums = {**task.metrics(outputs, batch), "loss": task.test_loss(outputs, batch)}
+            for name, value in batch_sums.items():
                 totals[name] += float(value)
             count += float(task.count(batch))
             if task.has_classes:
-                pairs.update(_true_and_predicted(outputs, get_targets(batch)))
-    return MetricSums(dict(totals), count, [[*pair, samples] for pair, samples in pairs.items()])
+                confusion_counts.update(_true_and_predicted(outputs, get_targets(batch)))
+    return MetricSums(dict(totals), count, [[*pair, samples] for pair, samples in confusion_counts.items()])
 
 
 def _true_and_predicted(outputs: Any, targets: Tensor) -> Iterable[tuple[int, int]]:
@@ -72,16 +68,12 @@ def _true_and_predicted(outputs: Any, targets: Tensor) -> Iterable[tuple[int, in
 
 
 def mean_metrics(task: Task, parts: Sequence[MetricSums]) -> dict[str, float]:
-    """Combine the metric sums of disjoint evaluation shards into mean metrics.
-
-    Raises:
-        UserError: there are no samples.
-    """
+    """Combine the metric sums of disjoint data shards into means. Raise `UserError` if there are no samples."""
     totals: defaultdict[str, float] = defaultdict(float)
-    for part in parts:
-        for name, total in part.totals.items():
+    for sums in parts:
+        for name, total in sums.totals.items():
             totals[name] += total
-    count = sum(part.terms for part in parts)
+    count = sum(sums.terms for sums in parts)
     if not count:
         raise UserError(
             "got no samples to evaluate on, expected at least one; check that the test or validation set is not empty"

@@ -43,10 +43,8 @@ class HeldOutSets:
     """Gives one worker access to the held-out sets of all workers.
 
     Args:
-        fingerprints: by rank, with None for a worker that has not started. Empty if the workers share a data set.
-
-    Attributes:
-        are_separate: whether the workers have different sets.
+        fingerprints: size and checksums of each rank's set, or None if that worker has not started. Empty if all
+            workers use the same dataset.
     """
 
     def __init__(
@@ -63,8 +61,8 @@ class HeldOutSets:
         self._fingerprints = fingerprints
         self._warn = warn
         self._data_by_rank: dict[int, Data | None] = {rank: data}
-        known = [entry for entry in fingerprints if entry is not None]
-        self.are_separate = any(entry != known[0] for entry in known)
+        known_fingerprints = [entry for entry in fingerprints if entry is not None]
+        self.are_separate = any(entry != known_fingerprints[0] for entry in known_fingerprints)
 
     def digest(self) -> str:
         """Return a combined hash of all workers' held-out sets."""
@@ -84,8 +82,8 @@ class HeldOutSets:
 
     def coverage(self) -> Coverage:
         """Return how many workers' sets were evaluated, and the ranks whose sets could not be loaded."""
-        missing = sorted(rank for rank, data in self._data_by_rank.items() if data is None)
-        return {"workers": len(self._fingerprints) - len(missing), "missing": missing}
+        missing_ranks = sorted(rank for rank, data in self._data_by_rank.items() if data is None)
+        return {"workers": len(self._fingerprints) - len(missing_ranks), "missing": missing_ranks}
 
     def _rank_sample_limit(self, max_samples: int | None, rank: int) -> int | None:
         """Return a rank's part of the sample limit: proportional to its set size, or equal if any size is unknown."""

@@ -19,18 +19,18 @@ from gosgd.trainers.run_files.run_summary import Coverage
 from gosgd.utils.atomic_files import to_json
 
 _RELAY_TIMEOUT_S = 3.0
-"""Time allowed for the supervisors to relay a worker's evaluation record to the other hosts."""
+"""How long to wait for a worker's evaluation result to reach the other hosts."""
 _STORE_TIMEOUT_S = 10.0
 _POLL_S = 0.05
 
 
 def average_local_metrics(records: Sequence[dict[str, Any]]) -> dict[str, float]:
     """Average each `test_NAME` of the workers' records into `local_NAME`, weighted by the evaluated samples."""
-    total = sum(record["eval_count"] for record in records)
+    total_count = sum(record["eval_count"] for record in records)
     means = {}
     for key in dict.fromkeys(key for record in records for key in record if key.startswith("test_")):
-        terms = [math.nan if record.get(key) is None else record[key] * record["eval_count"] for record in records]
-        means[f"local_{key.removeprefix('test_')}"] = sum(terms) / total
+        weighted = [math.nan if record.get(key) is None else record[key] * record["eval_count"] for record in records]
+        means[f"local_{key.removeprefix('test_')}"] = sum(weighted) / total_count
     return means
 
 
@@ -49,7 +49,7 @@ class LocalResults:
 
     def publish(self, record: dict[str, Any]) -> None:
         """Publish this worker's evaluation record in the rendezvous store."""
-        self._ranks |= {worker.rank for worker in self._exchange.view.members()}  # `view` later drops departed hosts
+        self._ranks |= {worker.rank for worker in self._exchange.view.members()}  # note peers before they exit
         self._use_store(lambda hosts: hosts.put(f"local-model-{self._exchange.me.rank}", json.loads(to_json(record))))
         self._has_published = True
 
@@ -59,29 +59,29 @@ class LocalResults:
         records: dict[int, dict[str, Any]] = {}
         while True:
             records |= {rank: record for rank in self._ranks - records.keys() if (record := self._read(rank))}
-            missing = sorted(self._ranks - records.keys())
-            if not missing or time.monotonic() > deadline:
+            missing_ranks = sorted(self._ranks - records.keys())
+            if not missing_ranks or time.monotonic() > deadline:
                 break
             time.sleep(_POLL_S)
         return average_local_metrics([records[rank] for rank in sorted(records)]), {
             "workers": len(records),
-            "missing": missing,
+            "missing": missing_ranks,
         }
 
     def close(self) -> None:
-        """Give other hosts time to read the record, because the supervisor removes it once its workers exit."""
+        """Delay this worker's exit, so that other hosts can read its published metrics before they are removed."""
         if self._has_published and self._hosts is not None and self._exchange.job.supervised:
             time.sleep(_RELAY_TIMEOUT_S)
 
     def _read(self, rank: int) -> dict[str, Any] | None:
-        line = read_last_line(self._directory.path / "workers" / str(rank) / "metrics.jsonl")
-        if line.get("eval_final") and line.get("job") == self._directory.job_number():
-            return line
+        record = read_last_line(self._directory.path / "workers" / str(rank) / "metrics.jsonl")
+        if record.get("eval_final") and record.get("job") == self._directory.job_number():
+            return record
         key = f"local-model-{rank}"
         return self._use_store(lambda hosts: hosts.get(key, _RELAY_TIMEOUT_S) if hosts.has(key) else None)
 
     def _use_store(self, call: Callable[[Hosts], dict[str, Any] | None]) -> dict[str, Any] | None:
-        """Run `call` on the rendezvous store, or return None if it is unavailable, as after its host has left."""
+        """Run `call` on the rendezvous store. Return None if the store is unreachable, e.g. because its host left."""
         if (hosts := self._hosts) is not None:
             with contextlib.suppress(DistError, TimeoutError):
                 return call_with_timeout(_STORE_TIMEOUT_S, lambda: call(hosts), TimeoutError())

@@ -31,16 +31,16 @@ def save_merged(adapter: ModelFolder, output: Path, dtype: Any) -> None:
         )
     if output.exists() and (not output.is_dir() or any(output.iterdir())):
         raise UserError(f"OUTPUT: got {output}, which exists, expected a new or empty folder")
-    loaded = adapter.load(dtype=dtype)
-    peft_model: Any = loaded.model
+    text_model = adapter.load(dtype=dtype)
+    peft_model: Any = text_model.model
     _untie_adapted_embeddings(peft_model.get_base_model())
     model = peft_model.merge_and_unload()
-    inputs = loaded.inputs.model_copy(update={"model": PretrainedConfig(path=str(output), dtype=dtype)})
+    inputs = text_model.inputs.model_copy(update={"model": PretrainedConfig(path=str(output), dtype=dtype)})
     output = output.resolve()
     temp_folder = output.with_name(f".{output.name}.{os.getpid()}")
     try:
-        save_model(model, temp_folder, metadata=None if loaded.is_guessed else inputs.metadata())
-        save_config_and_tokenizer(model, loaded.tokenizer, inputs.is_bytes, temp_folder)
+        save_model(model, temp_folder, metadata=None if text_model.is_guessed else inputs.metadata())
+        save_config_and_tokenizer(model, text_model.tokenizer, inputs.is_bytes, temp_folder)
         temp_folder.replace(output)
     finally:
         shutil.rmtree(temp_folder, ignore_errors=True)
@@ -51,7 +51,7 @@ def _untie_adapted_embeddings(model: Any) -> None:
     layers = [model.get_input_embeddings(), model.get_output_embeddings()]
     if not any(hasattr(layer, "base_layer") for layer in layers):
         return
-    embedding, output = (getattr(layer, "base_layer", layer) for layer in layers)
-    if output.weight is embedding.weight:
-        output.weight = nn.Parameter(output.weight.detach().clone())
+    embedding, lm_head = (getattr(layer, "base_layer", layer) for layer in layers)
+    if lm_head.weight is embedding.weight:
+        lm_head.weight = nn.Parameter(lm_head.weight.detach().clone())
         model.config.tie_word_embeddings = False

@@ -26,7 +26,7 @@ _log = logging.getLogger("gosgd")
 
 
 def selection_criterion(run: RunConfig, data: Data, digest: str | None) -> Criterion:
-    """Return how a job with `train.monitor` compares models, given its `held_out_digest`."""
+    """Return the metric and the evaluation data that select the best model. `digest` is a hash of that data."""
     assert run.train.monitor is not None
     return Criterion(
         metric=run.train.monitor.metric,
@@ -39,39 +39,34 @@ def selection_criterion(run: RunConfig, data: Data, digest: str | None) -> Crite
 
 
 def recorded_held_out_digest(directory: RunDirectory) -> str | None:
-    """Return the held-out data hash that the launcher computed. Random transforms could make workers' hashes differ."""
+    """Return the launcher's hash of the held-out data. Workers reuse it, because random transforms change the hash."""
     return directory.read_environment().get("held_out_digest")
 
 
 class Monitor:
-    """Per-worker state for best-model selection and early stopping.
-
-    Attributes:
-        stops: whether the job stops early, as of the last `update`.
-        stops_together: whether all workers agreed to stop at the same step.
-    """
+    """Keeps the best model and decides on early stopping. Each worker has one instance."""
 
     def __init__(
         self,
         options: MonitorOptions,
         directory: RunDirectory,
         exchange: Exchange,
-        export: ModelExport,
-        sets: HeldOutSets,
+        exporter: ModelExport,
+        held_out_sets: HeldOutSets,
     ) -> None:
         self._options = options
         self._directory = directory
         self._exchange = exchange
-        self._export = export
-        self._shard = export.writers.shard
-        self._criterion = selection_criterion(export.run, export.data, recorded_held_out_digest(directory))
-        if sets.are_separate:  # the launcher's hash covers only worker 0's held-out set
-            digest = f"{self._criterion.held_out_digest or ''}+{sets.digest()}"
+        self._export = exporter
+        self._shard = exporter.writers.shard
+        self._criterion = selection_criterion(exporter.run, exporter.data, recorded_held_out_digest(directory))
+        if held_out_sets.are_separate:  # the launcher's hash covers only worker 0's held-out set
+            digest = f"{self._criterion.held_out_digest or ''}+{held_out_sets.digest()}"
             self._criterion = self._criterion.model_copy(update={"held_out_digest": digest})
         self._temp_folder = directory.path / f".best-of-worker-{exchange.me.rank}"
         self._is_out_of_patience = False
-        self.stops = False
-        self.stops_together = False
+        self.stops = False  # whether early stopping has been triggered
+        self.stops_together = False  # whether all workers agreed to stop early at the same step
 
     def start(self, step: int) -> None:
         """Recheck early stopping at start-up, because the previous job may have been killed while stopping."""
@@ -84,17 +79,17 @@ class Monitor:
     def save_if_best(self, step: int, metrics: dict[str, float]) -> None:
         """Save the model if it is the best so far. It must still have the weights that were evaluated."""
         self._options.check_metric(metrics)
-        value = metrics[self._options.metric]
-        (improves,) = self._shard.agree(self._improves(value))
-        if not improves:
+        metric_value = metrics[self._options.metric]
+        (is_new_best,) = self._shard.agree(self._improves(metric_value))
+        if not is_new_best:
             return
         self._exchange.flat.reshard()
         try:
             self._export.write(
                 self._temp_folder, BestModel(step=step, metrics=metrics, criterion=self._criterion).metadata()
             )
-            # Check again, because two workers may evaluate concurrently during a restart.
-            if self._shard.index == 0 and self._improves(value):
+            # Compare with best/ again, because another worker may have saved a better model during the write.
+            if self._shard.index == 0 and self._improves(metric_value):
                 self._set_aside_incomparable_model()
                 replace_best(self._temp_folder, self._directory.best)
         except OSError as error:
@@ -116,15 +111,16 @@ class Monitor:
 
     def _set_aside_incomparable_model(self) -> None:
         folder = self._directory.best
-        stored = read_best_model(folder)
-        if stored is None or stored.criterion == self._criterion:
+        previous_best = read_best_model(folder)
+        if previous_best is None or previous_best.criterion == self._criterion:
             return
         backup_folder = folder.rename(folder.with_name(f"best-before-job-{self._directory.job_number()}"))
-        changed = [name for name, value in stored.criterion if value != getattr(self._criterion, name)]
+        changed_fields = [name for name, value in previous_best.criterion if value != getattr(self._criterion, name)]
         _log.warning(
             "train.monitor resets its best score and starts over after a change of %s, because the scores are no longer"
             " comparable; the earlier best model is in %s",
-            ", ".join(name for name in changed if name != "held_out_digest") or "the held-out samples or the task",
+            ", ".join(name for name in changed_fields if name != "held_out_digest")
+            or "the held-out samples or the task",
             backup_folder,
         )
 
@@ -139,17 +135,19 @@ class Monitor:
         patience = self._options.patience
         if patience is None:
             return
-        lines = read_lines(self._directory.metrics)
+        records = read_lines(self._directory.metrics)
         best = self._read_comparable_best()
         should_stop = False
         if best is not None:
             # Deduplicate by step, because a resumed job repeats the evaluations since its checkpoint.
-            values = {line["step"]: line.get(f"test_{self._options.metric}") for line in lines}
+            values = {record["step"]: record.get(f"test_{self._options.metric}") for record in records}
             if metrics is not None:
                 values[step] = metrics[self._options.metric]
-            recent = [values[eval_step] for eval_step in sorted(values) if best.step < eval_step <= step][-patience:]
-            # Compare the values too, because a full disk may have prevented saving a better model to best/.
-            should_stop = len(recent) == patience and not any(map(best.is_beaten_by, recent))
+            last_values = [values[eval_step] for eval_step in sorted(values) if best.step < eval_step <= step][
+                -patience:
+            ]
+            # Do not stop if a recent value beats best/, which happens if a full disk prevented saving that model.
+            should_stop = len(last_values) == patience and not any(map(best.is_beaten_by, last_values))
         self._is_out_of_patience |= bool(self._shard.agree(should_stop)[0])
 
     def update(self, all_workers: bool) -> None:
@@ -161,8 +159,8 @@ class Monitor:
         if self._options.patience is None:
             return
         exchange = self._exchange
-        votes = exchange.gather_at_step(self._is_out_of_patience) if all_workers else None
-        self.stops_together = any(votes or ())
+        stop_votes = exchange.gather_at_step(self._is_out_of_patience) if all_workers else None
+        self.stops_together = any(stop_votes or ())
         if self.stops_together or self._is_out_of_patience:
             exchange.status.set_job_phase(JobPhase.STOPPING)
         self.stops = bool(self._shard.agree(exchange.view.phase() >= JobPhase.STOPPING)[0])
@@ -181,7 +179,7 @@ def has_stopped_early(run: RunConfig, directory: RunDirectory, criterion: Criter
     if options is None or options.patience is None or not summary.get("stopped_early"):
         return False
     best = summary["best"] or {}
-    if digest := best.get("held_out_digest"):  # strip the per-worker suffix, which the launcher cannot compute
+    if digest := best.get("held_out_digest"):  # drop the "+<hash>" that workers append for their own test sets
         best["held_out_digest"] = digest.partition("+")[0] or None
     has_same_criterion = criterion is not None and all(best.get(name) == value for name, value in criterion)
     return has_same_criterion and options.patience <= summary["patience"]

@@ -79,7 +79,7 @@ class Prediction:
             self._columns = ["prediction", "probability", *probability_columns]
         else:
             self._columns = (
-                ["prediction"] if num_outputs == 1 else [f"prediction_{number}" for number in range(num_outputs)]
+                ["prediction"] if num_outputs == 1 else [f"prediction_{index}" for index in range(num_outputs)]
             )
             if inputs.task == "classification":
                 self.warnings.append("the model has no logit for each class, so the predictions are its raw outputs")
@@ -92,45 +92,47 @@ class Prediction:
         layout = self._preprocessing.table
         assert layout is not None
         if len(paths) > 1 or paths[0].is_dir():
-            got = f"{len(paths)} inputs" if len(paths) > 1 else f"the folder {paths[0]}"
-            raise UserError(f"got {got}, expected one table file with the same feature columns as {layout.path}")
+            actual_input = f"{len(paths)} inputs" if len(paths) > 1 else f"the folder {paths[0]}"
+            raise UserError(
+                f"got {actual_input}, expected one table file with the same feature columns as {layout.path}"
+            )
         reader = open_features(paths[0], self._run.data, layout, needs_same_names=True)
         passthrough_columns = unused_columns(reader.file, reader.columns)
         reserved_names = ["row", *self._columns]
-        titles = [
+        passthrough_titles = [
             f"input_{title}" if title in reserved_names else title
             for title in map(reader.file.title, passthrough_columns)
         ]
-        yield ["row", *titles, *self._columns]
+        yield ["row", *passthrough_titles, *self._columns]
         for features, passthrough_values in reader.feature_blocks(passthrough_columns):
             first_row = self.samples + 1
             batches = torch.split(torch.from_numpy(features), self._run.data.eval_batch_size)
             results = [result for batch in batches for result in self._predict(batch)]
-            for number, (result, *cells) in enumerate(zip(results, *passthrough_values, strict=True), first_row):
-                yield [number, *cells, *result]
+            for row_number, (result, *cells) in enumerate(zip(results, *passthrough_values, strict=True), first_row):
+                yield [row_number, *cells, *result]
         self.warnings += reader.file.warnings
 
     def _predict_images(self, paths: Sequence[Path]) -> Iterator[list[Any]]:
         files = [file for path in paths for file in self._image_files(path)]
         yield ["file", *self._columns]
-        problems = []
-        size = self._run.data.eval_batch_size
-        for start in range(0, len(files), size):
-            batch = files[start : start + size]
-            pixels = {}
+        read_errors = []
+        batch_size = self._run.data.eval_batch_size
+        for start in range(0, len(files), batch_size):
+            batch = files[start : start + batch_size]
+            images = {}
             for index, file in enumerate(batch):
                 try:
-                    pixels[index] = read_images([file], self._preprocessing)
+                    images[index] = read_images([file], self._preprocessing)
                 except UnreadableImageError as error:
-                    problems.append(str(error))
-            results = dict(zip(pixels, self._predict(torch.cat([*pixels.values()])), strict=True)) if pixels else {}
+                    read_errors.append(str(error))
+            results = dict(zip(images, self._predict(torch.cat([*images.values()])), strict=True)) if images else {}
             for index, file in enumerate(batch):
                 yield [str(file), *results.get(index, [None] * len(self._columns))]
         if not self.samples:
-            raise UserError(f"{problems[0]}; expected images, as in training")
-        if problems:
+            raise UserError(f"{read_errors[0]}; expected images, as in training")
+        if read_errors:
             self.warnings.append(
-                f"no prediction for {pluralize(len(problems), 'damaged image')}, such as {problems[0]}"
+                f"no prediction for {pluralize(len(read_errors), 'damaged image')}, such as {read_errors[0]}"
             )
 
     def _image_files(self, path: Path) -> list[Path]:
@@ -150,16 +152,16 @@ class Prediction:
             outputs = logits_of(self._forward(inputs.to(self._device)), "[N, outputs]")
         return outputs.reshape(len(inputs), -1).cpu().double()
 
-    def _predict(self, raw: Tensor) -> list[list[Any]]:
-        """Return one row of prediction values per raw sample, in the order of `_terminal_width`."""
-        outputs = self._outputs(model_inputs(raw, self._preprocessing))
+    def _predict(self, raw_samples: Tensor) -> list[list[Any]]:
+        """Return one row of prediction values per raw sample, in the order of the output columns."""
+        outputs = self._outputs(model_inputs(raw_samples, self._preprocessing))
         values = outputs.softmax(1) if self._classes else outputs
-        if len(invalid := (~values.isfinite()).nonzero()):
+        if len(non_finite := (~values.isfinite()).nonzero()):
             raise UserError(
-                f"got NaN or infinity from the model for sample {self.samples + int(invalid[0, 0]) + 1:,}, expected"
+                f"got NaN or infinity from the model for sample {self.samples + int(non_finite[0, 0]) + 1:,}, expected"
                 " finite outputs; check the sample's input values, and whether training has diverged"
             )
-        self.samples += len(raw)
+        self.samples += len(raw_samples)
         if not self._classes:
             return values.tolist()
         top_probability = values.amax(1, keepdim=True)
@@ -172,21 +174,21 @@ class Prediction:
 
 
 def _with_overrides(trained: TrainedModel, overrides: Sequence[str]) -> RunConfig:
-    keys = [override.partition("=")[0].strip() for override in overrides]
-    for key in keys:
+    override_keys = [override.partition("=")[0].strip() for override in overrides]
+    for key in override_keys:
         if key not in _OVERRIDABLE_OPTIONS:
             raise UserError(
                 f"cannot override {key} for prediction, expected one of {join_with_and(_OVERRIDABLE_OPTIONS)}"
             )
     # Reset `skip_rows`, which is specific to the training file and could drop data rows from another file.
-    resets_skip_rows = getattr(trained.run.data, "skip_rows", None) and "data.skip_rows" not in keys
+    resets_skip_rows = getattr(trained.run.data, "skip_rows", None) and "data.skip_rows" not in override_keys
     return load(
         trained.directory.resolved, [*overrides, *(["data.skip_rows=null"] if resets_skip_rows else [])], RunConfig
     ).config
 
 
 def _make_forward_fn(trained: TrainedModel, model: torch.nn.Module) -> Callable[[Tensor], Any]:
-    """Return the function from inputs to outputs. A custom task may transform both in its `forward`."""
+    """Return the model, or a wrapper that calls it through a custom task that overrides `forward`."""
     config = trained.run.task
     if not isinstance(config, Custom) or getattr(TASKS.get(config.path), "forward", None) is Task.forward:
         return model

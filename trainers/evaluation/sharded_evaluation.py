@@ -37,12 +37,14 @@ class ShardedEvaluation:
         data_differs: whether `assign` has found different held-out data in workers that should share one set.
     """
 
-    def __init__(self, exchange: Exchange, model: nn.Module, data: Data, sets: HeldOutSets, processes: Shard) -> None:
+    def __init__(
+        self, exchange: Exchange, model: nn.Module, data: Data, test_sets: HeldOutSets, processes: Shard
+    ) -> None:
         self._exchange = exchange
         self._model = model
         self._data = data
         self._processes = processes
-        self._held_out_sets = sets
+        self._held_out_sets = test_sets
         self.data_differs = False
         self._has_logged_fallback = False
 
@@ -73,7 +75,7 @@ class ShardedEvaluation:
 
     @cached_property
     def _data_signature(self) -> list[int] | None:
-        """The size of the held-out set and checksums of its first samples. Custom data may depend on the rank."""
+        """The held-out set's size and checksums of its first samples, to check that all ranks have the same set."""
         size = self._data.test_size()
         if size is None:
             return None
@@ -121,17 +123,17 @@ class ShardedEvaluation:
         )
         local_sums = measure(self._with_heartbeats(batches))
         restore_rng()
-        reports = self._exchange.gather_at_step(local_sums)
-        while reports is not None and _BUSY in reports:
-            reports = self._exchange.gather_at_step(local_sums)
-        return None if reports is None or None in reports else [MetricSums(*report) for report in reports]
+        results = self._exchange.gather_at_step(local_sums)
+        while results is not None and _BUSY in results:
+            results = self._exchange.gather_at_step(local_sums)
+        return None if results is None or None in results else [MetricSums(*result) for result in results]
 
     def _with_heartbeats(self, batches: Iterator[Batch]) -> Iterator[Batch]:
-        reported_at = time.monotonic()
+        last_heartbeat = time.monotonic()
         for batch in batches:
-            if self._processes.any(time.monotonic() - reported_at > _HEARTBEAT_INTERVAL_S):
-                reports = self._exchange.gather_at_step(_BUSY)
-                if reports is None or None in reports:
-                    return  # another worker aborted; `sums` detects this too and discards the partial result
-                reported_at = time.monotonic()
+            if self._processes.any(time.monotonic() - last_heartbeat > _HEARTBEAT_INTERVAL_S):
+                results = self._exchange.gather_at_step(_BUSY)
+                if results is None or None in results:
+                    return  # another worker aborted, so the partial result will be discarded anyway
+                last_heartbeat = time.monotonic()
             yield batch

@@ -95,10 +95,10 @@ class Run:
         Raises:
             ValueError: the run has no such model, or the model cannot be built.
         """
-        trained = self._select_model(best, worker)
-        for warning in trained.warnings():
+        trained_model = self._select_model(best, worker)
+        for warning in trained_model.warnings():
             _log.warning("%s", warning)
-        return trained.load_for_prediction().to(device)
+        return trained_model.load_for_prediction().to(device)
 
     def preprocess(self, samples: Any) -> Tensor:
         """Apply the run's evaluation preprocessing to raw samples, and return a batch of model inputs on the CPU.
@@ -126,8 +126,8 @@ class Run:
         Raises:
             ValueError: the data cannot be read, or does not fit the model.
         """
-        trained = self._select_model(best, worker)
-        result = evaluate_final_model(trained, [overrides] if isinstance(overrides, str) else overrides)
+        trained_model = self._select_model(best, worker)
+        result = evaluate_final_model(trained_model, [overrides] if isinstance(overrides, str) else overrides)
         for warning in result.warnings:
             _log.warning("%s", warning)
         return result.metrics
@@ -145,7 +145,7 @@ class Run:
     @property
     def _final_model(self) -> TrainedModel:
         # Invalidate the cached model after a resume, because the new job may have trained on different data.
-        job = self._directory.stored_summary().get("job")
-        if self._cached_model is None or job != self._cached_job_number:
-            self._cached_model, self._cached_job_number = TrainedModel(self._directory), job
+        job_number = self._directory.stored_summary().get("job")
+        if self._cached_model is None or job_number != self._cached_job_number:
+            self._cached_model, self._cached_job_number = TrainedModel(self._directory), job_number
         return self._cached_model

@@ -1,4 +1,4 @@
-"""Loads a final language model without its training data: from a run directory, or from a copy of its final/."""
+"""Loads a trained language model from a run directory or a model folder, without needing its training data."""
 
 from __future__ import annotations
 
@@ -63,18 +63,18 @@ class ModelFolder:
             self.run = load_config(directory)
             directory.stored_summary()  # raises if the summary has a newer format version
             self.path = directory.final
-            sections = (self.run.model, self.run.data)
-            trust_remote_code |= any(getattr(section, "trust_remote_code", False) for section in sections)
+            config_sections = (self.run.model, self.run.data)
+            trust_remote_code |= any(getattr(section, "trust_remote_code", False) for section in config_sections)
         self._trust_remote_code = trust_remote_code
         if not weights_file(self.path).is_file() and not is_transformers_folder(self.path):
             raise UserError(
                 f"got {path} without {WEIGHTS_FILE} or final/{WEIGHTS_FILE}, expected a finished run or the folder of"
                 " a model"
             )
-        stored = read_model_inputs(weights_file(self.path))
-        if stored is not None:
-            self._check_task(stored)
-        self._inputs = stored if stored is not None and stored.context else None
+        saved_inputs = read_model_inputs(weights_file(self.path))
+        if saved_inputs is not None:
+            self._check_task(saved_inputs)
+        self._inputs = saved_inputs if saved_inputs is not None and saved_inputs.context else None
 
     def _check_task(self, inputs: ModelInputs) -> None:
         if inputs.task != "language_model":
@@ -108,12 +108,12 @@ class ModelFolder:
 
     def _load_with_training_data(self) -> TextModel:
         """Load a model without input metadata, as saved by gosgd 0.2, by reading the training data."""
-        completed = load_completed_run(self._directory)
-        inputs = describe_model_inputs(completed.run, completed.data)
+        completed_run = load_completed_run(self._directory)
+        inputs = describe_model_inputs(completed_run.run, completed_run.data)
         self._check_task(inputs)
         if not inputs.context:
-            inputs = inputs.model_copy(update={"context": get_targets(completed.data.example()).shape[1]})
-        return TextModel(completed.model, inputs, completed.data.tokenizer)
+            inputs = inputs.model_copy(update={"context": get_targets(completed_run.data.example()).shape[1]})
+        return TextModel(completed_run.model, inputs, completed_run.data.tokenizer)
 
     def _load_with_transformers(self, options: dict[str, Any]) -> TextModel:
         inputs = self._inputs or self._infer_inputs()

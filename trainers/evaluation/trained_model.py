@@ -57,8 +57,8 @@ class TrainedModel:
     @cached_property
     def inputs(self) -> ModelInputs:
         """The model's input format. Runs from gosgd 0.5 or earlier may lack it, so their training data is read."""
-        if (stored := read_model_inputs(self._weights_path)) is not None:
-            return stored
+        if (saved_inputs := read_model_inputs(self._weights_path)) is not None:
+            return saved_inputs
         try:
             with preserve_rng_state():
                 return describe_model_inputs(self.run, datasets.build(self.run.data))
@@ -98,11 +98,11 @@ class TrainedModel:
 
     def load(self) -> nn.Module:
         """Return the model on the CPU, in evaluation mode."""
-        stored_objects.load.cache_clear()  # a cached `lambda: model` factory would return the same module each time
+        stored_objects.load.cache_clear()  # unpickle the user's objects again, so that each call gets a new module
         with preserve_rng_state():
             if isinstance(self.run.model, PretrainedConfig) and self.inputs.task == "language_model":
-                trusted = self.run.model.trust_remote_code or getattr(self.run.data, "trust_remote_code", False)
-                model = ModelFolder(self._folder, trusted).load().model
+                trust_code = self.run.model.trust_remote_code or getattr(self.run.data, "trust_remote_code", False)
+                model = ModelFolder(self._folder, trust_code).load().model
             else:
                 model = rebuild_model(self.run.model, self.inputs, self._folder, self.run.seed)
         if self.worker is not None:
@@ -112,8 +112,8 @@ class TrainedModel:
     def load_for_prediction(self) -> nn.Module:
         """Like `load`, but a regression model's outputs are converted back to the target's original units."""
         model = self.load()
-        if (scale := self.inputs.preprocessing.target_scale) is not None:
-            predict_in_target_units(model, scale)
+        if (target_scale := self.inputs.preprocessing.target_scale) is not None:
+            predict_in_target_units(model, target_scale)
         return model
 
     def preprocess(self, samples: Any) -> Tensor:

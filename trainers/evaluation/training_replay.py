@@ -43,16 +43,16 @@ def replay(directory: RunDirectory) -> Replay:
         )
     traces = read(directory.traces)
     if all(trace.about["updates"] for trace in traces):
-        result = Replay(traces)
-        result.run()
-        return result
+        replayer = Replay(traces)
+        replayer.run()
+        return replayer
     # Check `run.device` too, because version 1 run directories list GPUs even for CPU runs.
     if run.run.device != "cpu" and directory.read_environment().get("devices"):
         raise UserError(
             f"{directory.path}: an event trace of a run on GPUs cannot be replayed, because the CPU has different"
             " rounding and random numbers; train with exchange.trace: updates"
         )
-    if steps := directory.read_environment().get("steps"):  # the step count may depend on all workers' data sizes
+    if steps := directory.read_environment().get("steps"):  # reuse the step count, which depended on all workers' data
         run = run.model_copy(update={"train": run.train.model_copy(update={"steps": steps, "epochs": None})})
     return _replay_by_retraining(run, traces, directory.path)
 
@@ -61,8 +61,8 @@ def _replay_by_retraining(run: RunConfig, traces: list[Trace], run_path: Path) -
     if any(trace.events and trace.events[0]["step"] > 0 for trace in traces):
         raise UserError(f"{run_path}: got a run resumed from a checkpoint, expected one that started at step 0")
     averages_gradients = METHODS.get(run.exchange.method).Options.averages_gradients
-    clipped = run.train.clip is not None or run.train.clip_layers is not None
-    if averages_gradients and (getattr(run.optimizer, "name", None) != "sgd" or clipped):
+    clips_gradients = run.train.clip is not None or run.train.clip_layers is not None
+    if averages_gradients and (getattr(run.optimizer, "name", None) != "sgd" or clips_gradients):
         raise UserError(
             f"{run_path}: an event trace of {run.exchange.method} cannot be replayed with an optimizer other than plain"
             " SGD; train with exchange.trace: updates"
@@ -71,11 +71,11 @@ def _replay_by_retraining(run: RunConfig, traces: list[Trace], run_path: Path) -
     data = load_run_data(run, stored_encoding(RunDirectory(run_path)))
     workers = {trace.name: _ReplayedWorker(run, data, trace) for trace in traces}
     state: State = {name: worker.flat.vector.numpy() for name, worker in workers.items()}
-    result = _BitwiseReplay(
+    replayer = _BitwiseReplay(
         traces, state, lambda name, global_step, lr_factor: workers[name].step(global_step, lr_factor)
     )
-    result.run()
-    return result
+    replayer.run()
+    return replayer
 
 
 class _ReplayedWorker:

@@ -61,8 +61,10 @@ def adapter_base_model(path: str) -> str | None:
         return None
     with wrap_load_errors("model.path", path):
         config = json.loads(file.read_text())
-        base = str(config["base_model_name_or_path"])
-    return f"{base}@{config['revision']}" if config.get("revision") and not Path(base).exists() else base
+        base_model = str(config["base_model_name_or_path"])
+    return (
+        f"{base_model}@{config['revision']}" if config.get("revision") and not Path(base_model).exists() else base_model
+    )
 
 
 def load(key: str, name: str, loader: Callable[..., Loaded], trust_remote_code: bool) -> Loaded:
@@ -85,7 +87,7 @@ def load(key: str, name: str, loader: Callable[..., Loaded], trust_remote_code: 
         raise UserError(f"{key}: found no folder {name} (in {Path.cwd()}), expected a folder or a name on the Hub")
     repository, revision = split_revision(name)
     options = {"revision": revision, "trust_remote_code": trust_remote_code}
-    # The loaders raise many types of errors for files that have not been downloaded.
+    # Try the local cache first. A cache miss can raise many exception types, so any error leads to a download.
     with contextlib.suppress(Exception), _silence_transformers(progress_bars=False):
         return loader(repository, local_files_only=True, **options)
     check_access(key, name, "model")
@@ -99,35 +101,35 @@ def check_access(key: str, name: str, kind: Literal["model", "dataset"]) -> None
     Raises:
         UserError: the repository is unknown or gated, or the Hub cannot be reached.
     """
-    client = require("huggingface_hub", key)
-    errors = require("huggingface_hub.errors", key)
+    hub_client = require("huggingface_hub", key)
+    hub_errors = require("huggingface_hub.errors", key)
     repository, revision = split_revision(name)
-    file = "config.json" if kind == "model" else "README.md"
+    probe_file = "config.json" if kind == "model" else "README.md"
     prefix = f"{key}: got {name}, which is not a file or folder in {Path.cwd()}"
     try:
-        url = client.hf_hub_url(repository, file, repo_type=kind, revision=revision)
-        client.get_hf_file_metadata(url, timeout=_REQUEST_TIMEOUT_S)
-    except errors.EntryNotFoundError:
-        return  # the repository exists
-    except errors.GatedRepoError:
+        url = hub_client.hf_hub_url(repository, probe_file, repo_type=kind, revision=revision)
+        hub_client.get_hf_file_metadata(url, timeout=_REQUEST_TIMEOUT_S)
+    except hub_errors.EntryNotFoundError:
+        return  # only this file is missing; the repository itself is accessible
+    except hub_errors.GatedRepoError:
         raise UserError(
             f"{key}: got {name}, which is gated; accept its terms on its page on the Hub, then run `hf auth login`"
         ) from None
-    except errors.RevisionNotFoundError:
+    except hub_errors.RevisionNotFoundError:
         raise UserError(
             f"{key}: got the revision {revision}, expected a branch, tag or commit of {repository}"
         ) from None
-    except errors.HFValidationError:
+    except hub_errors.HFValidationError:
         raise UserError(f"{prefix}, and not a valid name on the Hub; check the spelling") from None
-    except errors.HfHubHTTPError as error:
-        status = error.response.status_code
-        if status in (401, 403, 404):
+    except hub_errors.HfHubHTTPError as error:
+        status_code = error.response.status_code
+        if status_code in (401, 403, 404):
             raise UserError(
                 f"{prefix}, and was not found on the Hub; check the spelling, or run `hf auth login` if it is private"
             ) from None
-        raise UserError(f"{prefix}, and the Hub answers with HTTP status {status}; try again later") from None
+        raise UserError(f"{prefix}, and the Hub answers with HTTP status {status_code}; try again later") from None
     except Exception as error:  # the exception types depend on which HTTP library huggingface_hub uses
-        cause = "HF_HUB_OFFLINE is set" if isinstance(error, errors.OfflineModeIsEnabled) else _first_line(error)
+        cause = "HF_HUB_OFFLINE is set" if isinstance(error, hub_errors.OfflineModeIsEnabled) else _first_line(error)
         raise UserError(
             f"{prefix}, and the Hub cannot be reached ({cause}); check the network, or download it elsewhere with"
             " `hf download` and pass the path of the downloaded folder"
@@ -143,10 +145,10 @@ def wrap_load_errors(key: str, name: str) -> Iterator[None]:
         raise
     except Exception as error:
         if "trust_remote_code" in str(error):
-            section = "data" if key.startswith("data.") else "model"
+            config_section = "data" if key.startswith("data.") else "model"
             raise UserError(
                 f"{key}: got {name}, which needs to run its own Python code; read the code, and if you trust it set"
-                f" {section}.trust_remote_code=true (for sample and merge, --trust-remote-code)"
+                f" {config_section}.trust_remote_code=true (for sample and merge, --trust-remote-code)"
             ) from error
         raise UserError(
             f"{key}: got {name}, which cannot be loaded ({type(error).__name__}: {_first_line(error)}); check the"
@@ -160,7 +162,7 @@ def _first_line(error: Exception) -> str:
 
 @contextlib.contextmanager
 def _silence_transformers(progress_bars: bool) -> Iterator[None]:
-    """Silence transformers' logging, which would bury our errors. Callers check for loading problems themselves."""
+    """Temporarily silence transformers' logging, whose long warnings would hide gosgd's own error messages."""
     logging: Any = importlib.import_module("transformers.utils.logging")
     verbosity = logging.get_verbosity()
     hide_bars = logging.is_progress_bar_enabled() and not progress_bars

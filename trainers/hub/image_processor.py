@@ -21,11 +21,11 @@ class ImageInputSpec(NamedTuple):
 
     mean: list[float]
     std: list[float]
-    side: int
+    side: int  # height and width in pixels
 
 
 def infer_image_spec(name: str) -> ImageInputSpec:
-    """Infer the image format by running the processor on solid colours, because its options vary between classes.
+    """Infer the normalization and size by processing solid-color images, because processors name options differently.
 
     Raises:
         UserError: there is no processor, or it does more than scale and shift each channel.
@@ -39,8 +39,8 @@ def infer_image_spec(name: str) -> ImageInputSpec:
     try:
         processor = hub.load("the model", name, transformers.AutoImageProcessor.from_pretrained, False)
         with hub.wrap_load_errors("the model", name):
-            colours = [Image.new("RGB", (256, 256), colour) for colour in ("black", "white", "red")]
-            pixels = processor(colours, return_tensors="pt")["pixel_values"]
+            solid_images = [Image.new("RGB", (256, 256), colour) for colour in ("black", "white", "red")]
+            pixels = processor(solid_images, return_tensors="pt")["pixel_values"]
     except UserError as error:
         raise UserError(
             f"{name} has no image processor that can be used; if it is an image model, {_NORMALIZE_HINT}"
@@ -58,7 +58,7 @@ def infer_image_spec(name: str) -> ImageInputSpec:
 
 def save_image_processor(images: ImageInputSpec, size: int, folder: Path) -> None:
     """Write a BiT image processor config that resizes the shorter side to `size`, center-crops and normalizes."""
-    options = {
+    processor_config = {
         "image_processor_type": "BitImageProcessor",
         "size": {"shortest_edge": size},
         "resample": _BILINEAR,
@@ -66,4 +66,4 @@ def save_image_processor(images: ImageInputSpec, size: int, folder: Path) -> Non
         "image_mean": images.mean,
         "image_std": images.std,
     }
-    (folder / "preprocessor_config.json").write_text(json.dumps(options, indent=2) + "\n")
+    (folder / "preprocessor_config.json").write_text(json.dumps(processor_config, indent=2) + "\n")

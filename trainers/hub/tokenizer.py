@@ -71,7 +71,7 @@ def max_context_length(name: str, tokenizer: Tokenizer) -> int:
     name = hub.adapter_base_model(name) or name
     folder = Path(name).expanduser()
     source, revision = (str(folder), None) if folder.exists() else hub.split_revision(name)
-    with contextlib.suppress(OSError, ValueError, AttributeError):  # a tokenizer need not come with a model
+    with contextlib.suppress(OSError, ValueError, AttributeError):  # a standalone tokenizer has no model config
         config = transformers.AutoConfig.from_pretrained(
             source, revision=revision, local_files_only=True, trust_remote_code=False
         )
@@ -96,11 +96,11 @@ def token_dtype(tokenizer: Tokenizer) -> str:
 def fingerprint(tokenizer: Tokenizer) -> str:
     """Return a cache key that changes whenever the tokenizer would produce different token ids."""
     backend_json = plain_backend(tokenizer).to_str()
-    trl = None
+    trl_version = None
     if tokenizer.chat_template:
         with contextlib.suppress(importlib.metadata.PackageNotFoundError):
-            trl = importlib.metadata.version("trl")  # TRL may replace the chat template; see `training_template`
-    return json.dumps([backend_json, tokenizer.special_tokens_map, tokenizer.chat_template, trl], default=str)
+            trl_version = importlib.metadata.version("trl")  # the trl package may supply the chat template
+    return json.dumps([backend_json, tokenizer.special_tokens_map, tokenizer.chat_template, trl_version], default=str)
 
 
 def bytes_per_token(tokenizer: Tokenizer, rows: Iterable[Tensor]) -> float | None:
@@ -109,13 +109,13 @@ def bytes_per_token(tokenizer: Tokenizer, rows: Iterable[Tensor]) -> float | Non
     Args:
         rows: sequences of token ids [T]. Negative ids are ignored, and special tokens count as zero bytes.
     """
-    size = 0
-    tokens = 0
+    num_bytes = 0
+    num_tokens = 0
     for row in rows:
         ids = row[row >= 0].tolist()
-        size += len(tokenizer.backend_tokenizer.decode(ids, skip_special_tokens=True).encode())
-        tokens += len(ids)
-    return size / tokens if size else None
+        num_bytes += len(tokenizer.backend_tokenizer.decode(ids, skip_special_tokens=True).encode())
+        num_tokens += len(ids)
+    return num_bytes / num_tokens if num_bytes else None
 
 
 def prompt_ids(tokenizer: Tokenizer, prompt: str, is_chat: bool) -> list[int]:
@@ -125,8 +125,8 @@ def prompt_ids(tokenizer: Tokenizer, prompt: str, is_chat: bool) -> list[int]:
         text = tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
         return list(tokenizer.encode(text, add_special_tokens=False))
     ids = list(tokenizer.encode(prompt, add_special_tokens=False))
-    start = bos_token_ids(tokenizer)
-    return ids if ids[:1] == start else start + ids
+    bos_ids = bos_token_ids(tokenizer)
+    return ids if ids[:1] == bos_ids else bos_ids + ids
 
 
 def bos_token_ids(tokenizer: Tokenizer) -> list[int]:
@@ -162,25 +162,21 @@ def chat_template(tokenizer: Tokenizer, has_tools: bool) -> str:
     try:
         return str(tokenizer.get_chat_template(tools=[] if has_tools else None))
     except ValueError as error:
-        names = ", ".join(tokenizer.chat_template)
+        template_names = ", ".join(tokenizer.chat_template)
         raise UserError(
-            f"got a tokenizer with the chat templates {names}, expected one named default; set data.chat_template to a"
-            " Jinja file"
+            f"got a tokenizer with the chat templates {template_names}, expected one named default; set"
+            " data.chat_template to a Jinja file"
         ) from error
 
 
 def training_template(tokenizer: Tokenizer, template: str) -> str | None:
-    """Return TRL's training variant of a chat template, which marks assistant turns, or None if TRL has none.
-
-    Raises:
-        UserError: TRL is not installed.
-    """
-    templates = hub.require("trl.chat_template_utils", "chats")
+    """Return the trl package's variant of a chat template, which marks assistant turns, or None if it has none."""
+    template_utils = hub.require("trl.chat_template_utils", "chats")
     tokenizer_copy = copy.copy(tokenizer)
     tokenizer_copy.chat_template = template
     try:
-        trl_template: str | None = templates.get_training_chat_template(tokenizer_copy)
-    except Exception:  # TRL test-renders unknown templates, which can raise any exception
+        trl_template: str | None = template_utils.get_training_chat_template(tokenizer_copy)
+    except Exception:  # trl renders unknown templates to test them, which can raise any exception
         return None
     return trl_template
 

@@ -24,24 +24,26 @@ def convert_state_dict(key: str, file: Path, stored: Mapping[str, Any], model: n
         UserError: transformers cannot convert the tensors.
     """
     state = dict(stored)
-    for prefix, module, architecture in _transformers_models(model, ""):
+    for prefix, module, model_class in _transformers_models(model, ""):
         module_keys = module.state_dict().keys()
         module_state = {name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)}
         if not (module_keys - module_state.keys() and module_state.keys() - module_keys):
             continue
         with preserve_rng_state():  # `from_pretrained` randomly initializes missing tensors
-            converted = hub.load(
-                key, str(file), partial(_convert, architecture, module, module_state), trust_remote_code=False
+            converted_state = hub.load(
+                key, str(file), partial(_convert, model_class, module, module_state), trust_remote_code=False
             )
-        if converted.keys() & (module_keys - module_state.keys()):
-            converted = {name: value for name, value in module_state.items() if name in module_keys} | converted
+        if converted_state.keys() & (module_keys - module_state.keys()):
+            converted_state = {
+                name: value for name, value in module_state.items() if name in module_keys
+            } | converted_state
             state = {name: value for name, value in state.items() if not name.startswith(prefix)}
-            state |= {prefix + name: value for name, value in converted.items()}
+            state |= {prefix + name: value for name, value in converted_state.items()}
     return state
 
 
 def _transformers_models(module: nn.Module, prefix: str) -> Iterator[tuple[str, nn.Module, Any]]:
-    """Yield (prefix, module, library class) per outermost transformers model. Subclasses may take other arguments."""
+    """Yield (key prefix, module, built-in transformers class) for each outermost transformers model in `module`."""
     for base in type(module).__mro__:
         is_model = base.__module__.startswith("transformers.models.") and hasattr(base, "from_pretrained")
         if is_model and not base.__name__.endswith("PreTrainedModel"):
@@ -51,9 +53,9 @@ def _transformers_models(module: nn.Module, prefix: str) -> Iterator[tuple[str, 
         yield from _transformers_models(child, f"{prefix}{name}.")
 
 
-def _convert(architecture: Any, module: Any, stored: dict[str, Any], source: str, **options: Any) -> dict[str, Any]:
-    """Load the tensors into a new model, because `from_pretrained` is the only public interface to the conversion."""
-    loaded, loading_info = architecture.from_pretrained(
+def _convert(model_class: Any, module: Any, stored: dict[str, Any], source: str, **options: Any) -> dict[str, Any]:
+    """Convert the keys by loading the tensors with `from_pretrained`, as transformers has no public conversion API."""
+    model, loading_info = model_class.from_pretrained(
         None,
         config=copy.deepcopy(module.config),
         state_dict=dict(stored),
@@ -62,10 +64,10 @@ def _convert(architecture: Any, module: Any, stored: dict[str, Any], source: str
         output_loading_info=True,
     )
     # transformers 5 reports mismatched keys as tuples of the name and the shapes.
-    mismatched = [entry if isinstance(entry, str) else entry[0] for entry in loading_info["mismatched_keys"]]
-    reinitialized_keys = {*loading_info["missing_keys"], *mismatched}
-    state = loaded.state_dict(keep_vars=True)
+    mismatched_keys = [entry if isinstance(entry, str) else entry[0] for entry in loading_info["mismatched_keys"]]
+    reinitialized_keys = {*loading_info["missing_keys"], *mismatched_keys}
+    state = model.state_dict(keep_vars=True)
     # Compare by identity, because tied weights are reported under only one of their keys.
     reinitialized_ids = {id(state[name]) for name in reinitialized_keys if name in state}
-    unused = {name: stored.get(name) for name in sorted(loading_info["unexpected_keys"])}
-    return unused | {name: tensor for name, tensor in state.items() if id(tensor) not in reinitialized_ids}
+    unexpected_state = {name: stored.get(name) for name in sorted(loading_info["unexpected_keys"])}
+    return unexpected_state | {name: tensor for name, tensor in state.items() if id(tensor) not in reinitialized_ids}

@@ -26,11 +26,11 @@ _MIN_BATCH_NORM_SAMPLES, _PREFERRED_BATCH_NORM_SAMPLES = 2, 4
 
 def _min_micro_batch_size(model: nn.Module, regularizers: Sequence[Regularizer], even_split_size: int) -> int:
     """Return the minimum micro-batch size. `even_split_size` is the per-worker batch size under an even split."""
-    smallest = max([1, *(regularizer.smallest_batch for regularizer in regularizers)])
+    min_size = max([1, *(regularizer.smallest_batch for regularizer in regularizers)])
     if not any(isinstance(module, nn.modules.batchnorm._BatchNorm) for module in model.modules()):
-        return smallest
-    preferred = min(_PREFERRED_BATCH_NORM_SAMPLES, even_split_size)  # a minimum above the even split would idle workers
-    return max(smallest, preferred, _MIN_BATCH_NORM_SAMPLES)
+        return min_size
+    preferred = min(_PREFERRED_BATCH_NORM_SAMPLES, even_split_size)  # a larger minimum would leave some workers idle
+    return max(min_size, preferred, _MIN_BATCH_NORM_SAMPLES)
 
 
 class BalancedTrainer(LocalTrainer):
@@ -56,7 +56,7 @@ class BalancedTrainer(LocalTrainer):
         self._exchange = exchange
         self._max_micro_batch_size = largest_pass
         self._min_micro_batch_size = _min_micro_batch_size(model, regularizers, round(self.samples_per_step))
-        # Loading only this worker's slice requires equal sample weights. Counting tokens needs the full batch.
+        # A worker can skip loading the rest of the global batch only if the loss needs no token or weight counts.
         has_padding = any(regularizer.has_seen_mask for regularizer in regularizers)
         self._slice_loader = batches.open_slice_loader() if task.weighs_samples_equally() and not has_padding else None
         self._regularizer_statistics = [
@@ -67,7 +67,7 @@ class BalancedTrainer(LocalTrainer):
         self._global_batch_weight: int | Tensor = batches.batch_size
         self._restored_step: int | None = None
         self._restored_regularizers: list[dict[str, Any]] = []
-        self._precision.prepare()  # a worker that is assigned no samples skips the backward pass
+        self._precision.prepare()  # initialize GradScaler now, since a worker with no samples never calls backward
         exchange.share(self._precision, *regularizers)
 
     @property
@@ -76,14 +76,14 @@ class BalancedTrainer(LocalTrainer):
         return self.batches.batch_size / self._exchange.job.workers
 
     def begin(self) -> None:
-        """Restore local regularizer state, such as a critic, which a peer's state overwrote when this worker joined."""
+        """Reapply the checkpoint's local regularizer state, which joining the job overwrote with a peer's state."""
         if self._restored_step == self._exchange.steps:
             with preserve_exchanged_tensors(self.run, self.bare, self.regularizers):
                 self._restore_regularizers(self._restored_regularizers)
         self._restored_regularizers = []
 
     def step(self, step: int) -> None:
-        """Take one optimizer step. Uses the exchange's step counter, which jumps ahead on a rejoin, and not `step`."""
+        """Take one optimizer step. `step` is ignored: the exchange's counter also stays correct after a rejoin."""
         self.profile.begin()
         self._exchange.compute_gradient(
             self._backward,
@@ -106,7 +106,7 @@ class BalancedTrainer(LocalTrainer):
 
     def _load(self, step: int) -> int:
         """Prepare the batch of a step, and return its number of samples."""
-        if step >= self.steps:  # this worker loaded a peer's state from after the final step
+        if step >= self.steps:  # this worker rejoined after its peers had finished training
             raise StoppedError("the other workers have taken the last step")
         if step != self._batch_step:
             with self.profile.range("data"), self._data_wait.measure():
@@ -122,8 +122,10 @@ class BalancedTrainer(LocalTrainer):
             self.batches.seek(step)
         self._batch = next(self.batches)
         self._measure_lengths([self._batch])
-        weight = self.task.weight(self._batch)
-        self._global_batch_weight = torch.where(weight > 0, weight, 1) if isinstance(weight, Tensor) else weight
+        total_weight = self.task.weight(self._batch)
+        self._global_batch_weight = (
+            torch.where(total_weight > 0, total_weight, 1) if isinstance(total_weight, Tensor) else total_weight
+        )
 
     def _backward(self, part: Part) -> None:
         if self._slice_loader is None:
@@ -131,7 +133,7 @@ class BalancedTrainer(LocalTrainer):
         else:
             with self._data_wait.measure():
                 batch = self._slice_loader.part(part.samples.start, part.samples.stop)
-            if self._slice_loader.missed:  # a prefetch miss after rebalancing would make this worker look slow
+            if self._slice_loader.missed:  # not prefetched, so keep this slow step out of the speed estimate
                 self._exchange.skip_measurement()
         penalty_weights = [regularizer.share_of(part.samples.start, part.fraction) for regularizer in self.regularizers]
         self._accumulate_gradient(batch, self._global_batch_weight, penalty_weights)
@@ -142,7 +144,7 @@ class BalancedTrainer(LocalTrainer):
         return super().state_dict() | {"batches": dict(self.batches.position_of(step)), "balanced_step": step}
 
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
-        """Restore a checkpoint. `begin` reapplies the regularizer state if this worker saved it in `balanced_sync`."""
+        """Restore a checkpoint, and keep a copy of the regularizer state for `begin` to reapply after joining."""
         super().load_state_dict(state, optimizer, own)
         self._restored_step = state.get("balanced_step") if own else None
         self._restored_regularizers = copy.deepcopy([regularizer.state_dict() for regularizer in self.regularizers])

@@ -18,7 +18,7 @@ _WARNING_WAIT_FRACTION = 0.25
 _MIN_STEPS, _WINDOW_STEPS = 10, 1000
 _MIN_TOTAL_S = 1.0
 _MIN_STEP_S_ON_CPU, _MIN_STEP_S_ON_GPU = 0.01, 0.002
-"""Per-step waits below these limits are normal loading overhead, which dominates only for tiny models."""
+"""Data waits per step below these durations are normal loading overhead and never trigger the warning."""
 
 
 @dataclass
@@ -32,9 +32,9 @@ class WaitWindow:
 
     def is_starved(self, now: float, on_gpu: bool) -> bool:
         """Return whether loading is a bottleneck. The longest wait is ignored, as the process may have been paused."""
-        fixed_cost = self.steps * (_MIN_STEP_S_ON_GPU if on_gpu else _MIN_STEP_S_ON_CPU)
+        overhead_s = self.steps * (_MIN_STEP_S_ON_GPU if on_gpu else _MIN_STEP_S_ON_CPU)
         threshold_s = _WARNING_WAIT_FRACTION * (now - self.start - self.longest_s)
-        return self.steps >= _MIN_STEPS and self.total_s - self.longest_s >= max(_MIN_TOTAL_S, fixed_cost, threshold_s)
+        return self.steps >= _MIN_STEPS and self.total_s - self.longest_s >= max(_MIN_TOTAL_S, overhead_s, threshold_s)
 
 
 class DataWait:
@@ -65,9 +65,9 @@ class DataWait:
             yield
             self._add_wait(time.perf_counter() - start)
         else:
-            before = self._record_event()
+            start_event = self._record_event()
             yield
-            self._pending.append((before, self._record_event()))
+            self._pending.append((start_event, self._record_event()))
 
     def end_step(self) -> None:
         """Count a step, and warn once if data loading was the bottleneck in recent steps."""
@@ -99,8 +99,8 @@ class DataWait:
 
     def _read_events(self) -> None:
         while self._pending and self._pending[0][1].query():
-            before, after = self._pending.popleft()
-            self._add_wait(before.elapsed_time(after) / 1000)
+            start_event, end_event = self._pending.popleft()
+            self._add_wait(start_event.elapsed_time(end_event) / 1000)
 
     def _add_wait(self, seconds: float) -> None:
         self._waited_s += seconds

@@ -20,12 +20,12 @@ def choose_device(run: RunConfig, job: Job) -> torch.device:
         UserError: there are fewer accelerators than `run.device` or `run.workers_per_device` asks for.
     """
     shard = job.shard or Shard()
-    processes = len(job.local_ranks) * shard.count
+    num_processes = len(job.local_ranks) * shard.count
     device = torch.device("cpu")
     if run.run.device == "cuda":
         require_gpu()
     if run.run.device != "cpu":
-        device = assign_device(job.local_rank * shard.count + shard.index, processes, run.run.workers_per_device)
+        device = assign_device(job.local_rank * shard.count + shard.index, num_processes, run.run.workers_per_device)
     else:
         os.environ["CUDA_VISIBLE_DEVICES"] = ""  # otherwise Adam's first step creates a CUDA context
     if device.type == "cpu":
@@ -33,13 +33,13 @@ def choose_device(run: RunConfig, job: Job) -> torch.device:
     else:
         torch.accelerator.set_device_index(device)
         # Use all available CPUs, because the GPU idles while the CPU averages the workers' weights for evaluation.
-        torch.set_num_threads(max(run.train.threads, usable_processors() // processes))
+        torch.set_num_threads(max(run.train.threads, usable_processors() // num_processes))
     if run.train.cudnn_benchmark:  # never set it to False, which would override the user's code
         torch.backends.cudnn.benchmark = True
     if run.train.compile:
-        from torch._inductor import config  # by default every worker starts a compiler process for each core
+        from torch._inductor import config  # limit compile workers: by default, each process starts one per core
 
-        config.compile_threads = max(1, min(config.compile_threads or 1, usable_processors() // processes))
+        config.compile_threads = max(1, min(config.compile_threads or 1, usable_processors() // num_processes))
     return device
 
 
@@ -47,18 +47,19 @@ def describe_devices(run: RunConfig, job: Job, memory: str) -> dict[str, str | l
     """Entries of `env.json` about the devices of this host; `setup` summarizes them in one line.
 
     Args:
-        memory: where messages are stored, such as `GPU memory (verified)`; empty for methods without messages.
+        memory: where weight messages are buffered, such as `GPU memory (verified)`; empty if the method sends none.
     """
     accelerators = find_accelerators() if run.run.device != "cpu" else Accelerators()
     count = len(job.local_ranks)
-    workers = f"{count} worker{'s' * (count > 1)}" + (f" of {job.workers}" if count < job.workers else "")
-    processes = count * run.train.processes
-    workers += f" of {run.train.processes} processes each" if run.train.processes > 1 else ""
-    shared = " (shared)" if 0 < len(accelerators.names) < processes else ""
-    unusable = f"; not used: {accelerators.unusable}" if accelerators.unusable else ""
-    messages = f", messages in {memory}" if memory else ""
+    workers_text = f"{count} worker{'s' * (count > 1)}" + (f" of {job.workers}" if count < job.workers else "")
+    num_processes = count * run.train.processes
+    workers_text += f" of {run.train.processes} processes each" if run.train.processes > 1 else ""
+    shared_note = " (shared)" if 0 < len(accelerators.names) < num_processes else ""
+    unusable_note = f"; not used: {accelerators.unusable}" if accelerators.unusable else ""
+    memory_note = f", messages in {memory}" if memory else ""
     return {
         "devices": [*accelerators.names.values()],
         "unusable_devices": accelerators.unusable,
-        "setup": f"{workers} on {accelerators}{shared}{messages}, precision {run.train.precision}{unusable}",
+        "setup": f"{workers_text} on {accelerators}{shared_note}{memory_note},"
+        f" precision {run.train.precision}{unusable_note}",
     }

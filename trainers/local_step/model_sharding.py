@@ -27,24 +27,24 @@ def sharded_model(
     """Build and shard the initial model. Also return a copy of `job` that has this worker's process group."""
     shard = job.shard or Shard()
     method_traits.join_group_of_shards(job, device)
-    # In torch 2.10, init_device_mesh would replace a default gloo group with NCCL, which rejects shared GPUs.
+    # Avoid init_device_mesh: in torch 2.10 it replaces gloo with NCCL, which fails if processes share a GPU.
     mesh = DeviceMesh.from_group(create_replica_group(shard.count), device.type, mesh_dim_names=("shard",))
     shard = dataclasses.replace(shard, group=mesh.get_group())
     model = nn.Module()
-    # Autocast would keep a 16-bit copy of all weights on every GPU from the forward to the backward pass.
+    # Let FSDP2 cast the weights, because autocast would keep a full 16-bit copy on every GPU until the backward pass.
     dtype = AUTOCAST_DTYPES.get(run.train.precision)
     policy = MixedPrecisionPolicy(dtype, reduce_dtype=torch.float32) if dtype else MixedPrecisionPolicy()
-    # Policy for the root module, which holds the embeddings. Only inner layers cast their inputs, such as masks.
+    # The root module holds the embeddings and must not cast its inputs. Inner layers do cast inputs such as masks.
     root_policy = dataclasses.replace(policy, cast_forward_inputs=False)
-    for turn in range(shard.count):  # build sequentially, because each process briefly holds the full model in RAM
-        if turn == shard.index:
+    for index in range(shard.count):  # build sequentially, because each process briefly holds the full model in RAM
+        if index == shard.index:
             model = initial_model(run, data, torch.device("cpu"))
             for unit in (*_fsdp_units(model), model):
                 # Batch norm weights must match the dtype of the running statistics, which FSDP2 leaves in float32.
                 has_batch_norm = any(isinstance(module, _BatchNorm) for module in unit.modules())
                 module_policy = root_policy if unit is model else policy
                 fully_shard(unit, mesh=mesh, mp_policy=MixedPrecisionPolicy() if has_batch_norm else module_policy)
-        shard.agree(turn)
+        shard.agree(index)
     if needs_forward_check(run) and data.device.type != "cpu":
         with Precision(run.train.precision, device).forward():
             check_forward_pass(run, tasks.build(run.task, data), model, data.example(), data)
@@ -56,18 +56,18 @@ def _fsdp_units(model: nn.Module) -> list[nn.Module]:
 
     FSDP2 all-gathers one such module at a time. Modules whose weights are tied to another module are excluded.
     """
-    uses = _count_parameter_uses(model)
+    use_counts = _count_parameter_uses(model)
     layers: list[nn.Module] = []
     stack = [model]
     while stack:
         parent = stack.pop()
         for child in parent.children():
-            in_sequence = isinstance(parent, nn.Sequential | nn.ModuleList) and not isinstance(child, nn.ModuleList)
-            (layers if in_sequence else stack).append(child)
+            is_layer = isinstance(parent, nn.Sequential | nn.ModuleList) and not isinstance(child, nn.ModuleList)
+            (layers if is_layer else stack).append(child)
     return [
         layer
         for layer in layers
-        if (layer_uses := _count_parameter_uses(layer)) and layer_uses == {key: uses[key] for key in layer_uses}
+        if (layer_uses := _count_parameter_uses(layer)) and layer_uses == {key: use_counts[key] for key in layer_uses}
     ]
 
 

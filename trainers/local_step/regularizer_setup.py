@@ -36,7 +36,7 @@ def build(run: RunConfig, model: nn.Module, data: Data) -> list[Regularizer]:
     batches = data.batches(rank=0, world_size=1, seed=run.seed)
     inputs = get_inputs(next(batches))
     batches.close()
-    with Precision(run.train.precision, data.device).forward():  # some kernels support only fp16 and bf16
+    with Precision(run.train.precision, data.device).forward():  # autocast, as some kernels reject float32
         regularizers = [_build(model, config, inputs) for config in run.regularizers]
     task = tasks.build(run.task, data)
     if not task.has_classes:
@@ -67,31 +67,31 @@ def with_legacy_defaults(stored: RunConfig) -> RunConfig:
     """Fill in regularizer options that an older run's config lacks, with values that preserve the old behavior."""
     configs = []
     for config in stored.regularizers:
-        missing = {key: value for key, value in config.earlier_values.items() if key not in config.model_fields_set}
-        configs.append(config.model_copy(update=missing))
+        defaults = {key: value for key, value in config.earlier_values.items() if key not in config.model_fields_set}
+        configs.append(config.model_copy(update=defaults))
     return stored.model_copy(update={"regularizers": configs})
 
 
 class ExchangedTensors(nn.Module):
-    """Exposes a regularizer's learned tensors to the exchange and, if `averages`, its floating-point buffers too."""
+    """A module with the regularizer tensors that workers average: learned tensors and, optionally, running averages."""
 
     def __init__(self, regularizer: Regularizer, averages: bool) -> None:
         super().__init__()
         for name, parameter in regularizer.named_parameters():
             self.register_parameter(name.replace(".", "/"), parameter)
         for name, buffer in regularizer.named_buffers():
-            learned = isinstance(buffer, nn.Parameter)  # trained by the regularizer's internal optimizer
-            if buffer.is_floating_point() and (averages or learned):
+            is_learned = isinstance(buffer, nn.Parameter)  # trained by the regularizer's internal optimizer
+            if buffer.is_floating_point() and (averages or is_learned):
                 self.register_buffer(name.replace(".", "/"), buffer)
 
 
 @contextlib.contextmanager
 def preserve_exchanged_tensors(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> Iterator[None]:
-    """Restore the regularizers' exchanged tensors on exit, so that loading a checkpoint keeps newer peer values."""
-    exchanged = nn.ModuleList(exchanged_modules(run, model, regularizers)[1:])
-    current = copy.deepcopy(exchanged.state_dict())
+    """Undo changes to the regularizer tensors that workers average, so a checkpoint cannot overwrite newer values."""
+    shared_modules = nn.ModuleList(exchanged_modules(run, model, regularizers)[1:])
+    state_backup = copy.deepcopy(shared_modules.state_dict())
     yield
-    exchanged.load_state_dict(current)
+    shared_modules.load_state_dict(state_backup)
 
 
 def exchanged_vector(run: RunConfig, model: nn.Module, regularizers: Sequence[Regularizer]) -> FlatParameters:

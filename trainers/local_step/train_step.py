@@ -60,9 +60,6 @@ class LocalTrainer:
         regularizers: regularizers attached to the model, whose parameters are trained too.
         task: loss and metrics; classification by default.
         shard: this process's index within the worker. Each process computes the gradient of its slice of every batch.
-
-    Attributes:
-        reported: the task's most recent training metrics.
     """
 
     def __init__(
@@ -86,11 +83,11 @@ class LocalTrainer:
         self.regularizers = list(regularizers)
         regularizer_parameters = [parameter for regularizer in regularizers for parameter in regularizer.parameters()]
         self.parameters = [*bare.parameters(), *regularizer_parameters]
-        groups: list[dict[str, Any]] = [{"params": list(bare.parameters())}]
+        param_groups: list[dict[str, Any]] = [{"params": list(bare.parameters())}]
         if regularizer_parameters:  # parameters of regularizers have no weight decay
-            groups.append({"params": regularizer_parameters, "weight_decay": 0.0})
+            param_groups.append({"params": regularizer_parameters, "weight_decay": 0.0})
         self.optimizer = optimizers.build(
-            run.optimizer, groups if regularizer_parameters else groups[0]["params"], bare
+            run.optimizer, param_groups if regularizer_parameters else param_groups[0]["params"], bare
         )
         self._initial_options = optimizers.param_group_options(self.optimizer)
         self._wrapped = model
@@ -98,8 +95,8 @@ class LocalTrainer:
         # Compile the language model loss too, because eager mode stores several copies of the large logits.
         self._loss = maybe_compile(self.task.loss, run.train.compile is True and isinstance(self.task, LanguageModel))
         self._precision = Precision(run.train.precision, device)
-        by_layer = [list(module.parameters(recurse=False)) for module in bare.modules()]
-        self._layers = [parameters for parameters in by_layer if parameters]
+        layer_parameters = [list(module.parameters(recurse=False)) for module in bare.modules()]
+        self._layers = [parameters for parameters in layer_parameters if parameters]
         self._device = device
         self._data_wait = DataWait(device, None if self._shard.index or run.simulate else _loading_advice(run))
         # If possible, load only this process's slice, so that the worker's processes do not all decode the full batch.
@@ -124,10 +121,10 @@ class LocalTrainer:
         return self.batches.batch_size * self._grad_accum_steps
 
     def begin(self) -> None:
-        """Hook called before the first step, after any checkpoint has been restored."""
+        """Hook called before the first step, after any checkpoint has been restored. Does nothing by default."""
 
     def end(self) -> None:
-        """Hook called after the worker's last step."""
+        """Hook called after the worker's last step. Does nothing by default."""
 
     def step(self, step: int) -> None:
         """Take one optimizer step. `step` is the position in the learning rate schedule."""
@@ -136,13 +133,13 @@ class LocalTrainer:
         self.optimizer.zero_grad(set_to_none=True)
         with self.profile.range("data"), self._data_wait.measure():
             batches = [self._next_batch() for _ in range(self._grad_accum_steps)]
-            parts = self._grad_accum_steps * self._shard.count
-            total_weight = sum(map(self.task.weight, batches)) if parts > 1 else None
+            num_slices = self._grad_accum_steps * self._shard.count
+            total_weight = sum(map(self.task.weight, batches)) if num_slices > 1 else None
             if total_weight is not None and self._loads_local_slice:
                 total_weight *= self._shard.count
             self._measure_lengths(batches)
-        for remaining, batch in zip(reversed(range(self._grad_accum_steps)), batches, strict=True):
-            with self._no_sync() if remaining else contextlib.nullcontext():
+        for batches_left, batch in zip(reversed(range(self._grad_accum_steps)), batches, strict=True):
+            with self._no_sync() if batches_left else contextlib.nullcontext():
                 self._accumulate_gradient(batch, total_weight)
         with self.profile.range("optimizer"):
             self._update()
@@ -161,15 +158,15 @@ class LocalTrainer:
                 regularizer.set_mask(mask, relative_length)
 
     def _next_batch(self) -> Batch:
-        count = self._shard.count
+        num_shards = self._shard.count
         for _ in range(_MAX_SKIPPED_BATCHES):
             batch = next(self.batches)
-            if self._loads_local_slice or len(get_targets(batch)) % count == 0:  # an epoch's last batch may be uneven
+            if self._loads_local_slice or len(get_targets(batch)) % num_shards == 0:  # skip batches that split unevenly
                 return batch
         raise UserError(
             f"got batches of {len(get_targets(batch))} samples, expected multiples of"
-            f" train.{self.run.train.processes_key} = {count}, because each batch is split evenly among the processes;"
-            " change the batch size"
+            f" train.{self.run.train.processes_key} = {num_shards}, because each batch is split evenly among the"
+            " processes; change the batch size"
         )
 
     def _update(self) -> None:
@@ -213,20 +210,20 @@ class LocalTrainer:
             if isinstance(batch_weight, Tensor):
                 loss = torch.where(batch_weight > 0, loss, 0.0)  # the mean loss is NaN if all targets are ignored
             penalties = [regularizer(get_targets(batch)) for regularizer in self.regularizers]
-            total = loss if total_weight is None else loss * (self._shard.count * batch_weight / total_weight)
+            total_loss = loss if total_weight is None else loss * (self._shard.count * batch_weight / total_weight)
             for index, penalty in enumerate(penalties):
-                total = total + (
+                total_loss = total_loss + (
                     penalty * penalty_weights[index] if penalty_weights else penalty / self._grad_accum_steps
                 )
         with self.profile.range("backward"):
-            self._precision.backward(total)
+            self._precision.backward(total_loss)
         with torch.no_grad():
-            count = self.task.count(batch)
-            for name, value in {**self.task.metrics(outputs, batch), "loss": loss * count}.items():
+            item_count = self.task.count(batch)
+            for name, value in {**self.task.metrics(outputs, batch), "loss": loss * item_count}.items():
                 self._metric_sums[name] += value
             for index, penalty in enumerate(penalties):
-                self._penalties[index] += penalty.detach() * count
-            self._count += count
+                self._penalties[index] += penalty.detach() * item_count
+            self._count += item_count
         self._samples += len(get_targets(batch))
 
     def _reset_metrics(self) -> None:
@@ -238,12 +235,12 @@ class LocalTrainer:
 
     def figures(self) -> dict[str, Any]:
         """Return the mean loss, metrics and regularizer penalties, and the sample count, since the last call."""
-        samples, terms, *totals = self._shard.sum(
+        samples, item_count, *totals = self._shard.sum(
             self._samples, int(self._count), *map(float, self._metric_sums.values())
         )
-        count = max(1, terms)
+        denominator = max(1, item_count)
         if self._metric_sums:
-            means = {name: total / count for name, total in zip(self._metric_sums, totals, strict=True)}
+            means = {name: total / denominator for name, total in zip(self._metric_sums, totals, strict=True)}
             self.reported = self.task.figures(means)
         metrics: dict[str, Any] = {"samples": int(samples)}
         if samples:
@@ -253,8 +250,8 @@ class LocalTrainer:
         if samples and self.regularizers:
             names = [config.name for config in self.run.regularizers]
             names = [name if names.count(name) == 1 else f"{name}{index}" for index, name in enumerate(names)]
-            values = [total / count for total in self._shard.sum(*self._penalties.tolist())]
-            metrics["regularizers"] = dict(zip(names, values, strict=True))
+            mean_penalties = [total / denominator for total in self._shard.sum(*self._penalties.tolist())]
+            metrics["regularizers"] = dict(zip(names, mean_penalties, strict=True))
         self._reset_metrics()
         return metrics
 
@@ -274,14 +271,14 @@ class LocalTrainer:
         return {"regularizers": regularizers} | get_rng_states(self._device)
 
     def gather_process_states(self) -> list[dict[str, Any]]:
-        """Gather the regularizer and RNG states from shards 1 and above. This is a collective call."""
+        """Gather the regularizer and RNG states of this worker's other processes. This is a collective call."""
         if self._shard.count == 1:
             return []
         group = self._shard.group or dist.group.WORLD
         assert group is not None
-        packed = io.BytesIO()
-        torch.save(self._process_state(), packed)
-        states = [broadcast_plain(packed.getvalue(), group, source) for source in range(1, self._shard.count)]
+        buffer = io.BytesIO()
+        torch.save(self._process_state(), buffer)
+        states = [broadcast_plain(buffer.getvalue(), group, source) for source in range(1, self._shard.count)]
         return [torch.load(io.BytesIO(state), map_location="cpu", weights_only=True) for state in states]
 
     def load_state_dict(self, state: dict[str, Any], optimizer: bool = True, own: bool = True) -> None:
@@ -292,25 +289,25 @@ class LocalTrainer:
             own: whether this worker wrote the checkpoint; otherwise the random generators are not restored, because
                 two workers would then draw the same numbers.
         """
-        initial = self._initial_options
+        initial_options = self._initial_options
         if not optimizer or not optimizers.restore(
-            self.optimizer, state["optimizer"], state.get("given", initial), initial
+            self.optimizer, state["optimizer"], state.get("given", initial_options), initial_options
         ):
             _log.warning("the checkpoint is from a different optimizer: the optimizer state starts empty")
-        processes = [state, *state.get("processes", [])] if own else []
-        has_own_state = self._shard.index < len(processes)
-        process_state = processes[self._shard.index] if has_own_state else state
+        process_states = [state, *state.get("processes", [])] if own else []
+        has_own_state = self._shard.index < len(process_states)
+        process_state = process_states[self._shard.index] if has_own_state else state
         self._restore_regularizers(process_state["regularizers"])
         self.batches.load_state_dict(state["batches"])
         if has_own_state:
             set_rng_states(process_state, self._device)
         self._precision.load_state_dict(state.get("scaler", {}))
 
-    def _restore_regularizers(self, saved: list[dict[str, Any]]) -> None:
+    def _restore_regularizers(self, saved_states: list[dict[str, Any]]) -> None:
         for index, regularizer in enumerate(self.regularizers):
             backup = copy.deepcopy(regularizer.state_dict())
             try:
-                regularizer.load_state_dict(saved[index])
+                regularizer.load_state_dict(saved_states[index])
             except (IndexError, KeyError, TypeError, ValueError, RuntimeError):
                 regularizer.load_state_dict(backup)  # roll back a partial load
                 _log.warning("the checkpoint has no matching state for regularizer %d, which is reinitialized", index)
@@ -340,10 +337,10 @@ def initial_model(run: RunConfig, data: Data, device: torch.device) -> nn.Module
         _log.warning(
             "the trained weights are %s, so small updates are lost to rounding; load them as float32", dtype_names
         )
-    # Skip the check for FSDP2 models built on the CPU, where it could take minutes. `sharded_model` runs it on GPUs.
+    # Run a trial forward pass, unless an FSDP2 model is still on the CPU, where it could take minutes.
     if needs_forward_check(run) and (device.type == data.device.type or any(map(is_lazy, model.parameters()))):
         example = map_tensors(lambda tensor: tensor.to(device), data.example())
-        with Precision(run.train.precision, device).forward():  # some kernels support only fp16 and bf16
+        with Precision(run.train.precision, device).forward():  # autocast, as some kernels reject float32
             check_forward_pass(run, tasks.build(run.task, data), model, example, data)
     if run.train.init_from is not None:  # load after the forward check, which materializes lazy layers
         WarmStart(run, model).load()
@@ -359,10 +356,10 @@ def build_model(run: RunConfig, data: Data) -> nn.Module:
     is_language_model = data.task == "language_model"
     is_image_model = isinstance(run.model, PretrainedConfig) and len(data.shape) == 3
     if not isinstance(run.model, Custom) and not is_image_model and is_language_model != run.model.reads_tokens:
-        expected = "text or tokens" if run.model.reads_tokens else "samples with one class each"
+        expected_data = "text or tokens" if run.model.reads_tokens else "samples with one class each"
         raise UserError(
-            f"model {run.model.name!r} needs {expected}, got data {run.data.name!r} for {data.task}; change the model"
-            " or the data"
+            f"model {run.model.name!r} needs {expected_data}, got data {run.data.name!r} for {data.task}; change the"
+            " model or the data"
         )
     model = models.build(run.model, data.shape, data.classes)
     vocab_size = getattr(getattr(model, "config", None), "vocab_size", None)  # set by transformers models
@@ -402,10 +399,10 @@ def check_forward_pass(run: RunConfig, task: Task, model: nn.Module, example: Ba
         with eval_mode(model):
             outputs = task.forward(model, example)
             sums = {**task.metrics(outputs, example), "loss": task.test_loss(outputs, example)}
-        reported = task.figures({name: float(total / task.count(example)) for name, total in sums.items()})
-    except Exception:  # a custom metric may fail on two samples; the first evaluation repeats the check
+        metrics = task.figures({name: float(total / task.count(example)) for name, total in sums.items()})
+    except Exception:  # a custom metric may fail on this tiny batch; the first evaluation checks it again
         return
-    run.train.monitor.check_metric(reported)
+    run.train.monitor.check_metric(metrics)
 
 
 def to_channels_last(model: nn.Module) -> nn.Module:
@@ -439,16 +436,18 @@ def worker_batches(run: RunConfig, data: Data, worker_id: WorkerId, workers: int
 
 def training_batches(run: RunConfig, data: Data, worker_id: WorkerId, workers: int) -> Batches:
     """Return a worker's training batches. With `balanced_sync`, all workers get the same global batches."""
-    method = get_method_options(run)
+    method_options = get_method_options(run)
     partition = split_options(run.data).partition
-    if isinstance(method, BalancedSyncConfig):
+    if isinstance(method_options, BalancedSyncConfig):
         if partition is not None:
             raise UserError(
                 "data.partition cannot be used with exchange.method balanced_sync, in which any worker may compute any"
                 " sample; choose a method that keeps the shards apart, such as fully_sync"
             )
-        samples = method.batch_size or workers * data.batch_size * run.train.grad_accum_steps
-        return data.with_batch_size(samples).batches(rank=0, world_size=1, seed=run.seed, sampling=run.train.sampling)
+        batch_size = method_options.batch_size or workers * data.batch_size * run.train.grad_accum_steps
+        return data.with_batch_size(batch_size).batches(
+            rank=0, world_size=1, seed=run.seed, sampling=run.train.sampling
+        )
     rank, generation = worker_id
     if partition is not None:
         return shard_batches(data, partition, SamplerSpec(rank, workers, run.seed, generation))

@@ -69,10 +69,10 @@ def _transformers_model(model_class: Any, options: dict[str, Any]) -> nn.Module:
             )
     default_config, config = model_class.config_class(), model_class.config_class(**options)
     for name in options:
-        # A config stores unknown options verbatim, whereas valid aliases are stored under their canonical names.
+        # An option is unknown if the config stored it as a new attribute. Valid aliases map to existing attributes.
         if not hasattr(default_config, name) and name in vars(config):
-            names = [*default_config.attribute_map, *default_config.to_dict()]
-            raise UserError(f"{model_class.__name__} has no option {name!r}{suggestion(name, names)}")
+            valid_names = [*default_config.attribute_map, *default_config.to_dict()]
+            raise UserError(f"{model_class.__name__} has no option {name!r}{suggestion(name, valid_names)}")
     model: nn.Module = model_class(config)
     return model
 
@@ -82,25 +82,25 @@ def parameter_count(model: nn.Module) -> int:
 
 
 def _match_relu_parameter_count(config: ModelConfig, shape: Shape, classes: int) -> ModelConfig:
-    """Bisect the width of a MaxMin model to match the parameter count of its ReLU version (Blot's thesis, 3.3.4).
+    """Bisect the width of a model with MaxMin activations to match its ReLU version's size (Blot's thesis, 3.3.4).
 
     At the published widths the two counts differ by less than 2 %. Models with few channels can differ by more, because
     channels are whole numbers.
     """
 
-    def count(candidate: ModelConfig) -> int:
+    def count_params(candidate: ModelConfig) -> int:
         with torch.device("meta"):
             return parameter_count(build_registered_model(candidate, shape, classes))
 
     def with_width(width: float) -> ModelConfig:
         return config.model_copy(update={"width": width})
 
-    target = count(config.model_copy(update={"activation": "relu"}))
+    relu_count = count_params(config.model_copy(update={"activation": "relu"}))
     low, high = config.width / 4, config.width
     for _ in range(_BISECTIONS):
         middle = (low + high) / 2
-        if count(with_width(middle)) < target:
+        if count_params(with_width(middle)) < relu_count:
             low = middle
         else:
             high = middle
-    return min(with_width(low), with_width(high), key=lambda candidate: abs(count(candidate) - target))
+    return min(with_width(low), with_width(high), key=lambda candidate: abs(count_params(candidate) - relu_count))

@@ -31,6 +31,6 @@ class AlexNetConfig(ModelConfig):
 @MODELS.register(AlexNetConfig)
 def alexnet(config: AlexNetConfig, shape: Shape, classes: int) -> nn.Module:
     """By default, three 64-filter convolutions with max pooling, a 1,000-unit hidden layer and a classifier."""
-    image = image_shape(shape, config.name, min_side=5)
-    stacks = [[(filters, config.kernel)] for filters in config.filters]
-    return convolution_stacks(config, image, stacks, config.pool, config.hidden, classes)
+    input_shape = image_shape(shape, config.name, min_side=5)
+    conv_stacks = [[(filters, config.kernel)] for filters in config.filters]
+    return convolution_stacks(config, input_shape, conv_stacks, config.pool, config.hidden, classes)

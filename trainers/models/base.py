@@ -62,7 +62,7 @@ class ModelConfig(Config):
         return max(1, math.floor(nominal * self.width + 0.5))
 
     def activated(self, channels: int) -> int:
-        """Return the channel count after the activation. MaxMin doubles the channels."""
+        """Return the channel count after the activation. MaxMin concatenates ReLU(x) and ReLU(−x), which doubles it."""
         return 2 * channels if self.activation == "maxmin" else channels
 
 

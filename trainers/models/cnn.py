@@ -1,4 +1,4 @@
-"""CNN with 200K parameters for the exchange experiments (Blot's thesis, 2.5 and 3.4.2, after Wan et al. 2013)."""
+"""CNN with 200K parameters from the distributed experiments of Blot's thesis (2.5, 3.4.2), after Wan et al. 2013."""
 
 from __future__ import annotations
 

@@ -17,11 +17,11 @@ STACKS = (
     ((280, 1), (300, 2)),
     ((300, 1),),
 )
-"""(channels, kernel size) of each convolution."""
+"""(channels, kernel size) of each convolution. Max pooling separates the rows."""
 
 
 class Elu11Config(ModelConfig):
-    """The 11-layer CNN of the VCL paper."""
+    """The 11-layer CNN of the Variance Constancy Loss paper."""
 
     deep: ClassVar[bool] = True
 
@@ -32,5 +32,5 @@ class Elu11Config(ModelConfig):
 @MODELS.register(Elu11Config)
 def elu11(config: Elu11Config, shape: Shape, classes: int) -> nn.Module:
     """Ten convolutions in six stacks, with 2×2 max pooling between the stacks, followed by a classifier."""
-    image = image_shape(shape, config.name, min_side=5)
-    return convolution_stacks(config, image, STACKS, 2, [], classes, last_pooling=False)
+    input_shape = image_shape(shape, config.name, min_side=5)
+    return convolution_stacks(config, input_shape, STACKS, 2, [], classes, last_pooling=False)

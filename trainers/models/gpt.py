@@ -39,12 +39,12 @@ class GptConfig(Config):
 @MODELS.register(GptConfig)
 def gpt(config: GptConfig, shape: Shape, classes: int) -> nn.Module:
     """Build a GPT that maps token ids [N, T] to next-token logits [N, T, classes]."""
-    context = config.context or shape[0]
+    context_length = config.context or shape[0]
     if config.width % config.heads:
         raise UserError(f"got model.width {config.width}, expected a multiple of model.heads = {config.heads}")
-    if context < shape[0]:
-        raise UserError(f"got model.context {context}, expected at least data.context = {shape[0]}")
-    return Gpt(config, context, vocabulary=classes)
+    if context_length < shape[0]:
+        raise UserError(f"got model.context {context_length}, expected at least data.context = {shape[0]}")
+    return Gpt(config, context_length, vocabulary=classes)
 
 
 class Gpt(nn.Module):
@@ -62,14 +62,14 @@ class Gpt(nn.Module):
         for name, parameter in self.named_parameters():
             if parameter.ndim == 2:
                 # As in GPT-2, scale the 2 * layers residual projections so that the variance does not grow with depth.
-                residual = name.endswith("output.weight")
-                nn.init.normal_(parameter, std=_INIT_STD / math.sqrt(2 * config.layers) if residual else _INIT_STD)
+                is_residual = name.endswith("output.weight")
+                nn.init.normal_(parameter, std=_INIT_STD / math.sqrt(2 * config.layers) if is_residual else _INIT_STD)
             elif name.endswith("bias"):
                 nn.init.zeros_(parameter)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        positions = self.positions.weight[: tokens.shape[1]]
-        x = self.blocks(self.dropout(self.tokens(tokens) + positions))
+        position_embeddings = self.positions.weight[: tokens.shape[1]]
+        x = self.blocks(self.dropout(self.tokens(tokens) + position_embeddings))
         logits: Tensor = self.classifier(self.normalization(x))
         return logits
 
@@ -102,8 +102,8 @@ class Attention(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         query, key, value = self.input(x).unflatten(2, (3, self.heads, -1)).permute(2, 0, 3, 1, 4)
         dropout = self.dropout if self.training else 0.0
-        heads = functional.scaled_dot_product_attention(query, key, value, dropout_p=dropout, is_causal=True)
-        output: Tensor = self.output(heads.transpose(1, 2).flatten(2))
+        head_outputs = functional.scaled_dot_product_attention(query, key, value, dropout_p=dropout, is_causal=True)
+        output: Tensor = self.output(head_outputs.transpose(1, 2).flatten(2))
         return output
 
 

@@ -1,4 +1,4 @@
-"""Factored and WELDON classifiers, which replace the linear classifier of a model."""
+"""Alternative classification heads: an SVD-factored linear layer, and WELDON (max+min spatial pooling)."""
 
 from __future__ import annotations
 
@@ -39,11 +39,7 @@ def build_registered_model(config: ModelConfig, shape: Shape, classes: int) -> n
 
 
 def _with_weldon_head(config: ModelConfig, model: nn.Module, shape: Shape, classes: int) -> nn.Module:
-    """Replace average pooling and fully connected layers by a 1×1 convolution and max+min pooling.
-
-    Raises:
-        UserError: the model has no feature maps.
-    """
+    """Replace average pooling and fully connected layers by a 1×1 convolution and max+min pooling."""
     features = model.get_submodule("features")
     spatial_stages = [
         stage for stage in features.children() if not isinstance(stage, (nn.Flatten, nn.AdaptiveAvgPool2d))

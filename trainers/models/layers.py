@@ -22,7 +22,7 @@ SHALLOW_GAIN = math.sqrt(1 / 3)
 
 
 class MaxMin(nn.Module):
-    """MaxMin(x) = concat(ReLU(x), ReLU(−x)) over channels (Blot's thesis, section 3.3.2), which loses no information.
+    """Activation that concatenates ReLU(x) and ReLU(−x) over channels, so no input is lost (Blot's thesis, 3.3.2).
 
     Shape: [N, C, ...] -> [N, 2C, ...], with the ReLU(x) channels first. The gradient at 0 is 0.
     """
@@ -34,7 +34,7 @@ class MaxMin(nn.Module):
 ACTIVATIONS: dict[str, tuple[type[nn.Module], float]] = {
     "relu": (nn.ReLU, math.sqrt(2)),
     "maxmin": (MaxMin, math.sqrt(2)),
-    "elu": (nn.ELU, 1.2453),  # 1 / sqrt(E elu(z)²), z ~ N(0, 1)
+    "elu": (nn.ELU, 1.2453),  # this initialization gain is 1 / sqrt(E[elu(z)²]) for z ~ N(0, 1)
     "selu": (nn.SELU, 1.0),
 }
 """Module class and weight initialization gain for each activation that takes no arguments."""
@@ -105,8 +105,8 @@ def linear(config: ModelConfig, inputs: int, outputs: int) -> nn.Linear:
 def with_norm_and_activation(config: ModelConfig, layer: nn.Conv2d | nn.Linear) -> nn.Sequential:
     """Hidden layer followed by its normalization and activation."""
     stages: OrderedDict[str, nn.Module] = OrderedDict(layer=layer)
-    spatial = isinstance(layer, nn.Conv2d)
-    norm = normalization(config, layer.weight.shape[0], spatial)
+    is_conv = isinstance(layer, nn.Conv2d)
+    norm = normalization(config, layer.weight.shape[0], is_conv)
     if norm is not None:
         stages["normalization"] = norm
     stages["activation"] = activation(config)
@@ -137,24 +137,24 @@ def head(config: ModelConfig, features: int, hidden: Sequence[int], classes: int
         raw: whether the features are the model's raw inputs, to which dropout is not applied.
     """
     stages: OrderedDict[str, nn.Module] = OrderedDict()
-    inputs = features
-    for number, base_channels in enumerate([*hidden, classes], start=1):
-        if config.dropout and number >= len(hidden) and not (raw and number == 1):
-            stages[f"dropout{number}"] = dropout(config)
-        if number <= len(hidden):
-            stages[f"hidden{number}"] = with_norm_and_activation(
-                config, linear(config, inputs, config.units(base_channels))
+    in_features = features
+    for layer_number, base_channels in enumerate([*hidden, classes], start=1):
+        if config.dropout and layer_number >= len(hidden) and not (raw and layer_number == 1):
+            stages[f"dropout{layer_number}"] = dropout(config)
+        if layer_number <= len(hidden):
+            stages[f"hidden{layer_number}"] = with_norm_and_activation(
+                config, linear(config, in_features, config.units(base_channels))
             )
-            inputs = config.activated(config.units(base_channels))
-    stages["classifier"] = classifier = nn.Linear(inputs, classes)
+            in_features = config.activated(config.units(base_channels))
+    stages["classifier"] = classifier = nn.Linear(in_features, classes)
     initialize(classifier, SHALLOW_GAIN)
     return nn.Sequential(stages)
 
 
 def assemble_model(stages: Sequence[nn.Module], classifier: nn.Module) -> nn.Sequential:
     """Model with the submodules `features` (the stages, then flattening) and `head`."""
-    parts: OrderedDict[str, nn.Module] = OrderedDict(features=nn.Sequential(*stages, nn.Flatten()), head=classifier)
-    return nn.Sequential(parts)
+    modules: OrderedDict[str, nn.Module] = OrderedDict(features=nn.Sequential(*stages, nn.Flatten()), head=classifier)
+    return nn.Sequential(modules)
 
 
 def convolution_stacks(
@@ -176,9 +176,9 @@ def convolution_stacks(
         last_pooling: whether pooling also follows the last stack.
     """
     channels, height, width = image
-    poolings = len(stacks) if last_pooling else len(stacks) - 1
+    num_poolings = len(stacks) if last_pooling else len(stacks) - 1
     stages: list[nn.Module] = []
-    for number, stack in enumerate(stacks):
+    for stack_index, stack in enumerate(stacks):
         for base_channels, kernel in stack:
             if kernel % 2 == 0:
                 stages.append(even_padding(kernel))
@@ -186,7 +186,7 @@ def convolution_stacks(
                 with_norm_and_activation(config, convolution(config, channels, config.units(base_channels), kernel))
             )
             channels = config.activated(config.units(base_channels))
-        if number < poolings:
+        if stack_index < num_poolings:
             stages.append(pooling(window))
-    features = channels * downsampled_size(height, poolings) * downsampled_size(width, poolings)
-    return assemble_model(stages, head(config, features, hidden, classes))
+    num_features = channels * downsampled_size(height, num_poolings) * downsampled_size(width, num_poolings)
+    return assemble_model(stages, head(config, num_features, hidden, classes))

@@ -1,4 +1,4 @@
-"""LeNet-like CNN of the MaxMin experiments, not LeNet-5 (Blot's thesis, section 3.4.1)."""
+"""LeNet-like CNN (not LeNet-5) that section 3.4.1 of Blot's thesis uses to evaluate the MaxMin activation."""
 
 from __future__ import annotations
 
@@ -47,6 +47,6 @@ def lenet(config: LeNetConfig, shape: Shape, classes: int) -> nn.Module:
 
     Unlike the model in Blot's thesis, this has no local contrast normalization; use the `normalization` option instead.
     """
-    image = image_shape(shape, config.name, min_side=max(config.kernels))
-    stacks = [[convolution] for convolution in zip(config.filters, config.kernels, strict=True)]
-    return convolution_stacks(config, image, stacks, config.pool, [], classes)
+    input_shape = image_shape(shape, config.name, min_side=max(config.kernels))
+    conv_stacks = [[convolution] for convolution in zip(config.filters, config.kernels, strict=True)]
+    return convolution_stacks(config, input_shape, conv_stacks, config.pool, [], classes)

@@ -59,7 +59,7 @@ class PretrainedConfig(Config):
 
     @classmethod
     def long_form(cls, key: str, value: Any) -> Any:
-        """Expand `lora: true`, `lora: false` and `lora: RANK`."""
+        """Expand the shorthands `lora: true`, `lora: false` and `lora: RANK` to a dict of options, or None."""
         if key != "lora" or not isinstance(value, int):
             return value
         if isinstance(value, bool):
@@ -81,26 +81,26 @@ def pretrained(config: PretrainedConfig, shape: Shape, classes: int) -> nn.Modul
     """
     hub.require("transformers", "model 'pretrained'")
     device = torch.get_default_device()  # `meta` when the caller needs only parameter shapes
-    base = hub.adapter_base_model(config.path)
-    key, name = ("model.path", config.path) if base is None else (f"the base model of {config.path}", base)
-    reads_images = len(shape) == 3
+    base_path = hub.adapter_base_model(config.path)
+    key, name = ("model.path", config.path) if base_path is None else (f"the base model of {config.path}", base_path)
+    is_image_model = len(shape) == 3
     with torch.device("cpu"):  # transformers rejects `meta` as the default device
-        if reads_images:
+        if is_image_model:
             check_data(shape, classes)
             model = load_classifier(key, name, shape[0], classes, config.dtype, config.trust_remote_code)
         else:
-            model = _load_causal_lm(config, key, name, device if base is None else torch.device("cpu"))
+            model = _load_causal_lm(config, key, name, device if base_path is None else torch.device("cpu"))
             _check_data(model, config, shape, classes)
         if config.classifier == "weldon":
             use_weldon(model)
         if config.gradient_checkpointing:
             _enable_checkpointing(model)
-        if base is not None:
+        if base_path is not None:
             peft = hub.require("peft", f"the adapter {config.path}")
             with hub.wrap_load_errors("model.path", config.path):
                 model = peft.PeftModel.from_pretrained(model, str(Path(config.path).expanduser()), is_trainable=True)
         elif config.lora is not None:
-            model = _with_lora(model, config.lora, config.path, reads_images)
+            model = _with_lora(model, config.lora, config.path, is_image_model)
     trainable_model: nn.Module = model.train()
     return trainable_model
 
@@ -109,9 +109,11 @@ def saved_image_model(config: PretrainedConfig, folder: Path) -> nn.Module:
     """Build a randomly initialized image model from the config in `folder`, without loading pretrained weights."""
     transformers = hub.require("transformers", "model 'pretrained'")
     hub.require_timm_if_needed("the final model", str(folder))
-    saved = hub.load("the final model", str(folder), transformers.AutoConfig.from_pretrained, config.trust_remote_code)
+    saved_config = hub.load(
+        "the final model", str(folder), transformers.AutoConfig.from_pretrained, config.trust_remote_code
+    )
     model: nn.Module = transformers.AutoModelForImageClassification.from_config(
-        saved, dtype=getattr(torch, config.dtype), trust_remote_code=config.trust_remote_code
+        saved_config, dtype=getattr(torch, config.dtype), trust_remote_code=config.trust_remote_code
     )
     if config.classifier == "weldon":
         use_weldon(model)
@@ -124,7 +126,7 @@ def _load_causal_lm(config: PretrainedConfig, key: str, name: str, device: torch
     def from_pretrained(source: str, **options: Any) -> Any:
         if device.type == "meta":
             options["device_map"] = "meta"
-        # Recent versions of transformers download and run kernels from the Hub by default.
+        # Pass use_kernels=False, because recent transformers versions otherwise download and run code from the Hub.
         return transformers.AutoModelForCausalLM.from_pretrained(
             source, dtype=getattr(torch, config.dtype), use_kernels=False, output_loading_info=True, **options
         )
@@ -133,10 +135,10 @@ def _load_causal_lm(config: PretrainedConfig, key: str, name: str, device: torch
         hub.load(key, name, transformers.AutoConfig.from_pretrained, config.trust_remote_code), key, name
     )
     model, loading_info = hub.load(key, name, from_pretrained, config.trust_remote_code)
-    if missing := sorted(loading_info["missing_keys"]):
+    if missing_keys := sorted(loading_info["missing_keys"]):
         raise UserError(
-            f"{key}: {name} lacks {len(missing)} of the weights of {type(model).__name__}, such as {missing[0]},"
-            " which would be random; expected a complete causal language model"
+            f"{key}: {name} lacks {len(missing_keys)} of the weights of {type(model).__name__}, such as"
+            f" {missing_keys[0]}, which would be random; expected a complete causal language model"
         )
     return model
 
@@ -147,16 +149,16 @@ def _check_is_causal_lm(config: Any, key: str, name: str) -> None:
     architectures = config.architectures or []
     has_remote_code = "AutoModelForCausalLM" in (getattr(config, "auto_map", None) or {})
     if config.is_encoder_decoder:  # transformers would load the decoder alone
-        got = f"an encoder-decoder model of the type {config.model_type}"
+        model_description = f"an encoder-decoder model of the type {config.model_type}"
     elif any(architecture.endswith(("ForMaskedLM", "ForPreTraining")) for architecture in architectures):
-        got = f"a {architectures[0]}, which attends to future tokens"
+        model_description = f"a {architectures[0]}, which attends to future tokens"
     elif not has_remote_code and type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
-        got = f"a model of the type {config.model_type}"
+        model_description = f"a model of the type {config.model_type}"
     else:
         return
     raise UserError(
-        f"{key}: got {name}, {got}, expected a causal language model such as GPT-2 or Llama; train other models with a"
-        " script of your own under `gosgd run`"
+        f"{key}: got {name}, {model_description}, expected a causal language model such as GPT-2 or Llama; train"
+        " other models with a script of your own under `gosgd run`"
     )
 
 
@@ -183,25 +185,25 @@ def _enable_checkpointing(model: Any) -> None:
         model.gradient_checkpointing_enable({"use_reentrant": False})
 
 
-def _with_lora(model: nn.Module, lora: Lora, path: str, reads_images: bool) -> Any:
+def _with_lora(model: nn.Module, lora: Lora, path: str, is_image_model: bool) -> Any:
     peft = hub.require("peft", "model.lora")
     if any(getattr(module, "track_running_stats", False) for module in model.modules()):
         raise UserError(
             f"model.lora cannot be used with {path}, because an adapter cannot store its batch normalization"
             " statistics; set model.lora=null"
         )
-    options = peft.LoraConfig(
-        task_type=None if reads_images else "CAUSAL_LM",
-        modules_to_save=classifier_names(model) if reads_images else None,
+    lora_config = peft.LoraConfig(
+        task_type=None if is_image_model else "CAUSAL_LM",
+        modules_to_save=classifier_names(model) if is_image_model else None,
         r=lora.rank,
         lora_alpha=lora.alpha,
         lora_dropout=lora.dropout,
         target_modules=lora.targets or "all-linear",
-        fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),  # GPT-2's weight layout
+        fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),  # transposed in GPT-2
         revision=None if Path(path).expanduser().exists() else hub.split_revision(path)[1],
     )
     try:
-        return peft.get_peft_model(model, options)
+        return peft.get_peft_model(model, lora_config)
     except ValueError as error:
         valid_targets = {name.split(".")[-2] for name, weight in model.named_parameters() if weight.ndim == 2}
         raise UserError(

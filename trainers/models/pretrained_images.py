@@ -1,4 +1,4 @@
-"""Loads transformers and timm image classifiers, with a head for the dataset's classes and optional WELDON pooling."""
+"""Loads transformers and timm image classifiers, with a head for the dataset's classes and optional max+min pooling."""
 
 from __future__ import annotations
 
@@ -34,25 +34,27 @@ def load_classifier(key: str, name: str, channels: int, classes: int, dtype: str
             f"got {channels}-channel images, expected {expected} channels for {name}; with data.name=image_folder, set"
             " data.grayscale=true for 1 channel or data.grayscale=false for 3"
         )
-    has_other_classes = config.num_labels != classes
+    needs_new_head = config.num_labels != classes
     config.num_labels = classes
 
     def from_pretrained(source: str, **options: Any) -> Any:
-        options |= {"ignore_mismatched_sizes": has_other_classes, "output_loading_info": True}
+        options |= {"ignore_mismatched_sizes": needs_new_head, "output_loading_info": True}
         return transformers.AutoModelForImageClassification.from_pretrained(
             source, config=config, dtype=getattr(torch, dtype), use_kernels=False, **options
         )
 
     model, loading_info = hub.load(key, name, from_pretrained, trust_remote_code)
     # transformers 5 reports mismatched keys as tuples of the name and the shapes.
-    mismatched = [entry if isinstance(entry, str) else entry[0] for entry in loading_info["mismatched_keys"]]
-    heads = tuple(f"{head}." for head in classifier_names(model))
-    if absent := sorted(
-        weight_name for weight_name in [*loading_info["missing_keys"], *mismatched] if not weight_name.startswith(heads)
+    mismatched_keys = [entry if isinstance(entry, str) else entry[0] for entry in loading_info["mismatched_keys"]]
+    head_prefixes = tuple(f"{head}." for head in classifier_names(model))
+    if missing_keys := sorted(
+        weight_name
+        for weight_name in [*loading_info["missing_keys"], *mismatched_keys]
+        if not weight_name.startswith(head_prefixes)
     ):
         raise UserError(
-            f"{key}: {name} lacks {len(absent)} of the weights of {type(model).__name__}, such as {absent[0]}, which"
-            " would be random; only the classifier's weights may be missing"
+            f"{key}: {name} lacks {len(missing_keys)} of the weights of {type(model).__name__}, such as"
+            f" {missing_keys[0]}, which would be random; only the classifier's weights may be missing"
         )
     return model
 
@@ -62,8 +64,8 @@ def classifier_names(model: Any) -> list[str]:
     if hasattr(model, "timm_model"):  # timm heads are nested, and distilled models have two heads
         names = model.timm_model.pretrained_cfg["classifier"]
         return [f"timm_model.{name}" for name in ([names] if isinstance(names, str) else names)]
-    sizes = {name: sum(1 for _ in child.parameters()) for name, child in model.named_children()}
-    return [name for name, tensors in sizes.items() if 0 < tensors < max(sizes.values())]
+    tensor_counts = {name: sum(1 for _ in child.parameters()) for name, child in model.named_children()}
+    return [name for name, count in tensor_counts.items() if 0 < count < max(tensor_counts.values())]
 
 
 def use_weldon(model: Any) -> None:
@@ -85,5 +87,5 @@ def use_weldon(model: Any) -> None:
     convolution = nn.Conv2d(linear.in_features, linear.out_features, 1, dtype=linear.weight.dtype)
     convolution.load_state_dict({"weight": linear.weight[..., None, None] / 2, "bias": linear.bias / 2})
     model.base_model.pooler = nn.Identity()
-    # Reuse the linear layer's key, so that `from_pretrained` raises a shape error instead of using a random head.
+    # Keep the layer at index 1, so that a plain `from_pretrained` fails on its shape instead of using a random head.
     model.classifier = nn.Sequential(nn.Identity(), convolution, MaxPlusMin())

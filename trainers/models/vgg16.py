@@ -31,5 +31,5 @@ class Vgg16Config(ModelConfig):
 @MODELS.register(Vgg16Config)
 def vgg16(config: Vgg16Config, shape: Shape, classes: int) -> nn.Module:
     """Thirteen 3×3 convolutions in five stages, each ending in 2×2 max pooling, then fully connected layers."""
-    image = image_shape(shape, config.name, min_side=3)
-    return convolution_stacks(config, image, STACKS, 2, config.hidden, classes)
+    input_shape = image_shape(shape, config.name, min_side=3)
+    return convolution_stacks(config, input_shape, STACKS, 2, config.hidden, classes)

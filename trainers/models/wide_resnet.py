@@ -33,8 +33,8 @@ class WideResNetConfig(ModelConfig):
     @classmethod
     def _check_depth(cls, depth: int) -> int:
         if depth < 10 or (depth - 4) % 6:
-            below = max(10, depth - (depth - 4) % 6)
-            raise UserError(f"got {depth}, expected 6n + 4 with n >= 1, such as {below} or {below + 6}")
+            lower_depth = max(10, depth - (depth - 4) % 6)
+            raise UserError(f"got {depth}, expected 6n + 4 with n >= 1, such as {lower_depth} or {lower_depth + 6}")
         return depth
 
 
@@ -45,7 +45,7 @@ def pre_activation(config: ModelConfig, channels: int) -> nn.Sequential:
 
 
 class Block(nn.Module):
-    """x + conv(act(conv(act(x)))) in pre-activation order: [N, inputs, H, W] -> [N, outputs, ⌈H/stride⌉, ⌈W/stride⌉].
+    """Pre-activation residual block, x + conv(act(conv(act(x)))), which downsamples by `stride`.
 
     Without normalization the last convolution is initialized to 0, because every block would otherwise double the
     variance of the signal.
@@ -54,12 +54,12 @@ class Block(nn.Module):
     def __init__(self, config: ModelConfig, inputs: int, outputs: int, stride: int) -> None:
         super().__init__()
         self.before = pre_activation(config, inputs)
-        first = convolution(config, config.activated(inputs), outputs, 3, stride)
-        last = convolution(config, config.activated(outputs), outputs, 3)
+        first_conv = convolution(config, config.activated(inputs), outputs, 3, stride)
+        last_conv = convolution(config, config.activated(outputs), outputs, 3)
         if config.normalization == "none":
-            nn.init.zeros_(last.weight)
+            nn.init.zeros_(last_conv.weight)
         dropout_layers = [dropout(config)] if config.dropout else []
-        self.residual = nn.Sequential(first, pre_activation(config, outputs), *dropout_layers, last)
+        self.residual = nn.Sequential(first_conv, pre_activation(config, outputs), *dropout_layers, last_conv)
         self.shortcut: nn.Module | None = None
         if inputs != outputs or stride != 1:
             self.shortcut = convolution(config, config.activated(inputs), outputs, 1, stride)
@@ -73,15 +73,15 @@ class Block(nn.Module):
 @MODELS.register(WideResNetConfig)
 def wide_resnet(config: WideResNetConfig, shape: Shape, classes: int) -> nn.Module:
     """A 3×3 convolution, three groups of residual blocks, global average pooling and a classifier."""
-    inputs, _, _ = image_shape(shape, config.name, min_side=3)
+    in_channels, _, _ = image_shape(shape, config.name, min_side=3)
     channels = config.units(BASE_CHANNELS[0])
-    stages: list[nn.Module] = [convolution(config, inputs, channels, kernel=3)]
+    stages: list[nn.Module] = [convolution(config, in_channels, channels, kernel=3)]
     for group, base_channels in enumerate(BASE_CHANNELS):
         for block in range((config.depth - 4) // 6):
             stride = 2 if group > 0 and block == 0 else 1
-            outputs = config.units(base_channels * config.k)
-            stages.append(Block(config, channels, outputs, stride))
-            channels = outputs
+            out_channels = config.units(base_channels * config.k)
+            stages.append(Block(config, channels, out_channels, stride))
+            channels = out_channels
     stages += [pre_activation(config, channels), nn.AdaptiveAvgPool2d(1)]
     classifier = head(config.model_copy(update={"dropout": 0.0}), config.activated(channels), [], classes)
     return assemble_model(stages, classifier)

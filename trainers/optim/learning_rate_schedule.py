@@ -54,13 +54,13 @@ class ScheduleConfig(Config):
 
 
 class ConstantConfig(ScheduleConfig):
-    """No decay."""
+    """A constant learning rate after the warm-up."""
 
     name: Literal["constant"] = "constant"
 
 
 class MultistepConfig(ScheduleConfig):
-    """Decay by `gamma` at each of the `milestones`.
+    """Multiply the learning rate by `gamma` at each of the `milestones`.
 
     Args:
         milestones: steps at which the learning rate decays, or fractions of the run if they are below 1.
@@ -73,7 +73,7 @@ class MultistepConfig(ScheduleConfig):
 
 
 class ExponentialConfig(ScheduleConfig):
-    """Decay by `gamma` every `every` steps.
+    """Multiply the learning rate by `gamma` at regular intervals.
 
     Args:
         gamma: learning rate multiplier at each decay.
@@ -103,8 +103,8 @@ def constant(config: ConstantConfig, step: int, total_steps: int) -> float:
 
 @SCHEDULES.register(MultistepConfig)
 def multistep(config: MultistepConfig, step: int, total_steps: int) -> float:
-    passed = sum(step >= resolve_step(milestone, total_steps) for milestone in config.milestones)
-    return config.gamma**passed
+    milestones_passed = sum(step >= resolve_step(milestone, total_steps) for milestone in config.milestones)
+    return config.gamma**milestones_passed
 
 
 @SCHEDULES.register(ExponentialConfig)
@@ -127,7 +127,7 @@ else:
 
 
 def build(config: ScheduleConfig | Custom) -> Schedule:
-    """Build the function `factor(step, total_steps)`, which returns the multiplier of the learning rate.
+    """Build the function `lr_factor(step, total_steps)`, which returns the multiplier of the learning rate.
 
     Args:
         config: options of a registered schedule, whose factor is in (0, 1], or of a custom function, which is called
@@ -138,17 +138,17 @@ def build(config: ScheduleConfig | Custom) -> Schedule:
     """
     if not isinstance(config, ScheduleConfig):
         return _build_custom_schedule(config)
-    decay = SCHEDULES.get(config.name)
+    decay_fn = SCHEDULES.get(config.name)
 
-    def factor(step: int, total_steps: int) -> float:
+    def lr_factor(step: int, total_steps: int) -> float:
         warmup_factor = min(1.0, (step + 1) / (config.warmup + 1))
-        return max(warmup_factor * decay(config, step, total_steps), sys.float_info.min)
+        return max(warmup_factor * decay_fn(config, step, total_steps), sys.float_info.min)
 
-    return factor
+    return lr_factor
 
 
 def check_warmup(config: ScheduleConfig | Custom, total_steps: int) -> None:
-    """Log a warning if the warm-up is longer than the run, as in a short trial of a recipe."""
+    """Log a warning if the learning rate warm-up is longer than the whole run."""
     if isinstance(config, ScheduleConfig) and config.warmup > total_steps:
         peak_factor = total_steps / (config.warmup + 1)
         _log.warning(
@@ -160,11 +160,11 @@ def check_warmup(config: ScheduleConfig | Custom, total_steps: int) -> None:
 
 def _build_custom_schedule(config: Custom) -> Schedule:
     path, options = config.path, config.options()
-    function = import_callable(SCHEDULES.kind, path, "a function of step, total_steps")
-    check_call(SCHEDULES.kind, path, function, 0, 1, **options)
+    schedule_fn = import_callable(SCHEDULES.kind, path, "a function of step, total_steps")
+    check_call(SCHEDULES.kind, path, schedule_fn, 0, 1, **options)
 
-    def factor(step: int, total_steps: int) -> float:
-        result = function(step, total_steps, **options)
+    def lr_factor(step: int, total_steps: int) -> float:
+        result = schedule_fn(step, total_steps, **options)
         try:
             value = float(result)
         except (TypeError, ValueError):
@@ -173,7 +173,7 @@ def _build_custom_schedule(config: Custom) -> Schedule:
             raise UserError(f"schedule {path!r} returned {result!r} at step {step}, expected a finite number >= 0")
         return value
 
-    return factor
+    return lr_factor
 
 
 class LearningRate:
@@ -189,7 +189,7 @@ class LearningRate:
 
     def set(self, step: int) -> float:
         """Set the learning rate for `step`, counted from 0, and return the factor."""
-        factor = self.schedule(step, self.total_steps)
+        lr_factor = self.schedule(step, self.total_steps)
         for group in self.optimizer.param_groups:
-            group["lr"] = group.setdefault("initial_lr", group["lr"]) * factor
-        return factor
+            group["lr"] = group.setdefault("initial_lr", group["lr"]) * lr_factor
+        return lr_factor

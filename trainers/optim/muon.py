@@ -1,4 +1,4 @@
-"""Muon for the hidden matrices and AdamW for the other parameters, in one optimizer."""
+"""One optimizer that applies Muon to the hidden layers' weight matrices and AdamW to all other parameters."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from gosgd.utils.errors import UserError
 
 _log = logging.getLogger("gosgd")
 _ADAMW_RMS = 0.2
-"""Typical RMS of an AdamW update at a learning rate of 1."""
+"""Typical root mean square of an AdamW update at a learning rate of 1. Muon's updates are scaled to match it."""
 
 
 class MuonAdamW(Optimizer):
@@ -82,11 +82,11 @@ class MuonAdamW(Optimizer):
     def add_param_group(self, param_group: Group) -> None:
         """Add parameters for AdamW, or for Muon if the group has `"muon": True`."""
         super().add_param_group(param_group)
-        added = self.param_groups[-1]
-        shapes = [tuple(parameter.shape) for parameter in added["params"] if parameter.ndim != 2]
-        if added["muon"] and shapes:
+        new_group = self.param_groups[-1]
+        invalid_shapes = [tuple(parameter.shape) for parameter in new_group["params"] if parameter.ndim != 2]
+        if new_group["muon"] and invalid_shapes:
             self.param_groups.pop()
-            raise UserError(f"got a parameter of shape {shapes[0]} in a group for Muon, expected only matrices")
+            raise UserError(f"got a parameter of shape {invalid_shapes[0]} in a group for Muon, expected only matrices")
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
@@ -95,7 +95,7 @@ class MuonAdamW(Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        scale, overflow = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)  # set by GradScaler
+        grad_scale, found_inf = getattr(self, "grad_scale", None), getattr(self, "found_inf", None)  # set by GradScaler
         for group in self.param_groups:
             parameters = [parameter for parameter in group["params"] if parameter.grad is not None]
             if any(parameter.grad.is_sparse for parameter in parameters):
@@ -103,27 +103,27 @@ class MuonAdamW(Optimizer):
                     "got a sparse gradient, expected dense ones for Muon and AdamW; set sparse=False in the model's"
                     " embedding layers"
                 )
-            update = self._update_with_muon if group["muon"] else self._update_with_adamw
-            update(group, parameters, scale, overflow)
+            update_fn = self._update_with_muon if group["muon"] else self._update_with_adamw
+            update_fn(group, parameters, grad_scale, found_inf)
         return loss
 
     def _update_with_muon(
-        self, group: Group, matrices: list[Tensor], scale: Tensor | None, overflow: Tensor | None
+        self, group: Group, matrices: list[Tensor], scale: Tensor | None, found_inf: Tensor | None
     ) -> None:
         for batch in batch_by_shape(matrices):
             dtype = iteration_dtype(batch[0].device)
-            directions = [self._direction(matrix, group["momentum"], scale, overflow).to(dtype) for matrix in batch]
+            directions = [self._direction(matrix, group["momentum"], scale, found_inf).to(dtype) for matrix in batch]
             updates = orthogonalize(torch.stack([_full_tensor(direction) for direction in directions]))
-            shrinkage = group["lr"] * group["weight_decay"]
-            if overflow is not None:
-                is_finite = overflow.to(updates.device) == 0
+            decay_rate = group["lr"] * group["weight_decay"]
+            if found_inf is not None:
+                is_finite = found_inf.to(updates.device) == 0
                 updates = updates * is_finite
-                shrinkage = shrinkage * is_finite
+                decay_rate = decay_rate * is_finite
             step_size = group["lr"] * _ADAMW_RMS * math.sqrt(max(batch[0].shape))
             for matrix, update in zip(batch, updates, strict=True):
-                local_part(matrix).mul_(1 - shrinkage).sub_(local_part(shard_like(matrix, update)), alpha=step_size)
+                local_part(matrix).mul_(1 - decay_rate).sub_(local_part(shard_like(matrix, update)), alpha=step_size)
 
-    def _direction(self, matrix: Tensor, momentum: float, scale: Tensor | None, overflow: Tensor | None) -> Tensor:
+    def _direction(self, matrix: Tensor, momentum: float, scale: Tensor | None, found_inf: Tensor | None) -> Tensor:
         """Update the momentum buffer and return the Nesterov update direction."""
         state = self.state[matrix]
         if not state:
@@ -134,15 +134,15 @@ class MuonAdamW(Optimizer):
         local_gradient = local_part(gradient)
         if scale is not None:
             local_gradient.div_(scale.to(local_gradient.device))
-        if overflow is not None:  # on overflow, substitute the momentum for the gradient to keep the buffer unchanged
+        if found_inf is not None:  # on overflow, substitute the momentum for the gradient to keep the buffer unchanged
             local_gradient.copy_(
-                torch.where(overflow.to(local_gradient.device) == 0, local_gradient, local_part(momentum_buffer))
+                torch.where(found_inf.to(local_gradient.device) == 0, local_gradient, local_part(momentum_buffer))
             )
         momentum_buffer.lerp_(gradient, 1 - momentum)
         return gradient.lerp(momentum_buffer, momentum)
 
     def _update_with_adamw(
-        self, group: Group, parameters: list[Any], scale: Tensor | None, overflow: Tensor | None
+        self, group: Group, parameters: list[Any], grad_scale: Tensor | None, found_inf: Tensor | None
     ) -> None:
         states = [self.state[parameter] for parameter in parameters]
         for parameter, state in zip(parameters, states, strict=True):
@@ -161,8 +161,8 @@ class MuonAdamW(Optimizer):
             [],
             [state["step"] for state in states],
             fused=group["fused"] or None,  # None lets torch choose its foreach kernels on GPUs
-            grad_scale=scale,
-            found_inf=overflow,
+            grad_scale=grad_scale,
+            found_inf=found_inf,
             has_complex=any(parameter.is_complex() for parameter in parameters),
             amsgrad=False,
             beta1=group["betas"][0],
@@ -176,8 +176,8 @@ class MuonAdamW(Optimizer):
 
 def _full_tensor(tensor: Any) -> Tensor:
     """Return the unsharded tensor. For a DTensor, this is a collective call."""
-    whole: Tensor = tensor.full_tensor() if is_sharded(tensor) else tensor
-    return whole
+    full_tensor: Tensor = tensor.full_tensor() if is_sharded(tensor) else tensor
+    return full_tensor
 
 
 def _check_below(limit: float, options: dict[str, float]) -> None:
@@ -206,18 +206,18 @@ def _resolve_param_groups(model: nn.Module | Sequence[Group], exclude: Sequence[
 
 def _split_muon_group(groups: list[Group], model: nn.Module, exclude: Sequence[str]) -> list[Group]:
     """Move the model's hidden weight matrices into a new first parameter group for Muon, and log the split."""
-    hidden = hidden_matrices(model, exclude)
-    matrices = set(hidden.values())
+    named_matrices = hidden_matrices(model, exclude)
+    matrices = set(named_matrices.values())
     adamw_groups = [
         group | {"params": [tensor for tensor in group["params"] if tensor not in matrices]} for group in groups
     ]
     adamw_parameters = [parameter for group in adamw_groups for parameter in group["params"] if parameter.requires_grad]
     _log.log(
-        logging.INFO if hidden else logging.WARNING,
-        f"muon: Muon updates {len(hidden)} hidden matrices with {sum(map(torch.numel, matrices)):,} parameters, AdamW"
-        f" {len(adamw_parameters)} tensors with {sum(map(torch.numel, adamw_parameters)):,}",
+        logging.INFO if named_matrices else logging.WARNING,
+        f"muon: Muon updates {len(named_matrices)} hidden matrices with {sum(map(torch.numel, matrices)):,}"
+        f" parameters, AdamW {len(adamw_parameters)} tensors with {sum(map(torch.numel, adamw_parameters)):,}",
     )
-    return [{"params": list(hidden.values()), "muon": True, "selected": list(hidden)}, *adamw_groups]
+    return [{"params": list(named_matrices.values()), "muon": True, "selected": list(named_matrices)}, *adamw_groups]
 
 
 class MuonConfig(AdamWConfig):

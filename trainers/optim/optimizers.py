@@ -32,7 +32,7 @@ _GLOBAL_ONLY_OPTIONS = ("name", "schedule", "groups", "exclude")
 
 
 class CustomOptimizer(Custom):
-    """Options of a custom optimizer that the trainer uses itself."""
+    """Options of a custom optimizer that the trainer applies, instead of passing them to its constructor."""
 
     schedule: AnySchedule = Field(
         default=ConstantConfig(), description="learning rate schedule, which scales the optimizer's initial `lr`"
@@ -43,7 +43,7 @@ class CustomOptimizer(Custom):
     )
 
     def matched_groups(self) -> list[GroupOptions]:
-        """Parse `groups` as pattern-based parameter groups, or return [] if it is an argument for the optimizer."""
+        """Parse `groups` as pattern-based parameter groups. Return [] if it is meant for the custom constructor."""
         entries = self.groups if isinstance(self.groups, list) else []
         has_patterns = all(isinstance(entry, dict) and isinstance(entry.get("match"), str) for entry in entries)
         return [GroupOptions(**entry) for entry in entries] if has_patterns and not self._takes_groups() else []
@@ -52,8 +52,8 @@ class CustomOptimizer(Custom):
         return "groups" in list(signature(import_callable("optimizer", self.path)).parameters)[1:]
 
     def options(self) -> dict[str, Any]:
-        is_for_trainer = self.matched_groups() or (self.groups == [] and not self._takes_groups())
-        return super().options() | ({} if self.groups is None or is_for_trainer else {"groups": self.groups})
+        trainer_uses_groups = self.matched_groups() or (self.groups == [] and not self._takes_groups())
+        return super().options() | ({} if self.groups is None or trainer_uses_groups else {"groups": self.groups})
 
 
 OPTIMIZERS: Registry[Callable[[Any, list[Group]], Optimizer]] = Registry("optimizer", custom=CustomOptimizer)
@@ -91,27 +91,27 @@ class OptimizerConfig(Config):
 
     def options_of_group(self, group: GroupOptions) -> Group:
         """Validate an `optimizer.groups` entry and convert it to torch parameter group options."""
-        shared = {name: value for name, value in self if name not in _GLOBAL_ONLY_OPTIONS}
-        _check_option_names(group, shared)
+        base_options = {name: value for name, value in self if name not in _GLOBAL_ONLY_OPTIONS}
+        _check_option_names(group, base_options)
         if group.options().get("lr") == "auto":
             raise UserError(
                 "lr: got auto, expected a number in a parameter group; omit lr to use the optimizer's learning rate"
             )
-        changed = dict(self.of(**(shared | group.options())))
-        options = {name: changed[name] for name in ("weight_decay", "decay", *group.options())}
-        if "beta1" in changed:
-            options["betas"] = (options.pop("beta1", changed["beta1"]), options.pop("beta2", changed["beta2"]))
+        merged = dict(self.of(**(base_options | group.options())))
+        options = {name: merged[name] for name in ("weight_decay", "decay", *group.options())}
+        if "beta1" in merged:
+            options["betas"] = (options.pop("beta1", merged["beta1"]), options.pop("beta2", merged["beta2"]))
         return options
 
     def split(self, groups: list[Group], model: nn.Module) -> list[Group]:
-        """Split parameter groups further, if the optimizer treats the layers of the model differently."""
+        """Hook for optimizers such as Muon to regroup parameters by layer type. Returns `groups` by default."""
         return groups
 
 
-def _check_option_names(group: GroupOptions, known: Iterable[str], prefix: str = "") -> None:
+def _check_option_names(group: GroupOptions, valid_names: Iterable[str], prefix: str = "") -> None:
     for name in group.options():
-        if name not in known:
-            expected = f"one of {', '.join(known)}{suggestion(name, known)}"
+        if name not in valid_names:
+            expected = f"one of {', '.join(valid_names)}{suggestion(name, valid_names)}"
             raise UserError(
                 f"{prefix}{name}: got an option that this optimizer's parameter groups cannot have, expected {expected}"
             )
@@ -219,11 +219,11 @@ def parameter_groups(
         trainable = [tensor for tensor in group.pop("params") if tensor.requires_grad]
         group_weight_decay = group.get("weight_decay", weight_decay)
         if group.pop("decay", "all" if "weight_decay" in group else decay) == "all":
-            parts = [(trainable, group_weight_decay)]
+            subgroups = [(trainable, group_weight_decay)]
         else:
             weights = [tensor for tensor in trainable if tensor.ndim >= 2]
-            parts = [(weights, group_weight_decay), ([tensor for tensor in trainable if tensor.ndim < 2], 0.0)]
-        groups += [group | {"params": tensors, "weight_decay": factor} for tensors, factor in parts if tensors]
+            subgroups = [(weights, group_weight_decay), ([tensor for tensor in trainable if tensor.ndim < 2], 0.0)]
+        groups += [group | {"params": tensors, "weight_decay": factor} for tensors, factor in subgroups if tensors]
     if not groups:
         raise UserError("got no parameter that requires a gradient, expected at least one; is the whole model frozen?")
     return groups
@@ -264,7 +264,7 @@ def build(
     if pattern_groups and model is not None:
         parameters = _split_by_patterns(_as_groups(parameters), model, pattern_groups, GroupOptions.options)
     optimizer = _build_custom_optimizer(config, parameters)
-    for index, group in enumerate(pattern_groups):  # torch ignores unknown options of a group
+    for index, group in enumerate(pattern_groups):  # validate the options, because torch ignores unknown keys
         _check_option_names(group, optimizer.defaults, f"optimizer.groups.{index}.")
     return _with_momentum_buffers(optimizer)
 
@@ -272,18 +272,18 @@ def build(
 def _split_by_patterns(
     groups: list[Group], model: nn.Module, pattern_groups: list[GroupOptions], options: Callable[[GroupOptions], Group]
 ) -> list[Group]:
-    """Split groups by `optimizer.groups`. Unmatched parameters come first, so the metrics show their learning rate."""
-    assigned = assign_groups(model, pattern_groups)
+    """Split groups by name pattern. Unmatched parameters come first, because the first group's `lr` is logged."""
+    group_index = assign_groups(model, pattern_groups)
     names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
-    changes: dict[int | None, Group] = {None: {}}
-    changes.update(enumerate(map(options, pattern_groups)))
-    parts = []
-    for index, change in changes.items():
+    overrides_by_group: dict[int | None, Group] = {None: {}}
+    overrides_by_group.update(enumerate(map(options, pattern_groups)))
+    subgroups = []
+    for index, overrides in overrides_by_group.items():
         for group in groups:
-            if chosen := [parameter for parameter in group["params"] if assigned.get(parameter) == index]:
-                selected = [names[parameter] for parameter in chosen if parameter in names]
-                parts.append(group | change | {"params": chosen, "selected": selected})
-    return parts
+            if params := [parameter for parameter in group["params"] if group_index.get(parameter) == index]:
+                param_names = [names[parameter] for parameter in params if parameter in names]
+                subgroups.append(group | overrides | {"params": params, "selected": param_names})
+    return subgroups
 
 
 def _with_momentum_buffers(optimizer: Optimizer) -> Optimizer:
@@ -303,7 +303,7 @@ def _with_momentum_buffers(optimizer: Optimizer) -> Optimizer:
                 if state.get("momentum_buffer") is None:
                     state["momentum_buffer"] = torch.zeros_like(parameter)
         elif optimizer.defaults["fused"]:
-            # With dampening, zero buffers would change the first step, so let GradScaler skip overflowed steps instead.
+            # With dampening, buffers cannot be pre-filled, so make GradScaler skip the `step` call on an fp16 overflow.
             patch("torch", optimizer, _step_supports_amp_scaling=False)
     return optimizer
 
@@ -340,24 +340,24 @@ def _param_group_layout(state: dict[str, Any]) -> list[Any]:
     return [(group["params"], group.get("selected")) for group in state.get("param_groups", [])]
 
 
-def _copy_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
+def _copy_state(optimizer: Optimizer, saved_state: dict[str, Any]) -> dict[str, Any]:
     """Deep-copy a saved optimizer state, giving parameter-shaped tensors their parameter's device and sharding."""
     parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
     deepcopy_memo = {}
     for index, parameter in enumerate(parameters):
-        if not is_sharded(parameter) and (parameter.is_cpu or not parameter.dim()):  # scalars may be step counts
+        if not is_sharded(parameter) and (parameter.is_cpu or not parameter.dim()):  # a scalar's state may be `step`
             continue
-        for value in saved.get("state", {}).get(index, {}).values():
+        for value in saved_state.get("state", {}).get(index, {}).values():
             if isinstance(value, torch.Tensor) and value.shape == parameter.shape:
                 deepcopy_memo[id(value)] = (
                     shard_like(parameter, value) if is_sharded(parameter) else value.to(parameter.device)
                 )
-    return copy.deepcopy(saved, deepcopy_memo)
+    return copy.deepcopy(saved_state, deepcopy_memo)
 
 
 def restore(
     optimizer: Optimizer,
-    saved: dict[str, Any],
+    saved_state: dict[str, Any],
     saved_options: list[dict[str, Any]],
     current_options: list[dict[str, Any]],
 ) -> bool:
@@ -366,20 +366,20 @@ def restore(
     Options that the optimizer itself changed during training, for example a step count, are restored.
 
     Args:
-        saved: `state_dict` of the saved optimizer.
+        saved_state: `state_dict` of the saved optimizer.
         saved_options: the saved optimizer's group options at construction.
         current_options: this optimizer's group options at construction.
 
     Returns:
         False, without restoring anything, if the saved parameter groups do not match.
     """
-    if _param_group_layout(saved) != _param_group_layout(optimizer.state_dict()):
+    if _param_group_layout(saved_state) != _param_group_layout(optimizer.state_dict()):
         return False
-    optimizer.load_state_dict(_copy_state(optimizer, saved))
+    optimizer.load_state_dict(_copy_state(optimizer, saved_state))
     for group, old, new in zip(optimizer.param_groups, saved_options, current_options, strict=True):
-        changed = {name: value for name, value in new.items() if name not in old or old[name] != value}
-        group.update(changed)
-        if "lr" in changed:
-            group["initial_lr"] = changed["lr"]  # the schedule computes `lr` from `initial_lr`
+        overrides = {name: value for name, value in new.items() if name not in old or old[name] != value}
+        group.update(overrides)
+        if "lr" in overrides:
+            group["initial_lr"] = overrides["lr"]  # the schedule computes `lr` from `initial_lr`
     _with_momentum_buffers(optimizer)
     return True

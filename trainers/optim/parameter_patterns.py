@@ -39,14 +39,14 @@ def matching_parameters(model: nn.Module, pattern: str, key: str) -> set[Tensor]
     Raises:
         UserError: no parameter matches. The message starts with the config key `key`.
     """
-    named = dict(model.named_parameters(remove_duplicate=False))
-    matches: set[Tensor] = {named[name] for name in named if _matches(name, pattern)}
+    named_params = dict(model.named_parameters(remove_duplicate=False))
+    matches: set[Tensor] = {named_params[name] for name in named_params if _matches(name, pattern)}
     if not matches:
-        modules = list(dict.fromkeys(name.rpartition(".")[0] or name for name in named))
-        examples = modules if len(modules) <= 6 else [*modules[:3], "...", *modules[-3:]]
+        module_names = list(dict.fromkeys(name.rpartition(".")[0] or name for name in named_params))
+        examples = module_names if len(module_names) <= 6 else [*module_names[:3], "...", *module_names[-3:]]
         raise UserError(
             f"{key}: got {pattern!r}, which matches no parameter, expected a pattern for names such as"
-            f" {clip(', '.join(examples), 400)}{suggestion(pattern, modules)}"
+            f" {clip(', '.join(examples), 400)}{suggestion(pattern, module_names)}"
         )
     return matches
 
@@ -71,20 +71,20 @@ def freeze_batch_norm(model: nn.Module, patterns: Sequence[str]) -> None:
         UserError: the model has such layers but none is frozen, or one is lazy.
     """
     layers = {name: module for name, module in model.named_modules() if isinstance(module, _BatchNorm)}
-    frozen = {name: layer for name, layer in layers.items() if not patterns or _is_frozen(name, layer, patterns)}
-    if layers and not frozen:
+    frozen_layers = {name: layer for name, layer in layers.items() if not patterns or _is_frozen(name, layer, patterns)}
+    if layers and not frozen_layers:
         raise UserError(
             f"train.freeze_batch_norm: got train.freeze {list(patterns)}, which freezes no batch normalization layer;"
             f" add one, such as {next(iter(layers))!r}, or remove train.freeze_batch_norm"
         )
-    for name, layer in frozen.items():
+    for name, layer in frozen_layers.items():
         if any(map(is_lazy, layer.buffers())):
             raise UserError(
                 f"train.freeze_batch_norm: got the lazy layer {name!r}, expected one with statistics; use a layer with"
                 " num_features"
             )
         layer.eval()
-        # Turn the statistics into frozen parameters to exclude them from the exchange, which would add rounding error.
+        # Workers average buffers, which adds rounding error. Store the statistics as frozen parameters to avoid that.
         for key in ("running_mean", "running_var"):
             if (statistic := getattr(layer, key)) is not None:
                 setattr(layer, key, nn.Parameter(statistic, requires_grad=False))
@@ -102,14 +102,14 @@ def assign_groups(model: nn.Module, groups: Sequence[GroupOptions]) -> dict[Tens
     Raises:
         UserError: a group would be empty.
     """
-    assigned: dict[Tensor, int] = {}
+    group_indices: dict[Tensor, int] = {}
     for index, group in enumerate(groups):
-        matching = matching_parameters(model, group.match, "optimizer.groups")
-        unassigned = [parameter for parameter in matching if parameter.requires_grad and parameter not in assigned]
+        matches = matching_parameters(model, group.match, "optimizer.groups")
+        unassigned = [parameter for parameter in matches if parameter.requires_grad and parameter not in group_indices]
         if not unassigned:
             raise UserError(
                 f"optimizer.groups: {group.match!r} selects nothing, because its parameters are all frozen or in"
                 " earlier groups; the first match applies, so put specific patterns first"
             )
-        assigned |= dict.fromkeys(unassigned, index)
-    return assigned
+        group_indices |= dict.fromkeys(unassigned, index)
+    return group_indices

@@ -36,7 +36,7 @@ class MetricsRecord(NamedTuple):
 
     step: int
     time: float
-    figures: dict[str, float]
+    figures: dict[str, float]  # metric values by name
 
 
 Logger = Callable[[Iterator[MetricsRecord]], None]
@@ -53,7 +53,7 @@ class Metrics:
 
     def __init__(self, path: Path, loggers: Mapping[str, Logger] | None = None) -> None:
         self._path = path
-        self._file: int | None = None
+        self._file: int | None = None  # file descriptor, opened on the first write
         self._lines_lost = 0
         self._loggers = loggers or {}
         self._threads: list[_LoggerThread] = []
@@ -63,13 +63,13 @@ class Metrics:
 
         After write failures, the line's `lines_lost` field reports how many preceding lines are missing.
         """
-        line = {"step": step, "time": time.time(), **metrics}
+        record = {"step": step, "time": time.time(), **metrics}
         if self._lines_lost:
-            line["lines_lost"] = self._lines_lost
+            record["lines_lost"] = self._lines_lost
         try:
             if self._file is None:
                 self._file = open_to_append(self._path)
-            append(self._file, f"{to_json(line)}\n".encode())
+            append(self._file, f"{to_json(record)}\n".encode())
             self._lines_lost = 0
         except OSError as error:
             if self._file is not None:  # reopen next time, because a network file system handle can stay stale
@@ -82,7 +82,7 @@ class Metrics:
         if not self._threads:
             self._threads = [_LoggerThread(name, logger) for name, logger in self._loggers.items()]
         for thread in self._threads:
-            thread.send(MetricsRecord(step, line["time"], flatten_scalars(metrics)))
+            thread.send(MetricsRecord(step, record["time"], flatten_scalars(metrics)))
 
     def close(self, timeout_s: float = 60.0) -> None:
         """Close the file, and wait until the loggers have processed all lines, for `timeout_s` at most."""
@@ -119,32 +119,28 @@ class _LoggerThread(threading.Thread):
             )
 
     def _iter_records(self) -> Iterator[MetricsRecord]:
-        while (line := self._queue.get()) is not None:
-            self._step = line.step
-            yield line
+        while (record := self._queue.get()) is not None:
+            self._step = record.step
+            yield record
 
 
-def flatten_scalars(figures: dict[str, Any]) -> dict[str, float]:
+def flatten_scalars(metrics: dict[str, Any]) -> dict[str, float]:
     """Flatten nested metrics, joining keys with `/` and dropping non-numeric values."""
     return {
         name: float(value)
-        for name, value in flatten(figures, "/").items()
+        for name, value in flatten(metrics, "/").items()
         if isinstance(value, int | float) and not isinstance(value, bool)
     }
 
 
 def check(names: list[str]) -> None:
-    """Check `run.loggers`.
-
-    Raises:
-        UserError: a name is unknown, a package is not installed, or a function cannot be imported or called.
-    """
+    """Raise `UserError` if a logger in `run.loggers` is unknown, not installed, or cannot be imported or called."""
     for name in names:
         if ":" in name:
             check_call("logger", name, import_callable("logger", name, "a function"), "worker-0", 1, {})
         elif name not in _LOGGERS:
             raise UserError(f"got unknown logger {name!r}, expected {', '.join(_LOGGERS)} or 'package.module:function'")
-        elif (spec := find_spec(name)) is None or spec.origin is None:  # a local wandb/ log folder has no origin
+        elif (spec := find_spec(name)) is None or spec.origin is None:  # no origin: a plain folder such as ./wandb
             raise UserError(f"logger {name!r} needs a package: pip install {name}")
 
 
@@ -157,9 +153,9 @@ def build(run: RunConfig, directory: RunDirectory, series: str) -> dict[str, Log
     return {name: partial(built_in.get(name) or partial(_run_custom_logger, name), directory, series) for name in names}
 
 
-def open_metrics(path: Path, run: RunConfig, directory: RunDirectory, series: str, written: bool) -> Metrics:
-    """Open a metrics writer. Only one process per worker logs; the rest pass `written=False` to discard metrics."""
-    return Metrics(path, build(run, directory, series)) if written else Metrics(Path(os.devnull))
+def open_metrics(path: Path, run: RunConfig, directory: RunDirectory, series: str, enabled: bool) -> Metrics:
+    """Open a metrics writer. Only one process per worker logs; the others pass `enabled=False`."""
+    return Metrics(path, build(run, directory, series)) if enabled else Metrics(Path(os.devnull))
 
 
 def tensorboard(
@@ -178,7 +174,7 @@ def tensorboard(
                 writer.add_scalar(name, value, step, walltime=timestamp)
 
 
-def _hyperparameters(config: dict[str, Any], trial: str) -> Any:
+def _hyperparameters(config: dict[str, Any], trial_id: str) -> Any:
     """Build the hparams protobuf directly, because with `add_hparams` TensorBoard shows only one run's keys."""
     from tensorboard.plugins.hparams.summary_v2 import hparams_pb
 
@@ -187,7 +183,7 @@ def _hyperparameters(config: dict[str, Any], trial: str) -> Any:
         for key, value in flatten(config).items()
         if value is not None
     }
-    return hparams_pb(values, trial_id=trial)
+    return hparams_pb(values, trial_id=trial_id)
 
 
 def wandb(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) -> None:
@@ -196,7 +192,7 @@ def wandb(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) 
     Settings come from environment variables such as WANDB_PROJECT and WANDB_MODE.
     """
     if "WANDB_SWEEP_ID" in os.environ and series != "consensus":
-        return  # a W&B sweep agent ignores `id` and gives all processes the same run
+        return  # in a W&B sweep all processes share one run, so log only the averaged model's metrics
     from wandb import Settings, init
 
     with init(
@@ -207,10 +203,10 @@ def wandb(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord]) 
         id=f"{directory.identity}-{series}",
         resume="allow",
         config=yaml.safe_load(directory.resolved.read_text()),
-        reinit="create_new",  # one process logs both its worker run and the consensus run
+        reinit="create_new",  # one process may have two W&B runs open: its worker's and the averaged model's
         settings=Settings(console="off", quiet=True),
     ) as run:
-        run.define_metric("*", step_metric="step")  # a restarted worker may repeat steps
+        run.define_metric("*", step_metric="step")  # use a custom x-axis, since steps repeat after a restart
         for step, _, metrics in lines:
             run.log({"step": step, **metrics})
 
@@ -224,19 +220,19 @@ def mlflow(directory: RunDirectory, series: str, lines: Iterator[MetricsRecord])
     from mlflow.entities import Metric, Param
 
     client = MlflowClient()
-    experiment = set_experiment(os.environ.get("MLFLOW_EXPERIMENT_NAME", "gosgd")).experiment_id
-    group, identity = directory.path.name, f"{directory.identity}-{series}"
-    if existing_runs := client.search_runs([experiment], f"tags.series = '{identity}'"):
-        run = existing_runs[0].info.run_id
+    experiment_id = set_experiment(os.environ.get("MLFLOW_EXPERIMENT_NAME", "gosgd")).experiment_id
+    group, series_id = directory.path.name, f"{directory.identity}-{series}"
+    if existing_runs := client.search_runs([experiment_id], f"tags.series = '{series_id}'"):
+        run_id = existing_runs[0].info.run_id
     else:
-        tags = {"series": identity, "group": group}
-        run = client.create_run(experiment, run_name=f"{group}/{series}", tags=tags).info.run_id
+        tags = {"series": series_id, "group": group}
+        run_id = client.create_run(experiment_id, run_name=f"{group}/{series}", tags=tags).info.run_id
         config = flatten(yaml.safe_load(directory.resolved.read_text()))
-        client.log_batch(run, params=[Param(mlflow_name(name), str(value)) for name, value in config.items()])
+        client.log_batch(run_id, params=[Param(mlflow_name(name), str(value)) for name, value in config.items()])
     for step, timestamp, metrics in lines:
         batch = [Metric(mlflow_name(name), value, int(1000 * timestamp), step) for name, value in metrics.items()]
-        client.log_batch(run, batch)
-    client.set_terminated(run)
+        client.log_batch(run_id, batch)
+    client.set_terminated(run_id)
 
 
 def mlflow_name(name: str) -> str:
@@ -245,9 +241,9 @@ def mlflow_name(name: str) -> str:
 
 
 def _run_custom_logger(path: str, directory: RunDirectory, series: str, records: Iterator[MetricsRecord]) -> None:
-    function = import_callable("logger", path, "a function")
+    log_fn = import_callable("logger", path, "a function")
     for step, _, metrics in records:
-        function(series, step, metrics)
+        log_fn(series, step, metrics)
 
 
 _LOGGERS: dict[str, Callable[[RunDirectory, str, Iterator[MetricsRecord]], None]] = {

@@ -83,7 +83,7 @@ class RunDirectory:
 
     def __init__(self, path: Path | str) -> None:
         self.path = Path(path)
-        self.resolved = self.path / RESOLVED
+        self.resolved = self.path / RESOLVED  # config file with all defaults filled in
         self._original_config_file = self.path / "config.yaml"
         self._environment_file = self.path / "env.json"
         self.metrics = self.path / "metrics.jsonl"
@@ -100,7 +100,7 @@ class RunDirectory:
         self.unwritten_summary: dict[str, Any] | None = None
         self.secret = self.path / "secret"
         self._job_file = self.path / "job.json"
-        self._lock: int | None = None
+        self._lock: int | None = None  # file descriptor of the lock file while it is held
         self._must_be_new_run = self._created_directory = False
 
     def check(self, resume: bool) -> None:
@@ -110,11 +110,13 @@ class RunDirectory:
             UserError: the directory is not empty and `resume` is false, or it cannot be created or written to.
             NewerFormatError: a later release wrote the directory, its summary, a snapshot or a trace.
         """
-        nearest = self._nearest_existing()
-        if not nearest.is_dir():
-            raise UserError(f"run.dir: got {nearest}, which is a file; expected a directory")
-        if not os.access(nearest, os.W_OK | os.X_OK):
-            raise UserError(f"run.dir: got {self.path}, where {nearest} is not writable; expected a writable directory")
+        ancestor = self._nearest_existing()
+        if not ancestor.is_dir():
+            raise UserError(f"run.dir: got {ancestor}, which is a file; expected a directory")
+        if not os.access(ancestor, os.W_OK | os.X_OK):
+            raise UserError(
+                f"run.dir: got {self.path}, where {ancestor} is not writable; expected a writable directory"
+            )
         reserved_paths = [
             self._original_config_file,
             self._environment_file,
@@ -157,9 +159,9 @@ class RunDirectory:
         Raises:
             NewerFormatError: a later release wrote it.
         """
-        entries = read_json_object(self._environment_file)
-        inferred_version = 1 if "packages" in entries and "id" not in entries else 2
-        return RUN_DIRECTORY.check_object(self._environment_file, entries) or inferred_version
+        env_info = read_json_object(self._environment_file)
+        inferred_version = 1 if "packages" in env_info and "id" not in env_info else 2
+        return RUN_DIRECTORY.check_object(self._environment_file, env_info) or inferred_version
 
     def prepare(self, loaded: LoadedConfig[Any], workers: int) -> None:
         """Lock the directory and write the configuration and the environment.
@@ -167,7 +169,7 @@ class RunDirectory:
         Raises:
             UserError: another job uses the directory, or the disk is full. A new directory is removed again.
         """
-        self._created_directory = False  # reset, so that a failed restart of the job never deletes its checkpoints
+        self._created_directory = False  # a directory from an earlier call may hold checkpoints and must survive
         try:
             with self._disk_errors():
                 self.path.parent.mkdir(parents=True, exist_ok=True)
@@ -181,9 +183,8 @@ class RunDirectory:
 
     def discard(self) -> None:
         """Undo `prepare`: delete the directory if it was newly created, so that a retry can use it, and unlock it."""
-        if (
-            self._created_directory and self._lock is not None
-        ):  # without the lock, the directory may belong to another job
+        # Require the lock, because otherwise the directory may belong to another job.
+        if self._created_directory and self._lock is not None:
             shutil.rmtree(self.path, ignore_errors=True)
         self.release()
 
@@ -206,7 +207,7 @@ class RunDirectory:
                 " directory with free disk space"
             ) from None
 
-    def _write_files(self, loaded: LoadedConfig[Any], workers: int) -> None:
+    def _write_files(self, loaded_config: LoadedConfig[Any], workers: int) -> None:
         self.check_owner()
         self.lock_for_this_job()
         self._wait_for_earlier_job()
@@ -218,26 +219,26 @@ class RunDirectory:
         self._must_be_new_run = False  # restarts of this job may reuse the directory
         for stale_pid_file in (*self.path.glob("workers/*/pid"), *self.path.glob("server/pid")):
             stale_pid_file.unlink(missing_ok=True)  # stale pid files, left by a host crash
-        shutil.rmtree(self.traces, ignore_errors=True)  # traces cover a single job and do not carry over a resume
-        job = {"workers": workers, "job": self.job_number() + 1, "id": self.identity or uuid.uuid4().hex[:12]}
-        environment_info = {format_versions.KEY: RUN_DIRECTORY.version} | environment() | job
+        shutil.rmtree(self.traces, ignore_errors=True)  # communication traces cannot continue across a resume
+        job_info = {"workers": workers, "job": self.job_number() + 1, "id": self.identity or uuid.uuid4().hex[:12]}
+        environment_info = {format_versions.KEY: RUN_DIRECTORY.version} | environment() | job_info
         for name, text in (
-            (self.resolved.name, dump(loaded.config)),  # written first, because it identifies a run directory
-            (self._original_config_file.name, loaded.text),
+            (self.resolved.name, dump(loaded_config.config)),  # written first: this file marks the folder as a run
+            (self._original_config_file.name, loaded_config.text),
             (self._environment_file.name, json.dumps(environment_info, indent=2) + "\n"),
         ):
             write_atomically(self.path / name, lambda temp_path, text=text: temp_path.write_text(text))  # type: ignore[misc]
-        stored_objects.copy_into(self.path, dump(loaded.config))
+        stored_objects.copy_into(self.path, dump(loaded_config.config))
         for folder in (self.checkpoints, self.logs, self.tensorboard, self.traces, self.final, self.path / "workers"):
-            make_private_dir(folder)  # also protects the files that other libraries write there
+            make_private_dir(folder)  # owner-only access also covers files that other libraries create inside
 
     def check_owner(self) -> None:
         """Reject a directory owned by another user, who could edit the config to make workers run arbitrary code."""
-        with tempfile.TemporaryFile(dir=self.path) as probe_file:  # a network file system may map user ids
-            user = os.fstat(probe_file.fileno()).st_uid
-        if (owner := self.path.stat().st_uid) not in (user, 0) and os.getuid() != 0:
+        with tempfile.TemporaryFile(dir=self.path) as probe_file:  # find our effective uid, which NFS may remap
+            own_uid = os.fstat(probe_file.fileno()).st_uid
+        if (owner_uid := self.path.stat().st_uid) not in (own_uid, 0) and os.getuid() != 0:
             raise UserError(
-                f"run.dir: got {self.path}, which belongs to user {owner}, who could replace its files; expected a"
+                f"run.dir: got {self.path}, which belongs to user {owner_uid}, who could replace its files; expected a"
                 " directory that you own"
             )
 
@@ -264,7 +265,7 @@ class RunDirectory:
         return {rank: metrics[rank] for rank in sorted(metrics) if metrics[rank]}
 
     def read_original_config(self) -> str:
-        """Text of the file or recipe with which the last job was started; empty if it cannot be read."""
+        """Return the config text that the latest job was started with, or "" if it cannot be read."""
         try:
             return self._original_config_file.read_text()
         except (OSError, ValueError):
@@ -291,9 +292,9 @@ class RunDirectory:
         Raises:
             NewerFormatError: a later release wrote it.
         """
-        entries = read_json_object(self._environment_file)
-        RUN_DIRECTORY.check_object(self._environment_file, entries)
-        return entries
+        env_info = read_json_object(self._environment_file)
+        RUN_DIRECTORY.check_object(self._environment_file, env_info)
+        return env_info
 
     @property
     def identity(self) -> str:
@@ -302,8 +303,8 @@ class RunDirectory:
 
     def job_number(self) -> int:
         """Number of times this run has been resumed; -1 before its first job."""
-        number = self.read_environment().get("job")
-        return number if isinstance(number, int) else -1
+        resume_count = self.read_environment().get("job")
+        return resume_count if isinstance(resume_count, int) else -1
 
     def lock_for_this_job(self) -> None:
         """Lock the directory until `release` or process exit. A restarted worker 0 must acquire the lock again."""
@@ -329,18 +330,18 @@ class RunDirectory:
     def _wait_for_earlier_job(self) -> None:
         """Wait for the orphaned workers of a killed launcher to checkpoint and exit."""
         deadline = time.monotonic() + _SAVE_TIMEOUT_S
-        while (running := self.running()) is not None:
+        while (running_job := self.running()) is not None:
             if time.monotonic() > deadline:
                 self.release()
-                workers = ", ".join(map(str, sorted(running.job.ranks_in_use())))
+                active_ranks = ", ".join(map(str, sorted(running_job.job.ranks_in_use())))
                 raise UserError(
-                    f"run.dir: got {self.path}, which an earlier job is still using (workers: {workers}); wait for it"
-                    " to end, or stop its workers (their process ids are in workers/K/pid)"
+                    f"run.dir: got {self.path}, which an earlier job is still using (workers: {active_ranks}); wait"
+                    " for it to end, or stop its workers (their process ids are in workers/K/pid)"
                 )
             time.sleep(0.05)
 
     def locked(self) -> bool:
-        """Return whether another process holds the lock. Calling this in the holder would release its POSIX lock."""
+        """Return whether another process holds the lock. The holder must not call this, as it would drop the lock."""
         with contextlib.suppress(OSError):  # some network file systems have no locks
             return is_held(self.path / "lock")
         return False
@@ -368,12 +369,12 @@ class RunDirectory:
 
     def running(self) -> RunningJobPaths | None:
         """Return the current user's job that is running in this directory on this host, if any."""
-        entries = read_json_object(self._job_file)
+        job_info = read_json_object(self._job_file)
         try:
-            path = Path(entries["job"])
+            path = Path(job_info["job"])
             if {self._job_file.stat().st_uid, path.stat().st_uid} != {os.getuid()} or not in_use(path):
                 return None
-            return RunningJobPaths(ShmDirectory.open(path), Path(entries["folder"]))
+            return RunningJobPaths(ShmDirectory.open(path), Path(job_info["folder"]))
         except (OSError, ValueError, KeyError, TypeError):
             return None
 
@@ -388,14 +389,14 @@ class RunDirectory:
         if version is None and "job" not in summary and {"steps_total", "workers"} <= summary.keys():
             # Version 1 summaries store the last worker's step count instead of the global step. If the directory has a
             # newer version, the run was resumed since, and the summary belongs to an earlier job.
-            job = self.job_number() if self.check_version() == 1 else -1
-            return summary | {"steps": summary["steps_total"] // summary["workers"], "epochs": None, "job": job}
+            job_number = self.job_number() if self.check_version() == 1 else -1
+            return summary | {"steps": summary["steps_total"] // summary["workers"], "epochs": None, "job": job_number}
         return summary
 
     def summary_of_last_job(self) -> dict[str, Any]:
         """Contents of `final/summary.json`; empty if the last job of the run has not written it."""
-        summary, job = self.stored_summary(), self.job_number()
-        return summary if summary.get("job", job) == job else {}
+        summary, job_number = self.stored_summary(), self.job_number()
+        return summary if summary.get("job", job_number) == job_number else {}
 
     def read_summary(self) -> dict[str, Any] | None:
         """Return the current job's summary from the file or `unwritten_summary`, or None if there is none yet."""
@@ -432,11 +433,11 @@ def parse_timestamped_records(text: str) -> Iterator[dict[str, Any]]:
     """Parse JSON lines and yield the records that have a `time` field, skipping damaged or incomplete lines."""
     for line in text.splitlines():
         try:
-            parsed = json.loads(line)
+            record = json.loads(line)
         except ValueError:
             continue
-        if isinstance(parsed, dict) and isinstance(parsed.get("time"), int | float):
-            yield parsed
+        if isinstance(record, dict) and isinstance(record.get("time"), int | float):
+            yield record
 
 
 def read_lines(path: Path) -> list[dict[str, Any]]:
@@ -450,10 +451,10 @@ def read_last_line(path: Path) -> dict[str, Any]:
     try:
         with path.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - _TAIL_BYTES))
-            lines = list(parse_timestamped_records(file.read().decode(errors="replace")))
+            records = list(parse_timestamped_records(file.read().decode(errors="replace")))
     except OSError:
         return {}
-    return lines[-1] if lines else {}
+    return records[-1] if records else {}
 
 
 def environment() -> dict[str, Any]:

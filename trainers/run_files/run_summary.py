@@ -16,7 +16,7 @@ from gosgd.utils.format_versions import SUMMARY
 
 
 class Deviation(TypedDict):
-    """An event after which a script may no longer match torchrun, or a simulated run may not be reproducible."""
+    """An event, such as a worker failure, after which results may differ from torchrun or from a repeated run."""
 
     step: int
     reason: str
@@ -41,24 +41,24 @@ class RunSummary(TypedDict):
     steps_total: int
     samples_per_second: float
     seconds: float
-    mass_total: float | None
-    mass_lost: float | None
+    mass_total: float | None  # total push-sum weight at the end, as a fraction of the initial total
+    mass_lost: float | None  # push-sum weight that was lost with failed workers
     consensus_error: float | None
     interrupted: bool
-    job: int
+    job: int  # number of times that the run was resumed
     diverged: bool
     simulated_seconds: NotRequired[float]
     deviations: NotRequired[list[Deviation]]
     best: NotRequired[dict[str, Any] | None]
     patience: NotRequired[int | None]
     stopped_early: NotRequired[bool]
-    held_out: NotRequired[str]
-    eval_local: NotRequired[Coverage]
-    pooled_sets: NotRequired[Coverage]
+    held_out: NotRequired[str]  # name of the evaluation split: "test" or "validation"
+    eval_local: NotRequired[Coverage]  # workers whose local models were evaluated
+    pooled_sets: NotRequired[Coverage]  # workers whose test sets the final metrics include
 
 
 def task_metrics(summary: Mapping[str, Any]) -> dict[str, Any]:
-    """Extract the task metrics from a summary, such as `loss` and `accuracy`, followed by any `local_` means."""
+    """Return a summary's model metrics, such as `loss`, `accuracy` and `local_accuracy`."""
     return {name: value for name, value in summary.items() if name not in RunSummary.__annotations__}
 
 

@@ -22,7 +22,7 @@ class ShardResult(NamedTuple):
     """
 
     samples: int | None
-    step_share: float | None
+    step_share: float | None  # this worker's fraction of all workers' steps
     metrics: dict[str, float | None]
 
 
@@ -42,14 +42,14 @@ def write_shards(directory: RunDirectory, shards: Sequence[ShardContents], class
 def read_results(directory: RunDirectory) -> list[ShardResult]:
     """Return a finished job's per-shard results in rank order, or [] if the data was not partitioned."""
     step_fractions = dict(enumerate(read_last_line(directory.metrics).get("step_shares", [])))
-    steps = directory.read_environment().get("steps", 0)
+    final_step = directory.read_environment().get("steps", 0)
     if directory.stored_summary().get("stopped_early"):
-        # Asynchronous workers stop somewhere between the evaluation that triggered early stopping and the final step.
-        steps = min((line["step"] for line in read_lines(directory.metrics)[-2:]), default=steps)
+        # Asynchronous workers stop at different steps, so any step since the last periodic evaluation counts as final.
+        final_step = min((record["step"] for record in read_lines(directory.metrics)[-2:]), default=final_step)
     results = []
     for rank, shard in enumerate(read_json_object(directory.path / _SHARDS_FILE).get("shards", [])):
-        line = read_last_line(directory.path / "workers" / str(rank) / "metrics.jsonl")
-        has_finished = max(line.get("step", 0), line.get("job_step", 0)) >= steps
-        metrics = {name.removeprefix("test_"): value for name, value in line.items() if name.startswith("test_")}
+        record = read_last_line(directory.path / "workers" / str(rank) / "metrics.jsonl")
+        has_finished = max(record.get("step", 0), record.get("job_step", 0)) >= final_step
+        metrics = {name.removeprefix("test_"): value for name, value in record.items() if name.startswith("test_")}
         results.append(ShardResult(shard["samples"], step_fractions.get(rank), metrics if has_finished else {}))
     return results

@@ -45,7 +45,7 @@ class Task(ABC):
         """Return the scalar training loss, averaged over the batch. `outputs` is the result of `forward`."""
 
     def metrics(self, outputs: Any, batch: Batch) -> dict[str, Tensor]:
-        """Return additional metrics, summed over the batch. Their means are logged in training and evaluation."""
+        """Return additional metrics, summed over the batch, whose means are logged. By default there are none."""
         return {}
 
     def test_loss(self, outputs: Any, batch: Batch) -> Tensor:
@@ -70,7 +70,7 @@ class Task(ABC):
         return type(self).weight is Task.weight and type(self).count is Task.count
 
     def figures(self, means: Mapping[str, float]) -> dict[str, float]:
-        """Compute the metrics to report from the mean `loss` and the means of `metrics`."""
+        """Derive the reported metrics from the means of `loss` and `metrics`. By default they are unchanged."""
         return dict(means)
 
 
@@ -91,19 +91,19 @@ def check_model(task: Task, model: nn.Module, batch: Batch, data: Data | None = 
                 f" {type(error).__name__}: {message(error, whole=False)}"
             ) from error
         if data is not None and data.renumbering and not task.has_classes:
-            # A single output is valid for binary classification. With more classes, it would regress on class indices.
-            values = getattr(outputs, "logits", outputs)
-            if data.classes > 2 and isinstance(values, Tensor) and values.numel() == len(get_targets(batch)):
+            # Reject one output for more than two classes: the model would regress on class indices, not target values.
+            predictions = getattr(outputs, "logits", outputs)
+            if data.classes > 2 and isinstance(predictions, Tensor) and predictions.numel() == len(get_targets(batch)):
                 raise UserError(f"the model predicts one number, but {data.renumbering}")
         loss: Any = task.loss(outputs, batch)
         if not isinstance(loss, Tensor) or loss.dim():
-            got = f"shape {list(loss.shape)}" if isinstance(loss, Tensor) else f"a {type(loss).__name__}"
-            raise UserError(f"{type(task).__name__}.loss returned {got}, expected a scalar tensor: return the mean")
+            actual = f"shape {list(loss.shape)}" if isinstance(loss, Tensor) else f"a {type(loss).__name__}"
+            raise UserError(f"{type(task).__name__}.loss returned {actual}, expected a scalar tensor: return the mean")
         # Check the metric shapes now, because training would not notice a mistake until it first logs them.
-        sums = {"test_loss": task.test_loss(outputs, batch)}
-        with contextlib.suppress(Exception):  # a metric may fail on two samples; real bugs raise in the first step
-            sums |= task.metrics(outputs, batch)
-    for name, value in sums.items():
+        metric_sums = {"test_loss": task.test_loss(outputs, batch)}
+        with contextlib.suppress(Exception):  # a metric may fail on this tiny batch; real bugs raise in training
+            metric_sums |= task.metrics(outputs, batch)
+    for name, value in metric_sums.items():
         if isinstance(value, Tensor) and value.numel() != 1:
             raise UserError(
                 f"{type(task).__name__} returned shape {list(value.shape)} for {name!r}, expected a scalar: the sum"
@@ -116,9 +116,9 @@ def _describe_inputs(batch: Batch) -> str:
     if isinstance(inputs, dict):
         return f"the inputs {', '.join(inputs)}"
     descriptions = []
-    for part in [inputs] if isinstance(inputs, Tensor) else inputs:
-        values = "" if part.is_floating_point() or part.is_complex() else f" with ids up to {int(part.max())}"
-        descriptions.append(f"{list(part.shape[1:])}{values}")
+    for tensor in [inputs] if isinstance(inputs, Tensor) else inputs:
+        id_range = "" if tensor.is_floating_point() or tensor.is_complex() else f" with ids up to {int(tensor.max())}"
+        descriptions.append(f"{list(tensor.shape[1:])}{id_range}")
     return f"samples {', '.join(descriptions)}"
 
 

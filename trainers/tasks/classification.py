@@ -67,11 +67,11 @@ class Classification(Task):
         self._weights = None if weights is None else torch.tensor(weights)
 
     def _logits(self, outputs: Any, targets: Tensor) -> Tensor:
-        expected = f"[{len(targets)}, {self._classes or 'classes'}]"
-        logits = logits_of(outputs, expected)
+        expected_shape = f"[{len(targets)}, {self._classes or 'classes'}]"
+        logits = logits_of(outputs, expected_shape)
         if logits.dim() != 2 or len(logits) != len(targets) or logits.shape[1] != (self._classes or logits.shape[1]):
             raise UserError(
-                f"got {list(logits.shape)} from the model for {len(targets)} samples, expected logits {expected}"
+                f"got {list(logits.shape)} from the model for {len(targets)} samples, expected logits {expected_shape}"
             )
         return logits
 
@@ -81,8 +81,8 @@ class Classification(Task):
         weights = self._weights_on(logits.device)
         if weights is None:
             return functional.cross_entropy(logits, targets, label_smoothing=self._smoothing)
-        total = functional.cross_entropy(logits, targets, weights, reduction="sum", label_smoothing=self._smoothing)
-        return total / weights[targets].sum().clamp_min(torch.finfo(weights.dtype).tiny)
+        loss_sum = functional.cross_entropy(logits, targets, weights, reduction="sum", label_smoothing=self._smoothing)
+        return loss_sum / weights[targets].sum().clamp_min(torch.finfo(weights.dtype).tiny)
 
     def _weights_on(self, device: torch.device) -> Tensor | None:
         if self._weights is not None:
@@ -105,8 +105,8 @@ class Classification(Task):
     def metrics(self, outputs: Any, batch: Batch) -> dict[str, Tensor]:
         targets = get_targets(batch)
         logits = self._logits(outputs, targets)
-        sums = {"accuracy": (logits.argmax(1) == targets).sum()}
+        correct_counts = {"accuracy": (logits.argmax(1) == targets).sum()}
         if self._top_k > 1:
             top_classes = logits.topk(min(self._top_k, logits.shape[1])).indices
-            sums[f"top{self._top_k}_accuracy"] = (top_classes == targets[:, None]).sum()
-        return sums
+            correct_counts[f"top{self._top_k}_accuracy"] = (top_classes == targets[:, None]).sum()
+        return correct_counts

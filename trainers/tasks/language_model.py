@@ -38,17 +38,17 @@ class LanguageModel(Task):
     def forward(self, model: nn.Module, batch: Batch) -> Any:
         if isinstance(batch, dict):
             return model(**batch)
-        if weight := router_weight(model):
-            return forward_with_router_loss(model, batch[0], batch[1], weight)
+        if router_loss_weight := router_weight(model):
+            return forward_with_router_loss(model, batch[0], batch[1], router_loss_weight)
         return super().forward(model, batch)
 
     def _cross_entropy(self, outputs: Any, batch: Batch, reduction: str) -> Tensor:
         targets = get_targets(batch)
-        expected = f"[{', '.join(map(str, targets.shape))}, {self._vocabulary or 'vocabulary'}]"
-        logits = logits_of(outputs, expected)
+        expected_shape = f"[{', '.join(map(str, targets.shape))}, {self._vocabulary or 'vocabulary'}]"
+        logits = logits_of(outputs, expected_shape)
         if logits.shape[:-1] != targets.shape or logits.shape[-1] < self._vocabulary:
             raise UserError(
-                f"got shape {list(logits.shape)} from the model, expected logits {expected} of the next tokens"
+                f"got shape {list(logits.shape)} from the model, expected logits {expected_shape} of the next tokens"
             )
         # Upcast explicitly: 16-bit weights run without autocast, and a 16-bit sum has only three significant digits.
         logits = logits.to(torch.promote_types(logits.dtype, torch.float32))
@@ -74,8 +74,9 @@ class LanguageModel(Task):
     def test_loss(self, outputs: Any, batch: Batch) -> Tensor:
         """Return the cross-entropy summed over all predicted tokens."""
         if isinstance(batch, dict):
-            count = self.count(batch)
-            return torch.where(count > 0, self.loss(outputs, batch) * count, 0.0)  # the mean over no tokens is NaN
+            num_tokens = self.count(batch)
+            # The mean loss is NaN if the batch has no target tokens.
+            return torch.where(num_tokens > 0, self.loss(outputs, batch) * num_tokens, 0.0)
         return self._cross_entropy(outputs, batch, "sum")
 
     def count(self, batch: Batch) -> Tensor:

@@ -40,22 +40,22 @@ class Regression(Task):
             raise UserError(
                 "task: got regression, but the model was trained for another task; use the same task as in training"
             )
-        # float32 would round away the differences between targets with a large offset, such as timestamps.
+        # Use float64, because float32 cannot resolve differences between large targets such as timestamps.
         self._scale = torch.tensor([scale.mean, scale.std], dtype=torch.float64)
 
     def _residuals(self, outputs: Any, batch: Batch) -> Tensor:
         """Return the residuals [N, K] in standardized target units."""
         targets = get_targets(batch)
         shape = (len(targets), self._scale.shape[1])
-        predicted = logits_of(outputs, str(list(shape)))
-        if predicted.shape[:1] != shape[:1] or predicted.numel() != targets.numel():
+        predictions = logits_of(outputs, str(list(shape)))
+        if predictions.shape[:1] != shape[:1] or predictions.numel() != targets.numel():
             raise UserError(
-                f"got {list(predicted.shape)} from the model for {len(targets)} samples, expected {list(shape)}: one"
+                f"got {list(predictions.shape)} from the model for {len(targets)} samples, expected {list(shape)}: one"
                 " output per target"
             )
         self._scale = self._scale.to(targets.device)
         mean, std = self._scale.unbind()
-        return predicted.reshape(shape) - (targets.reshape(shape) - mean) / std
+        return predictions.reshape(shape) - (targets.reshape(shape) - mean) / std
 
     def loss(self, outputs: Any, batch: Batch) -> Tensor:
         """Mean squared error of the standardized targets."""
@@ -80,8 +80,8 @@ def predict_in_target_units(model: nn.Module, scale: TargetScale) -> None:
 def _unscale(scale: TargetScale, model: nn.Module, inputs: Any, outputs: Any) -> Any:
     standardized = logits_of(outputs, "[N, targets]")
     mean, std = torch.tensor([scale.mean, scale.std], dtype=torch.float64, device=standardized.device)
-    values = (standardized.reshape(-1, len(mean)) * std + mean).reshape(standardized.shape)
+    predictions = (standardized.reshape(-1, len(mean)) * std + mean).reshape(standardized.shape)
     if isinstance(outputs, Tensor):
-        return values
-    outputs.logits = values
+        return predictions
+    outputs.logits = predictions
     return outputs

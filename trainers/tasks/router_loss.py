@@ -36,5 +36,5 @@ def forward_with_router_loss(model: nn.Module, inputs: Tensor, targets: Tensor, 
     """Call the model on token ids [N, T], masking trailing padding so that it does not count toward expert load."""
     token_mask = (targets != IGNORE_INDEX).flip(1).cumsum(1).flip(1) > 0
     outputs = model(inputs, attention_mask=token_mask.long())
-    loss = getattr(outputs, "aux_loss", None)  # some routers are balanced without a loss
+    loss = getattr(outputs, "aux_loss", None)  # None for models that balance their experts without an auxiliary loss
     return RoutedOutputs(outputs.logits, weight * loss) if isinstance(loss, Tensor) else outputs

@@ -18,7 +18,7 @@ def seed_all(seed: int) -> None:
 
 
 def seed_cpu(seed: int) -> None:
-    """Seed only the CPU RNGs. Seeding GPU RNGs costs about a millisecond while CUDA is uninitialized."""
+    """Seed only the CPU RNGs, which saves the millisecond that `torch.manual_seed` spends on uninitialized GPUs."""
     random.seed(seed)
     np.random.seed(seed % 2**32)
     torch.default_generator.manual_seed(seed)
@@ -29,30 +29,30 @@ def snapshot_rng(device: torch.device) -> Callable[[], None]:
     python_state, numpy_state, torch_state = random.getstate(), np.random.get_state(), torch.get_rng_state()
     device_state = None if device.type == "cpu" else torch.get_device_module(device).get_rng_state(device)
 
-    def restore() -> None:
+    def restore_rng() -> None:
         random.setstate(python_state)
         np.random.set_state(numpy_state)
         torch.set_rng_state(torch_state)
         if device_state is not None:
             torch.get_device_module(device).set_rng_state(device_state, device)
 
-    return restore
+    return restore_rng
 
 
 @contextlib.contextmanager
 def preserve_rng_state() -> Iterator[None]:
     """Restore the Python, NumPy and torch CPU RNG states on exit."""
-    restore = snapshot_rng(torch.device("cpu"))
+    restore_rng = snapshot_rng(torch.device("cpu"))
     try:
         yield
     finally:
-        restore()
+        restore_rng()
 
 
 @contextlib.contextmanager
 def temporary_seed(seed: int, device: torch.device) -> Iterator[None]:
     """Seed the CPU and `device` RNGs for the enclosed block, and restore their previous states on exit."""
-    restore = snapshot_rng(device)
+    restore_rng = snapshot_rng(device)
     try:
         seed_cpu(seed)
         if device.type != "cpu":
@@ -60,7 +60,7 @@ def temporary_seed(seed: int, device: torch.device) -> Iterator[None]:
                 torch.get_device_module(device).manual_seed(seed)
         yield
     finally:
-        restore()
+        restore_rng()
 
 
 def comparable_rng_states(device: torch.device) -> tuple[Any, Any]:
@@ -76,15 +76,15 @@ def comparable_rng_states(device: torch.device) -> tuple[Any, Any]:
 
 def get_rng_states(device: torch.device) -> dict[str, Any]:
     """Return the CPU and `device` RNG states, using only types that a checkpoint can store."""
-    version, internal_state, gauss = random.getstate()
+    version, internal_state, gauss_next = random.getstate()
     numpy_state: Any = np.random.get_state()
-    algorithm, keys, position, has_gauss, cached = numpy_state
+    algorithm, keys, position, has_gauss, cached_gauss = numpy_state
     return {
         "generator": torch.get_rng_state(),
         "device": device.type,
         "device_generator": torch.get_device_module(device).get_rng_state(device) if device.type != "cpu" else None,
-        "python_generator": (version, torch.tensor(internal_state), gauss),
-        "numpy_generator": (algorithm, torch.from_numpy(keys.astype(np.int64)), position, has_gauss, cached),
+        "python_generator": (version, torch.tensor(internal_state), gauss_next),
+        "numpy_generator": (algorithm, torch.from_numpy(keys.astype(np.int64)), position, has_gauss, cached_gauss),
     }
 
 
@@ -94,8 +94,8 @@ def set_rng_states(state: dict[str, Any], device: torch.device) -> None:
     if device.type == state.get("device", "cuda") and state.get("device_generator") is not None:
         torch.get_device_module(device).set_rng_state(state["device_generator"], device)
     if "python_generator" in state:
-        version, internal_state, gauss = state["python_generator"]
-        random.setstate((version, tuple(internal_state.tolist()), gauss))
+        version, internal_state, gauss_next = state["python_generator"]
+        random.setstate((version, tuple(internal_state.tolist()), gauss_next))
     if "numpy_generator" in state:
         algorithm, keys, *rest = state["numpy_generator"]
         np.random.set_state((algorithm, keys.numpy().astype(np.uint32), *rest))
